@@ -10,7 +10,8 @@ setup(
         Extension(
             "gossamer.training._kernels",
             ["training/kernels.c"],
-            extra_compile_args=["-O3", "-ffp-contract=off"],
+            # Python asks for -fwrapv, with which loops over indices are not vectorised.
+            extra_compile_args=["-O3", "-ffp-contract=off", "-fno-wrapv"],
             optional=True,
         )
     ]

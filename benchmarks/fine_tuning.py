@@ -29,6 +29,7 @@ import trio
 from blake3 import blake3
 
 from benchmarks import python_questions
+from benchmarks.error_feedback import encode_with
 from benchmarks.experiments import as_markdown, replaced
 from benchmarks.kept import KeptRow, KeptRows, code_digest
 from benchmarks.lockstep import changed
@@ -236,12 +237,12 @@ def swarm(spec: RunSpec) -> Trained:
     for steps, passed in _rounds(spec):
         for node in nodes:
             node.run_slice(steps)
-        sent_by_each = [updates.encode(state.anchor - node.read()) for node in nodes]
+        sent_by_each = [updates.codec.encode(state.anchor - node.read()) for node in nodes]
         told = [updates.codec.decode(data, size) for data in sent_by_each]
         weights = [node.tokens - before_it for node, before_it in zip(nodes, learned, strict=True)]
         learned = [node.tokens for node in nodes]
         average = weighted_average(list(zip(told, weights, strict=True)))
-        merged = updates.encode_sum(average, owed)
+        merged = encode_with(updates.codec, average, owed)
         sent += len(sent_by_each[0]) + len(merged.data)
         anchor, owed = state.anchor, merged.owed
         state = updates.apply(OuterState(anchor, state.momentum, passed), merged.values)

@@ -3,18 +3,24 @@
     python -m benchmarks.pretending_node run ...
 
 All arguments are those of ``gossamer``. Only the trainer's steps are others: they wait as long as a GPU might take, and
-now and then they change all weights a little, in another way on each node, so that merges have something to move. How
-long everything else held steps up is told in the log: ``paused SECONDS at STEP``.
+now and then they change all weights a little, in another way on each node, so that merges have something to move. The
+log is told, a line of JSON each (``Noted``), what holds steps up and when merges are called for and adopted.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import time
+from typing import Any, Literal
 
+import msgspec
 import torch
 
 from gossamer.cli.main import main
+from gossamer.gossip.merge.effects import Effect
+from gossamer.gossip.merge.proposer import Proposal
+from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
 from gossamer.training.learner import SliceReport
 from gossamer.training.trainer import Trainer
 
@@ -24,11 +30,25 @@ CHANGED_EVERY_STEPS = 10
 CHANGE = 1e-3
 """As large as what a model of this size learns between two merges."""
 NOISE_LENGTH = 1 << 16
-TOLD_S = 0.02
+TOLD_S = 0.002
 """Shorter pauses are not worth a line."""
 
 _ready_s: list[float] = []
 """When the last step was over, once there was one."""
+
+
+class Noted(msgspec.Struct, frozen=True):
+    """Something that has happened, on a clock that the processes of a machine share."""
+
+    what: Literal["paused", "called", "adopted", "left out"]
+    at_s: float
+    height: int = 0
+    took_s: float = 0.0
+    """The pause; or since this node held the merge for due."""
+
+
+def _note(noted: Noted) -> None:
+    os.write(sys.stderr.fileno(), msgspec.json.encode(noted) + b"\n")
 
 
 def run_slice(trainer: Trainer, steps: int) -> SliceReport:
@@ -40,10 +60,10 @@ def run_slice(trainer: Trainer, steps: int) -> SliceReport:
         time.sleep(STEP_S * trainer.layout.total)
         began_s = time.perf_counter()
         trainer._before_change()
-        paused_s = max(paused_s, time.perf_counter() - began_s)
+        paused_s += time.perf_counter() - began_s
         trainer.step += 1
         if paused_s > TOLD_S:
-            print(f"paused {paused_s:.3f} at {trainer.step}", file=sys.stderr, flush=True)
+            _note(Noted("paused", began_s, took_s=paused_s))
         if trainer.step % CHANGED_EVERY_STEPS == 0:
             _change(trainer)
         _ready_s.append(time.perf_counter())
@@ -59,6 +79,29 @@ def _change(trainer: Trainer) -> None:
         part.add_(noise[: len(part)])
 
 
+def pretend() -> None:
+    """Have the nodes of this process take such steps, and tell of their merges."""
+    start, rebase, adopted = Proposal.start, NodeMergeHost.rebase, NodeMergeHost.adopted
+    rebased_s = 0.0
+
+    def noted_start(proposal: Proposal) -> list[Effect]:
+        _note(Noted("called", time.perf_counter(), proposal.link.height))
+        return start(proposal)
+
+    def noted_rebase(*arguments: Any) -> None:
+        nonlocal rebased_s
+        rebase(*arguments)
+        rebased_s = time.perf_counter()
+
+    def noted_adoption(host: NodeMergeHost, adoption: Adoption) -> None:
+        what = "left out" if adoption.contribution is None else "adopted"
+        _note(Noted(what, rebased_s, adoption.record.height, adoption.duration_s))
+        adopted(host, adoption)
+
+    Trainer.run_slice, Proposal.start = run_slice, noted_start
+    NodeMergeHost.rebase, NodeMergeHost.adopted = noted_rebase, noted_adoption
+
+
 if __name__ == "__main__":
-    Trainer.run_slice = run_slice  # type: ignore[method-assign]
+    pretend()
     sys.exit(main())

@@ -23,6 +23,7 @@ from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.shards.fetcher import ShardFetcher
 from gossamer.gossip.shards.server import ShardServer
 from gossamer.gossip.shards.store import ShardStore
+from gossamer.node.daemon.heap import keep_freed_memory
 from gossamer.node.home.disk import LocalDisk
 from gossamer.p2p.identity import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
@@ -35,7 +36,8 @@ ANYWHERE = ("/ip4/127.0.0.1/tcp/0",)
 
 
 def settle() -> None:
-    """Leave what is there by now out of every search for garbage, as a daemon does once it has started."""
+    """Treat memory as a daemon does: keep what is freed, and look for no garbage among what is there by now."""
+    keep_freed_memory()
     gc.collect()
     gc.freeze()
 
@@ -69,7 +71,7 @@ async def serve() -> None:
                 await trio.sleep_forever()
 
 
-async def measure(repeats: int = 5) -> list[Figure]:
+async def measure(repeats: int = 21) -> list[Figure]:
     """Figures in MB/s and the ratio of the two."""
     settle()
     limits = Limits()
@@ -91,7 +93,7 @@ async def measure(repeats: int = 5) -> list[Figure]:
             )
             for _ in range(repeats + 1):
                 began = perf_counter()
-                await fetcher.fetch(ref, [sender.peer], timeout_s=60)
+                await fetcher.fetch_shard(ref, [sender.peer], timeout_s=60)
                 shard_rates.append(SHARD_BYTES / 1e6 / (perf_counter() - began))
                 raw_rates.append(await _receive_raw(where["port"]))
     finally:
@@ -102,7 +104,7 @@ async def measure(repeats: int = 5) -> list[Figure]:
     return [
         Figure("shard transfer, two processes, verified", "MB/s", tuple(shard_rates)),
         Figure("raw trio TCP, 1 MiB writes", "MB/s", tuple(raw_rates)),
-        Figure("shard transfer / raw TCP", "x", ratios(shard_rates, raw_rates), at_least=0.10),
+        Figure("shard transfer / raw TCP", "x", ratios(shard_rates, raw_rates), at_least=0.3),
     ]
 
 

@@ -6,7 +6,13 @@ writes and flips bits. Checks on content (hashes) belong to the callers, on writ
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Protocol
+
+from gossamer.p2p.buffers import Data
+
+Parts = Callable[[], Awaitable[Data]]
+"""Gives the next part of a file, which is good until the one after is asked for; no bytes at the end."""
 
 
 class Disk(Protocol):
@@ -23,6 +29,12 @@ class Disk(Protocol):
 
         With ``sync`` the new bytes survive power loss once this returns (file and directory are synced);
         without, a crash may leave the old bytes or none, for content that can be fetched again.
+        """
+
+    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+        """As ``write_atomic`` with ``sync``, of bytes that are never all in memory; one at a time in a ``folder``.
+
+        ``name`` is asked at the end what the file is called there.
         """
 
     async def delete(self, *paths: str) -> None:

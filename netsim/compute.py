@@ -54,6 +54,10 @@ class SimCompute:
         """Never: what runs has been charged for all of it."""
         return False
 
+    def busy_s(self, lane: Lane) -> float:
+        """No time, for the same reason."""
+        return 0.0
+
     async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
         """``function()``, after its cost has passed: what it reads is as of the moment it ends."""
         queue = self._lanes[lane]

@@ -21,6 +21,8 @@ from enum import Enum
 
 import trio
 
+from gossamer.gossip.disk import Parts
+
 _Listing = list[tuple[str, int]]
 OperationHook = Callable[[int, str, str], None]
 """Told (number, ``read`` | ``write`` | ``delete`` | ``list``, path); may cut the power."""
@@ -170,6 +172,13 @@ class SimDisk:
             self.damaged.discard(path)
         if self.on_effect is not None:
             await self._tell_effect(number, "write", path)
+
+    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+        """One write, once all parts are there."""
+        data = b""
+        while part := await parts():
+            data += part
+        await self.write_atomic(f"{folder}/{name()}", data)
 
     async def delete(self, *paths: str) -> None:
         """Remove each of ``paths`` that is there, one after the other: the power can go between two."""

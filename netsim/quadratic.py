@@ -33,7 +33,8 @@ from gossamer.gossip.messages import Count, Hash, Message
 from gossamer.p2p.codec import decode, encode
 from gossamer.p2p.errors import GossamerError, MalformedMessage
 from gossamer.training.layout import Kind, ParameterLayout, TensorSpan
-from gossamer.training.learner import SliceReport
+from gossamer.training.learner import SliceReport, Snapshot
+from gossamer.training.rebasing import Anchor, Origin, rebase
 from gossamer.training.run_spec import RunSpec
 from gossamer.training.trainer import CheckpointError
 
@@ -185,14 +186,9 @@ class Quadratic:
         """Replace the live weights. Raises ValueError unless every element is finite."""
         self._live[:] = _checked(values, len(self._live))
 
-    def rebase(self, start: int, anchor: Tensor, base: Tensor | None) -> None:
+    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
         """Put the live weights from ``start`` on onto ``anchor``, and what they have beyond ``base`` on top."""
-        live = self._live[start : start + len(anchor)]
-        if base is None:
-            live[:] = anchor.numpy()
-        else:
-            live -= base.numpy()
-            live += anchor.numpy()
+        rebase(torch.from_numpy(self._live[start : start + len(anchor)]), anchor, base)
 
     def _slot(self, fragment: int | None) -> Floats:
         return self._live if fragment is None else self._live[self._slices[fragment]]
@@ -206,10 +202,9 @@ class Quadratic:
 
     # --- checkpoints ------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Callable[[], bytes]:
+    def snapshot(self) -> Snapshot:
         """The same as of now."""
-        saved = self.save()
-        return lambda: saved
+        return [self.save()]
 
     def save(self) -> bytes:
         """Everything needed to go on, behind its hash."""

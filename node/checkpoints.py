@@ -6,18 +6,20 @@ weights stand on, so no manifest can disagree with them. The serial number tells
 because a merge changes the weights between two steps. A new generation is durable before the oldest is deleted; loading
 takes the newest whose bytes match their name and falls back one.
 
-Relies on: Disk.write_atomic (old bytes or new, never a mix). Never looks inside the state.
+Relies on: Disk.write_parts (old bytes or new, never a mix). Never looks inside the state.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
 import structlog
 from blake3 import blake3
 
 from gossamer.gossip.disk import Disk
+from gossamer.p2p.buffers import Data
 
 FOLDER = "checkpoints"
 GENERATIONS = 2
@@ -39,6 +41,10 @@ class Checkpoint:
     """The merge that it stands on; None where an earlier version wrote it."""
 
 
+async def _at_once(work: Callable[[], Data]) -> Data:
+    return work()
+
+
 class Checkpoints:
     """Saves and finds the trainer's state of one run."""
 
@@ -48,25 +54,32 @@ class Checkpoints:
         """Step of the newest generation known to be on disk; 0 when there is none."""
 
     async def save(
-        self, step: int, state: bytes | memoryview, digest: str | None = None, on: bytes = b""
-    ) -> None:
-        """Make ``state`` the newest generation; durable on return. Raises OSError, the older ones intact.
+        self,
+        step: int,
+        state: bytes | Iterable[Data],
+        on: bytes = b"",
+        run: Callable[[Callable[[], Data]], Awaitable[Data]] = _at_once,
+    ) -> str:
+        """Make ``state`` the newest generation, durably, and return its hash. Raises OSError, the older ones intact.
 
-        ``digest``: its BLAKE3 in hex, where that has been worked out already: hashing a large one takes a while.
+        ``on``: the merge that it stands on. ``run``: where its parts are read and hashed, one at a time.
         """
         newest = next(iter(await self._generations()), None)
         serial = 1 + (_parse(newest)[0] if newest is not None else 0)
-        names = [
-            f"{serial:012d}",
-            str(step),
-            digest or blake3(state).hexdigest(),
-            *([on.hex()] if on else []),
-        ]
-        path = f"{FOLDER}/{'-'.join(names)}.safetensors"
-        await self._disk.write_atomic(path, state)
+        parts, hasher = iter([state] if isinstance(state, bytes) else state), blake3()
+
+        def next_part() -> Data:
+            hasher.update(part := next(parts, b""))
+            return part
+
+        def name() -> str:
+            return f"{serial:012d}-{step}-{hasher.hexdigest()}{'-' if on else ''}{on.hex()}.safetensors"
+
+        await self._disk.write_parts(FOLDER, lambda: run(next_part), name)
         self.step = step
         for old in (await self._generations())[GENERATIONS:]:
             await self._disk.delete(old)
+        return hasher.hexdigest()
 
     async def load(self, *, below: int | None = None) -> Checkpoint | None:
         """The newest generation whose bytes are whole, or None. Damaged ones are logged and left for inspection.

@@ -11,6 +11,7 @@ import contextvars
 import queue
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Literal, Protocol, TypeVar
 
@@ -36,6 +37,9 @@ class Compute(Protocol):
         """Whether more is waiting for that lane, which what runs there may ask. Never in netsim: its time is charged
         before it runs."""
 
+    def busy_s(self, lane: Lane) -> float:
+        """For how long what runs in that lane has been running, which it may ask. In netsim no time passes so."""
+
 
 class ThreadCompute:
     """Compute on two threads of its own, one per lane: training never waits for a mix, weights have one writer.
@@ -56,6 +60,10 @@ class ThreadCompute:
         """Whether more is waiting for it."""
         return self._lanes[lane].is_wanted
 
+    def busy_s(self, lane: Lane) -> float:
+        """Since what runs there began."""
+        return time.perf_counter() - self._lanes[lane].began_s
+
 
 class _LaneThread:
     """A thread that works off what is asked of it, in order; it ends with the program."""
@@ -63,6 +71,7 @@ class _LaneThread:
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._turn = trio.Lock()
+        self.began_s = 0.0
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
     @property
@@ -79,6 +88,7 @@ class _LaneThread:
             context = contextvars.copy_context()
 
             def job() -> None:
+                self.began_s = time.perf_counter()
                 result = outcome.capture(context.run, function)
                 token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 

@@ -15,12 +15,14 @@ Credit that comes back is also all that a sender knows of its reader, and often 
 
 from __future__ import annotations
 
+import operator
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
 import trio
 
+from gossamer.p2p.buffers import Data
 from gossamer.p2p.errors import MalformedMessage, ProtocolUnsupported
 from gossamer.p2p.patience import renew
 
@@ -92,7 +94,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._window_bytes = window_bytes
         self._granted = window_bytes  # bytes the other side may still send
         self._consumed = 0  # bytes read here that were not granted again yet
-        self._unread: deque[bytes] = deque()
+        self._unread: deque[Data] = deque()
         self._receiving = False
         self._eof_received = False
         self._readable = trio.lowlevel.ParkingLot()
@@ -235,11 +237,8 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
         How long to wait is the caller's business, for an answer to what was proposed as for anything else.
         """
-        if max_bytes is not None:
-            if not isinstance(max_bytes, int):
-                raise TypeError("max_bytes must be an integer or None")
-            if max_bytes < 1:
-                raise ValueError("max_bytes must be at least 1")
+        if max_bytes is not None and operator.index(max_bytes) < 1:
+            raise ValueError("max_bytes must be at least 1")
         with _Exclusive(self, "_receiving", "another task is receiving"):
             self._check_open(broken=False)
             if self._unread or self._eof_received:
@@ -257,17 +256,32 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._check_open(broken=False)
         return self._take(max_bytes) if self._unread and not self._receiving else b""
 
+    async def receive_into(self, room: memoryview) -> int:
+        """As ``receive_some``, but as much as is there and fits; returns how much. A checkpoint only where it waits."""
+        first = self.receive_now(1) or await self.receive_some(1)
+        room[: len(first)], filled = first, len(first)
+        while self._unread and filled < len(room):
+            piece = self._next(len(room) - filled)
+            room[filled : filled + len(piece)] = piece
+            filled += len(piece)
+        self._grant_again(filled - len(first))
+        return filled
+
     @property
     def unread(self) -> bool:
         """Whether there is anything to read already."""
         return bool(self._unread)
 
     def _take(self, max_bytes: int | None) -> bytes:
+        chunk = bytes(self._next(max_bytes))
+        self._grant_again(len(chunk))
+        return chunk
+
+    def _next(self, max_bytes: int | None) -> Data:
         chunk = self._unread.popleft()
         if max_bytes is not None and len(chunk) > max_bytes:
             self._unread.appendleft(chunk[max_bytes:])
             chunk = chunk[:max_bytes]
-        self._grant_again(len(chunk))
         return chunk
 
     def _grant_again(self, count: int) -> None:
@@ -321,17 +335,17 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._granted -= count
         return self._granted >= 0
 
-    def deliver(self, payload: bytes) -> None:
+    def deliver(self, payload: Data) -> None:
         """Bytes arrived; they were accounted for before."""
         if not self.agreed:
-            payload = self._after_answer(payload)
+            payload = self._after_answer(bytes(payload))
         if payload and not self._eof_received:
             unread = self._unread
             if unread and len(unread[-1]) + len(payload) <= JOINED_BYTES_MAX:
-                unread[-1] += payload
+                unread[-1] = b"".join((unread[-1], payload))
             else:
                 unread.append(payload)
-            if self._receiving:
+            if self._readable:
                 self._readable.unpark_all()
 
     def deliver_eof(self) -> None:

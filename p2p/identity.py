@@ -28,6 +28,8 @@ from gossamer.p2p.transport import PeerId
 _PEER_ID_PREFIX = bytes([0x00, 0x24, 0x08, 0x01, 0x12, 0x20])
 IDS_REMEMBERED = 1 << 12
 """Base58 is slow, and the same ids are named again and again."""
+SIGNATURES_REMEMBERED, REMEMBERED_BYTES_MAX = 1 << 11, 1 << 11
+"""A contribution to a merge comes in its offer, in the plan and in the record."""
 
 
 class Signer(Protocol):
@@ -114,12 +116,19 @@ class Identity:
 
     def verify(self, peer: PeerId, purpose: str, payload: bytes, signature: bytes) -> bool:
         """Whether ``signature`` is ``peer``'s over ``payload``; False for malformed ids and signatures too."""
-        try:
-            public_key = Ed25519PublicKey.from_public_bytes(public_key_of(peer))
-            public_key.verify(signature, _signed_bytes(purpose, payload))
-        except (InvalidSignature, ValueError):
-            return False
-        return True
+        verified = _verified_lately if len(payload) <= REMEMBERED_BYTES_MAX else _verified
+        return verified(peer, _signed_bytes(purpose, payload), signature)
+
+
+def _verified(peer: PeerId, signed: bytes, signature: bytes) -> bool:
+    try:
+        Ed25519PublicKey.from_public_bytes(public_key_of(peer)).verify(signature, signed)
+    except (InvalidSignature, ValueError):
+        return False
+    return True
+
+
+_verified_lately = functools.lru_cache(maxsize=SIGNATURES_REMEMBERED)(_verified)
 
 
 def peer_id_of(public_key: bytes) -> PeerId:
@@ -127,6 +136,7 @@ def peer_id_of(public_key: bytes) -> PeerId:
     return PeerId(base58.b58encode(_PEER_ID_PREFIX + public_key).decode())
 
 
+@functools.lru_cache(maxsize=IDS_REMEMBERED)
 def public_key_of(peer: PeerId) -> bytes:
     """The 32-byte Ed25519 public key inside ``peer``. Raises ValueError when it is not such an id.
 

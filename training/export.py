@@ -9,7 +9,7 @@ Relies on: the safetensors library for the layout of the bytes. Nothing here can
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Literal
@@ -19,11 +19,15 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
+from gossamer.p2p.buffers import Data
 from gossamer.p2p.errors import GossamerError
+from gossamer.training.codecs.codec import memory_of
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.reused_memory import room_for
 from gossamer.training.run_spec import RunSpec, SpecError, parse_run_spec, spec_as_toml
 
 HEADER_BYTES_MAX = 16 << 20
+PART_VALUES = 1 << 22
 
 ExportType = Literal["fp32", "bf16", "fp16"]
 _DTYPES: dict[ExportType, torch.dtype] = {
@@ -82,19 +86,21 @@ def load_exported(data: bytes, layout: ParameterLayout) -> Exported:
     return Exported(spec, values, metadata)
 
 
-def room_for_safetensors(
-    vectors: Mapping[str, Tensor], metadata: Mapping[str, str]
-) -> tuple[memoryview, list[Tensor]]:
-    """The safetensors bytes of flat fp32 ``vectors`` but for their values, and where in them each vector is to go."""
+def safetensors_parts(vectors: dict[str, Tensor], metadata: Mapping[str, str]) -> Iterator[Data]:
+    """The safetensors bytes of flat fp32 ``vectors``. Each part is a copy, which the next one takes the place of.
+
+    What was read is taken out of ``vectors``, so that its memory is free for a merge while the rest is written.
+    """
     entries: dict[str, object] = {"__metadata__": dict(metadata)}
     ends = [0, *accumulate(vector.nbytes for vector in vectors.values())]
     for (name, vector), place in zip(vectors.items(), pairwise(ends), strict=True):
         entries[name] = {"dtype": "F32", "shape": [len(vector)], "data_offsets": place}
-    header = _framed(json.dumps(entries))
-    memory = torch.empty(len(header) + ends[-1], dtype=torch.uint8)
-    memory[: len(header)] = torch.frombuffer(bytearray(header), dtype=torch.uint8)
-    places = [memory[len(header) + start : len(header) + stop] for start, stop in pairwise(ends)]
-    return memory.numpy().data, [place.view(torch.float32) for place in places]
+    yield _framed(json.dumps(entries))
+    room = room_for(min(PART_VALUES, max(map(len, vectors.values()))))
+    for vector in map(vectors.pop, list(vectors)):
+        for start in range(0, len(vector), PART_VALUES):
+            part = vector[start : start + PART_VALUES]
+            yield memory_of(room[: len(part)].copy_(part))
 
 
 def _framed(header: str) -> bytes:

@@ -88,9 +88,14 @@ WIDE int nf2_encode(const float *values, int64_t count, float small, float large
         weight += (float)here * small_square;
         float scale = product / weight * largest;
         scales[start / BLOCK] = scale < scale_max ? scale : scale_max;
-        uint8_t *to = packed + start / 4;
-        for (int i = 0; i < (here + 3) / 4; i++)
-            to[i] = (uint8_t)(codes[4 * i] | codes[4 * i + 1] << 2 | codes[4 * i + 2] << 4 | codes[4 * i + 3] << 6);
+        uint8_t quads[BLOCK / 4];
+        for (int i = 0; i < BLOCK / 4; i++) {
+            uint32_t four;
+            memcpy(&four, codes + 4 * i, sizeof four);
+            quads[i] = (uint8_t)(four | four >> 6 | four >> 12 | four >> 18);
+        }
+        if (here == BLOCK) memcpy(packed + start / 4, quads, sizeof quads);
+        else memcpy(packed + start / 4, quads, (size_t)(here + 3) / 4);
     }
     return 1;
 }
@@ -149,38 +154,59 @@ INLINE void decode(const struct input *from, int64_t start, int64_t count, int e
     }
 }
 
+/* Whole blocks of NF2, whose codes are a size and a sign: sixteen at a time, without the table. */
+INLINE void decode_signed(const struct input *from, int64_t start, int64_t count, float *restrict values) {
+    static const uint32_t places[LANES] = {1u << 0,  1u << 2,  1u << 4,  1u << 6,  1u << 8,  1u << 10, 1u << 12, 1u << 14,
+                                           1u << 16, 1u << 18, 1u << 20, 1u << 22, 1u << 24, 1u << 26, 1u << 28, 1u << 30};
+    for (int64_t at = 0; at < count; at += BLOCK) {
+        float scale = from->scales[(start + at) / BLOCK];
+        uint32_t small = bits_of(from->levels[0] * scale), to_large = small ^ bits_of(from->levels[4] * scale);
+        const uint8_t *packed = from->packed + (start + at) / 4;
+        for (int word = 0; word < BLOCK / LANES; word++) {
+            uint32_t codes;
+            memcpy(&codes, packed + 4 * word, sizeof codes);
+#pragma GCC unroll 2
+            for (int i = 0; i < LANES; i++) {
+                uint32_t is_large = -(uint32_t)((codes & places[i]) != 0);
+                uint32_t is_negative = -(uint32_t)((codes & places[i] << 1) != 0);
+                uint32_t bits = small ^ (to_large & is_large) ^ (~SIGNLESS & is_negative);
+                memcpy(values + at + word * LANES + i, &bits, sizeof bits);
+            }
+        }
+    }
+}
+
 /* `start` is where a block begins. */
 INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, float *values) {
-    if (from->each == 4) decode(from, start, count, 4, values);
+    if (from->each == 4 && count % BLOCK == 0) decode_signed(from, start, count, values);
+    else if (from->each == 4) decode(from, start, count, 4, values);
     else decode(from, start, count, 2, values);
 }
 
 WIDE void unpack(const struct input *from, int64_t count, float *values) { unpack_at(from, 0, count, values); }
 
-/* Values from `start` on, which is where a stretch begins: in `room` where they are packed. */
+/* Values from `start` on, which is where a block begins: in `room` where they are packed. */
 INLINE const float *read_at(const struct input *from, int64_t start, int here, float *room) {
     if (from->values) return from->values + start;
     unpack_at(from, start, here, room);
     return room;
 }
 
-/* `sums`: of so many values that they stay in registers. */
-INLINE void average_of(const float *const *inputs, const double *weights, int inputs_count, double weight_sum, int at,
-                       int here, float *out) {
-    double sums[LANES] = {0.0};
-    for (int input = 0; input < inputs_count; input++) {
-        const float *from = inputs[input] + at;
-        double weight = weights[input];
-#pragma GCC unroll 16
-        for (int i = 0; i < here; i++) sums[i] += (double)from[i] * weight;
-    }
-    for (int i = 0; i < here; i++) out[at + i] = (float)(sums[i] / weight_sum);
+/* Of one stretch. */
+INLINE void average_of(const float *const *inputs, const double *weights, int inputs_count, double weight_sum, int here,
+                       float *out) {
+    double sums[STRETCH];
+    for (int i = 0; i < here; i++) sums[i] = 0.0 + (double)inputs[0][i] * weights[0];
+    for (int input = 1; input < inputs_count; input++)
+        for (int i = 0; i < here; i++) sums[i] += (double)inputs[input][i] * weights[input];
+    for (int i = 0; i < here; i++) out[i] = (float)(sums[i] / weight_sum);
 }
 
 INLINE double product(const float *left, const float *right, int count) {
     float sums[2 * LANES] = {0.0f};
     int i = 0;
     for (; i + 2 * LANES <= count; i += 2 * LANES)
+#pragma GCC unroll 4
         for (int lane = 0; lane < 2 * LANES; lane++) sums[lane] += left[i + lane] * right[i + lane];
     for (; i < count; i++) sums[0] += left[i] * right[i];
     double sum = 0.0;
@@ -236,12 +262,10 @@ WIDE double average(const struct input *inputs, const double *weights, const flo
                     double weight_sum, int64_t count, float *rooms, const float **places, float *out, double *along) {
     double square = 0.0;
     for (int64_t start = 0; start < count; start += STRETCH) {
-        int here = at_most(count - start, STRETCH), whole = here - here % LANES;
+        int here = at_most(count - start, STRETCH);
         for (int input = 0; input < inputs_count; input++)
             places[input] = read_at(inputs + input, start, here, rooms + (int64_t)input * STRETCH);
-        for (int at = 0; at < whole; at += LANES)
-            average_of(places, weights, inputs_count, weight_sum, at, LANES, out + start);
-        average_of(places, weights, inputs_count, weight_sum, whole, here - whole, out + start);
+        average_of(places, weights, inputs_count, weight_sum, here, out + start);
         if (!factors) continue;
         float total[STRETCH] = {0.0f};
         for (int input = 0; input < inputs_count; input++)
@@ -252,20 +276,35 @@ WIDE double average(const struct input *inputs, const double *weights, const flo
     return square;
 }
 
-/* With eta the rate: `rest` is 1 - eta, `pull` eta mu. */
+/* The next anchor, and in `kept` the next momentum. With eta the rate: `rest` is 1 - eta, `pull` eta mu. */
+INLINE float stepped(float parent, float way, float momentum, float memory, float rest, float pull, float *kept) {
+    float mean = parent - way;
+    float moved = parent - mean;
+    *kept = momentum * memory + moved;
+    return moved * rest - *kept * pull + mean;
+}
+
 WIDE void nesterov(const float *parent, const struct input *delta, const float *momentum, int64_t count, float memory,
                    float rest, float pull, float *next_parent, float *next_momentum) {
     float room[STRETCH];
     for (int64_t start = 0; start < count; start += STRETCH) {
         int here = at_most(count - start, STRETCH);
         const float *way = read_at(delta, start, here, room);
-        for (int i = 0; i < here; i++) {
-            float mean = parent[start + i] - way[i];
-            float moved = parent[start + i] - mean;
-            float kept = momentum[start + i] * memory + moved;
-            next_momentum[start + i] = kept;
-            next_parent[start + i] = moved * rest - kept * pull + mean;
-        }
+        for (int64_t i = 0, at = start; i < here; i++, at++)
+            next_parent[at] = stepped(parent[at], way[i], momentum[at], memory, rest, pull, next_momentum + at);
+    }
+}
+
+/* Live weights are put on the anchor that `nesterov` would come to, with what they have beyond `base` without `less`. */
+WIDE void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float memory,
+                 float rest, float pull, const float *base, const struct input *less, float *restrict live) {
+    float room[BLOCK], room_less[BLOCK] = {0.0f}, kept;
+    for (int64_t start = 0; start < count; start += BLOCK) {
+        int here = at_most(count - start, BLOCK);
+        const float *way = read_at(delta, start, here, room);
+        const float *off = less ? read_at(less, start, here, room_less) : room_less;
+        for (int64_t i = 0, at = start; i < here; i++, at++)
+            live[at] = live[at] - (base[at] - off[i]) + stepped(parent[at], way[i], momentum[at], memory, rest, pull, &kept);
     }
 }
 

@@ -46,6 +46,7 @@ _ARGUMENTS = {
     "unpack": (_INPUTS, _COUNT, _MEMORY),
     "average": (_INPUTS, _MEMORY, _MEMORY, ctypes.c_int, _DOUBLE, _COUNT, *[_MEMORY] * 4),
     "nesterov": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _MEMORY),
+    "rebase": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _INPUTS, _MEMORY),
     "moments": (_MEMORY, _INPUTS, _COUNT, _COUNT, _FLOAT, _MEMORY),
     "subtract": (_MEMORY, _INPUTS, _COUNT, _MEMORY),
     "squares": (_INPUTS, _COUNT, _MEMORY),
@@ -63,14 +64,12 @@ class Packed:
     codes: Tensor
     levels: Tensor
     count: int
+    start: int = 0
+    """How many are left out before them: whole blocks."""
 
     def part(self, at: slice) -> Packed:
         """Some of them, from the beginning of a block on."""
-        each = self.levels.numel() // 256
-        codes = self.codes[at.start // each : -(-at.stop // each)]
-        return Packed(
-            self.scales[at.start // BLOCK : -(-at.stop // BLOCK)], codes, self.levels, at.stop - at.start
-        )
+        return Packed(self.scales, self.codes, self.levels, at.stop - at.start, self.start + at.start)
 
     def unpacked(self) -> Tensor:
         """The values themselves."""
@@ -82,7 +81,7 @@ class Packed:
     def squares(self) -> Tensor:
         """Of each block, the sum of the squares of its values, in fp64."""
         assert _library is not None
-        sums = torch.empty(len(self.scales), dtype=torch.float64)
+        sums = torch.empty(-(-self.count // BLOCK), dtype=torch.float64)
         _library.squares(_input(self), self.count, sums.data_ptr())
         return sums
 
@@ -132,11 +131,11 @@ def available() -> bool:
 
 def encode(kernel: str, values: Tensor, *constants: float, size_bytes: int) -> bytes | None:
     """The scales of all blocks and then the codes, ``size_bytes`` in all; None where a value is not finite."""
-    values, out = values.contiguous(), torch.empty(size_bytes, dtype=torch.uint8)
-    scales = out.data_ptr()
+    values, out = values.contiguous(), ctypes.create_string_buffer(size_bytes)
+    scales = ctypes.addressof(out)
     packed = scales + 4 * -(-len(values) // BLOCK)
     finite = getattr(_library, kernel)(values.data_ptr(), len(values), *constants, scales, packed)
-    return out.numpy().tobytes() if finite else None
+    return out.raw if finite else None
 
 
 def average(
@@ -167,21 +166,39 @@ def average(
     return out, list(along), square
 
 
-def nesterov(
-    parent: Tensor, delta: Values, momentum: Tensor, *, rate: float, memory: float, out: tuple[Tensor, Tensor]
-) -> None:
-    """As ``outer_steps.nesterov`` does with the average that is ``parent - delta``; writes both results to ``out``."""
-    parent, momentum = parent.contiguous(), momentum.contiguous()
-    constants = memory, 1.0 - rate, rate * memory
+@dataclass(frozen=True, slots=True, eq=False)
+class OuterStep:
+    """What ``outer_steps.nesterov`` is given, with the average that is ``parent - delta``; contiguous all."""
+
+    parent: Tensor
+    delta: Values
+    momentum: Tensor
+    rate: float
+    memory: float
+
+    def __len__(self) -> int:
+        return self.parent.numel()
+
+
+def nesterov(step: OuterStep, anchor: Tensor, momentum: Tensor) -> None:
+    """Write what ``step`` comes to."""
     assert _library is not None
-    _library.nesterov(
-        parent.data_ptr(),
-        _input(delta),
-        momentum.data_ptr(),
-        len(parent),
-        *constants,
-        *[values.data_ptr() for values in out],
+    _library.nesterov(*_arguments(step), anchor.data_ptr(), momentum.data_ptr())
+
+
+def rebase(live: Tensor, step: OuterStep, base: Tensor, less: Values | None) -> None:
+    """``live <- live - (base - less) +`` the anchor that ``step`` comes to."""
+    assert _library is not None
+    assert live.numel() == base.numel() == len(step)
+    _library.rebase(
+        *_arguments(step), base.data_ptr(), None if less is None else _input(less), live.data_ptr()
     )
+
+
+def _arguments(step: OuterStep) -> tuple[object, ...]:
+    assert all(values.is_contiguous() for values in (step.parent, step.momentum))
+    constants = step.memory, 1.0 - step.rate, step.rate * step.memory
+    return step.parent.data_ptr(), _input(step.delta), step.momentum.data_ptr(), len(step), *constants
 
 
 def moments(values: Tensor, less: Values | None, at: slice, about: float) -> tuple[float, float, float]:
@@ -213,7 +230,9 @@ def _input(values: Values) -> _Input:
     """Whoever calls keeps ``values`` until the kernel is done."""
     if isinstance(values, Packed):
         each = values.levels.numel() // 256
-        places = [part.data_ptr() for part in (values.scales, values.codes, values.levels)]
-        return _Input(None, *places, each)
+        scales = values.scales.data_ptr() + 4 * (values.start // BLOCK)
+        return _Input(
+            None, scales, values.codes.data_ptr() + values.start // each, values.levels.data_ptr(), each
+        )
     assert values.is_contiguous()
     return _Input(values.data_ptr(), None, None, None, 0)

@@ -8,16 +8,21 @@ and what ``reading`` and ``snapshot`` return, which may run beside the others.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
+from gossamer.p2p.buffers import Data
 from gossamer.training.codecs.codec import all_finite
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.rebasing import Anchor, Origin
 from gossamer.training.run_spec import RunSpec
+
+Snapshot = Iterable[Data]
+"""A saved state, to be read once, part by part; each is good until the next one is asked for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +78,7 @@ class Learner(Protocol):
     def write(self, values: Tensor) -> None:
         """Replace the live weights. Raises ValueError unless every element is finite."""
 
-    def rebase(self, start: int, anchor: Tensor, base: Tensor | None) -> None:
+    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
         """Put the live weights from ``start`` on onto ``anchor``, as many as it has, and what they have beyond ``base``
         on top; None: nothing. All are finite."""
 
@@ -83,8 +88,8 @@ class Learner(Protocol):
     def save(self) -> bytes:
         """Everything needed to go on."""
 
-    def snapshot(self) -> Callable[[], bytes | memoryview]:
-        """The same as of now, for whoever calls what is returned: beside training, too."""
+    def snapshot(self) -> Snapshot:
+        """The same as of now, for whoever reads it: beside training, too."""
 
     def load(self, data: bytes) -> None:
         """Go on from what ``save`` returned. Raises CheckpointError, and changes nothing, unless all of it is sound."""

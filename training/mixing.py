@@ -128,7 +128,7 @@ def mix_measured(rule: MixingRuleName, own: Measured, *others: Measured) -> MixR
     return MixResult(values, ratio_before / measured, ratio_after / measured, gain_max)
 
 
-def decoded(codec: Codec, data: bytes, count: int) -> Tensor | Refused:
+def decoded(codec: Codec, data: bytes | memoryview, count: int) -> Tensor | Refused:
     """The values that a peer sent, finite all of them, or what is wrong with its bytes."""
     try:
         return codec.decode(data, count)
@@ -211,10 +211,12 @@ class Tally:
 
     def add(self, start: int, values: Tensor, less: Values | None = None) -> None:
         """Count the ``values`` that begin at ``start``, without ``less`` of each where there is any."""
+        count = len(values)
+        chunk = max(count, 1) if kernels.available() else CHUNK  # The kernel takes its own partial sums.
         for span, parts in zip(self._spans, self._parts, strict=True):
-            first, last = max(span.start - start, 0), min(span.stop - start, len(values))
-            for at in range(first, last, CHUNK):
-                part, square_less = _part(values, less, slice(at, min(at + CHUNK, last)))
+            first, last = max(span.start - start, 0), min(span.stop - start, count)
+            for at in range(first, last, chunk):
+                part, square_less = _part(values, less, slice(at, min(at + chunk, last)))
                 parts.append(part)
                 self.square_less += square_less
 

@@ -4,26 +4,27 @@ Owns the state of a Nesterov outer step, anchor and momentum, as bytes that are 
 state to the next by an update: the members' average pseudo-gradient, in a codec. Everybody decodes the same bytes and
 takes the same step, so states stay equal bit for bit however much the codec leaves out. What it leaves out is not lost:
 a member keeps it in its live weights, as a distance from the anchor of which the next contribution tells again, and an
-owner adds it to its next sum (``training.codecs.feedback``).
+owner adds it to its next sum (``training.piece_sums``).
 
 Relies on: ``training.outer_steps`` for the step. Never knows who the members are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import cached_property
+import threading
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
+from gossamer.p2p.buffers import Data
 from gossamer.training import kernels
-from gossamer.training.codecs.codec import BlockCodec, bytes_of
-from gossamer.training.codecs.feedback import Told, encode_with
+from gossamer.training.codecs.codec import BlockCodec, bytes_of, memory_of
 from gossamer.training.codecs.named import UPDATE_WIRES
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.kernels import Values, plain
+from gossamer.training.codecs.stretches import Encoded, stretches
+from gossamer.training.kernels import OuterStep, Values, plain
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.mixing import Refused, decoded
 from gossamer.training.outer_steps import nesterov
@@ -52,22 +53,113 @@ class OuterState:
         memory = room_for(2 * count)
         return cls(memory[:count], memory[count:], memory=memory)
 
+    def become(self, step: OuterStep) -> OuterState:
+        """Fill this room with what ``step`` comes to."""
+        if kernels.available():
+            kernels.nesterov(step, self.anchor, self.momentum)
+            return self
+        delta = plain(step.delta)
+        for start in range(0, len(delta), CHUNK):
+            at = slice(start, start + CHUNK)
+            self.anchor[at], self.momentum[at] = nesterov(
+                step.parent[at],
+                step.parent[at] - delta[at],
+                step.momentum[at],
+                rate=step.rate,
+                memory=step.memory,
+            )
+        return self
 
-@dataclass(frozen=True, eq=False)
+    def anchor_at(self, at: slice) -> Tensor:
+        """A stretch of its anchor."""
+        return self.anchor[at]
+
+    def part(self, at: slice) -> OuterState:
+        """Some of its values: a view."""
+        return OuterState(self.anchor[at], self.momentum[at], self.passed)
+
+    def parts(self) -> Iterator[tuple[slice, OuterState]]:
+        """All of them, a stretch at a time."""
+        return ((at, self.part(at)) for at in stretches(len(self.anchor)))
+
+    def whole(self) -> OuterState:
+        """Itself."""
+        return self
+
+
+class NextState:
+    """The state that ``update`` leads to from ``before``, which takes no memory until it is wanted whole.
+
+    It can be hashed, judged and put under the live weights without that. Once it is whole it lets go of ``before``, so
+    a model goes from one state to the next with a piece to spare. May be used by several threads.
+    """
+
+    def __init__(self, updates: Updates, before: OuterState, update: Encoded) -> None:
+        self._updates = updates
+        self._known: OuterState | tuple[OuterState, Encoded] = before, update
+        self._working = threading.Lock()
+
+    def parts(self) -> Iterator[tuple[slice, OuterState]]:
+        """A stretch at a time, each good until the next is asked for. Raises ValueError as the update's bytes do."""
+        if isinstance(known := self._known, OuterState):
+            yield from known.parts()
+            return
+        before, update = known
+        room = None
+        for at, part in before.parts():
+            if room is None or len(room.anchor) != len(part.anchor):
+                room = OuterState.empty(len(part.anchor))
+            room.become(self._updates.step(part, update.part(at)))
+            yield at, room
+
+    def anchor_at(self, at: slice) -> Tensor | OuterStep:
+        """A stretch of its anchor, or the step that leads there."""
+        if isinstance(known := self._known, OuterState):
+            return known.anchor[at]
+        before, update = known
+        return self._updates.step(before.part(at), update.part(at))
+
+    def whole(self) -> OuterState:
+        """In memory of its own."""
+        with self._working:
+            if not isinstance(self._known, OuterState):
+                before, update = self._known
+                after = OuterState.empty(len(before.anchor))
+                for at, part in before.parts():
+                    after.part(at).become(self._updates.step(part, update.part(at)))
+                self._known = after
+            return self._known
+
+
+@dataclass(frozen=True, slots=True, eq=False)
 class WholeState:
     """The state of a whole model, piece by piece, in the memory of the shards that hold it."""
 
-    parts: tuple[OuterState, ...]
+    pieces: tuple[OuterState | NextState, ...]
+    passed: float = 0.0
+    """As of an OuterState."""
 
     @classmethod
     def at_rest(cls, parts: Sequence[Tensor]) -> WholeState:
         """That of weights which no merge has moved yet."""
-        return cls(tuple(OuterState(part, torch.zeros_like(part)) for part in parts))
+        pieces = tuple(OuterState.empty(len(part)) for part in parts)
+        for piece, part in zip(pieces, parts, strict=True):
+            piece.anchor.copy_(part)
+            piece.momentum.zero_()
+        return cls(pieces)
 
-    @cached_property
+    def piece(self, number: int) -> OuterState:
+        """One of them, worked out if it was not: no work for an event loop."""
+        return replace(self.pieces[number].whole(), passed=self.passed)
+
+    def anchors(self) -> list[Tensor]:
+        """Those of all pieces, worked out likewise."""
+        return [piece.whole().anchor for piece in self.pieces]
+
+    @property
     def anchor(self) -> Tensor:
-        """Flat weights of the whole model: a copy, as large as all parts, which is made when it is asked for."""
-        return torch.cat([part.anchor for part in self.parts])
+        """Flat weights of the whole model: a copy, as large as all pieces."""
+        return torch.cat(self.anchors())
 
 
 def updates_of(spec: OuterSpec) -> Updates | None:
@@ -98,10 +190,10 @@ def encode_state(state: OuterState) -> bytes | memoryview:
     """A state as bytes: those that it lies in, where it lies in one stretch."""
     if state.memory is None:
         return bytes_of(state.anchor, state.momentum)
-    return state.memory.view(torch.uint8).numpy().data
+    return memory_of(state.memory)
 
 
-def decode_state(data: bytes, count: int) -> OuterState | Refused:
+def decode_state(data: Data, count: int) -> OuterState | Refused:
     """A state, or weights alone, which are a state at rest; or what is wrong with the bytes."""
     at_rest = len(data) == FP32.size_bytes(count)
     values = decoded(FP32, data, count if at_rest else 2 * count)
@@ -122,42 +214,16 @@ class Updates:
     memory: float
     warmup: float = 0.0
 
-    def encode(self, delta: Tensor) -> bytes:
-        """A member's pseudo-gradient. Raises NotFinite."""
-        return self.codec.encode(delta)
-
-    def encode_sum(self, average: Tensor, owed: Tensor, *, out: Tensor | None = None) -> Told:
-        """An average pseudo-gradient, with what was owed before. Raises NotFinite.
-
-        ``out``: where what is owed then is written."""
-        return encode_with(self.codec, average, owed, out=out)
-
     def decode(self, data: bytes, count: int) -> Tensor | Refused:
-        """What ``encode`` made, or what is wrong with it."""
+        """The values of an update, or what is wrong with it."""
         return decoded(self.codec, data, count)
 
     def apply(self, state: OuterState, delta: Values) -> OuterState:
         """The state after the members' average pseudo-gradient, at a point that its caller knows."""
-        count = len(state.anchor)
-        after = OuterState.empty(count)
-        self.step(state, slice(0, count), delta, after)
-        return after
+        return OuterState.empty(len(state.anchor)).become(self.step(state, delta))
 
-    def step(self, before: OuterState, at: slice, delta: Values, after: OuterState) -> None:
-        """The same for the values at ``at``, of which ``delta`` are the pseudo-gradients: written to ``after``."""
+    def step(self, before: OuterState, delta: Values) -> OuterStep:
+        """The same, not yet worked out."""
         grown = min(1.0, before.passed / self.warmup) if self.warmup else 1.0
         rate, memory = 1.0 + (self.rate - 1.0) * grown, self.memory * grown
-        anchor, momentum = before.anchor[at], before.momentum[at]
-        if kernels.available():
-            out = after.anchor[at], after.momentum[at]
-            kernels.nesterov(anchor, delta, momentum, rate=rate, memory=memory, out=out)
-            return
-        delta = plain(delta)
-        for start in range(0, len(delta), CHUNK):
-            part, to = (
-                slice(start, start + CHUNK),
-                slice(at.start + start, min(at.start + start + CHUNK, at.stop)),
-            )
-            after.anchor[to], after.momentum[to] = nesterov(
-                anchor[part], anchor[part] - delta[part], momentum[part], rate=rate, memory=memory
-            )
+        return OuterStep(before.anchor, delta, before.momentum, rate, memory)

@@ -1,6 +1,6 @@
 """One piece of a merge: what members told of it is judged and summed, and leads from one state to the next.
 
-Pure functions of bytes and flat fp32 CPU tensors. They work a stretch at a time, so that beside what goes in and what
+Functions of bytes and flat fp32 CPU tensors. They work a stretch at a time, so that beside what goes in and what
 comes out hardly any memory is taken, however large the piece. What members told is read twice: each by itself, to be
 judged, then side by side, to be added up.
 """
@@ -8,19 +8,20 @@ judged, then side by side, to be added up.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-import torch
 from torch import Tensor
 
-from gossamer.training.codecs.codec import BlockCodec, all_finite
-from gossamer.training.codecs.stretches import Encoded, joined, stretches
-from gossamer.training.kernels import BLOCK, Values, plain
+from gossamer.p2p.buffers import Data
+from gossamer.training.codecs.codec import BlockCodec, memory_of
+from gossamer.training.codecs.stretches import Encoded, encoded, stretches
+from gossamer.training.kernels import BLOCK, plain, without
 from gossamer.training.merge_math import averaged
 from gossamer.training.mixing import Measured, Moments, Refused, Tally, refusal
-from gossamer.training.outer_state import OuterState, Updates
+from gossamer.training.outer_state import NextState, OuterState, Updates
 from gossamer.training.outliers import Directions, out_of_proportion
 from gossamer.training.reused_memory import room_for
 
@@ -29,7 +30,7 @@ from gossamer.training.reused_memory import room_for
 class Input:
     """What one member told."""
 
-    data: bytes
+    data: Data
     """Its weights, or the way to them from the anchor."""
     weight: int
     beginner: bool
@@ -48,19 +49,45 @@ class Fault:
 class Step:
     """Where an update leads to from the state before it."""
 
-    state: OuterState
+    state: NextState
     sound: bool
     """Whether it is finite, and in proportion to our weights."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Sum:
-    """What the inputs come to where an update says it."""
+    """What inputs come to, in the form that they have."""
 
-    update: bytes
-    owed: Tensor
-    """What the update leaves out."""
-    step: Step
+    data: Data
+    codec: BlockCodec
+    inputs: Sequence[tuple[Encoded, int]]
+    """With their weights: what the codec has left out follows from them, and they are far smaller than that."""
+
+
+class Debt:
+    """What the sums that one owner made of a piece of ``count`` values have left out, which goes into its next one."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._values: Tensor | None = None
+        self._counted: deque[Sum] = deque()
+
+    def add(self, made: Sum) -> None:
+        """That sum, which was made with this debt, is the one that counts. Takes no time."""
+        self._counted.append(made)
+
+    def values(self) -> Tensor | None:
+        """As of now, brought up to date in place; None where nothing was ever left out. For one thread alone."""
+        while self._counted:
+            made = self._counted.popleft()
+            if self._values is None:
+                self._values = room_for(self._count).zero_()
+            told = Encoded(made.codec, made.data, self._count)
+            for at in stretches(self._count):
+                average = averaged([(one.part(at), weight) for one, weight in made.inputs]).values
+                owed = self._values[at]
+                without(owed.add_(average), told.part(at), out=owed)
+        return self._values
 
 
 class Summing:
@@ -143,73 +170,48 @@ class Summing:
         """Their weighted average, a stretch at a time. ``fault`` is known to the end only once all were taken."""
         directions = Directions(self._norms if self._compared else [])
         for at in stretches(self._count):
-            parts = [(self._told[number].part(at), each.weight) for number, each in enumerate(self._inputs)]
+            parts = [(told.part(at), weight) for told, weight in self._weighted()]
             average = averaged(parts, directions.factors)
             directions.add(average)
             yield at, average.values
         self.fault = next((Fault(*one) for one in directions.opposed().items()), None)
 
+    def _weighted(self) -> list[tuple[Encoded, int]]:
+        return [(self._told[number], each.weight) for number, each in enumerate(self._inputs)]
 
-def summed(summing: Summing) -> Tensor | Fault:
-    """The average of weights."""
-    if summing.fault is not None:
-        return summing.fault
-    average = torch.cat([values for _, values in summing.averages()])
-    return summing.fault or average
-
-
-def stepped(
-    summing: Summing, updates: Updates, before: OuterState, owed: Tensor | None, *, beginner: bool
-) -> Sum | Fault:
-    """The update that says the average and what was ``owed`` before, and where it leads to."""
-    if summing.fault is not None:
-        return summing.fault
-    count = len(before.anchor)
-    data: list[bytes] = []
-    still_owed = room_for(count)
-    following = _Following(updates, before, summing.measure)
-    for at, average in summing.averages():
-        owed_here = torch.zeros_like(average) if owed is None else owed[at]
-        told = updates.encode_sum(average, owed_here, out=still_owed[at])
-        data.append(told.data)
-        following.take(at, told.values)
-    if summing.fault is not None:
-        return summing.fault
-    return Sum(joined(updates.codec, data, count), still_owed, following.step(beginner=beginner))
+    def sum(self, owed: Tensor | None) -> Sum | Fault:
+        """The average; where it is one of ways, together with what was ``owed`` before."""
+        if self.fault is not None:
+            return self.fault
+        due = self.averages()
+        if self._anchor is not None:
+            # Where nothing is owed 0 is added all the same, which makes 0 of -0: owners must come to the same bytes.
+            due = ((at, values.add_(0.0 if owed is None else owed[at])) for at, values in due)
+        data = encoded(self._codec, due, self._count)
+        return self.fault or Sum(data, self._codec, self._weighted())
 
 
 def followed(
-    updates: Updates, before: OuterState, update: bytes, measure: Measured, *, beginner: bool
+    updates: Updates,
+    before: OuterState,
+    update: Data,
+    measure: Measured,
+    *,
+    beginner: bool,
+    show: Callable[[int, memoryview], None],
 ) -> Step | Refused:
-    """Where somebody's update leads to, or what is wrong with its bytes."""
-    count, following = len(before.anchor), _Following(updates, before, measure)
+    """Where an update leads to, or what is wrong with its bytes.
+
+    ``show(start, data)`` is given the bytes of that state part by part, while they are in the cache.
+    """
+    count, tally = len(before.anchor), Tally(measure.spans)
     try:
-        told = Encoded(updates.codec, update, count)
-        for at in stretches(count):
-            following.take(at, told.part(at))
+        state = NextState(updates, before, Encoded(updates.codec, update, count))
+        for at, part in state.parts():
+            tally.add(at.start, part.anchor)
+            show(4 * at.start, memory_of(part.anchor))
+            show(4 * (count + at.start), memory_of(part.momentum))
     except ValueError as error:
         return refusal(error)
-    return following.step(beginner=beginner)
-
-
-class _Following:
-    """The state after an update that comes a stretch at a time."""
-
-    def __init__(self, updates: Updates, before: OuterState, measure: Measured) -> None:
-        self._updates = updates
-        self._before = before
-        self._measure = measure
-        self._tally = Tally(measure.spans)
-        self._after = OuterState.empty(len(before.anchor))
-        self._finite = True
-
-    def take(self, at: slice, delta: Values) -> None:
-        """Go on by ``delta``."""
-        self._updates.step(self._before, at, delta, self._after)
-        self._tally.add(at.start, self._after.anchor[at])
-        self._finite = self._finite and all_finite(self._after.momentum[at])
-
-    def step(self, *, beginner: bool) -> Step:
-        """All of it."""
-        in_proportion = self._measure.excess(self._tally.moments(), beginner=beginner) is None
-        return Step(self._after, self._finite and in_proportion)
+    # Momentum that is not finite leaves no anchor that is, and such an anchor is out of all proportion.
+    return Step(state, measure.excess(tally.moments(), beginner=beginner) is None)

@@ -77,6 +77,12 @@ class Pieces:
         """The elements of a flat vector that are ``piece``: a view."""
         return values[self.bounds[piece] : self.bounds[piece + 1]]
 
+    def place(self, piece: int) -> tuple[int, slice]:
+        """The fragment that ``piece`` lies in, and where."""
+        fragment = next(number for number, turn in enumerate(self.turns) if piece in turn)
+        start = self.bounds[piece] - self.bounds[self.turns[fragment][0]]
+        return fragment, slice(start, start + self.size(piece))
+
     def join(self, parts: Sequence[Tensor]) -> Tensor:
         """A new flat vector from all pieces in order."""
         assert [len(part) for part in parts] == self.sizes

@@ -6,7 +6,8 @@ of them, so a fragment is read or changed with one copy. Parameters that need no
 Not thread-safe: the caller runs one method at a time. It never waits, never looks at a clock and knows no peers.
 
 Invariants: no non-finite value enters the weights, neither from a gradient nor from a caller. On the CPU, with the
-same number of threads, a trainer loaded from a checkpoint goes on bit for bit as if it had never stopped.
+same number of threads, a trainer loaded from a checkpoint goes on bit for bit as if it had never stopped; for
+large models that holds where no step was taken while it was written (``Trainer.snapshot``).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -29,17 +30,20 @@ from gossamer.p2p.errors import GossamerError
 from gossamer.training.copying import Copying
 from gossamer.training.evaluation import held_out_accuracy, held_out_loss
 from gossamer.training.execution import checkpoint_layers, in_one_shape, in_pieces
-from gossamer.training.export import read_safetensors, room_for_safetensors
+from gossamer.training.export import read_safetensors, safetensors_parts
 from gossamer.training.fit import Fit
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.learner import SliceReport, check_values
+from gossamer.training.learner import SliceReport, Snapshot, check_values
 from gossamer.training.optimizers import build_optimizer, rate_in_run
+from gossamer.training.rebasing import Anchor, Origin, rebase
 from gossamer.training.reused_memory import room_for
 from gossamer.training.run_spec import RunSpec
 from gossamer.training.tasks import Data, Task, build_task
 from gossamer.training.windows import NOT_LEARNED, Batch
 
 CHECKPOINT_FORMAT = "2"
+COPIED_BYTES_MAX = 256 << 20
+"""Of an optimizer's state, for a checkpoint: more would hold a step up, and take the memory of the model twice."""
 
 log = structlog.get_logger()
 
@@ -253,14 +257,10 @@ class Trainer:
         self._before_change()
         self._live.copy_(values)
 
-    def rebase(self, start: int, anchor: Tensor, base: Tensor | None) -> None:
+    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
         """Put the live weights from ``start`` on onto ``anchor``, and what they have beyond ``base`` on top."""
         self._before_change()
-        live = self._live[start : start + len(anchor)]
-        if base is None:
-            live.copy_(anchor)
-        else:
-            live.sub_(base.to(self.device)).add_(anchor.to(self.device))
+        rebase(self._live[start : start + len(anchor)], anchor, base)
 
     def _slot(self, fragment: int | None) -> Tensor:
         return self._live if fragment is None else self.layout.cut(self._live, fragment)
@@ -286,10 +286,14 @@ class Trainer:
 
     def save(self) -> bytes:
         """Everything needed to go on: weights, the optimizer's state and the counters, as safetensors."""
-        return bytes(self.snapshot()())
+        return b"".join(map(bytes, self.snapshot()))
 
-    def snapshot(self) -> Callable[[], memoryview]:
-        """The same as of now, for whoever calls what is returned: beside training, too."""
+    def snapshot(self) -> Snapshot:
+        """The same as of now, for whoever reads it: beside training, too.
+
+        A large state of the optimizer is read where it lies, and may be some steps newer than the weights. It is of
+        running means, and AdamW's squares are read last: they know of every gradient that its means know of.
+        """
         progress = _Progress(
             format=CHECKPOINT_FORMAT,
             run=self._run.hex(),
@@ -298,14 +302,17 @@ class Trainer:
             tokens=self.tokens,
         )
         vectors = self._vectors()
-        data, places = room_for_safetensors(vectors, _as_text(progress))
-        copying = self._begin_copying(zip(places, vectors.values(), strict=True))
+        is_large = sum(vector.nbytes for vector in self._optimizer.state.values()) > COPIED_BYTES_MAX
+        copies = {name: room_for(len(vectors[name])) for name in (["weights"] if is_large else vectors)}
+        copying = self._begin_copying((room, vectors[name]) for name, room in copies.items())
 
-        def finished() -> memoryview:
+        vectors |= copies
+
+        def parts() -> Iterator[bytes | memoryview]:
             copying.finish()
-            return data
+            yield from safetensors_parts(vectors, _as_text(progress))
 
-        return finished
+        return parts()
 
     def load(self, data: bytes) -> None:
         """Go on from what ``save`` returned. Raises CheckpointError, and changes nothing, unless all of it is sound."""

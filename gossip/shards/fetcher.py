@@ -140,7 +140,7 @@ class ShardFetcher:
             job.leave_to(self.kept)
         if not job.missing:
             assert job.hashes is not None, "no chunk is accepted without"
-            return Shard(b"".join(job.chunks), Outline(size=ref.size, chunks=job.hashes), ref)
+            return Shard(job.memory, Outline(size=ref.size, chunks=job.hashes), ref)
         if deadline.cancelled_caught:
             job.failures.append(f"not done after {timeout_s:g} s")
         raise FetchFailed(
@@ -249,7 +249,8 @@ class _Pull:
                 outline_owed = False
             elif self._owed:
                 index = self._owed[0]
-                job.accept_chunk(index, await self._receive_chunk(stream, index), self._peer)
+                await self._receive_chunk(stream, index)
+                job.accept_chunk(index, self._peer)
                 self._owed.popleft()
                 self._fetcher.count_pulled(self._peer, chunk_size(job.ref, index))
             elif job.unasked and self._pacer is not None:
@@ -272,10 +273,9 @@ class _Pull:
             self._refuse(reply)
         raise HolderFailed("stall", "no outline in time")
 
-    async def _receive_chunk(self, stream: FlowStream, index: int) -> bytes:
-        """The chunk that is due, within ``chunk_timeout_s`` of its turn and with no pause above ``chunk_stall_s``."""
+    async def _receive_chunk(self, stream: FlowStream, index: int) -> None:
+        """Put a chunk in its place, within ``chunk_timeout_s`` of its turn, with no pause above ``chunk_stall_s``."""
         size = missing = chunk_size(self._job.ref, index)
-        pieces: list[bytes] = []
         due_s = trio.current_time()
         latest_s = due_s + self._limits.chunk_turn_s
         waiting = True
@@ -286,13 +286,12 @@ class _Pull:
                 self._refuse(reply)
             elif reply.size != size:
                 raise HolderFailed("malformed", f"{reply.size} bytes for a chunk of {size}")
+            place = self._job.place_of(index)
             while missing:
                 renew(scope, self._limits.chunk_stall_s, latest_s=latest_s)
-                piece = stream.receive_now(missing) or await stream.receive_some(missing)
-                if not piece:
+                if not (count := await stream.receive_into(place[size - missing :])):
                     raise StreamBroken(f"the stream ended {missing} bytes early")
-                pieces.append(piece)
-                missing -= len(piece)
+                missing -= count
                 if waiting and size - missing > SIGNS_MAX:
                     waiting = False
                     latest_s = trio.current_time() + self._limits.chunk_timeout_s
@@ -300,7 +299,6 @@ class _Pull:
                     self._leave_if_others_would_do()
         if scope.cancelled_caught:
             raise HolderFailed("stall", f"chunk {index} came too slowly")
-        return b"".join(pieces)
 
     def _leave_if_others_would_do(self) -> None:
         """A holder that serves others first is no fault of its own, and the only one is worth waiting for."""

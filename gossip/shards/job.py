@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from functools import cached_property
 
 import trio
 from blake3 import blake3
 
 from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.shards.kept_chunks import Beginning, BegunChunk, KeptChunks
-from gossamer.gossip.shards.messages import Outline
+from gossamer.gossip.shards.messages import CHUNK_BYTES, Outline
 from gossamer.gossip.shards.outlines import chunk_count, ref_of
+from gossamer.p2p.buffers import Data, buffer_of
 from gossamer.p2p.transport import PeerId
 
 
@@ -34,7 +36,7 @@ class Job:
         self.ref = ref
         self.holders = holders
         self.contested = len(holders) > 1
-        self.chunks = [b""] * chunk_count(ref)
+        self.chunks: list[Data] = [b""] * chunk_count(ref)
         self.hashes: list[bytes] | None = None
         self.unasked = deque(range(len(self.chunks)))
         self.missing = len(self.chunks)
@@ -45,16 +47,30 @@ class Job:
         self._begun: dict[int, BegunChunk] = {}
         self._handed_back = trio.Event()
 
+    @cached_property
+    def memory(self) -> memoryview:
+        """Where the whole shard comes to lie."""
+        return buffer_of(self.ref.size)
+
+    def place_of(self, index: int) -> memoryview:
+        """Where a chunk is to be written, by whoever owes it. It counts once it is accepted."""
+        return self.memory[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES]
+
     def go_on_from(self, beginning: Beginning) -> None:
         """Have what an earlier fetch has left, with the outline that it was checked against."""
-        self.hashes, self.chunks, self._begun = beginning.hashes, beginning.chunks, dict(beginning.begun)
+        self.hashes, self._begun = beginning.hashes, dict(beginning.begun)
+        for index, chunk in enumerate(beginning.chunks):
+            if chunk:
+                self.chunks[index] = place = self.place_of(index)
+                place[:] = chunk
         self.unasked = deque(index for index, chunk in enumerate(self.chunks) if not chunk)
         self.missing = len(self.unasked)
 
     def leave_to(self, kept: KeptChunks) -> None:
         """Keep what is here for the next fetch, if there is anything that it could use."""
         if self.missing and (self._begun or (self.hashes is not None and self.received)):
-            kept.keep(self.ref, self.hashes, self.chunks, self._begun)
+            # Copies, so that no more memory is kept than is counted there.
+            kept.keep(self.ref, self.hashes, list(map(bytes, self.chunks)), self._begun)
 
     @property
     def received(self) -> int:
@@ -84,9 +100,10 @@ class Job:
             raise HolderFailed("hash", "an outline that does not match the shard's root")
         self.hashes = outline.chunks
 
-    def accept_chunk(self, index: int, chunk: bytes, giver: PeerId) -> None:
-        """Keep a chunk from ``giver`` if it matches its hash. Raises HolderFailed."""
+    def accept_chunk(self, index: int, giver: PeerId) -> None:
+        """Keep what ``giver`` has sent to the place of a chunk, if it matches its hash. Raises HolderFailed."""
         self._begun.pop(index, None)
+        chunk = self.place_of(index)
         digest = blake3(chunk).digest()
         if self.hashes is None:
             # A shard of one chunk needs no outline: its only possible outline follows from the chunk.

@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from gossamer.gossip.messages import ShardRef
-
-Data = bytes | memoryview
+from gossamer.gossip.shards.outlines import Source, data_of
+from gossamer.p2p.buffers import Data
 
 VOLATILE_SHARE = 0.5
 """Of the memory for shards, what those may take that are nowhere else; beyond it they go to disk too. More only where
@@ -26,7 +26,7 @@ class ShardMemory:
         self.volatile_bytes_max = int(bytes_max * VOLATILE_SHARE)
         self._copies: OrderedDict[ShardRef, Data] = OrderedDict()
         """Of shards that are on disk, the latest used last."""
-        self._taken: dict[ShardRef, Data] = {}
+        self._taken: dict[ShardRef, Source] = {}
         """Shards that are not on disk."""
         self._bytes_copied = 0
         self.bytes_taken = 0
@@ -37,7 +37,7 @@ class ShardMemory:
         """In all."""
         return self._bytes_copied + self.bytes_taken
 
-    def take(self, ref: ShardRef, data: Data) -> bool:
+    def take(self, ref: ShardRef, data: Source) -> bool:
         """Hold a shard that is not on disk, if there is room for it."""
         if self.bytes_taken + ref.size > self.volatile_bytes_max:
             return False
@@ -61,7 +61,8 @@ class ShardMemory:
         if ref not in self._copies and ref not in self._taken and ref.size <= self._bytes_max * COPY_SHARE:
             self._copies[ref] = data
             self._bytes_copied += ref.size
-        while self._copies and self.bytes_held > self._bytes_max:
+        room = self._bytes_max - min(self.bytes_taken, self._bytes_max * VOLATILE_SHARE)
+        while self._bytes_copied > room:
             oldest, _ = self._copies.popitem(last=False)
             self._bytes_copied -= oldest.size
 
@@ -69,12 +70,11 @@ class ShardMemory:
         """A shard, to be used."""
         if ref in self._copies:
             self._copies.move_to_end(ref)
-            return self._copies[ref]
-        return self._taken.get(ref)
+        return self.at_hand(ref)
 
     def at_hand(self, ref: ShardRef) -> Data | None:
         """The same, but looking does not count as use."""
-        return self._taken.get(ref) or self._copies.get(ref)
+        return data_of(self._taken[ref]) if ref in self._taken else self._copies.get(ref)
 
     def drop(self, ref: ShardRef) -> bool:
         """Forget a shard. Returns whether it was held here alone."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import trio
@@ -9,22 +10,41 @@ from blake3 import blake3
 
 from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.shards.messages import CHUNK_BYTES, Outline
+from gossamer.p2p.buffers import Data
 from gossamer.p2p.codec import encode
+from gossamer.p2p.errors import GossamerError
 
 FOLDER = "shards"
+
+Source = Data | Callable[[], Data]
+"""Bytes, or what works them out once somebody wants them."""
+
+
+class ShardMissing(GossamerError):
+    """The shard is not held, or its file turned out to be damaged."""
+
+
+def data_of(source: Source) -> Data:
+    """The bytes themselves."""
+    return source() if callable(source) else source
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Shard:
     """Bytes that have been hashed already."""
 
-    data: bytes | memoryview
+    source: Source
     """Of a tensor's memory perhaps: nobody changes it."""
     outline: Outline
     ref: ShardRef
 
+    @property
+    def data(self) -> Data:
+        """Its bytes."""
+        return data_of(self.source)
+
     @classmethod
-    def of(cls, data: bytes | memoryview) -> Shard:
+    def of(cls, data: Data) -> Shard:
         """Hash all of ``data`` now, about 0.5 ms for each chunk: no work for the event loop where there are many."""
         view = memoryview(data)
         hashes = [
@@ -32,6 +52,40 @@ class Shard:
         ]
         outline = Outline(size=len(view), chunks=hashes)
         return cls(data, outline, ref_of(outline))
+
+
+class Outliner:
+    """Hashes a shard of ``size`` bytes whose parts pass by in any order, and are gone afterwards."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._hashers = [blake3() for _ in range(0, size, CHUNK_BYTES)]
+        self._due = list(range(0, size, CHUNK_BYTES))
+        """By chunk, the byte of the shard that is to be hashed next."""
+        self._early: dict[int, bytes] = {}
+        """Parts that came before their turn in a chunk, by where they begin."""
+
+    def add(self, start: int, data: memoryview) -> None:
+        """The bytes from ``start`` on."""
+        while data:
+            index, offset = divmod(start, CHUNK_BYTES)
+            part, data = data[: CHUNK_BYTES - offset], data[CHUNK_BYTES - offset :]
+            if start == self._due[index]:
+                self._hash(index, part)
+            else:
+                self._early[start] = bytes(part)
+            start += len(part)
+
+    def _hash(self, index: int, part: Data) -> None:
+        while part:
+            self._hashers[index].update(part)
+            self._due[index] += len(part)
+            part = self._early.pop(self._due[index], b"")
+
+    def shard(self, source: Source) -> Shard:
+        """Once every byte was added; ``source`` has the same."""
+        outline = Outline(size=self._size, chunks=[hasher.digest() for hasher in self._hashers])
+        return Shard(source, outline, ref_of(outline))
 
 
 async def outline_of(data: bytes) -> tuple[ShardRef, Outline]:

@@ -138,7 +138,8 @@ class PartPull:
             owed = [job.unasked.popleft()]
             try:
                 chunk = await self._chunk(owed[0])
-                job.accept_chunk(owed[0], chunk, source.peer)
+                job.place_of(owed[0])[:] = chunk
+                job.accept_chunk(owed[0], source.peer)
                 source.count(source.peer, len(chunk))
                 owed.clear()
             finally:

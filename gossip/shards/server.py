@@ -24,8 +24,9 @@ from gossamer.gossip.shards.messages import (
     WantOutline,
     WantPart,
 )
+from gossamer.gossip.shards.outlines import ShardMissing
 from gossamer.gossip.shards.serving_turns import ServingTurns, Turn
-from gossamer.gossip.shards.store import ShardMissing, ShardStore
+from gossamer.gossip.shards.store import ShardStore
 from gossamer.p2p.errors import MalformedMessage, StreamBroken
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.frames import receive_message, send_message

@@ -16,7 +16,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import OrderedDict
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import structlog
 import trio
@@ -24,12 +24,13 @@ from blake3 import blake3
 
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.memory import Data, ShardMemory
+from gossamer.gossip.shards.lent import LentShards
+from gossamer.gossip.shards.memory import ShardMemory
 from gossamer.gossip.shards.messages import CHUNK_BYTES, Outline
 from gossamer.gossip.shards.outlines import (
     FOLDER,
     Shard,
-    chunk_count,
+    ShardMissing,
     chunk_size,
     outline_of,
     path_of,
@@ -37,6 +38,7 @@ from gossamer.gossip.shards.outlines import (
     ref_of,
 )
 from gossamer.gossip.shards.statistics import StoreStatistics
+from gossamer.p2p.buffers import Data
 from gossamer.p2p.errors import GossamerError
 
 CACHE_BYTES = 256 << 20
@@ -46,10 +48,6 @@ _WRITING = "being written"
 """Pins a shard that is written although it is held."""
 
 log = structlog.get_logger()
-
-
-class ShardMissing(GossamerError):
-    """The shard is not held, or its file turned out to be damaged."""
 
 
 class StoreFull(GossamerError):
@@ -70,15 +68,6 @@ class _Held:
     outlining: trio.Lock = field(default_factory=trio.Lock)
 
 
-@dataclass(frozen=True, slots=True)
-class _Lent:
-    """A shard that is a part of a file which somebody else keeps."""
-
-    outline: Outline
-    path: str
-    start: int
-
-
 class ShardStore:
     """At most ``quota_bytes`` of shards on ``disk``, and ``cache_bytes`` of them in memory too."""
 
@@ -87,11 +76,13 @@ class ShardStore:
         self._quota_bytes = quota_bytes
         self._memory = ShardMemory(cache_bytes)
         self._held: OrderedDict[ShardRef, _Held] = OrderedDict()
-        self._lent: dict[ShardRef, _Lent] = {}
+        self._lent = LentShards(disk)
         self._bytes_held = 0
         self._damaged = 0
         self._evicted = 0
         self._writing = trio.Lock()
+        self._putting: ShardRef | None = None
+        """What is on its way to the disk, and not counted yet."""
 
     def allow_volatile(self, size: int) -> None:
         """Have room in memory for at least ``size`` bytes of volatile shards, which somebody has there anyway."""
@@ -106,8 +97,7 @@ class ShardStore:
                 continue
             if ref in self._held:
                 continue  # Put before this was called, or found by an earlier call.
-            self._held[ref] = _Held()
-            self._bytes_held += size
+            self._count(ref)
 
     def holds(self, ref: ShardRef) -> bool:
         """Whether the shard is believed to be here; its bytes are checked when they are read."""
@@ -118,13 +108,11 @@ class ShardStore:
 
         It takes no room here and is never evicted. Once its bytes have changed it is missing.
         """
-        self._lent[ref_of(outline)] = _Lent(outline, path, start)
+        self._lent.add(outline, path, start)
 
     def moved(self, path: str, to: str) -> None:
         """A file that shards are served from has another name now."""
-        self._lent = {
-            ref: replace(lent, path=to) if lent.path == path else lent for ref, lent in self._lent.items()
-        }
+        self._lent.moved(path, to)
 
     async def put(
         self, data: bytes | Shard, *, owner: str | None = None, sync: bool = False, volatile: bool = False
@@ -140,28 +128,49 @@ class ShardStore:
             named, outline = await outline_of(data)
             shard = Shard(data, outline, named)
         ref = shard.ref
-        async with self._writing:
-            if ref not in self._held:
-                await self._make_room(ref.size)
-                if not (volatile and not sync and self._memory.take(ref, shard.data)):
-                    await self._write(path_of(ref), shard.data, sync=sync)
-                self._held[ref] = _Held()
-                self._bytes_held += ref.size
-            elif (
-                (sync and not self._held[ref].synced)
-                or (not volatile and self._memory.is_only_place_of(ref))
-                or self._held[ref].unreadable
-            ):
-                await self._write_held(ref, shard.data, sync=sync)
-            held = self._held[ref]
-            held.outline = shard.outline
-            held.unreadable = False
-            held.synced |= sync
-            self._held.move_to_end(ref)
-            if owner is not None:
-                self.pin(ref, owner)
-            self._memory.keep_copy(ref, shard.data)
+        await trio.lowlevel.checkpoint()
+        # A disk may be busy for seconds with a large model: what needs no disk does not wait for it.
+        if not (volatile and not sync and self._take(shard)):
+            async with self._writing:
+                await self._store(shard, sync=sync, volatile=volatile)
+        held = self._held[ref]
+        held.outline = shard.outline
+        held.unreadable = False
+        held.synced |= sync
+        self._held.move_to_end(ref)
+        if owner is not None:
+            self.pin(ref, owner)
+        if not callable(shard.source):
+            self._memory.keep_copy(ref, shard.source)
         return ref
+
+    def _take(self, shard: Shard) -> bool:
+        """Hold a new shard in memory alone, if there is room for it as things are."""
+        ref = shard.ref
+        fits = self._putting is None and self._bytes_held + ref.size <= self._quota_bytes
+        if taken := fits and ref not in self._held and self._memory.take(ref, shard.source):
+            self._count(ref)
+        return taken
+
+    async def _store(self, shard: Shard, *, sync: bool, volatile: bool) -> None:
+        ref = shard.ref
+        if (held := self._held.get(ref)) is not None:
+            has_to_last = not volatile and self._memory.is_only_place_of(ref)
+            if (sync and not held.synced) or has_to_last or held.unreadable:
+                await self._write_held(ref, shard.data, sync=sync)
+            return
+        self._putting = ref
+        try:
+            await self._make_room(ref.size)
+            if not (volatile and not sync and self._memory.take(ref, shard.source)):
+                await self._write(path_of(ref), shard.data, sync=sync)
+        finally:
+            self._putting = None
+        self._count(ref)
+
+    def _count(self, ref: ShardRef) -> None:
+        self._held[ref] = _Held()
+        self._bytes_held += ref.size
 
     async def sync(self, *refs: ShardRef) -> None:
         """Have shards that are held survive power loss: all at once, for each takes the disk its time.
@@ -196,12 +205,15 @@ class ShardStore:
 
     async def get(self, ref: ShardRef) -> bytes:
         """The bytes of a shard, checked against its name. Raises ShardMissing."""
+        return bytes(await self.view(ref))
+
+    async def view(self, ref: ShardRef) -> Data:
+        """The same without a copy, for who changes nothing."""
         if (data := self._memory.get(ref)) is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
-            return data if isinstance(data, bytes) else bytes(data)
+            return data
         if ref in self._lent:
-            lent = self._lent[ref]
-            return b"".join([await self._lent_chunk(ref, lent, index) for index in range(chunk_count(ref))])
+            return await self._lent.whole(ref)
         held = self._entry(ref)
         data = await self._read(ref, held, 0, ref.size)
         found, outline = await outline_of(data)
@@ -219,7 +231,7 @@ class ShardStore:
         if size <= 0:
             raise ShardMissing(f"there is no chunk {index} in a shard of {ref.size} bytes")
         if ref in self._lent:
-            return await self._lent_chunk(ref, self._lent[ref], index)
+            return await self._lent.chunk(ref, index)
         start = index * CHUNK_BYTES
         self._entry(ref).asked_s = trio.current_time()
         # A copy: while it is sent, which is for the receiver to say, the cache can let go of the rest.
@@ -238,7 +250,7 @@ class ShardStore:
         """The chunk hashes of a shard held here. Raises ShardMissing."""
         if ref in self._lent:
             await trio.lowlevel.checkpoint_if_cancelled()
-            return self._lent[ref].outline
+            return self._lent.outline(ref)
         held = self._entry(ref)
         if held.outline is None:
             async with held.outlining:  # However many ask, a shard of an earlier life is read once.
@@ -255,19 +267,6 @@ class ShardStore:
         if ref_of(outline) != ref:
             raise await self._damaged_on_disk(ref, held)
         return outline
-
-    async def _lent_chunk(self, ref: ShardRef, lent: _Lent, index: int) -> bytes:
-        try:
-            chunk = await self._disk.read_part(
-                lent.path, lent.start + index * CHUNK_BYTES, chunk_size(ref, index)
-            )
-        except OSError as error:
-            raise ShardMissing(f"{lent.path} could not be read: {error.strerror}") from error
-        if blake3(chunk).digest() != lent.outline.chunks[index]:
-            if self._lent.pop(ref, None) is not None:
-                log.warning("file changed: a part of it is served no more", file=lent.path, start=lent.start)
-            raise ShardMissing(f"{lent.path} was changed")
-        return chunk
 
     def _entry(self, ref: ShardRef) -> _Held:
         if ref not in self._held:

@@ -71,9 +71,9 @@ class CheckpointsHold(Watcher):
         durable = self._durable.setdefault(machine.number, [])
         life = self._lives[machine.number] = _Life()
 
-        def save(step: int, state: bytes, *_: object) -> Callable[[None], None]:
-            def saved(_: None) -> None:
-                durable.append(Generation(step, blake3(state).hexdigest()))
+        def save(step: int, *_: object) -> Callable[[str], None]:
+            def saved(digest: str) -> None:
+                durable.append(Generation(step, digest))
                 del durable[:-REMEMBERED]
                 life.kept_step, life.refused, life.behind_since_s = step, False, None
 

@@ -59,8 +59,7 @@ class EqualBits(Watcher):
     def _check_held(self, machine: Machine, node: GossipNode) -> None:
         adoption = self._held.get(machine.number)
         if adoption is not None and node.merge_host.state is adoption.state:
-            parts = [part.anchor for part in adoption.state.parts]
-            self._compare(machine, adoption.record_hash, hash_of(torch.cat(parts)), "holds")
+            self._compare(machine, adoption.record_hash, hash_of(adoption.anchor), "holds")
 
     def _compare(self, machine: Machine, record: bytes, weights: bytes, what: str) -> None:
         first, by = self._hashes.setdefault(record, (weights, machine.number))

@@ -13,7 +13,6 @@ import numpy as np
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
 from gossamer.gossip.merge.record import Link, owners
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.memory import Data
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
 from gossamer.netsim.checkers.pledges import (
     LINKS_KEPT,
@@ -30,6 +29,7 @@ from gossamer.netsim.checkers.pledges import (
 )
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
+from gossamer.p2p.buffers import Data
 from gossamer.training.outer_state import WholeState, updates_of
 from gossamer.training.pieces import Pieces
 from gossamer.training.schedules import Schedule

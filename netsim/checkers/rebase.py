@@ -15,6 +15,7 @@ from gossamer.node.weights.merge_values import Base
 from gossamer.node.weights.merge_values import Pledge as OwnPledge
 from gossamer.training.outer_state import WholeState, updates_of
 from gossamer.training.pieces import Pieces
+from gossamer.training.rebasing import worked_out
 
 
 class Rebase(Watcher):
@@ -76,14 +77,16 @@ class Rebase(Watcher):
             return done
 
         def rebase(state: WholeState, base: Base | None, of: Sequence[int]) -> Callable[[None], None]:
-            before, anchor = trainer.read(), state.anchor
+            # Part by part, so that the node finds it as it would in life: not yet worked out.
+            anchor = torch.cat([part.anchor.clone() for one in state.pieces for _, part in one.parts()])
+            before = trainer.read()
             expected = before.clone()
             for piece in of:
                 at = slice(*pieces.bounds[piece : piece + 2])
-                since = None if base is None else base(piece, slice(0, pieces.size(piece)))
+                since = None if base is None else worked_out(base(piece, slice(0, pieces.size(piece))))
                 if owns and (since is None or not torch.equal(since, owns[0][at])):
                     self.fail("reckons its progress from something else than what it told", machine.number)
-                known = None if host.state is None else host.state.parts[piece].anchor
+                known = None if host.state is None else host.state.piece(piece).anchor
                 # A view of the anchor, not a copy of what may have become something else.
                 if not owns and since is not None and (known is None or since.data_ptr() != known.data_ptr()):
                     self.fail("reckons its progress from something else than its anchor", machine.number)
@@ -115,5 +118,5 @@ class Rebase(Watcher):
         for piece, ref in zip(contribution.moved, contribution.inputs, strict=True):
             at = slice(*pieces.bounds[piece : piece + 2])
             if not self._updates.codec.lossless and (data := node.store.at_hand(ref)) is not None:
-                told[at] = state.anchor[at] - self._updates.codec.decode(data, pieces.size(piece))
+                told[at] = state.piece(piece).anchor - self._updates.codec.decode(data, pieces.size(piece))
         return told

@@ -9,11 +9,13 @@ import numpy as np
 import torch
 
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import FOLDER
+from gossamer.gossip.shards.outlines import FOLDER, Shard
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
 from gossamer.netsim.checkers.pledges import name_of
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
+from gossamer.p2p.buffers import Data
+from gossamer.training.rebasing import Anchor, Origin
 
 
 class Finite(Watcher):
@@ -37,7 +39,7 @@ class Finite(Watcher):
             if not finite(values):
                 self.fail("weights that are not finite were written", machine.number)
 
-        def based_anew(_: None, start: int, anchor: torch.Tensor, base: torch.Tensor | None) -> None:
+        def based_anew(_: None, start: int, anchor: Anchor, base: Origin | None) -> None:
             if not finite(trainer.read()[start : start + len(anchor)]):
                 self.fail("a merge left weights that are not finite", machine.number)
 
@@ -70,16 +72,16 @@ class Hashes(Watcher):
     def attach(self, machine: Machine, node: GossipNode) -> None:
         """See what fetches and the store return."""
 
-        def fetched(data: bytes, ref: ShardRef, *_: object, **__: object) -> None:
-            if name_of(data) != ref:
+        def fetched(shard: Shard, ref: ShardRef, *_: object, **__: object) -> None:
+            if name_of(bytes(shard.data)) != ref:
                 self.fail(f"a fetch of shard {short(ref.root)} returned other bytes", machine.number)
 
-        def got(data: bytes, ref: ShardRef) -> None:
-            if name_of(data) != ref:
+        def got(data: Data, ref: ShardRef) -> None:
+            if name_of(bytes(data)) != ref:
                 self.fail(f"the store returned other bytes for shard {short(ref.root)}", machine.number)
 
-        self.after(node.fetcher, "fetch", fetched)
-        self.after(node.store, "get", got)
+        self.after(node.fetcher, "fetch_shard", fetched)
+        self.after(node.store, "view", got)
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
         """What lies on the disk of a machine that stopped."""

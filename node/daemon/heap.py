@@ -1,6 +1,6 @@
 """How a process that merges models has its memory: in large pages, and kept once it has it.
 
-A merge makes and drops dozens of vectors, each as large as a piece of the model. Fresh pages for each of them take
+Steps, merges and connections make and drop thousands of vectors and messages. Fresh pages for each of them take
 longer than the arithmetic. Imports no torch, which has to be told before it is there.
 """
 
@@ -32,3 +32,9 @@ def keep_freed_memory() -> None:
         mallopt(_MMAP_THRESHOLD, LARGEST_BYTES)
         mallopt(_TRIM_THRESHOLD, KEPT_BYTES)
         mallopt(_TOP_PAD, LARGEST_BYTES)
+
+
+def give_back_freed_memory() -> None:
+    """Once a model is built: the tensors that it was made of lie between what stays, and are as large as itself."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(ctypes.c_size_t(0))

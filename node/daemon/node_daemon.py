@@ -18,7 +18,7 @@ from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.commands import Commands
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
-from gossamer.node.daemon.heap import keep_freed_memory
+from gossamer.node.daemon.heap import give_back_freed_memory, keep_freed_memory
 from gossamer.node.daemon.learning import build_learner
 from gossamer.node.daemon.living import live_among_people, live_from_start, run_daemon
 from gossamer.node.home.config import NodeConfig, format_bytes
@@ -99,6 +99,7 @@ async def live_with(context: DaemonContext, *, linger: bool) -> bool:
     # What is there by now stays. A search for garbage that looks through all of torch takes 130 ms, otherwise one.
     gc.collect()
     gc.freeze()
+    give_back_freed_memory()
     beside = [partial(_log_progress, node)]
     if isinstance(node, GossipNode):
         beside.append(partial(_log_arrivals, node))

@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
 from pathlib import Path, PurePosixPath
 
 import trio
 
-from gossamer.p2p.durable import sync as sync_file
+from gossamer.gossip.disk import Parts
+from gossamer.node.home.new_file import NewFile
 
 _TEMPORARY_SUFFIX = ".part"
 _Listing = list[tuple[str, int]]
@@ -37,6 +41,14 @@ class LocalDisk:
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
         """Replace ``path`` by ``data``, durable on return when ``sync``."""
         await trio.to_thread.run_sync(_replace, self._inside(path), data, sync)
+
+    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+        """Write a file part by part, durable on return."""
+        temporary = self._inside(f"{folder}/unnamed{_TEMPORARY_SUFFIX}")
+        with closing(await trio.to_thread.run_sync(partial(NewFile, temporary, sync=True))) as file:
+            while part := await parts():
+                await trio.to_thread.run_sync(file.append, part)
+            await trio.to_thread.run_sync(file.become, self._inside(f"{folder}/{name()}"))
 
     async def delete(self, *paths: str) -> None:
         """Remove each of ``paths`` that is there."""
@@ -78,25 +90,9 @@ def _part(path: Path, start: int, size: int) -> bytes:
 
 
 def _replace(target: Path, data: bytes | memoryview, sync: bool) -> None:
-    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = target.with_name(target.name + _TEMPORARY_SUFFIX)
-    try:
-        with open(temporary, "wb") as file:
-            file.write(data)
-            if sync:
-                file.flush()
-                sync_file(file.fileno())
-        os.replace(temporary, target)
-    except OSError:
-        # A full disk must not also keep the half-written file that filled it.
-        _unlink(temporary)
-        raise
-    if sync:
-        descriptor = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            sync_file(descriptor)
-        finally:
-            os.close(descriptor)
+    with closing(NewFile(target.with_name(target.name + _TEMPORARY_SUFFIX), sync=sync)) as file:
+        file.append(data)
+        file.become(target)
 
 
 def _unlink(*paths: Path) -> None:

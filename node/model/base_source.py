@@ -17,8 +17,8 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import outline_of
-from gossamer.gossip.shards.store import ShardMissing, ShardStore
+from gossamer.gossip.shards.outlines import ShardMissing, outline_of
+from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.model import hub
 from gossamer.node.model.base import pack_model, pack_start
 from gossamer.node.model.fetch import HubSource, ModelFetch

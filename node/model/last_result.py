@@ -19,7 +19,8 @@ from gossamer.gossip.merge.adopter import UPDATES_KEPT
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.store import ShardMissing, ShardStore
+from gossamer.gossip.shards.outlines import ShardMissing
+from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home

@@ -25,8 +25,8 @@ from gossamer.gossip.records.archive import RecordArchive
 from gossamer.gossip.records.batches import Batch, LogRules
 from gossamer.gossip.records.logs import RecordLogs
 from gossamer.gossip.records.messages import SettledLog, Settlement
-from gossamer.gossip.shards.outlines import outline_of
-from gossamer.gossip.shards.store import ShardMissing, ShardStore
+from gossamer.gossip.shards.outlines import ShardMissing, outline_of
+from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.folder import remedy_for
 from gossamer.node.node import Weights

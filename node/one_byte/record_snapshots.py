@@ -28,8 +28,8 @@ from gossamer.gossip.notices.notice_table import NoticeTable
 from gossamer.gossip.records.messages import LOGS_MAX, Settlement
 from gossamer.gossip.records.snapshot_votes import SnapshotVotes
 from gossamer.gossip.shards.fetcher import FetchFailed, ShardFetcher
-from gossamer.gossip.shards.outlines import outline_of
-from gossamer.gossip.shards.store import ShardMissing, ShardStore, StoreFull
+from gossamer.gossip.shards.outlines import ShardMissing, outline_of
+from gossamer.gossip.shards.store import ShardStore, StoreFull
 from gossamer.gossip.swarm import Swarm
 from gossamer.p2p.codec import decode, encode
 from gossamer.p2p.errors import MalformedMessage

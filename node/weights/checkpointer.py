@@ -10,14 +10,13 @@ from functools import partial
 
 import structlog
 import trio
-from blake3 import blake3
 
 from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.home.folder import remedy_for
 from gossamer.node.weights.lasting import LARGE_BYTES
 from gossamer.node.weights.live import LiveWeights
+from gossamer.p2p.buffers import let_go
 from gossamer.training.outer_state import state_bytes
-from gossamer.training.reused_memory import let_go
 from gossamer.training.trainer import CheckpointError
 
 EVERY_S_MIN = 10.0
@@ -31,7 +30,7 @@ class Checkpointer:
     """Takes a running trainer's checkpoints. Failing is a problem to show, not a reason to die.
 
     ``based_on``: asked in the ``train`` lane, which merge the weights stand on; an older one where that changes just
-    now. ``taken`` is told of it once a checkpoint of these weights is durable. ``merging``: whether a merge goes on.
+    now. ``taken`` is told of it once a checkpoint of these weights is durable.
     ``make_room`` deletes something that nobody needs from a full disk; whether there was anything.
     """
 
@@ -42,7 +41,6 @@ class Checkpointer:
         live: LiveWeights,
         based_on: Callable[[], bytes],
         taken: Callable[[bytes], Awaitable[None]],
-        merging: Callable[[], bool],
         make_room: Callable[[], Awaitable[bool]],
     ) -> None:
         self._checkpoints = checkpoints
@@ -50,7 +48,6 @@ class Checkpointer:
         self._trainer = live.trainer
         self._based_on = based_on
         self._taken = taken
-        self._merging = merging
         self._make_room = make_room
         self._taking = trio.Lock()
         """Two at once could leave the older state as the newer generation, and looking for generations removes what a
@@ -93,53 +90,45 @@ class Checkpointer:
 
     def _waits_for_merge(self) -> bool:
         """Whether a merge of a large model comes first, after which a checkpoint is taken anyway: both at once need as
-        much memory as each of them. One that does not end is waited for only once.
+        much memory as each of them. One that does not come is waited for only once.
         """
-        is_large = self._merging() and state_bytes(self._trainer.layout.total) >= LARGE_BYTES
+        is_large = state_bytes(self._trainer.layout.total) >= LARGE_BYTES
         return is_large and trio.current_time() < self._begun_s + 2 * self._pause_s
 
     async def take_unless_recent(self) -> None:
-        """Write the trainer's state to disk unless that was done lately."""
-        if trio.current_time() >= self._begun_s + self._pause_s:
+        """Write the trainer's state to disk unless that was done lately, or is being done."""
+        if not self._taking.locked() and trio.current_time() >= self._begun_s + self._pause_s:
             await self.take()
 
     async def take(self) -> None:
         """Write the trainer's state to disk now."""
         async with self._taking:
             self._begun_s = trio.current_time()
-            based_on, step, copied = await self._live.between_steps(
-                lambda: (self._based_on(), self._trainer.step, self._trainer.snapshot())
-            )
-            # The step that ran until now is no part of what a checkpoint costs.
-            self._begun_s = trio.current_time()
-            await self._write(based_on, step, copied)
+            let_go()
+            try:
+                based_on = await self._write_making_room()
+            except OSError as error:
+                self.problem = f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training goes on"
+                log.warning("problem", text=self.problem)
+            else:
+                self.problem = ""
+                await self._taken(based_on)
             self._pause_s = max(EVERY_S_MIN, (trio.current_time() - self._begun_s) / SHARE_MAX)
 
-    async def _write(self, based_on: bytes, step: int, copied: Callable[[], bytes | memoryview]) -> None:
-        state, digest = await self._read(copied)
-        try:
-            await self._save(step, state, digest, based_on)
-        except OSError as error:
-            self.problem = f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training goes on"
-            log.warning("problem", text=self.problem)
-        else:
-            self.problem = ""
-            await self._taken(based_on)
-
-    async def _save(self, step: int, state: bytes | memoryview, digest: str, based_on: bytes) -> None:
+    async def _write_making_room(self) -> bytes:
         while True:
             try:
-                return await self._checkpoints.save(step, state, digest, based_on)
+                return await self._write()
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not await self._make_room():
                     raise
 
-    async def _read(self, copied: Callable[[], bytes | memoryview]) -> tuple[bytes | memoryview, str]:
-        """The state and its hash."""
-
-        def read() -> tuple[bytes | memoryview, str]:
-            let_go()  # A checkpoint takes as much memory as a merge does, which comes before or after it.
-            state = copied()
-            return state, blake3(state).hexdigest()
-
-        return await self._live.beside(read, cost_s=0.0)
+    async def _write(self) -> bytes:
+        """Returns the merge that it stands on."""
+        based_on, step, state = await self._live.between_steps(
+            lambda: (self._based_on(), self._trainer.step, self._trainer.snapshot())
+        )
+        # The step that ran until now is no part of what a checkpoint costs.
+        self._begun_s = trio.current_time()
+        await self._checkpoints.save(step, state, based_on, partial(self._live.beside, cost_s=0.0))
+        return based_on

@@ -27,8 +27,9 @@ from gossamer.node.status import Foretold
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.live import LiveWeights
+from gossamer.node.weights.merge_form import MergeForm
 from gossamer.node.weights.merge_host import NodeMergeHost
-from gossamer.node.weights.merge_values import MergeForm, MergeValues
+from gossamer.node.weights.merge_values import MergeValues
 from gossamer.node.weights.merges import Merges
 from gossamer.node.weights.pairs import PairExchanger
 from gossamer.node.weights.partners import Partners
@@ -105,7 +106,6 @@ class GossipNode(Node):
             live=self.live,
             based_on=lambda: self.merge_host.stands_on,
             taken=lambda head: self.merges.remember(head),
-            merging=lambda: self.merger.under_way,
             make_room=self.store.evict,
         )
         self.snapshots = Snapshots(
@@ -210,14 +210,14 @@ class GossipNode(Node):
         """Our own weights, or the anchor's. Raises GossamerError when there is no anchor."""
         if which == "live":
             values = await self.live.between_steps(self.trainer.read)
-        elif self.merge_host.anchor is None:
+        elif (anchor := self.merge_host.anchor) is None:
             raise GossamerError(
                 "there is no merged model yet",
                 why="no global merge has been committed in this run",
                 fix="start one: gossamer merge now    or take this node's own weights: --which live",
             )
         else:
-            values = self.merge_host.anchor
+            values = anchor
         return Weights(self.trainer.layout.views(values), weights_hash(values))
 
     async def wait_finished(self) -> None:
@@ -271,6 +271,7 @@ class GossipNode(Node):
             self.rounds.merge_committed(self.merger.head_record.record.point)
 
     def _begin(self, nursery: trio.Nursery) -> None:
+        self._tasks = nursery
         self.snapshots.serve()
         if isinstance(self.exchanger, PairExchanger):
             self.exchanger.serve(nursery)
@@ -301,7 +302,7 @@ class GossipNode(Node):
         self._publish_heartbeat()
         self._progress.made()
         if isinstance(self.rounds.plan(), Train):
-            await self.checkpointer.take_unless_recent()
+            self._tasks.start_soon(self.checkpointer.take_unless_recent)  # The next merge does not wait.
         else:
             await self.checkpointer.take()
 

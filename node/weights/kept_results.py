@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from torch import Tensor
 
@@ -31,6 +32,8 @@ MERGES_KEPT_MAX = 8
 than merges are apart."""
 ACCEPTED_KEPT = 2
 """Records accepted on one link whose results stay pinned: the one that stands, and one on its way to replace it."""
+TRIED_KEPT = 4096
+"""Shards of attempts at a merge that are remembered; earlier ones stay until room is needed."""
 
 
 class KeptResults:
@@ -46,6 +49,21 @@ class KeptResults:
         self._accepted: deque[tuple[int, str]] = deque()
         """Height of records that were accepted here and may be decided, and under what their results are pinned."""
         self._accepted_serial = 0
+        self._tried: deque[tuple[bytes, ShardRef]] = deque(maxlen=TRIED_KEPT)
+
+    def tried(self, parent: bytes, refs: Iterable[ShardRef | None]) -> None:
+        """These went into an attempt at the link after ``parent``, or came of it."""
+        self._tried.extend((parent, ref) for ref in refs if ref is not None)
+
+    async def _forget_attempts(self, head: bytes) -> None:
+        """Drop what they left, but for those at the link after ``head``: a result keeps the state before it alive."""
+        current = dict.fromkeys(ref for parent, ref in self._tried if parent == head)
+        for _, ref in self._tried:
+            if ref not in current:
+                self._store.pin(ref, "tried")
+        self._tried.clear()
+        self.tried(head, current)
+        await self.let_go("tried")
 
     def hold(self, record: MergeRecord) -> None:
         """Pin the results, as far as they are in the store, until the link is decided."""
@@ -57,8 +75,9 @@ class KeptResults:
         while len(self._accepted) > ACCEPTED_KEPT:
             self._store.unpin(self._accepted.popleft()[1])
 
-    async def decided(self, height: int) -> None:
-        """The link of that height is: what was accepted on it, or before, is no reason to keep anything."""
+    async def decided(self, height: int, head: bytes) -> None:
+        """The link of that height is, for ``head``: nothing that was tried or accepted on it is needed any more."""
+        await self._forget_attempts(head)
         # Who takes merges over late may have given its word on a later one already.
         while self._accepted and self._accepted[0][0] <= height:
             await self.let_go(self._accepted.popleft()[1])
@@ -136,7 +155,7 @@ class KeptResults:
             if base is None:
                 return
             for piece, update in zip(record.moved, record.updates, strict=True):
-                own_piece = self._values.pieces.cut(own, piece)
+                own_piece = partial(self._values.pieces.cut, own, piece)
                 await self._values.apply(base, piece, update, own_piece, beginner=False)
             if number + 1 < len(way):
                 base = await self._state_after(record)

@@ -13,7 +13,7 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.shards.store import ShardStore
 
-LARGE_BYTES = 256 << 20
+LARGE_BYTES = 64 << 20
 """Results of one merge: smaller ones are all written."""
 WRITTEN_EVERY = 6
 """Large merges of which one is written: whoever begins anew works out fewer than that."""

@@ -6,10 +6,12 @@ beside training.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import TypeVar
 
+import trio
 from torch import Tensor
 
 from gossamer.node.compute import Compute, Lane
@@ -18,6 +20,10 @@ from gossamer.node.home.config import Measured
 from gossamer.training.learner import Learner
 
 T = TypeVar("T")
+
+PAUSE_S, PAUSE_SHARE = 0.05, 0.04
+"""What may be done between two steps: for so long, or for so much of a step where that is more. A slow member would
+never be done before the next merge otherwise."""
 
 
 class LiveWeights:
@@ -34,6 +40,20 @@ class LiveWeights:
     async def between_steps(self, work: Callable[[], T]) -> T:
         """Do ``work`` once the slice of inner steps that runs is over."""
         return await self._compute.run(work, lane="train", cost_s=self.costs.copy_s)
+
+    async def in_turns(self, works: Iterable[Callable[[], None]]) -> None:
+        """Do ``works``, which take about equally long, a few after each step: training never stands still for long."""
+        left, pause_s = deque(works), PAUSE_S
+        while left:
+            asked_s = trio.current_time()
+            await self.between_steps(partial(self._turn, left, pause_s))
+            pause_s = max(pause_s, PAUSE_SHARE * (trio.current_time() - asked_s))
+
+    def _turn(self, left: deque[Callable[[], None]], pause_s: float) -> None:
+        for done in range(1, len(left) + 1):
+            left.popleft()()
+            if self._compute.busy_s("train") * (done + 1) / done > pause_s:
+                return
 
     async def beside(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
         """Do ``work`` while training goes on. Weights that it reads may be of the middle of a step."""

@@ -12,7 +12,6 @@ acceptance is said (``node.weights.kept_results``): others may have to fetch the
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -31,7 +30,7 @@ from gossamer.gossip.swarm import Swarm
 from gossamer.node.status import Arrival
 from gossamer.node.weights.kept_results import KeptResults
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_values import Base, Inputs, MergeValues, Pledge
+from gossamer.node.weights.merge_values import Base, Inputs, MergeValues, Own, Pledge
 from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.stretches import stretches
@@ -42,10 +41,8 @@ log = structlog.get_logger()
 
 ADOPTIONS_WAITING_MAX = 16
 RESULT_TIMEOUT_S = 60.0
-TURN_VALUES = 1 << 25
-"""Put on a new anchor between two inner steps, in less than 0.1 s."""
-TURN_S = 0.25
-"""After a turn that took longer, the next may move as many times more."""
+AT_ONCE_VALUES = 1 << 22
+"""Larger models are put on a new anchor piece by piece, with inner steps in between."""
 LEFT_OUT_MAX = 4
 """Merges in a row that may pass without what this node has contributed. What it learns meanwhile adds up, and is soon
 more than an average takes from one member; then it goes on from what the others have come to."""
@@ -201,19 +198,13 @@ class NodeMergeHost:
 
         Raises InputRefused naming the contributor whose values are not finite or out of all proportion.
         """
-        state, own = self._base_of(parent), await self._measure(parent, piece)
+        state, own = self._base_of(parent), self._measure(parent, piece)
         beginner = self._is_beginner()
-        return await self.values.sum(
-            state,
-            Inputs(
-                piece=piece,
-                shards=inputs,
-                own=own,
-                local=self.local,
-                beginner=beginner,
-                elders=frozenset(peer for peer, _, _ in inputs if beginner and self._is_elder(peer)),
-            ),
-        )
+        elders = frozenset(peer for peer, _, _ in inputs if beginner and self._is_elder(peer))
+        self._results.tried(parent, (ref for _, ref, _ in inputs))
+        result = await self.values.sum(state, Inputs(piece, inputs, own, self.local, beginner, elders))
+        self._results.tried(parent, (result.shard, result.update))
+        return result
 
     def holds_anchor(self, record: bytes) -> bool:
         """Whether updates can be applied here to the results of ``record``."""
@@ -224,12 +215,14 @@ class NodeMergeHost:
         state = self._base_of(parent)
         if state is None:
             raise GossamerError("nothing that an update could be applied to")
-        own = await self._measure(parent, piece)
-        return await self.values.apply(state, piece, update, own, beginner=self._is_beginner())
+        own = self._measure(parent, piece)
+        result = await self.values.apply(state, piece, update, own, beginner=self._is_beginner())
+        self._results.tried(parent, (result, update))
+        return result
 
     async def check_result(self, parent: bytes, piece: int, ref: ShardRef) -> None:
         """Raise ResultRefused unless this result, which is in the store, is finite and in proportion to our weights."""
-        own = await self._measure(parent, piece)
+        own = self._measure(parent, piece)
         await self.values.check(piece, ref, own, beginner=self._is_beginner())
 
     async def adopt(
@@ -253,7 +246,7 @@ class NodeMergeHost:
             self._left_out.clear()
         self.values.settle(committed.record)
         await self._forget_inputs(committed.record)
-        await self._results.decided(committed.record.height)
+        await self._results.decided(committed.record.height, record_hash)
 
     async def _forget_inputs(self, record: MergeRecord) -> None:
         """A decided link needs no inputs: not its own, and not those offered to links of a branch left behind."""
@@ -317,10 +310,11 @@ class NodeMergeHost:
             base = _anchor_of(self.state) if self.state is not None and keeps else None
             moved = range(len(record.results)) if base is None else record.moved
             if pledge is not None:
-                base = self.values.accounted_for(pledge, record)
+                base = self.values.accounted_for(pledge, record, self.state)
             elif any(contribution.peer == self.local for contribution in record.contributors):
                 base = None  # Of a life before this one, and nobody knows any more how much of it is in the average.
-            await self._rebase_in_turns(state, base, moved)
+            parts = [[piece] for piece in moved] if self._trainer.layout.total > AT_ONCE_VALUES else [moved]
+            await self._live.in_turns(partial(self.rebase, state, base, part) for part in parts)
             self.stands_on = record_hash
             if pledge is None:
                 log.info("caught up", height=record.height)
@@ -331,20 +325,6 @@ class NodeMergeHost:
         await self._results.keep(record_hash, record)
         self.adopted(Adoption(record_hash, record, state, pledge.values if pledge else None, duration_s))
 
-    async def _rebase_in_turns(self, state: WholeState, base: Base | None, moved: Sequence[int]) -> None:
-        """Rebase a few pieces after each inner step, so that training never stands still for long.
-
-        Where steps are slow it would take too many of them: once one was, the rest is done at once.
-        """
-        left, most = deque(moved), TURN_VALUES
-        while left:
-            asked_s, turn = trio.current_time(), [left.popleft()]
-            size = self.values.pieces.size
-            while left and sum(map(size, turn)) + size(left[0]) <= most:
-                turn.append(left.popleft())
-            await self._live.between_steps(partial(self.rebase, state, base, turn))
-            most = max(most, int(TURN_VALUES * (trio.current_time() - asked_s) / TURN_S))
-
     def rebase(self, state: WholeState, base: Base | None, moved: Sequence[int]) -> None:
         """Put the live weights on the anchor of ``state``, and what was learned since ``base`` on top; None: nothing.
 
@@ -353,10 +333,10 @@ class NodeMergeHost:
         if base is None:
             self.tokens_at_anchor = self._trainer.tokens
         for piece in moved:
-            start, anchor = self.values.pieces.bounds[piece], state.parts[piece].anchor
-            for at in stretches(len(anchor)):
+            start = self.values.pieces.bounds[piece]
+            for at in stretches(self.values.pieces.size(piece)):
                 before = None if base is None else base(piece, at)
-                self._trainer.rebase(start + at.start, anchor[at], before)
+                self._trainer.rebase(start + at.start, state.pieces[piece].anchor_at(at), before)
         self._void_mixes()
 
     def _base_of(self, parent: bytes) -> WholeState | None:
@@ -367,14 +347,14 @@ class NodeMergeHost:
             raise GossamerError("the anchor that this merge builds on is not held here")
         return self.state
 
-    async def _measure(self, parent: bytes, piece: int) -> torch.Tensor:
+    def _measure(self, parent: bytes, piece: int) -> Own:
         """Weights of ours to judge others' piece by, in the link after ``parent``."""
-        cut = self.values.pieces.cut
-        if (pledge := self.pledges.get(parent)) is not None:
-            return cut(pledge.values, piece)
-        # As a measure only, so that it need not wait for the end of a slice of inner steps. All pieces are judged at
-        # once, so each has a copy of its own part: whole ones would take as often the memory of the model.
-        return await self._live.beside(lambda: cut(self._trainer.read(), piece).clone())
+        pieces, pledge = self.values.pieces, self.pledges.get(parent)
+        if pledge is not None:
+            return lambda: pieces.cut(pledge.values, piece)
+        # As a measure only, so that it need not wait for the end of a slice of inner steps.
+        fragment, at = pieces.place(piece)
+        return lambda: self._trainer.read(fragment)[at]
 
     def _is_beginner(self) -> bool:
         """Whether this node's weights may be no measure for others': early in its run, and based on no merge."""
@@ -393,7 +373,7 @@ class NodeMergeHost:
 
 
 def _anchor_of(state: WholeState) -> Base:
-    return lambda piece, at: state.parts[piece].anchor[at]
+    return lambda piece, at: state.piece(piece).anchor[at]
 
 
 def _inputs(parent: bytes) -> str:

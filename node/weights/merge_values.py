@@ -10,50 +10,51 @@ Bits: everything that must be equal on all members is computed on the CPU from s
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from functools import partial
 
 from torch import Tensor
 
 from gossamer.gossip.ledger import PeerLedger
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
 from gossamer.gossip.merge.messages import MergeRecord, PieceResult
-from gossamer.gossip.merge.shape import MergeShape
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import Shard
+from gossamer.gossip.shards.outlines import Outliner, Shard
 from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.weights.live import LiveWeights
+from gossamer.node.weights.merge_form import MergeForm
+from gossamer.p2p.buffers import Data
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.stretches import Encoded, joined, stretches
-from gossamer.training.kernels import without
+from gossamer.training.codecs.stretches import Encoded, encoded, stretches
 from gossamer.training.mixing import Measured, Refused, check_peer_values
 from gossamer.training.outer_state import (
+    NextState,
     OuterState,
-    Updates,
     WholeState,
     decode_state,
     encode_state,
     state_bytes,
-    streams,
-    updates_of,
 )
-from gossamer.training.piece_sums import Fault, Input, Step, Summing, followed, stepped, summed
+from gossamer.training.piece_sums import Debt, Fault, Input, Step, Sum, Summing, followed
 from gossamer.training.pieces import Pieces
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.schedules import Schedule
-from gossamer.training.spec_sections import Outliers
+from gossamer.training.rebasing import Difference, Origin
 
-Base = Callable[[int, slice], Tensor]
+Base = Callable[[int, slice], Origin]
 """Weights from which progress is reckoned: those of a piece, a stretch at a time."""
 
-STATES_AT_ONCE = 2.25
-"""The one that a merge leads to, and the one before while it is written; beside them what members tell."""
+Own = Callable[[], Tensor]
+"""This node's weights in one piece, the measure for others': pledged, or for a mere checker live. Read beside
+training."""
+
+STATES_AT_ONCE, UPDATES_AT_ONCE = 2.25, 3
+"""The state that a merge leads to and the one before; what this node tells, what it is told, and the sums."""
 SOUND_KEPT = 256
 """Results remembered as sound within one link: more are only seen where many proposals fail."""
 SUMS_KEPT = 4
 """Sums of a piece of which this node knows what they leave out, the latest within one link: a plan that fails leaves
-one behind, as large as the piece."""
+one behind, with all that went into it."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -64,8 +65,8 @@ class Pledge:
     weight: int
     last: bool
     """Whether this node learns no more."""
-    told: dict[int, tuple[Tensor, Encoded]] = field(default_factory=dict)
-    """By piece that a codec has thinned out: the anchor, and what others are told of the way from there."""
+    told: dict[int, Encoded] = field(default_factory=dict)
+    """By piece that a codec has thinned out: what others are told of the way from the anchor."""
 
     @property
     def values(self) -> Tensor:
@@ -79,8 +80,7 @@ class Inputs:
 
     piece: int
     shards: Sequence[tuple[PeerId, ShardRef, int]]
-    own: Tensor
-    """This node's weights in that piece, the measure for others': pledged, or for a mere checker live."""
+    own: Own
     local: PeerId
     beginner: bool
     """Whether those may be no measure at all."""
@@ -95,39 +95,6 @@ class _Stored:
     step: Step
     shard: Shard
 
-    @classmethod
-    def of(cls, step: Step) -> _Stored:
-        return cls(step, Shard.of(encode_state(step.state)))
-
-
-@dataclass(frozen=True, slots=True)
-class MergeForm:
-    """What a run's spec says of the values in its merges."""
-
-    updates: Updates | None
-    """None where weights themselves always travel."""
-    alike: bool
-    """Whether all members begin with the same weights."""
-    outliers: Outliers
-    streaming: bool
-    """Whether merges but the first and the last of the run's ``points`` move one fragment each."""
-    points: int
-    owes: bool
-    """Whether sums that a node makes may include what it left out of earlier ones. Where several members make the same
-    sum they must not: they owe different things, and have to come to the same bytes."""
-
-    @classmethod
-    def of(cls, spec: RunSpec) -> MergeForm:
-        """That of ``spec``."""
-        return cls(
-            updates=updates_of(spec.outer),
-            alike=spec.init == "shared",
-            outliers=spec.outliers,
-            streaming=streams(spec.outer),
-            points=len(Schedule.of(spec).merge_points),
-            owes=spec.merge.replicas == 1,
-        )
-
 
 class MergeValues:
     """Makes and reads the shards of merges."""
@@ -141,19 +108,21 @@ class MergeValues:
         self._store = store
         self._ledger = ledger
         self._updates = form.updates
-        self._owed: dict[int, Tensor] = {}
-        """By this node's sums, piece by piece."""
-        self._sums_made: dict[int, dict[ShardRef, Tensor]] = {}
-        """By piece, what it will owe if the sum in that shard is the one that counts."""
+        self._debts = [Debt(size) for size in self.pieces.sizes]
+        """Of this node's sums, piece by piece."""
+        self._sums_made: dict[int, dict[ShardRef, Sum]] = {}
+        """By piece, those of this link that leave something out."""
         self._applied: dict[tuple[int, ShardRef], ShardRef] = {}
         """Where updates of pieces of ``_applied_to`` have led to: a merge asks for it up to three times."""
         self._applied_to: WholeState | None = None
         self._found_sound: set[tuple[int, ShardRef]] = set()
         """Results of this link: a merge asks for the same ones when they are made, proposed and accepted."""
-        self._states: dict[int, tuple[ShardRef, OuterState]] = {}
-        """By piece, the result that was worked out here last and what it holds, so that it need not be read again."""
-        self.shape = _shape(self.pieces, form)
-        store.allow_volatile(int(STATES_AT_ONCE * sum(self.shape.states)) + sum(self.shape.updates))
+        self._states: dict[int, tuple[ShardRef, OuterState | NextState]] = {}
+        """By piece, the result that was worked out or taken last and what it holds: it need not be read again."""
+        self.shape = form.shape(self.pieces)
+        store.allow_volatile(
+            int(STATES_AT_ONCE * sum(self.shape.states)) + UPDATES_AT_ONCE * sum(self.shape.updates)
+        )
 
     async def offer(
         self, base: WholeState | None, pledge: Pledge, moved: Sequence[int], owner: str
@@ -166,27 +135,26 @@ class MergeValues:
                 return [Shard.of(FP32.encode(self.pieces.cut(pledge.values, piece))) for piece in moved]
             shards = []
             for piece in moved:
-                anchor, own = base.parts[piece].anchor, self.pieces.cut(pledge.values, piece)
-                parts = [updates.encode(anchor[at] - own[at]) for at in stretches(len(own))]
-                encoded = joined(updates.codec, parts, len(own))
+                anchor, own = base.piece(piece).anchor, self.pieces.cut(pledge.values, piece)
+                way = ((at, anchor[at] - own[at]) for at in stretches(len(own)))
+                data = encoded(updates.codec, way, len(own))
                 if not updates.codec.lossless:
-                    pledge.told[piece] = anchor, Encoded(updates.codec, encoded, len(own))
-                shards.append(Shard.of(encoded))
+                    pledge.told[piece] = Encoded(updates.codec, data, len(own))
+                shards.append(Shard.of(data))
             return shards
 
         shards = await self._live.beside(encode)
         return [await self._store.put(shard, owner=owner, volatile=True) for shard in shards]
 
-    def accounted_for(self, pledge: Pledge, record: MergeRecord) -> Base:
+    def accounted_for(self, pledge: Pledge, record: MergeRecord, before: WholeState | None) -> Base:
         """What of the pledged weights ``record`` has, which counts them. What is beyond has yet to be told, as long as
-        another merge will follow that could tell of it."""
+        another merge will follow that could tell of it. ``before``: the state that they were told from."""
         told = {} if pledge.last and record.point >= self.form.points else pledge.told
 
-        def part(piece: int, at: slice) -> Tensor:
-            if piece not in told:
+        def part(piece: int, at: slice) -> Origin:
+            if before is None or piece not in told:
                 return self.pieces.cut(pledge.values, piece)[at]
-            anchor, way = told[piece]
-            return without(anchor[at], way.part(at))
+            return Difference(before.pieces[piece].whole().anchor[at], told[piece].part(at))
 
         return part
 
@@ -197,11 +165,10 @@ class MergeValues:
         of all others.
         """
         peers = [peer for peer, _, _ in inputs.shards]
-        arrived = [await self._store.get(ref) for _, ref, _ in inputs.shards]
-        owed = self._owed.get(inputs.piece)
+        arrived = [await self._store.view(ref) for _, ref, _ in inputs.shards]
         costs = self._live.costs
         made = await self._live.beside(
-            lambda: self._made(base, inputs, arrived, owed), cost_s=costs.mix_s + costs.copy_s
+            lambda: self._made(base, inputs, arrived), cost_s=costs.mix_s + costs.copy_s
         )
         if isinstance(made, Fault):
             peer, refused = peers[made.number], made.refused
@@ -210,39 +177,49 @@ class MergeValues:
         if isinstance(made, Shard):
             return PieceResult(piece=inputs.piece, shard=await self._store.put(made), update=None)
         assert base is not None
-        update, still_owed, stored = made
+        update, total, stored = made
         ref = await self._store.put(update, volatile=True)
-        if self.form.owes:
-            self._remember_sum(inputs.piece, ref, still_owed)
+        if self.form.owes and not total.codec.lossless:
+            self._remember_sum(inputs.piece, ref, total)
         self._start_from(base)
         shard = await self._keep_applied(base, inputs.piece, ref, stored)
         return PieceResult(piece=inputs.piece, shard=shard, update=ref)
 
-    def _remember_sum(self, piece: int, update: ShardRef, owed: Tensor) -> None:
+    def _remember_sum(self, piece: int, update: ShardRef, total: Sum) -> None:
         made = self._sums_made.setdefault(piece, {})
         made.pop(update, None)  # So that it is the latest.
-        made[update] = owed
+        made[update] = total
         if len(made) > SUMS_KEPT:
             del made[next(iter(made))]
 
     def _made(
-        self, base: WholeState | None, inputs: Inputs, arrived: Sequence[bytes], owed: Tensor | None
-    ) -> tuple[Shard, Tensor, _Stored] | Shard | Fault:
+        self, base: WholeState | None, inputs: Inputs, arrived: Sequence[Data]
+    ) -> tuple[Shard, Sum, _Stored] | Shard | Fault:
         """Everything that a sum takes, in one go: each change of threads costs training more than the arithmetic.
 
-        An update, what it leaves out, and where it leads to; or the average alone, where weights travel."""
+        An update, what it is made of, and where it leads to; or the average alone, where weights travel."""
         summing = self._summing(base, inputs, arrived)
-        if self._updates is None or base is None:
-            average = summed(summing)
-            return average if isinstance(average, Fault) else Shard.of(FP32.encode(average))
-        made = stepped(summing, self._updates, base.parts[inputs.piece], owed, beginner=inputs.beginner)
-        return made if isinstance(made, Fault) else (Shard.of(made.update), made.owed, _Stored.of(made.step))
+        total = summing.sum(None if base is None else self._debts[inputs.piece].values())
+        if isinstance(total, Fault):
+            return total
+        if base is None:
+            return Shard.of(total.data)
+        stored = self._follow(base.piece(inputs.piece), total.data, summing.measure, inputs.beginner)
+        return Shard.of(total.data), total, stored
 
-    def _summing(self, base: WholeState | None, inputs: Inputs, arrived: Sequence[bytes]) -> Summing:
+    def _follow(self, before: OuterState, update: Data, measure: Measured, beginner: bool) -> _Stored:
+        assert self._updates is not None
+        outliner = Outliner(state_bytes(len(before.anchor)))
+        step = followed(self._updates, before, update, measure, beginner=beginner, show=outliner.add)
+        if isinstance(step, Refused):
+            raise ResultRefused(step.code, step.text)
+        return _Stored(step, outliner.shard(lambda: encode_state(step.state.whole())))
+
+    def _summing(self, base: WholeState | None, inputs: Inputs, arrived: Sequence[Data]) -> Summing:
         codec: BlockCodec = FP32
         anchor: Tensor | None = None
         if base is not None and self._updates is not None:
-            codec, anchor = self._updates.codec, base.parts[inputs.piece].anchor
+            codec, anchor = self._updates.codec, base.piece(inputs.piece).anchor
         return Summing(
             [
                 Input(data, weight, peer in inputs.elders)
@@ -250,13 +227,13 @@ class MergeValues:
             ],
             codec,
             anchor,
-            Measured.of(inputs.own, self.pieces.spans(inputs.piece)),
+            Measured.of(inputs.own(), self.pieces.spans(inputs.piece)),
             own=next((n for n, (peer, _, _) in enumerate(inputs.shards) if peer == inputs.local), 0),
             compared=self.form.outliers == "leave-out",
         )
 
     async def apply(
-        self, base: WholeState, piece: int, update: ShardRef, own: Tensor, *, beginner: bool
+        self, base: WholeState, piece: int, update: ShardRef, own: Own, *, beginner: bool
     ) -> ShardRef:
         """Store the state of ``piece`` that ``update``, which is in the store, leads to. Raises ResultRefused.
 
@@ -265,18 +242,13 @@ class MergeValues:
         self._start_from(base)
         if (known := self._applied.get((piece, update))) is not None and self._store.holds(known):
             return known
-        assert self._updates is not None
-        updates, data = self._updates, await self._store.get(update)
+        data = await self._store.view(update)
 
-        def work_out() -> _Stored | Refused:
-            measure = Measured.of(own, self.pieces.spans(piece))
-            step = followed(updates, base.parts[piece], data, measure, beginner=beginner)
-            return step if isinstance(step, Refused) else _Stored.of(step)
+        def work_out() -> _Stored:
+            measure = Measured.of(own(), self.pieces.spans(piece))
+            return self._follow(base.piece(piece), data, measure, beginner)
 
-        step = await self._live.beside(work_out)
-        if isinstance(step, Refused):
-            raise ResultRefused(step.code, step.text)
-        return await self._keep_applied(base, piece, update, step)
+        return await self._keep_applied(base, piece, update, await self._live.beside(work_out))
 
     def _start_from(self, base: WholeState) -> None:
         if base is not self._applied_to:
@@ -294,17 +266,17 @@ class MergeValues:
             self._states[piece] = led_to, stored.step.state
         return led_to
 
-    async def check(self, piece: int, ref: ShardRef, own: Tensor, *, beginner: bool) -> None:
+    async def check(self, piece: int, ref: ShardRef, own: Own, *, beginner: bool) -> None:
         """Raise ResultRefused unless this result, in the store, is finite and in proportion to ``own`` weights."""
         if (piece, ref) in self._found_sound:
             return
-        data = await self._store.get(ref)
+        data = await self._store.view(ref)
 
         def fault() -> Refused | None:
             state = decode_state(data, self.pieces.size(piece))
             if isinstance(state, Refused):
                 return state
-            return check_peer_values(own, state.anchor, self.pieces.spans(piece), beginner=beginner)
+            return check_peer_values(own(), state.anchor, self.pieces.spans(piece), beginner=beginner)
 
         if refused := await self._live.beside(fault):
             raise ResultRefused(refused.code, refused.text)
@@ -317,47 +289,30 @@ class MergeValues:
 
     async def assemble(self, record: MergeRecord) -> WholeState | Refused:
         """The state that ``record`` left, whose results are in the store, or what is wrong with them."""
-        known: list[OuterState | bytes] = []
+        known = dict(self._states)
+        pieces: list[OuterState | NextState] = []
         for piece, ref in enumerate(record.results):
-            worked_out, state = self._states.get(piece, (None, None))
-            known.append(state if state and worked_out == ref else await self._store.get(ref))
-
-        passed = record.point / self.form.points
-
-        def join() -> WholeState | Refused:
-            parts: list[OuterState] = []
-            for piece, one in enumerate(known):
-                part = decode_state(one, self.pieces.size(piece)) if isinstance(one, bytes) else one
-                if isinstance(part, Refused):
-                    return part
-                parts.append(replace(part, passed=passed))
-            return WholeState(tuple(parts))
-
-        return await self._live.beside(join)
+            if piece not in known or known[piece][0] != ref:
+                data = await self._store.view(ref)
+                read = await self._live.beside(partial(decode_state, data, self.pieces.size(piece)))
+                if isinstance(read, Refused):
+                    return read
+                known[piece] = ref, read
+            pieces.append(known[piece][1])
+        self._states = known
+        return WholeState(tuple(pieces), passed=record.point / self.form.points)
 
     def settle(self, record: MergeRecord) -> None:
         """A link is decided: which of this node's sums counted, if any."""
         for piece, made in self._sums_made.items():
             for update in record.updates:
                 if update in made:
-                    self._owed[piece] = made[update]
+                    self._debts[piece].add(made.pop(update))
         self._sums_made.clear()
         self._found_sound.clear()
-        self._states.clear()
         self._applied.clear()
         self._applied_to = None
 
-
-def _shape(pieces: Pieces, form: MergeForm) -> MergeShape:
-    sizes, updates = pieces.sizes, form.updates
-    weights = tuple(FP32.size_bytes(size) for size in sizes)
-    if updates is None:
-        return MergeShape(weights)
-    return MergeShape(
-        weights,
-        updates=tuple(updates.codec.size_bytes(size) for size in sizes),
-        states=tuple(state_bytes(size) for size in sizes),
-        alike=form.alike,
-        turns=pieces.turns if form.streaming else (),
-        points=form.points,
-    )
+    async def reckon_debts(self) -> None:
+        """Work out behind a merge what its sums have left out, so that the next one need not."""
+        await self._live.beside(lambda: [debt.values() for debt in self._debts], cost_s=0.0)

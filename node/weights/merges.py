@@ -10,7 +10,6 @@ Relies on: adoptions arrive oldest first, each once the live weights are on its 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any
 
 import structlog
@@ -177,6 +176,7 @@ class Merges:
         """Wait for an adoption and report it. It is let go of before anything is written, which takes long: it has
         vectors as large as the model."""
         point, is_new = await self._take_note(await self._host.adoptions.receive())
+        await self._host.values.reckon_debts()
         if is_new:
             await self._settled()
         await self._write_anchor()
@@ -241,9 +241,7 @@ class Merges:
     async def _measure(self, adoption: Adoption) -> MergeReport:
         """The merge in words and figures. Losses are measured once training is over; mid-run they would hold it up."""
         contributors = [contribution.peer for contribution in adoption.record.contributors]
-        weights = await self._live.beside(
-            partial(weights_hash, *(part.anchor for part in adoption.state.parts))
-        )
+        weights = await self._live.beside(lambda: weights_hash(*adoption.state.anchors()))
         return MergeReport(
             record=adoption.record_hash.hex(),
             height=adoption.record.height,

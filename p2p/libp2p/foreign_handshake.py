@@ -51,7 +51,7 @@ class ForeignHandshake(NoiseHandshake):
         if (there := peer_of_key(payload.identity_key)) != peer:
             raise TransportError(f"another node is there, or it has another key now: {there}")
         await _send(socket, noise.write_message(pattern.make_handshake_payload().serialize()))
-        return NoiseStream(socket, noise.encrypt, noise.decrypt)
+        return NoiseStream.after(socket, noise)
 
 
 async def _send(socket: trio.abc.Stream, message: bytes) -> None:

@@ -231,8 +231,7 @@ def _stream(socket: trio.abc.Stream, secure: Any, pattern: _Pattern) -> tuple[No
         raise TransportError(
             "the encryption handshake failed: its identity was not looked at before it was parsed"
         )
-    noise = secure.conn.noise_state
-    stream = NoiseStream(socket, noise.encrypt, noise.decrypt)
+    stream = NoiseStream.after(socket, secure.conn.noise_state)
     if isinstance(socket, MeteredStream):
         stream.awaiting, stream.unread = socket.await_bytes, socket.unread
     return stream, peer

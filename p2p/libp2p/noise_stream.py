@@ -10,10 +10,16 @@ packets, and each would otherwise take the processor away from training.
 
 from __future__ import annotations
 
+import itertools
+import struct
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
 import trio
+from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+
+from gossamer.p2p.buffers import Data
 
 LENGTH_BYTES = 2
 TAG_BYTES = 16
@@ -22,11 +28,20 @@ PLAINTEXT_BYTES_MAX = (1 << 16) - 1 - TAG_BYTES
 SOCKET_READ_BYTES = 256 << 10
 
 
+_NONCE = struct.Struct("<4xQ")
+
+
+def _counted(operation: Callable[..., bytes], state: Any) -> Callable[[Data], bytes]:
+    """One direction's cipher, whose nonce is the number of the message. The library's own takes nothing but copies."""
+    cipher, nonces = ChaCha20Poly1305(state.k), map(_NONCE.pack, itertools.count(state.n))
+    return lambda data: operation(cipher, next(nonces), data, None)
+
+
 class NoiseStream(trio.abc.Stream):
     """Bytes in the clear on this side, Noise messages on the other."""
 
     def __init__(
-        self, socket: trio.abc.Stream, seal: Callable[[bytes], bytes], unseal: Callable[[bytes], bytes]
+        self, socket: trio.abc.Stream, seal: Callable[[Data], bytes], unseal: Callable[[Data], bytes]
     ) -> None:
         self.awaiting: Callable[[int], None] | None = None
         """Called before a read that is of no use until so many bytes are there."""
@@ -37,13 +52,21 @@ class NoiseStream(trio.abc.Stream):
         self._seal = seal
         self._unseal = unseal
         self._ciphertext = bytearray()
+        """Of a message that has begun."""
         self._plaintext: deque[bytes] = deque()
+
+    @classmethod
+    def after(cls, socket: trio.abc.Stream, noise: Any) -> NoiseStream:
+        """With the keys that the library's handshake has left in ``noise``, which is used no more."""
+        protocol = noise.noise_protocol
+        seal = _counted(ChaCha20Poly1305.encrypt, protocol.cipher_state_encrypt)
+        return cls(socket, seal, _counted(ChaCha20Poly1305.decrypt, protocol.cipher_state_decrypt))
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Encrypt and send ``data`` in as few messages as fit. A cancelled call leaves the stream unusable."""
-        messages = []
+        messages, view = [], memoryview(data)
         for at in range(0, len(data), PLAINTEXT_BYTES_MAX):
-            sealed = self._seal(bytes(data[at : at + PLAINTEXT_BYTES_MAX]))
+            sealed = self._seal(view[at : at + PLAINTEXT_BYTES_MAX])
             messages += [len(sealed).to_bytes(LENGTH_BYTES, "big"), sealed]
         await self._socket.send_all(b"".join(messages))
 
@@ -62,8 +85,7 @@ class NoiseStream(trio.abc.Stream):
                     raise trio.BrokenResourceError("the connection ended inside a message")
                 return b""
             self._received += len(received)
-            self._ciphertext += received
-            self._open_messages()
+            self._open_messages(memoryview(received))
         message = self._plaintext.popleft()
         if max_bytes is not None and len(message) > max_bytes:
             self._plaintext.appendleft(message[max_bytes:])
@@ -81,21 +103,29 @@ class NoiseStream(trio.abc.Stream):
         length = int.from_bytes(self._ciphertext[:LENGTH_BYTES], "big")
         return LENGTH_BYTES + length - len(self._ciphertext)
 
-    def _open_messages(self) -> None:
-        at = 0
-        with memoryview(self._ciphertext) as data:
-            while len(data) - at >= LENGTH_BYTES:
-                end = at + LENGTH_BYTES + int.from_bytes(data[at : at + LENGTH_BYTES], "big")
-                if end > len(data):
-                    break
-                try:
-                    message = self._unseal(bytes(data[at + LENGTH_BYTES : end]))
-                except Exception as error:  # whatever the cipher raises, the bytes are not the peer's
-                    raise trio.BrokenResourceError("a message that does not decrypt") from error
-                if message:
-                    self._plaintext.append(message)
-                at = end
-        del self._ciphertext[:at]
+    def _open_messages(self, data: memoryview) -> None:
+        while self._ciphertext and data:
+            missing = self._missing()
+            self._ciphertext += data[:missing]
+            data = data[missing:]
+            if not self._missing():
+                whole, self._ciphertext = self._ciphertext, bytearray()
+                self._open(memoryview(whole)[LENGTH_BYTES:])
+        at, size = 0, len(data)
+        while (
+            at + LENGTH_BYTES <= size and (end := at + LENGTH_BYTES + (data[at] << 8 | data[at + 1])) <= size
+        ):
+            self._open(data[at + LENGTH_BYTES : end])
+            at = end
+        self._ciphertext += data[at:]
+
+    def _open(self, sealed: memoryview) -> None:
+        try:
+            message = self._unseal(sealed)
+        except Exception as error:  # whatever the cipher raises, the bytes are not the peer's
+            raise trio.BrokenResourceError("a message that does not decrypt") from error
+        if message:
+            self._plaintext.append(message)
 
     async def aclose(self) -> None:
         """Close the socket."""

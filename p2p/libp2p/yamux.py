@@ -235,7 +235,9 @@ class Session:
                 if payload_left:
                     taken = min(payload_left, len(data) - at)
                     if stream is not None:
-                        stream.deliver(bytes(data[at : at + taken]))
+                        # A view keeps the whole message, so only what is nearly all of one is not copied.
+                        payload = data[at : at + taken]
+                        stream.deliver(payload if 16 * taken > 15 * len(data) else bytes(payload))
                     at += taken
                     payload_left -= taken
                     if payload_left:

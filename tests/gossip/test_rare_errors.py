@@ -23,9 +23,10 @@ from gossamer.gossip.records.exchange import LogExchange
 from gossamer.gossip.records.log import HEAD_ROW_BYTES, parse_rows
 from gossamer.gossip.shards import fetcher, server
 from gossamer.gossip.shards.fetcher import _Pull
-from gossamer.gossip.shards.outlines import outline_of
+from gossamer.gossip.shards.job import Job
+from gossamer.gossip.shards.lent import LentShards
+from gossamer.gossip.shards.outlines import ShardMissing, outline_of
 from gossamer.gossip.shards.server import ShardServer
-from gossamer.gossip.shards.store import ShardMissing, ShardStore
 from gossamer.p2p.errors import CallRefused, GossamerError, MalformedMessage, PeerUnreachable, StreamBroken
 from gossamer.p2p.limits import Limits
 from gossamer.p2p.transport import PeerId
@@ -184,17 +185,18 @@ async def test_chunks_that_do_not_leave(monkeypatch: pytest.MonkeyPatch, autojum
 
 async def test_a_holder_that_serves_others_first_or_ends_early(monkeypatch: pytest.MonkeyPatch) -> None:
     ref, _ = await outline_of(b"12345")
-    pull = bare(_Pull, _job=SimpleNamespace(holders=[PEER], pulls=1, ref=ref), _limits=Limits())
+    pull = bare(_Pull, _job=Job(ref, [PEER]), _limits=Limits())
     with pytest.raises(PeerUnreachable, match="it serves others first"):
         pull._leave_if_others_would_do()
     monkeypatch.setattr(fetcher, "receive_message", returning(fetcher.ChunkFollows(size=5)))
-    stream: Any = SimpleNamespace(receive_now=lambda _: b"", receive_some=returning(b""))
+    stream: Any = SimpleNamespace(receive_into=returning(0))
     with pytest.raises(StreamBroken, match="ended 5 bytes early"):
         await pull._receive_chunk(stream, 0)
 
 
 async def test_a_lent_file_that_cannot_be_read() -> None:
-    ref, _ = await outline_of(b"12345")
-    store = bare(ShardStore, _disk=SimpleNamespace(read_part=raising(FAILED)))
+    ref, outline = await outline_of(b"12345")
+    lent = LentShards(SimpleNamespace(read_part=raising(FAILED)))
+    lent.add(outline, "model", 0)
     with pytest.raises(ShardMissing, match="model could not be read: Input/output error"):
-        await store._lent_chunk(ref, SimpleNamespace(path="model", start=0), 0)  # type: ignore[arg-type]
+        await lent.chunk(ref, 0)

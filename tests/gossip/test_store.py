@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.shards.messages import CHUNK_BYTES, Outline
-from gossamer.gossip.shards.outlines import FOLDER, chunk_count, chunk_size, outline_of
-from gossamer.gossip.shards.store import ShardMissing, ShardStore, StoreFull
+from gossamer.gossip.shards.outlines import FOLDER, ShardMissing, chunk_count, chunk_size, outline_of
+from gossamer.gossip.shards.store import ShardStore, StoreFull
 from gossamer.netsim.determinism import SimClock
 from gossamer.netsim.disk import SimDisk
 from gossamer.p2p.codec import encode

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import errno
 import random
+from collections.abc import Callable
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from gossamer.gossip.disk import Parts
 from gossamer.gossip.ledger import PeerLedger
 from gossamer.gossip.notices.members import MemberTable
 from gossamer.gossip.notices.messages import Heartbeat
@@ -44,6 +46,13 @@ class MemoryDisk:
         if await self.free_bytes() + len(self.files.get(path, b"")) < len(data):
             raise OSError(errno.ENOSPC, "No space left on device", path)
         self.files[path] = bytes(data)
+
+    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+        """One write, once all parts are there."""
+        data = b""
+        while part := await parts():
+            data += part
+        await self.write_atomic(f"{folder}/{name()}", data)
 
     async def delete(self, *paths: str) -> None:
         """Remove the files that are there."""

@@ -172,7 +172,7 @@ async def anchor_overwritten(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(45)
     assert node.merge_host.state is not None
-    node.merge_host.state.parts[0].anchor[3] += 1.0
+    node.merge_host.state.piece(0).anchor[3] += 1.0
     await trio.sleep(1)
 
 

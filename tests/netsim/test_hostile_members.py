@@ -76,11 +76,11 @@ async def test_who_is_left_out_again_and_again_goes_on_from_what_the_others_have
         nodes = await world.start_all()
         slow, made = nodes[-1], MergeValues._made
 
-        def without_the_slow(values, base, inputs, arrived, owed):
+        def without_the_slow(values, base, inputs, arrived):
             peers = [peer for peer, _, _ in inputs.shards]
             if slow.local in peers:
                 return Fault(peers.index(slow.local), Refused("late", "too much at a time"))
-            return made(values, base, inputs, arrived, owed)
+            return made(values, base, inputs, arrived)
 
         monkeypatch.setattr(MergeValues, "_made", without_the_slow)
         kept: list[bool] = []

@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from gossamer.netsim.world import World
-from gossamer.node.weights import lasting
+from gossamer.node.weights import lasting, merge_host
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
 from gossamer.training.run_spec import RunSpec
@@ -266,6 +266,7 @@ def test_merges_come_through_fire() -> None:
 @pytest.mark.timeout(600)
 def test_so_do_those_of_large_models(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lasting, "LARGE_BYTES", 1)
+    monkeypatch.setattr(merge_host, "AT_ONCE_VALUES", 1)
     through(range(12, 14))
 
 

@@ -72,6 +72,7 @@ def test_a_newcomer_over_a_slow_line_gets_in(monkeypatch: pytest.MonkeyPatch) ->
     """The weights take longer than any transfer of a merge may, and merges go on meanwhile."""
     dimension, transfer_s_max, takes_s = 1 << 18, 40.0, 60.0
     monkeypatch.setattr(outlines, "CHUNK_BYTES", 1 << 14)
+    monkeypatch.setattr("gossamer.gossip.shards.job.CHUNK_BYTES", 1 << 14)
     monkeypatch.setattr(store, "CHUNK_BYTES", 1 << 14)
     monkeypatch.setattr(checked_world, "QuadraticProblem", partial(QuadraticProblem, dimension=dimension))
     limits = dataclasses.replace(DEFAULT_LIMITS, merge_transfer_timeout_s=transfer_s_max)

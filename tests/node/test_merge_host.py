@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import errno
+import weakref
+from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from itertools import chain
 from types import SimpleNamespace
 
@@ -26,7 +29,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.record import genesis_hash, record_hash
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import path_of
+from gossamer.gossip.shards.outlines import Shard, path_of
 from gossamer.gossip.shards.store import ShardStore
 from gossamer.netsim.disk import SimDisk
 from gossamer.node.costs import Costs
@@ -34,13 +37,15 @@ from gossamer.node.model import last_result
 from gossamer.node.weights import lasting
 from gossamer.node.weights.lasting import WRITTEN_EVERY
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_host import TURN_VALUES, NodeMergeHost
-from gossamer.node.weights.merge_values import SUMS_KEPT, Inputs, MergeForm, MergeValues
+from gossamer.node.weights.merge_form import MergeForm
+from gossamer.node.weights.merge_host import NodeMergeHost
+from gossamer.node.weights.merge_values import SUMS_KEPT, Inputs, MergeValues
 from gossamer.training.codecs.named import UPDATE_WIRES
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.default_run import default_run
 from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer_state import OuterState, Updates, WholeState, encode_state
+from gossamer.training.rebasing import Anchor, Origin, rebase
 from gossamer.training.spec_sections import NesterovSpec
 from tests.gossip.merge_world import peer_named
 from tests.gossip.world import RUN, MemoryDisk
@@ -65,14 +70,14 @@ class OneWeight:
         self.tokens, self.step = 100, 50
         self.spec = SimpleNamespace(train=SimpleNamespace(steps=100))
 
-    def read(self) -> torch.Tensor:
+    def read(self, fragment: int | None = None) -> torch.Tensor:
         return self.live.clone()
 
     def reading(self) -> Callable[[], torch.Tensor]:
         return self.read().clone
 
-    def rebase(self, start: int, anchor: torch.Tensor, base: torch.Tensor | None) -> None:
-        self.live.copy_(anchor if base is None else self.live - base + anchor)
+    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
+        rebase(self.live, anchor, base)
 
 
 class Lanes:
@@ -80,14 +85,17 @@ class Lanes:
 
     def __init__(self) -> None:
         self.train = trio.Lock()
-        self.busy_s = 0.1
+        self.takes_s = 0.1
+
+    def busy_s(self, lane):
+        return 0.0
 
     async def run(self, job, *, lane, cost_s):
         if lane == "side":
-            await trio.sleep(self.busy_s)
+            await trio.sleep(self.takes_s)
             return job()
         async with self.train:
-            await trio.sleep(self.busy_s)
+            await trio.sleep(self.takes_s)
             return job()
 
 
@@ -189,31 +197,35 @@ async def test_a_merge_counts_once_for_who_is_called_before_it_has_found_it_agai
     assert node.learner.live[0] == 3.25
 
 
-@pytest.mark.parametrize(("step_s", "turns"), [(0.1, [1] * 8), (1.0, [1, 7])])
+@pytest.mark.parametrize(("step_s", "turns"), [(0.1, [2] * 4), (10.0, [2, 6])])
 async def test_a_large_model_is_put_on_an_anchor_in_turns_unless_steps_are_slow(
     step_s, turns, autojump_clock
 ):
     node = Node(1.0)
-    node.lanes.busy_s = step_s
-    node.values.pieces = SimpleNamespace(size=lambda piece: TURN_VALUES // 2 + 1)
-    moved = []
-    node.host.rebase = lambda state, base, pieces: moved.append(pieces)
-    await node.host._rebase_in_turns(None, None, range(8))
-    assert [*chain(*moved)] == [*range(8)]
-    assert [*map(len, moved)] == turns
+    node.lanes.takes_s = step_s
+    moved = defaultdict(list)
+    node.lanes.busy_s = lambda lane: 0.02 * len(moved[trio.current_time()])
+
+    def move(piece: int) -> None:
+        moved[trio.current_time()].append(piece)
+
+    await node.host._live.in_turns(partial(move, piece) for piece in range(8))
+    assert [*chain(*moved.values())] == [*range(8)]
+    assert [*map(len, moved.values())] == turns
 
 
-async def test_who_is_in_no_merge_judges_each_piece_by_a_copy_of_that_alone(autojump_clock):
+async def test_who_is_in_no_merge_judges_each_piece_by_its_live_weights_there(autojump_clock):
     node, judged_by = Node(1.0), []
-    node.values.pieces = dataclasses.replace(node.values.pieces, bounds=(0, 100, VALUES))
+    node.values.pieces = dataclasses.replace(node.values.pieces, bounds=(0, 100, VALUES), turns=((0, 1),))
+    node.learner.live = torch.arange(float(VALUES))
 
-    async def check(piece: int, ref: ShardRef, own: torch.Tensor, *, beginner: bool) -> None:
-        judged_by.append(own.untyped_storage().nbytes() // 4)
+    async def check(piece: int, ref: ShardRef, own: Callable[[], torch.Tensor], *, beginner: bool) -> None:
+        judged_by.append(own().tolist())
 
     node.values.check = check
     for piece in range(2):
         await node.host.check_result(GENESIS, piece, None)
-    assert judged_by == [100, VALUES - 100]
+    assert judged_by == [[*range(100)], [*range(100, VALUES)]]
 
 
 async def test_who_comes_too_late_for_a_merge_leaves_nothing_in_the_store(autojump_clock):
@@ -313,18 +325,18 @@ async def test_what_was_learned_for_merges_that_were_missed_weighs_in_the_next(a
 
 
 async def test_of_many_plans_for_one_merge_a_node_remembers_the_latest(autojump_clock):
-    """What a sum leaves out is as large as its piece, and each plan that fails makes another one."""
+    """A sum keeps all that went into it, and each plan that fails makes another one."""
     node = Node(1.0, updates=Updates(UPDATE_WIRES["int8"], 0.7, 0.9))
     random, made = torch.Generator().manual_seed(0), []
     ours = torch.randn(VALUES, generator=random)
     base = WholeState.at_rest([ours])
     for _ in range(3 * SUMS_KEPT):
         delta = 0.01 * torch.randn(VALUES, generator=random)
-        shard = await node.store.put(node.values._updates.encode(delta))
+        shard = await node.store.put(node.values._updates.codec.encode(delta))
         inputs = Inputs(
             piece=0,
             shards=[(OTHER, shard, 100)],
-            own=ours,
+            own=lambda: ours,
             local=OURS,
             beginner=False,
             elders=frozenset(),
@@ -335,8 +347,23 @@ async def test_of_many_plans_for_one_merge_a_node_remembers_the_latest(autojump_
     assert list(remembered) == made[-SUMS_KEPT:]
     left_out = remembered[made[-2]]
     node.values.settle(SimpleNamespace(updates=[made[-2]]))
-    assert node.values._owed[0] is left_out
+    assert [*node.values._debts[0]._counted] == [left_out]
     assert not node.values._sums_made
+
+
+async def test_a_state_is_let_go_of_once_the_next_is_worked_out_whatever_was_tried(autojump_clock):
+    node = Node(1.0, updates=Updates(UPDATE_WIRES["nf2"], 0.7, 0.9))
+    before, made = weakref.ref(node.host.state.piece(0).memory), []
+    await node.host.contribute(GENESIS, [0])
+    for way in (-0.25, -0.5):
+        update = await node.store.put(node.values.form.updates.codec.encode(all_are(way)), volatile=True)
+        made.append(await node.host.apply_update(GENESIS, 0, update))
+    theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
+    await adopt_as(node, committed(GENESIS, 1, theirs, made[-1], [update]))
+    assert [*map(node.store.holds, made)] == [False, True]
+    assert before() is not None
+    assert Shard.of(await node.store.get(made[-1])).ref == made[-1]
+    assert before() is None
 
 
 async def test_results_that_a_power_cut_took_are_worked_out_again(autojump_clock):

@@ -16,8 +16,9 @@ import pytest
 import trio
 
 from gossamer.gossip.ledger import PeerLedger
+from gossamer.gossip.shards.outlines import ShardMissing
 from gossamer.gossip.shards.server import ShardServer
-from gossamer.gossip.shards.store import ShardMissing, ShardStore
+from gossamer.gossip.shards.store import ShardStore
 from gossamer.netsim.network import LinkModel, SimNetwork, address_of, open_sim_network
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.model import files as model_files

@@ -204,13 +204,13 @@ async def test_an_update_that_is_none() -> None:
         _applied={},
         _applied_to=None,
         _updates=Updates(FP32, rate=1.0, memory=0.0),
-        _store=SimpleNamespace(get=returning(b"")),
+        _store=SimpleNamespace(view=returning(b"")),
         pieces=SimpleNamespace(spans=lambda _: ()),
         _live=SimpleNamespace(beside=beside),
     )
     base, own = WholeState.at_rest([torch.zeros(4)]), torch.zeros(4)
     with pytest.raises(ResultRefused, match="0 bytes for 4 values"):
-        await values.apply(base, 0, None, own, beginner=False)  # type: ignore[arg-type]
+        await values.apply(base, 0, None, lambda: own, beginner=False)  # type: ignore[arg-type]
 
 
 async def test_meetings_that_are_declined() -> None:

@@ -1,8 +1,11 @@
 """The local disk, checkpoints on it, and what a node remembers of its lives."""
 
 import errno
+import fcntl
 import os
+import random
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -75,6 +78,27 @@ async def test_a_failed_write_keeps_the_old_bytes(disk: LocalDisk, tmp_path: Pat
     assert await disk.read("kept") == b"old"
 
 
+@pytest.mark.parametrize("past_the_cache", ["allowed", "refused"])
+async def test_large_parts_of_any_length_make_one_file(
+    disk: LocalDisk, past_the_cache: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(descriptor: int, command: int, flags: int = 0) -> None:
+        if flags:
+            raise OSError(errno.EINVAL, "Invalid argument")
+
+    if past_the_cache == "refused":
+        monkeypatch.setattr(fcntl, "fcntl", refuse)
+    parts = [random.Random(size).randbytes(size) for size in (1 << 20, 77, (5 << 20) + 1, 1 << 20, 5)]
+    await disk.write_parts("large", AsyncMock(side_effect=[*parts, b""]), lambda: "named")
+    assert await disk.read("large/named") == b"".join(parts)
+
+
+async def test_a_file_whose_parts_do_not_all_come_leaves_nothing(disk: LocalDisk, tmp_path: Path) -> None:
+    with pytest.raises(MemoryError):
+        await disk.write_parts("large", AsyncMock(side_effect=[b"first", MemoryError]), lambda: "named")
+    assert os.listdir(tmp_path / "home" / "large") == []
+
+
 async def test_two_generations_are_kept(disk: LocalDisk) -> None:
     checkpoints = Checkpoints(disk)
     for step in (10, 20, 30):
@@ -104,10 +128,10 @@ class SlowFirstDisk(LocalDisk):
 
     writes = 0
 
-    async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
+    async def write_parts(self, *arguments: Any) -> None:
         self.writes += 1
         await trio.sleep(0.2 if self.writes == 1 else 0)
-        await super().write_atomic(path, data, sync=sync)
+        await super().write_parts(*arguments)
 
 
 class MergingLearner:
@@ -117,11 +141,10 @@ class MergingLearner:
     device = torch.device("cpu")
 
     def __init__(self, states: tuple[bytes, bytes]) -> None:
-        self._states = iter(states)
+        self._states = cycle(states)
 
-    def snapshot(self) -> Callable[[], bytes]:
-        state = next(self._states)
-        return lambda: state
+    def snapshot(self) -> list[bytes]:
+        return [next(self._states)]
 
 
 @pytest.mark.parametrize("states", [(b"earlier", b"later"), (b"later", b"earlier")])
@@ -140,7 +163,6 @@ async def test_of_two_checkpoints_asked_for_at_once_the_later_counts(
         live=LiveWeights(learner, ThreadCompute(), Costs()),
         based_on=lambda: b"merge",
         taken=taken,
-        merging=lambda: False,
         make_room=AsyncMock(return_value=False),
     )
     async with trio.open_nursery() as nursery:
@@ -169,14 +191,13 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
         return work()
 
     live = SimpleNamespace(
-        trainer=SimpleNamespace(step=1, snapshot=lambda: lambda: b"state"), between_steps=done, beside=done
+        trainer=SimpleNamespace(step=1, snapshot=lambda: [b"state"]), between_steps=done, beside=done
     )
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save)),
         live=cast(LiveWeights, live),
         based_on=lambda: b"merge",
         taken=taken,
-        merging=lambda: False,
         make_room=AsyncMock(return_value=False),
     )
     began_s = trio.current_time()
@@ -213,7 +234,6 @@ async def test_on_a_full_disk_a_checkpoint_takes_the_place_of_what_nobody_needs(
         live=LiveWeights(learner, ThreadCompute(), Costs()),
         based_on=lambda: b"merge",
         taken=AsyncMock(),
-        merging=lambda: False,
         make_room=make_room,
     )
     await checkpointer.take()
@@ -235,13 +255,12 @@ async def test_checkpoints_of_large_models_wait_for_a_merge_but_not_for_ever(
     async def done(work: Callable[[], object], **_: object) -> object:
         return work()
 
-    trainer = SimpleNamespace(step=1, snapshot=lambda: lambda: b"state", layout=SimpleNamespace(total=values))
+    trainer = SimpleNamespace(step=1, snapshot=lambda: [b"state"], layout=SimpleNamespace(total=values))
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save, step=0)),
         live=cast(LiveWeights, SimpleNamespace(trainer=trainer, between_steps=done, beside=done)),
         based_on=lambda: b"merge",
         taken=AsyncMock(),
-        merging=lambda: True,
         make_room=AsyncMock(return_value=False),
     )
     began_s = trio.current_time()

@@ -11,13 +11,13 @@ from gossamer.p2p.libp2p.noise_stream import PLAINTEXT_BYTES_MAX, NoiseStream
 
 
 def seal(data: bytes) -> bytes:
-    return data[::-1] + bytes(16)
+    return bytes(data)[::-1] + bytes(16)
 
 
 def unseal(data: bytes) -> bytes:
     if data[-16:] != bytes(16):
         raise ValueError("the tag does not fit")
-    return data[:-16][::-1]
+    return bytes(data[:-16])[::-1]
 
 
 def pair() -> tuple[NoiseStream, NoiseStream]:

@@ -188,7 +188,7 @@ async def test_a_message_that_takes_longer_than_silence_may_last_is_a_sign_of_li
     nursery.start_soon(carry, far_end, near_end, 1e6)
     sessions = []
     for carrier in (near, far):
-        noise = NoiseStream(carrier, lambda data: data, lambda data: data)
+        noise = NoiseStream(carrier, bytes, bytes)
         session = Session(
             noise, initiator=carrier is near, limits=LIMITS, admit=lambda: True, arrived=noise.arrived
         )

@@ -38,15 +38,17 @@ from gossamer.netsim.quadratic import Quadratic
 from gossamer.node import life
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.life import NodeState
+from gossamer.node.weights import merge_values
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merge_values import Base
 from gossamer.p2p.codec import decode
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain
-from gossamer.training.codecs.feedback import Told
 from gossamer.training.mixing import Measured
-from gossamer.training.outer_state import Updates, WholeState
+from gossamer.training.outer_state import WholeState
+from gossamer.training.piece_sums import Debt
+from gossamer.training.rebasing import worked_out
 
 Plant = Callable[[], contextlib.AbstractContextManager[object]]
 
@@ -65,8 +67,8 @@ class _Unsynced:
 def hash_check_skipped() -> contextlib.AbstractContextManager[object]:
     """A fetch takes whatever bytes come for those it asked for."""
 
-    def accept_chunk(job: Job, index: int, chunk: bytes, giver: PeerId) -> None:
-        job.chunks[index] = chunk
+    def accept_chunk(job: Job, index: int, giver: PeerId) -> None:
+        job.chunks[index] = chunk = job.place_of(index)
         job.hashes = job.hashes or [blake3(chunk).digest()]
         job.missing -= 1
 
@@ -207,24 +209,12 @@ def weights_not_capped() -> contextlib.AbstractContextManager[object]:
 
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:
     """Where merges go by updates, every member says that it has learned nothing."""
-    honest = Updates.encode
-
-    def encode(updates: Updates, delta: torch.Tensor) -> bytes:
-        return honest(updates, torch.zeros_like(delta))
-
-    return patch.object(Updates, "encode", encode)
+    return patch.object(merge_values, "encoded", lambda codec, _, count: codec.encode(torch.zeros(count)))
 
 
 def debts_forgotten() -> contextlib.AbstractContextManager[object]:
     """What a codec leaves out of one sum never enters the next."""
-    honest = Updates.encode_sum
-
-    def encode_sum(
-        updates: Updates, average: torch.Tensor, owed: torch.Tensor, *, out: torch.Tensor | None = None
-    ) -> Told:
-        return honest(updates, average, torch.zeros_like(owed), out=out)
-
-    return patch.object(Updates, "encode_sum", encode_sum)
+    return patch.object(Debt, "add", lambda debt, made: None)
 
 
 @contextlib.contextmanager
@@ -263,7 +253,7 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
     honest = NodeMergeHost.rebase
 
     def rebase(host: NodeMergeHost, state: WholeState, base: Base | None, moved: Sequence[int]) -> None:
-        honest(host, state, None if base is None else lambda *at: 2 * base(*at), moved)
+        honest(host, state, None if base is None else lambda *at: 2 * worked_out(base(*at)), moved)
 
     return patch.object(NodeMergeHost, "rebase", rebase)
 
@@ -282,10 +272,10 @@ def old_checkpoints_deleted_first() -> contextlib.AbstractContextManager[object]
     """Room is made for a checkpoint before it is there."""
     honest = Checkpoints.save
 
-    async def save(checkpoints: Checkpoints, step: int, state: bytes, *others: Any) -> None:
+    async def save(checkpoints: Checkpoints, step: int, state: bytes, *others: Any) -> str:
         for old in await checkpoints._generations():
             await checkpoints._disk.delete(old)
-        await honest(checkpoints, step, state, *others)
+        return await honest(checkpoints, step, state, *others)
 
     return patch.object(Checkpoints, "save", save)
 

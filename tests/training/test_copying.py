@@ -8,11 +8,12 @@ import threading
 import pytest
 import torch
 
-from gossamer.training import copying, reused_memory
+from gossamer.p2p.buffers import REUSED_BYTES_MIN, let_go
+from gossamer.training import copying
 from gossamer.training.copying import Copying
-from gossamer.training.reused_memory import KEPT_BY_C_BYTES, let_go, room_for
+from gossamer.training.reused_memory import room_for
 
-COUNT = KEPT_BY_C_BYTES // 4
+COUNT = REUSED_BYTES_MIN // 4
 
 
 @pytest.fixture(autouse=True)
@@ -56,10 +57,15 @@ def test_memory_is_used_again_once_the_last_view_of_it_is_gone() -> None:
     assert room_for(COUNT).data_ptr() != place
     del view
     gc.collect()
-    assert place in {memory.data_ptr() for memory in reused_memory._left[COUNT]}
     again = [room_for(COUNT), room_for(COUNT)]
     assert place in {memory.data_ptr() for memory in again}
     assert again[0].data_ptr() != again[1].data_ptr()
-    del again
-    let_go()
-    assert not reused_memory._left
+
+
+@pytest.mark.parametrize(("calls", "found"), [(1, 7.0), (2, 0.0)])
+def test_memory_that_nobody_has_used_for_a_while_goes_back(calls: int, found: float) -> None:
+    gc.collect()
+    room_for(COUNT + 1).fill_(7.0)
+    for _ in range(calls):
+        let_go()
+    assert room_for(COUNT + 100)[0] == found

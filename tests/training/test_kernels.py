@@ -22,6 +22,7 @@ from gossamer.training.integer_state import Grid, IntegerState, Move
 from gossamer.training.merge_math import weighted_average
 from gossamer.training.outer_state import OuterState, Updates
 from gossamer.training.probing import Prober
+from gossamer.training.rebasing import Difference, rebase
 
 T = TypeVar("T")
 
@@ -102,6 +103,19 @@ def test_packed_values_are_taken_off_and_measured_without_being_unpacked(
     assert torch.equal(kernels.without(values, packed, out=values.clone()), values - told)
     blocks = [block.double().square().sum() for block in told.split(kernels.BLOCK)]
     torch.testing.assert_close(packed.squares(), torch.stack(blocks), rtol=1e-5, atol=0.0)
+
+
+@pytest.mark.parametrize("codec", CODECS, ids=repr)
+@given(seed=st.integers(0, 99), count=COUNTS, thinned=st.booleans())
+def test_live_weights_come_onto_an_anchor_that_is_never_worked_out(
+    codec: Codec, seed: int, count: int, thinned: bool
+) -> None:
+    live, anchor, momentum, *ways = (drawn(seed + place, count, 1.0) for place in range(5))
+    delta, told = (codec.packed(codec.encode(way), count) for way in ways)
+    updates, state = Updates(codec, 0.7, 0.9), OuterState(anchor, momentum)
+    expected = live - (anchor - told.unpacked() if thinned else anchor) + updates.apply(state, delta).anchor
+    rebase(live, updates.step(state, delta), Difference(anchor, told) if thinned else anchor)
+    assert torch.equal(live, expected)
 
 
 def test_views_of_every_second_value_are_read_as_such() -> None:

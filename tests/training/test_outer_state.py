@@ -7,6 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.error_feedback import encode_with
 from gossamer.training.codecs.named import UPDATE_WIRES
 from gossamer.training.merge_math import weighted_average
 from gossamer.training.mixing import Refused
@@ -62,7 +63,7 @@ def test_pieces_of_a_state_step_as_the_whole_does() -> None:
     )
     stepped = updates.apply(whole, delta)
     assert torch.equal(parts.anchor, stepped.anchor)
-    assert torch.equal(torch.cat([part.momentum for part in parts.parts]), stepped.momentum)
+    assert torch.equal(torch.cat([part.momentum for part in parts.pieces]), stepped.momentum)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +88,7 @@ def test_what_a_sum_leaves_out_is_sent_later(wire: UpdateWire, seed: int) -> Non
     wanted, arrived = torch.zeros(COUNT), torch.zeros(COUNT)
     for turn in range(4):
         delta = 1e-3 * some(seed + turn)
-        data, _, owed = updates.encode_sum(delta, owed)
+        data, _, owed = encode_with(updates.codec, delta, owed)
         decoded = updates.decode(data, COUNT)
         assert isinstance(decoded, torch.Tensor)
         wanted += delta
@@ -105,7 +106,7 @@ def test_what_a_member_has_not_told_yet_is_its_distance_from_the_anchor(wire: Up
     for turn in range(4):
         step = 1e-3 * some(seed + turn)
         live, learned = live + step, learned + step
-        told = updates.decode(updates.encode(state.anchor - live), COUNT)
+        told = updates.decode(updates.codec.encode(state.anchor - live), COUNT)
         assert isinstance(told, torch.Tensor)
         following = updates.apply(state, told)
         live = following.anchor + (live - (state.anchor - told))
@@ -127,8 +128,8 @@ def test_swarms_go_where_exact_ones_go(wire: UpdateWire) -> None:
         for member, bowl in enumerate(bowls):
             # Steps grow smaller, as a rate that decays makes them: what has not been told goes to nothing with them.
             lives[member] += way * (1 - turn / 800) * (bowl - lives[member])
-            told.append(updates.codec.decode(updates.encode(state.anchor - lives[member]), count))
-        data, _, owed = updates.encode_sum(weighted_average([(values, 1) for values in told]), owed)
+            told.append(updates.codec.decode(updates.codec.encode(state.anchor - lives[member]), count))
+        data, _, owed = encode_with(updates.codec, weighted_average([(values, 1) for values in told]), owed)
         following = updates.apply(state, updates.codec.decode(data, count))
         for live, delta in zip(lives, told, strict=True):
             live.add_(following.anchor - state.anchor + delta)

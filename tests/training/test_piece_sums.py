@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.error_feedback import encode_with
 from gossamer.training.codecs import stretches
 from gossamer.training.codecs.named import UPDATE_WIRES
 from gossamer.training.layout import TensorSpan
 from gossamer.training.merge_math import weighted_average
 from gossamer.training.mixing import EXCESS_MAX, Measured, Refused
-from gossamer.training.outer_state import OuterState, Updates
-from gossamer.training.piece_sums import Fault, Input, Step, Sum, Summing, followed, stepped
+from gossamer.training.outer_state import OuterState, Updates, encode_state
+from gossamer.training.piece_sums import Debt, Fault, Input, Step, Sum, Summing, followed
 from gossamer.training.spec_sections import UpdateWire
 
 COUNT = 3 * 4096 + 1001
@@ -30,7 +33,8 @@ def drawn(seed: int, size: float) -> Tensor:
 
 def summing(deltas: list[Tensor], updates: Updates, anchor: Tensor) -> Summing:
     inputs = [
-        Input(updates.encode(delta), weight, False) for delta, weight in zip(deltas, WEIGHTS, strict=True)
+        Input(updates.codec.encode(delta), weight, False)
+        for delta, weight in zip(deltas, WEIGHTS, strict=True)
     ]
     return Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=2, compared=True)
 
@@ -42,28 +46,43 @@ def test_a_sum_is_what_its_parts_come_to_as_a_whole(
     updates = Updates(UPDATE_WIRES[wire], 0.7, 0.9)
     anchor = drawn(1, 1.0)
     anchor[5001:5101] = 1.0
-    before, owed = OuterState(anchor, drawn(2, 1e-3)), drawn(3, 1e-4)
+    before, owed = OuterState(anchor, drawn(2, 1e-3)), torch.zeros(COUNT)
     way = drawn(4, 1e-3)
     deltas = [way + drawn(5 + number, 1e-3) for number in range(len(WEIGHTS))]
     monkeypatch.setattr(stretches, "STRETCH", 4096)
-    made = stepped(summing(deltas, updates, anchor), updates, before, owed, beginner=False)
-    assert isinstance(made, Sum)
+    told = [updates.codec.decode(updates.codec.encode(delta), COUNT) for delta in deltas]
+    average, debt = weighted_average(list(zip(told, WEIGHTS, strict=True))), Debt(COUNT)
+    for _ in range(3):
+        made = summing(deltas, updates, anchor).sum(debt.values())
+        assert isinstance(made, Sum)
+        debt.add(made)
+        data, values, owed = encode_with(updates.codec, average, owed)
+        assert made.data == data
+        assert torch.equal(debt.values(), owed)
 
-    told = [updates.codec.decode(updates.encode(delta), COUNT) for delta in deltas]
-    data, values, still_owed = updates.encode_sum(
-        weighted_average(list(zip(told, WEIGHTS, strict=True))), owed
-    )
-    after = updates.apply(before, values)
-    assert made.update == data
-    assert torch.equal(made.owed, still_owed)
-    assert torch.equal(made.step.state.anchor, after.anchor)
-    assert torch.equal(made.step.state.momentum, after.momentum)
-    assert made.step.sound
+    after, shown = encode_state(updates.apply(before, values)), bytearray(8 * COUNT)
 
-    step = followed(updates, before, data, Measured.of(anchor, SPANS), beginner=False)
+    def show(start: int, part: memoryview) -> None:
+        shown[start : start + len(part)] = part
+
+    step = followed(updates, before, data, Measured.of(anchor, SPANS), beginner=False, show=show)
     assert isinstance(step, Step)
-    assert torch.equal(step.state.anchor, after.anchor)
+    assert shown == after == encode_state(step.state.whole())
     assert step.sound
+
+
+@pytest.mark.parametrize(("rate", "memory"), [(1.0, 0.0), (0.7, 0.9)])
+def test_a_state_whose_momentum_is_not_finite_is_not_sound(rate: float, memory: float) -> None:
+    updates, before = (
+        Updates(UPDATE_WIRES["nf2"], rate, memory),
+        OuterState(drawn(1, 1.0), torch.zeros(COUNT)),
+    )
+    before.momentum[5050] = torch.inf
+    measure = Measured.of(before.anchor, SPANS)
+    step = followed(
+        updates, before, updates.codec.encode(drawn(2, 1e-3)), measure, beginner=False, show=Mock()
+    )
+    assert not step.sound
 
 
 @pytest.mark.parametrize(
@@ -87,10 +106,11 @@ def test_whose_input_is_at_fault(
     deltas[3] = deltas[3] * size
     weights = [2] * len(WEIGHTS)
     inputs = [
-        Input(updates.encode(delta), weight, False) for delta, weight in zip(deltas, weights, strict=True)
+        Input(updates.codec.encode(delta), weight, False)
+        for delta, weight in zip(deltas, weights, strict=True)
     ]
     judged = Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=0, compared=True)
-    made = stepped(judged, updates, OuterState(anchor, torch.zeros(COUNT)), None, beginner=False)
+    made = judged.sum(None)
     assert isinstance(made, Fault)
     assert (made.number, made.refused.code) == (3, code)
 
@@ -100,7 +120,7 @@ def test_the_length_of_the_way_alone_never_lets_pass_what_the_weights_would_not(
     size: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     updates, anchor = Updates(UPDATE_WIRES["nf2"], 1.0, 0.0), drawn(1, 1.0)
-    inputs = [Input(updates.encode(drawn(2, size)), 1, False)]
+    inputs = [Input(updates.codec.encode(drawn(2, size)), 1, False)]
 
     def found() -> Fault | None:
         return Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=0, compared=False).fault
@@ -113,6 +133,8 @@ def test_the_length_of_the_way_alone_never_lets_pass_what_the_weights_would_not(
 
 def test_an_update_that_is_none_leads_nowhere() -> None:
     updates, before = Updates(UPDATE_WIRES["nf2"], 1.0, 0.0), OuterState(drawn(1, 1.0), torch.zeros(COUNT))
-    found = followed(updates, before, b"short", Measured.of(before.anchor, SPANS), beginner=False)
+    found = followed(
+        updates, before, b"short", Measured.of(before.anchor, SPANS), beginner=False, show=Mock()
+    )
     assert isinstance(found, Refused)
     assert found.code == "shape"

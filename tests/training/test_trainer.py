@@ -117,8 +117,24 @@ def test_what_is_read_is_of_the_moment_in_which_it_was_asked_for(
     trainer.rebase(0, torch.zeros(10), None)
     assert torch.equal(read(), before)
     assert not torch.equal(trainer.read(), before)
-    resumed.load(bytes(copied()))
+    resumed.load(b"".join(map(bytes, copied)))
     assert resumed.save() == saved
+
+
+def test_a_large_checkpoint_has_the_weights_of_its_moment_and_the_optimizer_as_it_is_found(
+    spec: RunSpec, make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.training.trainer.COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr("gossamer.training.export.PART_VALUES", 1000)
+    trainer, resumed = make_trainer(spec), make_trainer(spec)
+    trainer.run_slice(3)
+    before, copied = trainer.read(), trainer.snapshot()
+    trainer.run_slice(2)
+    resumed.load(b"".join(map(bytes, copied)))
+    assert resumed.step == 3
+    assert torch.equal(resumed.read(), before)
+    torch.testing.assert_close(resumed._optimizer.state, trainer._optimizer.state, rtol=0, atol=0)
+    assert "adam_square" not in [*trainer._vectors()][:-1]
 
 
 def test_peers_start_differently_unless_the_run_shares_its_initial_weights(

@@ -18,6 +18,7 @@ from gossamer.training.codecs.codec import (
     check_scales,
     check_size,
     in_blocks,
+    tensor_in,
     tensor_of,
     told_finite,
 )
@@ -53,7 +54,7 @@ class Int8:
         """Four bytes for each block, then one for each value."""
         return 4 * _blocks(count, self.block), count
 
-    def packed(self, data: bytes, count: int) -> None:
+    def packed(self, data: bytes | memoryview, count: int) -> None:
         """Never."""
 
     def size_bytes(self, count: int) -> int:
@@ -143,7 +144,7 @@ class E3M0:
         at = 4 * _blocks(count, self.block)
         scales = tensor_of(data[:at], torch.float32)
         check_scales(scales, _FP32_MAX)
-        return scales, tensor_of(data[at:], torch.uint8)
+        return scales, tensor_in(data[at:], torch.uint8)
 
 
 _ROWS = 512

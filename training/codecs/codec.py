@@ -1,7 +1,7 @@
 """What every codec is: a pure way from a flat tensor to bytes and back.
 
 Owns the interface, and the checks that all codecs share. A codec has no state and no randomness of its own: what a
-lossy one leaves out is kept by ``training.codecs.feedback``, at the sender.
+lossy one leaves out is kept by ``training.piece_sums``, at the sender.
 
 What is decoded may come from anyone. Every codec bounds the bytes that it takes, which follow from the number of values
 alone, refuses any other number, and gives finite values of bounded size or none. It runs on the CPU as separate
@@ -42,7 +42,7 @@ class Codec(Protocol):
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
         """``count`` finite fp32 values, in memory of their own. Raises ValueError for what no encoder makes of such."""
 
-    def packed(self, data: bytes, count: int) -> Packed | None:
+    def packed(self, data: bytes | memoryview, count: int) -> Packed | None:
         """The values as compiled arithmetic reads them; None where it cannot. Raises ValueError as ``decode``."""
 
 
@@ -87,14 +87,26 @@ def check_scales(scales: Tensor, largest: float) -> None:
             raise ValueError("a scale is negative, too large or not a number")
 
 
+def memory_of(values: Tensor) -> memoryview:
+    """The bytes that a flat tensor lies in."""
+    return values.contiguous().view(torch.uint8).numpy().data
+
+
 def bytes_of(*tensors: Tensor) -> bytes:
     """The memory of tensors, one after the other."""
-    return b"".join(tensor.contiguous().view(torch.uint8).numpy().data for tensor in tensors)
+    return b"".join(map(memory_of, tensors))
 
 
 def tensor_of(data: bytes | memoryview, dtype: torch.dtype) -> Tensor:
     """A flat tensor of the elements in ``data``, in memory of its own."""
     return torch.frombuffer(bytearray(data), dtype=dtype) if len(data) else torch.empty(0, dtype=dtype)
+
+
+def tensor_in(data: bytes | memoryview, dtype: torch.dtype) -> Tensor:
+    """The same for who only reads: in the memory of ``data`` where that is writable, as torch demands."""
+    if isinstance(data, memoryview) and data and not data.readonly:
+        return torch.frombuffer(data, dtype=dtype)
+    return tensor_of(data, dtype)
 
 
 def in_blocks(values: Tensor, block: int) -> Tensor:

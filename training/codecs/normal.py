@@ -18,7 +18,7 @@ from gossamer.training.codecs.codec import (
     check_scales,
     check_size,
     in_blocks,
-    tensor_of,
+    tensor_in,
     told_finite,
 )
 
@@ -99,9 +99,9 @@ class NF2:
     def _read(self, data: bytes | memoryview, count: int) -> tuple[Tensor, Tensor]:
         check_size(self, data, count)
         at = 4 * -(-count // self.block)
-        scales = tensor_of(data[:at], torch.float32)
+        scales = tensor_in(data[:at], torch.float32)
         check_scales(scales, _LARGEST_SCALE)
-        return scales, tensor_of(data[at:], torch.uint8)
+        return scales, tensor_in(data[at:], torch.uint8)
 
 
 def _fitted(sizes: Tensor, is_large: Tensor, counts: Tensor) -> Tensor:

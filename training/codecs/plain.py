@@ -25,7 +25,7 @@ class Plain:
         """One: four bytes or two for each value."""
         return (count * self.dtype.itemsize,)
 
-    def packed(self, data: bytes, count: int) -> None:
+    def packed(self, data: bytes | memoryview, count: int) -> None:
         """Never."""
 
     def size_bytes(self, count: int) -> int:

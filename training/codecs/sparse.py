@@ -43,7 +43,7 @@ class TopK:
         full, rest = divmod(count, BLOCK)
         return 4 * -(-count // BLOCK), 2 * (full * self._kept(BLOCK) + self._kept(rest))
 
-    def packed(self, data: bytes, count: int) -> None:
+    def packed(self, data: bytes | memoryview, count: int) -> None:
         """Never."""
 
     def size_bytes(self, count: int) -> int:

@@ -6,11 +6,13 @@ and a stretch is a whole number of every codec's blocks, so that its bytes are t
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
+import torch
 from torch import Tensor
 
-from gossamer.training.codecs.codec import BlockCodec, check_size
+from gossamer.p2p.buffers import Data, buffer_of
+from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
 from gossamer.training.kernels import Values
 
 STRETCH = 1 << 18
@@ -24,38 +26,46 @@ def stretches(count: int) -> Iterator[slice]:
 
 
 class Encoded:
-    """``count`` values in the bytes of a codec. Raises ValueError for bytes of another length."""
+    """``count`` values in the bytes of a codec. Raises ValueError for bytes that no encoder makes."""
 
-    def __init__(self, codec: BlockCodec, data: bytes, count: int) -> None:
+    def __init__(self, codec: BlockCodec, data: Data, count: int) -> None:
         check_size(codec, data, count)
         self._codec = codec
         self._data = memoryview(data)
         self._count = count
         self._packed = codec.packed(data, count)
+        self._plain = tensor_in(data, torch.float32) if codec.lossless else None
+        if self._plain is not None:
+            check_finite(self._plain)
 
     def squares(self) -> Tensor | None:
         """Of each ``kernels.BLOCK`` of values, the sum of their squares; None where only decoding would tell."""
         return None if self._packed is None else self._packed.squares()
 
     def part(self, at: slice) -> Values:
-        """The values of one stretch. Raises ValueError for bytes that no encoder makes, as ``Codec.decode``."""
+        """The values of one stretch, to be read. Raises ValueError for what only decoding shows to be wrong."""
         if self._packed is not None:
             return self._packed.part(at)
-        parts, section_start = [], 0
-        for size, start, stop in zip(
-            *map(self._codec.sections, (self._count, at.start, at.stop)), strict=True
-        ):
-            parts.append(self._data[section_start + start : section_start + stop])
-            section_start += size
+        if self._plain is not None:
+            return self._plain[at]
+        parts = [self._data[place] for place in _places(self._codec, self._count, at)]
         return self._codec.decode(parts[0] if len(parts) == 1 else b"".join(parts), at.stop - at.start)
 
 
-def joined(codec: BlockCodec, parts: Sequence[bytes], count: int) -> bytes:
-    """The bytes of ``count`` values whose stretches were encoded one by one."""
-    cuts = [codec.sections(at.stop - at.start) for at in stretches(count)]
-    sections: list[memoryview] = []
-    for number in range(len(codec.sections(count))):
-        for part, sizes in zip(parts, cuts, strict=True):
-            start = sum(sizes[:number])
-            sections.append(memoryview(part)[start : start + sizes[number]])
-    return b"".join(sections)
+def encoded(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], count: int) -> memoryview:
+    """The bytes of ``count`` values that come a stretch at a time. Raises NotFinite."""
+    data = buffer_of(codec.size_bytes(count))
+    for at, values in parts:
+        left = memory_of(values) if codec.lossless else memoryview(codec.encode(values))
+        for place in _places(codec, count, at):
+            size = place.stop - place.start
+            data[place], left = left[:size], left[size:]
+    return data
+
+
+def _places(codec: BlockCodec, count: int, at: slice) -> Iterator[slice]:
+    """Where one stretch lies in the bytes of ``count`` values, section by section."""
+    section_start = 0
+    for size, start, stop in zip(*map(codec.sections, (count, at.start, at.stop)), strict=True):
+        yield slice(section_start + start, section_start + stop)
+        section_start += size

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.error_feedback import encode_with
 from gossamer.training.codecs.blocks import E3M0
 from gossamer.training.codecs.codec import Codec
-from gossamer.training.codecs.feedback import encode_with
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.sparse import TopK

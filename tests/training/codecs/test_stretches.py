@@ -7,7 +7,7 @@ import torch
 
 from gossamer.training.codecs import stretches
 from gossamer.training.codecs.named import UPDATE_WIRES
-from gossamer.training.codecs.stretches import Encoded, joined
+from gossamer.training.codecs.stretches import Encoded, encoded
 from gossamer.training.kernels import plain
 from gossamer.training.spec_sections import UpdateWire
 
@@ -24,7 +24,7 @@ def short_stretches(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_in_stretches_and_as_a_whole(wire: UpdateWire, count: int) -> None:
     codec, values = UPDATE_WIRES[wire], torch.randn(count, generator=torch.Generator().manual_seed(count))
     data = codec.encode(values)
-    assert joined(codec, [codec.encode(values[at]) for at in stretches.stretches(count)], count) == data
+    assert encoded(codec, [(at, values[at]) for at in stretches.stretches(count)], count) == data
     told = Encoded(codec, data, count)
     parts = [plain(told.part(at)) for at in stretches.stretches(count)]
     assert torch.equal(torch.cat(parts), codec.decode(data, count))
