@@ -42,7 +42,7 @@ from gossamer.training.spec_sections import NesterovSpec
 
 Node = TypeVar("Node", bound=NodeProcess)
 
-PAUSE_S = 0.8
+PAUSE_S = 0.6
 """Between merges, for each node and ten million values: everything that follows a merge is done by then."""
 NOT_COUNTED = 2
 """Merges, the first ones."""
@@ -103,8 +103,7 @@ def spec_of(merges: int, *, nodes: int, layers: int, width: int, wire: str) -> R
     """The default run with a model of another size, and updates in another form."""
     spec = default_run("merge-bench")
     assert isinstance(spec.outer, NesterovSpec)
-    changes = PAUSE_S * nodes / 1e7 / (pretending_node.STEP_S * pretending_node.CHANGED_EVERY_STEPS)
-    every_steps = max(2, round(changes)) * pretending_node.CHANGED_EVERY_STEPS
+    every_steps = round(PAUSE_S * nodes / 1e7 / pretending_node.STEP_S)
     return msgspec.convert(
         msgspec.to_builtins(spec)
         | {

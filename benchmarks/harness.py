@@ -50,3 +50,8 @@ class Figure:
 def ratios(subject: Sequence[float], baseline: Sequence[float]) -> tuple[float, ...]:
     """Subject over baseline, pair by pair."""
     return tuple(mine / theirs for mine, theirs in zip(subject, baseline, strict=True))
+
+
+def lost(subject: Sequence[float], baseline: Sequence[float]) -> tuple[float, ...]:
+    """By how many percent the subject is below the baseline, pair by pair."""
+    return tuple(100 * (1 - ratio) for ratio in ratios(subject, baseline))

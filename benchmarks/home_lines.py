@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 import trio
 
 from gossamer.cli.node_commands import prepare_home
@@ -130,6 +131,12 @@ class Daemon:
         assert self._process is not None
         self._process.kill()
         self._process.wait(STOP_S_MAX)
+
+    def training_s(self) -> float:
+        """Processor time of the thread that trains, which is the busiest beside the first."""
+        assert self._process is not None
+        process = psutil.Process(self._process.pid)
+        return max(one.user_time + one.system_time for one in process.threads() if one.id != process.pid)
 
     async def status(self) -> NodeStatus | None:
         """What it says of itself; None while it does not answer."""

@@ -3,7 +3,8 @@
 The two are joined by a line of 20 Mbit/s each way. In turn each pair of runs is alone, where nothing is exchanged, and
 a swarm with the default run (``training.default_run``), from its start to its end, so that merges are as frequent as
 they are in life. The share of inner steps that the swarm takes less in a second is what training loses to everything
-else the daemon does. It needs root, for the namespaces, and two cores.
+else the daemon does. On a shared machine that figure is off by more than its size, so the share of the
+processor is told too that the thread which trains has less. It needs root, for the namespaces, and two cores.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from benchmarks.harness import Figure, ratios
+from benchmarks.harness import Figure, lost
 from benchmarks.home_lines import Daemon, Line, home_lines
 from gossamer.training.default_run import default_run
 from gossamer.training.run_spec import RunSpec, spec_as_toml
@@ -47,12 +48,13 @@ def pair(lines: Sequence[Line], folder: Path, spec: RunSpec, *, together: bool) 
         yield daemons
 
 
-async def steps_per_s(daemons: Sequence[Daemon], steps: int) -> float:
-    """Inner steps per second of each, in a run of so many, but for its very start and end."""
+async def paces(daemons: Sequence[Daemon], steps: int) -> tuple[float, float]:
+    """Of a run of so many steps, but for its very start and end: steps per second, and training's share of a core."""
     began_at = await _reach(daemons, WARM_UP_STEPS, START_S_MAX)
-    began_s = trio.current_time()
+    began_s, before_s = trio.current_time(), sum(daemon.training_s() for daemon in daemons)
     ended_at = await _reach(daemons, steps - LAST_STEPS, RUN_S_MAX)
-    return (ended_at - began_at) / (trio.current_time() - began_s)
+    took_s, after_s = trio.current_time() - began_s, sum(daemon.training_s() for daemon in daemons)
+    return (ended_at - began_at) / took_s, (after_s - before_s) / len(daemons) / took_s
 
 
 async def _reach(daemons: Sequence[Daemon], step: int, timeout_s: float) -> float:
@@ -76,24 +78,25 @@ async def measure(repeats: int = 3) -> list[Figure]:
     """Steps per second alone and together, in turn."""
     default = default_run("overlap")
     quiet = msgspec.structs.replace(default, schedule=ScheduleSpec(preset="final-only"))
-    alone: list[float] = []
-    together: list[float] = []
+    runs_alone: list[tuple[float, float]] = []
+    runs_together: list[tuple[float, float]] = []
     sent: list[float] = []
     with home_lines([MBIT_PER_S, MBIT_PER_S]) as lines:
         for _ in range(repeats):
-            for spec, rates in ((quiet, alone), (default, together)):
+            for spec, rates in ((quiet, runs_alone), (default, runs_together)):
                 with (
                     tempfile.TemporaryDirectory() as folder,
                     pair(lines, Path(folder), spec, together=spec is default) as daemons,
                 ):
-                    rates.append(await steps_per_s(daemons, spec.train.steps))
+                    rates.append(await paces(daemons, spec.train.steps))
                     if spec is default:
                         statuses = [await daemon.status() for daemon in daemons]
                         sent.append(sum(status.bytes_sent for status in statuses if status) / 1e6)
-    lost = tuple(100 * (1 - ratio) for ratio in ratios(together, alone))
+    (alone, share_alone), (together, share) = zip(*runs_alone, strict=True), zip(*runs_together, strict=True)
     return [
         Figure("inner steps of a daemon alone, two of them on a core each", "1/s", tuple(alone)),
         Figure("inner steps of it in a swarm, 20 Mbit/s between them", "1/s", tuple(together)),
         Figure("  sent by both meanwhile", "MB", tuple(sent)),
-        Figure("training lost to communication", "%", lost, at_most=3.0),
+        Figure("training lost to communication", "%", lost(together, alone), at_most=1.0),
+        Figure("  by the time that training has of its core", "%", lost(share, share_alone), at_most=1.0),
     ]

@@ -3,7 +3,7 @@
     python -m benchmarks.pretending_node run ...
 
 All arguments are those of ``gossamer``. Only the trainer's steps are others: they wait as long as a GPU might take, and
-now and then they change all weights a little, in another way on each node, so that merges have something to move. The
+once between two merges they change all weights, in another way on each node, so that there is something to move. The
 log is told, a line of JSON each (``Noted``), what holds steps up and when merges are called for and adopted.
 """
 
@@ -26,7 +26,8 @@ from gossamer.training.trainer import Trainer
 
 STEP_S = 2e-9
 """For each value of the model."""
-CHANGED_EVERY_STEPS = 10
+CHANGED_AFTER_STEPS = 10
+"""From the start, and from each merge."""
 CHANGE = 1e-3
 """As large as what a model of this size learns between two merges."""
 NOISE_LENGTH = 1 << 16
@@ -35,6 +36,7 @@ TOLD_S = 0.002
 
 _ready_s: list[float] = []
 """When the last step was over, once there was one."""
+_changes_at = {CHANGED_AFTER_STEPS}
 
 
 class Noted(msgspec.Struct, frozen=True):
@@ -64,7 +66,7 @@ def run_slice(trainer: Trainer, steps: int) -> SliceReport:
         trainer.step += 1
         if paused_s > TOLD_S:
             _note(Noted("paused", began_s, took_s=paused_s))
-        if trainer.step % CHANGED_EVERY_STEPS == 0:
+        if trainer.step in _changes_at:
             _change(trainer)
         _ready_s.append(time.perf_counter())
     tokens = taken * trainer.task.batch_tokens
@@ -96,6 +98,7 @@ def pretend() -> None:
     def noted_adoption(host: NodeMergeHost, adoption: Adoption) -> None:
         what = "left out" if adoption.contribution is None else "adopted"
         _note(Noted(what, rebased_s, adoption.record.height, adoption.duration_s))
+        _changes_at.add(host._trainer.step + CHANGED_AFTER_STEPS)
         adopted(host, adoption)
 
     Trainer.run_slice, Proposal.start = run_slice, noted_start

@@ -1,8 +1,8 @@
-"""Training beside the network: tokens per second alone, and while receiving and sending 10 MB/s at the same time.
+"""Training beside the network: tokens per second alone, and while receiving and sending 100 MB/s at the same time.
 
 One process trains as the daemon does (slices in the train lane of ThreadCompute) and holds one connection to a peer
-process. In loaded windows each pulls shards from the other, paced to 10 MB/s by the product's own pacer. Run as a
-module it is that peer.
+process. In loaded windows each pulls shards from the other, paced to 100 MB/s by the product's own pacer. Run as a
+module it is that peer. Training has one thread and a core to itself; the event loop and the peer share the others.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+import torch
 import trio
 
-from benchmarks.harness import Figure, ratios
+from benchmarks.harness import Figure, lost
+from benchmarks.shard_transfer import settle
 from gossamer.gossip.ledger import PeerLedger
 from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.shards.fetcher import ShardFetcher
@@ -35,9 +37,9 @@ from gossamer.training.data import Corpus
 from gossamer.training.run_spec import parse_run_spec, run_id
 from gossamer.training.trainer import Trainer
 
-RATE_BYTES_PER_S = 10_000_000
-SHARD_BYTES = 8 << 20
-WINDOW_S = 4.0
+RATE_BYTES_PER_S = 100_000_000
+SHARD_BYTES = 32 << 20
+WINDOW_S = 2.0
 ANYWHERE = ("/ip4/127.0.0.1/tcp/0",)
 LIMITS = Limits()
 
@@ -58,10 +60,10 @@ class Traffic:
 
     async def pull_for(self, seconds: float) -> None:
         """Pull at the paced rate for ``seconds``."""
-        pacer = Pacer(RATE_BYTES_PER_S)
+        pacer = Pacer(RATE_BYTES_PER_S, late_s_max=0.1)
         with trio.move_on_after(seconds):
             while True:
-                await self._fetcher.fetch(self._shard, [self._peer.peer], timeout_s=60, pacer=pacer)
+                await self._fetcher.fetch_shard(self._shard, [self._peer.peer], timeout_s=60, pacer=pacer)
 
 
 async def _store(transport: Transport, folder: str) -> tuple[ShardStore, ShardRef]:
@@ -85,6 +87,9 @@ def _told(line: str) -> tuple[PeerRecord, ShardRef]:
 
 async def peer() -> None:
     """The other process: on each line of standing input it pulls for as many seconds as the line says."""
+    # In life it is on another machine, and never takes the core from an event loop that holds the interpreter.
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    settle()
     with tempfile.TemporaryDirectory() as folder:
         async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=LIMITS) as transport:
             _, shard = await _store(transport, folder)
@@ -95,13 +100,18 @@ async def peer() -> None:
                 await traffic.pull_for(float(line))
 
 
-async def measure(repeats: int = 5) -> list[Figure]:
+async def measure(repeats: int = 21) -> list[Figure]:
     """Tokens/s in windows with and without traffic, in turn, and their ratio."""
     spec = parse_run_spec('name = "load-bench"')
     identity = Identity.generate()
     corpus = await trio.to_thread.run_sync(partial(Corpus.load, "stdlib", None))
     trainer = Trainer(spec, corpus, run=run_id(spec), peer=identity.peer, part=None, device="cpu")
     compute = ThreadCompute()
+    settle()
+    torch.set_num_threads(1)
+    own, *others = cores = os.sched_getaffinity(0)
+    await compute.run(partial(os.sched_setaffinity, 0, [own]), lane="train", cost_s=0.0)
+    os.sched_setaffinity(0, others)
     quiet, loaded, rates = [], [], []
     process = await trio.lowlevel.open_process(
         [sys.executable, "-m", "benchmarks.training_under_load"], stdin=-1, stdout=-1
@@ -128,13 +138,14 @@ async def measure(repeats: int = 5) -> list[Figure]:
                     ) / 2
                     rates.append(moved / 1e6 / WINDOW_S)
     finally:
+        os.sched_setaffinity(0, cores)
         process.kill()
         await process.wait()
     return [
         Figure("training alone", "tokens/s", tuple(quiet)),
         Figure("training while sending and receiving", "tokens/s", tuple(loaded)),
         Figure("  rate of each direction meanwhile", "MB/s", tuple(rates)),
-        Figure("training under load / alone", "x", ratios(loaded, quiet), at_least=0.95),
+        Figure("training lost to that", "%", lost(loaded, quiet), at_most=3.0),
     ]
 
 

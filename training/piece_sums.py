@@ -160,9 +160,9 @@ class Summing:
 
     def _must_fit(self, squares: Tensor, *, beginner: bool) -> bool:
         """Whether weights are in proportion wherever a way from the anchor leads whose blocks have ``squares``."""
-        most = []
+        most, blocks = [], squares.numpy()
         for span, moments in zip(self.measure.spans, self._moments_of_anchor, strict=True):
-            square = squares[span.start // BLOCK : -(-span.stop // BLOCK)].sum().item()
+            square = blocks[span.start // BLOCK : -(-span.stop // BLOCK)].sum().item()
             most.append(moments.within(math.sqrt(square / (span.stop - span.start))))
         return self.measure.excess(most, beginner=beginner) is None
 
