@@ -27,7 +27,7 @@ from gossamer.training.spec_models import GptSpec
 from gossamer.training.trainer import Trainer
 
 NODES = 2
-EVERY_STEPS, MERGES = 10, 3
+EVERY_STEPS, MERGES = 10, 7
 ALONE_STEPS = 3
 LOOK_S = 0.5
 RUN_S_MAX = 900.0
@@ -48,15 +48,15 @@ def spec_of(layers: int, width: int) -> RunSpec:
     )
 
 
-async def together(spec: RunSpec) -> int:
-    """Bytes of the node that took the most, from its start to the end of the run."""
+async def together(spec: RunSpec) -> tuple[int, int]:
+    """Bytes of the node that took the most, from its start to the end of the run, and those of the weights."""
     async with swarm_of(spec, NODES, NodeProcess) as swarm:
         with trio.fail_after(RUN_S_MAX):
             while not all(node.finished for node in swarm):
                 await trio.sleep(LOOK_S)
                 for node in swarm:
                     await node.look()
-        return max(memory_most(node.row().pid) for node in swarm)
+        return max(memory_most(node.row().pid) for node in swarm), 4 * swarm[0].status.parameters
 
 
 def alone(spec: RunSpec) -> int:
@@ -88,8 +88,11 @@ def main() -> None:
         print(memory_most("self"))
         return
     spec = spec_of(arguments.layers, arguments.width)
-    by_itself, in_swarm = alone(spec), trio.run(together, spec)
+    by_itself, (in_swarm, weights) = alone(spec), trio.run(together, spec)
     print(f"training alone {by_itself / 1e6:,.0f} MB, a node that trains and merges {in_swarm / 1e6:,.0f} MB")
+    print(
+        f"the bar, 1.5 times the first and 3 times the weights: {(1.5 * by_itself + 3 * weights) / 1e6:,.0f} MB"
+    )
 
 
 if __name__ == "__main__":

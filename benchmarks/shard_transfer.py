@@ -1,6 +1,6 @@
 """Shard transfer between two processes over libp2p, against raw trio TCP with 1 MiB writes.
 
-Run as a module it is the sending process: it serves one shard on both doors and prints where.
+Run as a module it is the sending process: it serves one shard on all doors and prints where.
 """
 
 from __future__ import annotations
@@ -9,14 +9,17 @@ import gc
 import json
 import os
 import random
+import socket
 import sys
 import tempfile
+import threading
 from functools import partial
 from pathlib import Path
 from time import perf_counter
 
 import trio
 
+from benchmarks import bare_transfer
 from benchmarks.harness import Figure, ratios
 from gossamer.gossip.ledger import PeerLedger
 from gossamer.gossip.messages import ShardRef
@@ -25,6 +28,7 @@ from gossamer.gossip.shards.server import ShardServer
 from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.daemon.heap import keep_freed_memory
 from gossamer.node.home.disk import LocalDisk
+from gossamer.p2p.buffers import buffer_of
 from gossamer.p2p.identity import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.limits import Limits
@@ -47,6 +51,8 @@ async def serve() -> None:
     settle()
     limits = Limits()
     data = os.urandom(SHARD_BYTES)
+    bare = socket.create_server(("127.0.0.1", 0))
+    threading.Thread(target=bare_transfer.serve, args=(bare, memoryview(data)), daemon=True).start()
     with tempfile.TemporaryDirectory() as folder:
         async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=limits) as transport:
             store = ShardStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
@@ -65,6 +71,7 @@ async def serve() -> None:
                     "peer": transport.local.peer,
                     "addresses": list(transport.local.addresses),
                     "root": ref.root.hex(),
+                    "bare_port": bare.getsockname()[1],
                     "port": listeners[0].socket.getsockname()[1],
                 }
                 print(json.dumps(where), flush=True)
@@ -81,7 +88,7 @@ async def measure(repeats: int = 21) -> list[Figure]:
         where = json.loads(await process.stdout.receive_some())
         sender = PeerRecord(PeerId(where["peer"]), tuple(where["addresses"]))
         ref = ShardRef(root=bytes.fromhex(where["root"]), size=SHARD_BYTES)
-        shard_rates, raw_rates = [], []
+        shard_rates, raw_rates, bare_rates = [], [], []
         async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=limits) as transport:
             await transport.connect(sender)
             fetcher = ShardFetcher(
@@ -96,6 +103,7 @@ async def measure(repeats: int = 21) -> list[Figure]:
                 await fetcher.fetch_shard(ref, [sender.peer], timeout_s=60)
                 shard_rates.append(SHARD_BYTES / 1e6 / (perf_counter() - began))
                 raw_rates.append(await _receive_raw(where["port"]))
+                bare_rates.append(bare_transfer.receive(where["bare_port"], buffer_of(SHARD_BYTES)))
     finally:
         process.kill()
         await process.wait()
@@ -105,6 +113,7 @@ async def measure(repeats: int = 21) -> list[Figure]:
         Figure("shard transfer, two processes, verified", "MB/s", tuple(shard_rates)),
         Figure("raw trio TCP, 1 MiB writes", "MB/s", tuple(raw_rates)),
         Figure("shard transfer / raw TCP", "x", ratios(shard_rates, raw_rates), at_least=0.3),
+        Figure("cipher and hash on a bare socket / raw TCP", "x", ratios(bare_rates[1:], raw_rates)),
     ]
 
 

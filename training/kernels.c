@@ -156,8 +156,10 @@ INLINE void decode(const struct input *from, int64_t start, int64_t count, int e
 
 /* Whole blocks of NF2, whose codes are a size and a sign: sixteen at a time, without the table. */
 INLINE void decode_signed(const struct input *from, int64_t start, int64_t count, float *restrict values) {
-    static const uint32_t places[LANES] = {1u << 0,  1u << 2,  1u << 4,  1u << 6,  1u << 8,  1u << 10, 1u << 12, 1u << 14,
-                                           1u << 16, 1u << 18, 1u << 20, 1u << 22, 1u << 24, 1u << 26, 1u << 28, 1u << 30};
+    static const uint32_t places[LANES] = {
+        1u << 0,  1u << 2,  1u << 4,  1u << 6,  1u << 8,  1u << 10, 1u << 12, 1u << 14,
+        1u << 16, 1u << 18, 1u << 20, 1u << 22, 1u << 24, 1u << 26, 1u << 28, 1u << 30,
+    };
     for (int64_t at = 0; at < count; at += BLOCK) {
         float scale = from->scales[(start + at) / BLOCK];
         uint32_t small = bits_of(from->levels[0] * scale), to_large = small ^ bits_of(from->levels[4] * scale);
@@ -295,7 +297,7 @@ WIDE void nesterov(const float *parent, const struct input *delta, const float *
     }
 }
 
-/* Live weights are put on the anchor that `nesterov` would come to, with what they have beyond `base` without `less`. */
+/* Puts live weights on the anchor that `nesterov` would come to, with what they have beyond `base` - `less`. */
 WIDE void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float memory,
                  float rest, float pull, const float *base, const struct input *less, float *restrict live) {
     float room[BLOCK], room_less[BLOCK] = {0.0f}, kept;
@@ -303,8 +305,10 @@ WIDE void rebase(const float *parent, const struct input *delta, const float *mo
         int here = at_most(count - start, BLOCK);
         const float *way = read_at(delta, start, here, room);
         const float *off = less ? read_at(less, start, here, room_less) : room_less;
-        for (int64_t i = 0, at = start; i < here; i++, at++)
-            live[at] = live[at] - (base[at] - off[i]) + stepped(parent[at], way[i], momentum[at], memory, rest, pull, &kept);
+        for (int64_t i = 0, at = start; i < here; i++, at++) {
+            float anchor = stepped(parent[at], way[i], momentum[at], memory, rest, pull, &kept);
+            live[at] = live[at] - (base[at] - off[i]) + anchor;
+        }
     }
 }
 

@@ -61,7 +61,7 @@ class ShardMemory:
         if ref not in self._copies and ref not in self._taken and ref.size <= self._bytes_max * COPY_SHARE:
             self._copies[ref] = data
             self._bytes_copied += ref.size
-        room = self._bytes_max - min(self.bytes_taken, self._bytes_max * VOLATILE_SHARE)
+        room = max(self._bytes_max - self.bytes_taken, self._bytes_max * COPY_SHARE)
         while self._bytes_copied > room:
             oldest, _ = self._copies.popitem(last=False)
             self._bytes_copied -= oldest.size

@@ -210,7 +210,7 @@ class GossipNode(Node):
         """Our own weights, or the anchor's. Raises GossamerError when there is no anchor."""
         if which == "live":
             values = await self.live.between_steps(self.trainer.read)
-        elif (anchor := self.merge_host.anchor) is None:
+        elif (anchor := await self.live.beside(lambda: self.merge_host.anchor)) is None:
             raise GossamerError(
                 "there is no merged model yet",
                 why="no global merge has been committed in this run",
@@ -218,7 +218,9 @@ class GossipNode(Node):
             )
         else:
             values = anchor
-        return Weights(self.trainer.layout.views(values), weights_hash(values))
+        return Weights(
+            self.trainer.layout.views(values), await self.live.beside(partial(weights_hash, values))
+        )
 
     async def wait_finished(self) -> None:
         """Return once all inner steps are taken and all scheduled merges are committed, measured and remembered."""

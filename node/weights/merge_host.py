@@ -120,8 +120,8 @@ class NodeMergeHost:
 
     @property
     def anchor(self) -> torch.Tensor | None:
-        """Flat fp32 weights of the last committed merge, or None before the first."""
-        return None if self.state is None or self._head == self.genesis else self.state.anchor
+        """Flat fp32 weights of the last committed merge, or None before the first: a copy, made now."""
+        return None if self._head == self.genesis or self.state is None else self.state.anchor
 
     @property
     def head(self) -> bytes:
@@ -320,7 +320,7 @@ class NodeMergeHost:
                 log.info("caught up", height=record.height)
             else:
                 self.tokens_at_anchor += pledge.weight
-        self._head, self._head_record, self.state = record_hash, record, state
+        self.state, self._head, self._head_record = state, record_hash, record
         duration_s = 0.0 if due_s is None else trio.current_time() - due_s
         await self._results.keep(record_hash, record)
         self.adopted(Adoption(record_hash, record, state, pledge.values if pledge else None, duration_s))

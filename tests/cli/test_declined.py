@@ -73,7 +73,11 @@ def test_a_merge_that_nobody_else_wants(
 
 
 def test_there_is_no_merged_model_before_the_first_merge(gossamer: Gossamer, home: Home) -> None:
-    node = commands_of(GossipNode, merge_host=SimpleNamespace(anchor=None))
+    node = commands_of(
+        GossipNode,
+        merge_host=SimpleNamespace(anchor=None),
+        live=SimpleNamespace(beside=trio.to_thread.run_sync),
+    )
     said = declined(gossamer, home, "evaluate", node.evaluate, "eval", "--which", "anchor")
     assert "there is no merged model yet" in said
 
