@@ -43,9 +43,12 @@ class LocalDisk:
         await trio.to_thread.run_sync(_replace, self._inside(path), data, sync)
 
     async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
-        """Write a file part by part, durable on return."""
+        """Write a file part by part, durable on return. What is begun is ended, though the node stops meanwhile."""
         temporary = self._inside(f"{folder}/unnamed{_TEMPORARY_SUFFIX}")
-        with closing(await trio.to_thread.run_sync(partial(NewFile, temporary, sync=True))) as file:
+        with (
+            closing(await trio.to_thread.run_sync(partial(NewFile, temporary, sync=True))) as file,
+            trio.CancelScope(shield=True),
+        ):
             while part := await parts():
                 await trio.to_thread.run_sync(file.append, part)
             await trio.to_thread.run_sync(file.become, self._inside(f"{folder}/{name()}"))

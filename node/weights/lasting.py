@@ -42,7 +42,7 @@ class Lasting:
 
         Raises ShardMissing, StoreFull or OSError."""
         follows = self.reaches(record.parent) and len(record.updates) == len(record.results)
-        if follows and self._since + 1 < self.every:
+        if follows and self._since + 1 < self.every and all(map(self._store.holds, record.updates)):
             await self._store.sync(*record.updates)
             self._since += 1
             await self._keep([*self._kept, *record.updates])

@@ -366,6 +366,22 @@ async def test_a_state_is_let_go_of_once_the_next_is_worked_out_whatever_was_tri
     assert before() is None
 
 
+async def test_a_large_merge_that_came_without_its_update_is_written_in_full(monkeypatch, autojump_clock):
+    monkeypatch.setattr(lasting, "LARGE_BYTES", 1)
+    disk, head = SimDisk(), GENESIS
+    node = Node(1.0, updates=Updates(FP32, 0.7, 0.9), disk=disk)
+    for height in (1, 2):
+        merge = await of_the_other(node, head, height, anchor=float(height))
+        node.store.pin(merge.record.updates[0], "never came")
+        await node.store.release("never came")
+        await adopt_as(node, merge)
+        await node.host.write_anchor()
+        head = record_hash(merge.record)
+    disk.power_cut()
+    (result,) = merge.record.results
+    assert Shard.of(disk.files_in("shards")[path_of(result)]).ref == result
+
+
 async def test_results_that_a_power_cut_took_are_worked_out_again(autojump_clock):
     """A member gives its word on a merge once the update is on disk, and the results before; these are large."""
     updates, disk = Updates(FP32, 0.7, 0.9), SimDisk()

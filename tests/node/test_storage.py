@@ -4,7 +4,7 @@ import errno
 import fcntl
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import cycle
 from pathlib import Path
 from types import SimpleNamespace
@@ -97,6 +97,17 @@ async def test_a_file_whose_parts_do_not_all_come_leaves_nothing(disk: LocalDisk
     with pytest.raises(MemoryError):
         await disk.write_parts("large", AsyncMock(side_effect=[b"first", MemoryError]), lambda: "named")
     assert os.listdir(tmp_path / "home" / "large") == []
+
+
+async def test_a_checkpoint_that_is_begun_is_ended_though_time_is_up(disk: LocalDisk) -> None:
+    def parts() -> Iterator[bytes]:
+        yield b"begun"
+        patience.cancel()
+        yield b" and ended"
+
+    with trio.CancelScope() as patience:
+        await Checkpoints(disk).save(10, parts())
+    assert (await Checkpoints(disk).load()).state == b"begun and ended"
 
 
 async def test_two_generations_are_kept(disk: LocalDisk) -> None:
