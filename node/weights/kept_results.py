@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
+import outcome
+import trio
 from torch import Tensor
 
 from gossamer.gossip.merge.adopter import UPDATES_KEPT
@@ -32,6 +34,8 @@ MERGES_KEPT_MAX = 8
 than merges are apart."""
 ACCEPTED_KEPT = 2
 """Records accepted on one link whose results stay pinned: the one that stands, and one on its way to replace it."""
+AHEAD_BYTES_MIN = 1 << 20
+"""Of an update that is written while it is applied. Smaller ones are quicker all at once, when they are accepted."""
 TRIED_KEPT = 4096
 """Shards of attempts at a merge that are remembered; earlier ones stay until room is needed."""
 
@@ -107,6 +111,22 @@ class KeptResults:
         # A disk that will not delete a file is no reason to ask for the whole merge again.
         with contextlib.suppress(OSError):
             await self._store.release(owner)
+
+    async def write_ahead(self, update: ShardRef, apply: Callable[[], Awaitable[ShardRef]]) -> ShardRef:
+        """What ``apply`` comes to, while the disk does what ``secure`` would have to wait for."""
+        if update.size < AHEAD_BYTES_MIN:
+            return await apply()
+
+        async def write() -> None:
+            with contextlib.suppress(
+                GossamerError, OSError
+            ):  # ``secure`` tries again, and says what is wrong.
+                await self._store.sync(update)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            applied = await outcome.acapture(apply)  # So that its error is raised as itself, and in no group.
+        return applied.unwrap()
 
     async def secure(self, record: MergeRecord, before: MergeRecord | None) -> None:
         """Have the results of ``record``, which are in the store, survive power loss in one form or the other.

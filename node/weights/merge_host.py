@@ -216,7 +216,8 @@ class NodeMergeHost:
         if state is None:
             raise GossamerError("nothing that an update could be applied to")
         own = self._measure(parent, piece)
-        result = await self.values.apply(state, piece, update, own, beginner=self._is_beginner())
+        apply = partial(self.values.apply, state, piece, update, own, beginner=self._is_beginner())
+        result = await self._results.write_ahead(update, apply)
         self._results.tried(parent, (result, update))
         return result
 

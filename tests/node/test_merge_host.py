@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.ledger import PeerLedger
+from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import (
     Acknowledgement,
     Ballot,
@@ -204,7 +205,7 @@ async def test_a_large_model_is_put_on_an_anchor_in_turns_unless_steps_are_slow(
     node = Node(1.0)
     node.lanes.takes_s = step_s
     moved = defaultdict(list)
-    node.lanes.busy_s = lambda lane: 0.02 * len(moved[trio.current_time()])
+    node.lanes.busy_s = lambda lane: 0.03 * len(moved[trio.current_time()])
 
     def move(piece: int) -> None:
         moved[trio.current_time()].append(piece)
@@ -380,6 +381,19 @@ async def test_a_large_merge_that_came_without_its_update_is_written_in_full(mon
     disk.power_cut()
     (result,) = merge.record.results
     assert Shard.of(disk.files_in("shards")[path_of(result)]).ref == result
+
+
+@pytest.mark.parametrize("room", [True, False])
+async def test_a_large_update_is_written_while_it_is_applied(room, monkeypatch, autojump_clock):
+    monkeypatch.setattr("gossamer.node.weights.kept_results.AHEAD_BYTES_MIN", 1)
+    disk = SimDisk(capacity_bytes=room << 30)
+    node = Node(1.0, updates=Updates(FP32, 0.7, 0.9), disk=disk)
+    update, wrong = [await node.store.put(data, volatile=True) for data in (FP32.encode(all_are(0.5)), b"x")]
+    node.store.pin(wrong, "test")
+    assert node.store.holds(await node.host.apply_update(GENESIS, 0, update))
+    assert (path_of(update) in disk.files_in("shards")) == room
+    with pytest.raises(ResultRefused):
+        await node.host.apply_update(GENESIS, 0, wrong)
 
 
 async def test_results_that_a_power_cut_took_are_worked_out_again(autojump_clock):

@@ -15,7 +15,7 @@ from gossamer.p2p.buffers import Data, buffer_of
 from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
 from gossamer.training.kernels import Values
 
-STRETCH = 1 << 18
+STRETCH = 1 << 19
 """Values: so many that calls cost little beside the work, and so few that they stay in a processor's cache."""
 
 
