@@ -49,6 +49,19 @@ INLINE const float *block_at(const float *values, int64_t start, int64_t count, 
     return room;
 }
 
+/* The same of `values` - `less`. Memory brings a later block while this one is worked on. */
+INLINE const float *difference_at(const float *values, const float *less, int64_t start, int64_t count, float *room) {
+    int here = at_most(count - start, BLOCK);
+    for (int i = 0; i < here; i++) room[i] = values[start + i] - less[start + i];
+    for (int i = here; i < BLOCK; i++) room[i] = 0.0f;
+    if (count - start >= STRETCH + BLOCK)
+        for (int i = STRETCH; i < STRETCH + BLOCK; i += LANES) {
+            __builtin_prefetch(values + start + i);
+            __builtin_prefetch(less + start + i);
+        }
+    return room;
+}
+
 /* The sum of a block, of which nothing is left afterwards. */
 INLINE float sum_by_halves(float *values) {
 #pragma GCC unroll 8
@@ -57,13 +70,13 @@ INLINE float sum_by_halves(float *values) {
     return values[0];
 }
 
-/* Returns 0 for a value that is not finite. */
-WIDE int nf2_encode(const float *values, int64_t count, float small, float large, float limit, float large_square,
-                    float small_square, float scale_max, float *scales, uint8_t *packed) {
+/* The values without `less`, where there is any. Returns 0 for one that is not finite. */
+WIDE int nf2_pack(const float *values, int64_t count, const float *less, float small, float large, float limit,
+                  float large_square, float small_square, float scale_max, float *scales, uint8_t *packed) {
     float room[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
     uint8_t codes[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
-        const float *from = block_at(values, start, count, room);
+        const float *from = less ? difference_at(values, less, start, count, room) : block_at(values, start, count, room);
         int here = at_most(count - start, BLOCK);
         uint32_t bits = largest_of(from);
         if (bits >= INFINITE) return 0;
@@ -101,7 +114,7 @@ WIDE int nf2_encode(const float *values, int64_t count, float small, float large
 }
 
 /* Returns 0 for a value that is not finite. */
-WIDE int e3m0_encode(const float *values, int64_t count, float *scales, uint8_t *packed) {
+WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
     float room[BLOCK];
     uint8_t codes[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {

@@ -41,8 +41,8 @@ class _Input(ctypes.Structure):
 
 _INPUTS = ctypes.POINTER(_Input)
 _ARGUMENTS = {
-    "nf2_encode": (_MEMORY, _COUNT, *[_FLOAT] * 6, _MEMORY, _MEMORY),
-    "e3m0_encode": (_MEMORY, _COUNT, _MEMORY, _MEMORY),
+    "nf2_pack": (_MEMORY, _COUNT, _MEMORY, *[_FLOAT] * 6, _MEMORY, _MEMORY),
+    "e3m0_pack": (_MEMORY, _COUNT, _MEMORY, _MEMORY),
     "unpack": (_INPUTS, _COUNT, _MEMORY),
     "average": (_INPUTS, _MEMORY, _MEMORY, ctypes.c_int, _DOUBLE, _COUNT, *[_MEMORY] * 4),
     "nesterov": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _MEMORY),
@@ -129,12 +129,13 @@ def available() -> bool:
     return _library is not None
 
 
-def encode(kernel: str, values: Tensor, *constants: float, size_bytes: int) -> bytes | None:
+def encode(kernel: str, values: Tensor, *more: float | Tensor | None, size_bytes: int) -> bytes | None:
     """The scales of all blocks and then the codes, ``size_bytes`` in all; None where a value is not finite."""
     values, out = values.contiguous(), ctypes.create_string_buffer(size_bytes)
     scales = ctypes.addressof(out)
     packed = scales + 4 * -(-len(values) // BLOCK)
-    finite = getattr(_library, kernel)(values.data_ptr(), len(values), *constants, scales, packed)
+    arguments = [_input(each).values if isinstance(each, Tensor) else each for each in more]
+    finite = getattr(_library, kernel)(values.data_ptr(), len(values), *arguments, scales, packed)
     return out.raw if finite else None
 
 

@@ -27,7 +27,7 @@ from gossamer.p2p.buffers import Data
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.stretches import Encoded, encoded, stretches
+from gossamer.training.codecs.stretches import Encoded, encoded_difference
 from gossamer.training.mixing import Measured, Refused, check_peer_values
 from gossamer.training.outer_state import (
     NextState,
@@ -136,8 +136,7 @@ class MergeValues:
             shards = []
             for piece in moved:
                 anchor, own = base.piece(piece).anchor, self.pieces.cut(pledge.values, piece)
-                way = ((at, anchor[at] - own[at]) for at in stretches(len(own)))
-                data = encoded(updates.codec, way, len(own))
+                data = encoded_difference(updates.codec, anchor, own)
                 if not updates.codec.lossless:
                     pledge.told[piece] = Encoded(updates.codec, data, len(own))
                 shards.append(Shard.of(data))

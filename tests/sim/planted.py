@@ -209,7 +209,9 @@ def weights_not_capped() -> contextlib.AbstractContextManager[object]:
 
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:
     """Where merges go by updates, every member says that it has learned nothing."""
-    return patch.object(merge_values, "encoded", lambda codec, _, count: codec.encode(torch.zeros(count)))
+    return patch.object(
+        merge_values, "encoded_difference", lambda codec, anchor, _: codec.encode(torch.zeros_like(anchor))
+    )
 
 
 def debts_forgotten() -> contextlib.AbstractContextManager[object]:

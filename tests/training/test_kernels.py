@@ -58,6 +58,12 @@ def test_codecs(codec: Codec, seed: int, count: int, size: float) -> None:
     assert torch.equal(codec.decode(data, count), by_torch(lambda: codec.decode(data, count)))
 
 
+@given(seed=st.integers(0, 99), count=COUNTS, size=SIZES)
+def test_a_difference(seed: int, count: int, size: float) -> None:
+    values, less = drawn(seed, count, size), drawn(seed + 1, count, size)
+    assert NF2().encode(values, less) == by_torch(lambda: NF2().encode(values, less))
+
+
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
 @pytest.mark.parametrize("wrong", [math.nan, math.inf, -math.inf])
 def test_a_value_that_is_not_finite_is_refused(codec: Codec, wrong: float) -> None:

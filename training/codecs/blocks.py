@@ -104,7 +104,7 @@ class E3M0:
         """Raises NotFinite."""
         if self.block == kernels.BLOCK and kernels.available():
             size_bytes = self.size_bytes(len(values))
-            return told_finite(kernels.encode("e3m0_encode", values, size_bytes=size_bytes))
+            return told_finite(kernels.encode("e3m0_pack", values, size_bytes=size_bytes))
         rows = in_blocks(values, self.block)
         scales = rows.abs().amax(1)
         check_finite(scales)

@@ -50,13 +50,14 @@ class NF2:
         """A quarter of one for each value and four for each block."""
         return sum(self.sections(count))
 
-    def encode(self, values: Tensor) -> bytes:
-        """Raises NotFinite."""
+    def encode(self, values: Tensor, less: Tensor | None = None) -> bytes:
+        """``values``, without ``less`` where that is given. Raises NotFinite."""
+        assert less is None or less.shape == values.shape
         if self.block == kernels.BLOCK and kernels.available():
             constants = SMALL, LARGE - SMALL, LIMIT, LARGE**2 - SMALL**2, SMALL**2, _LARGEST_SCALE
             size_bytes = self.size_bytes(len(values))
-            return told_finite(kernels.encode("nf2_encode", values, *constants, size_bytes=size_bytes))
-        rows = in_blocks(values, self.block)
+            return told_finite(kernels.encode("nf2_pack", values, less, *constants, size_bytes=size_bytes))
+        rows = in_blocks(values if less is None else values - less, self.block)
         counts = torch.full((len(rows),), float(self.block))
         counts[-1:] -= -len(values) % self.block
         largest = rows.abs().amax(1, keepdim=True)

@@ -12,8 +12,11 @@ import torch
 from torch import Tensor
 
 from gossamer.p2p.buffers import Data, buffer_of
+from gossamer.training import kernels
 from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
+from gossamer.training.codecs.normal import NF2
 from gossamer.training.kernels import Values
+from gossamer.training.reused_memory import room_for
 
 STRETCH = 1 << 19
 """Values: so many that calls cost little beside the work, and so few that they stay in a processor's cache."""
@@ -61,6 +64,16 @@ def encoded(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], count: int
             size = place.stop - place.start
             data[place], left = left[:size], left[size:]
     return data
+
+
+def encoded_difference(codec: BlockCodec, values: Tensor, less: Tensor) -> Data:
+    """The bytes of ``values - less``. Raises NotFinite."""
+    count = len(values)
+    if codec.lossless:
+        return memory_of(torch.sub(values, less, out=room_for(count)))
+    if isinstance(codec, NF2) and kernels.available():
+        return codec.encode(values, less)
+    return encoded(codec, ((at, values[at] - less[at]) for at in stretches(count)), count)
 
 
 def _places(codec: BlockCodec, count: int, at: slice) -> Iterator[slice]:

@@ -7,7 +7,7 @@ import torch
 
 from gossamer.training.codecs import stretches
 from gossamer.training.codecs.named import UPDATE_WIRES
-from gossamer.training.codecs.stretches import Encoded, encoded
+from gossamer.training.codecs.stretches import Encoded, encoded, encoded_difference
 from gossamer.training.kernels import plain
 from gossamer.training.spec_sections import UpdateWire
 
@@ -35,3 +35,11 @@ def test_bytes_of_another_length_are_refused(wire: UpdateWire) -> None:
     codec = UPDATE_WIRES[wire]
     with pytest.raises(ValueError, match="bytes for 5000 values"):
         Encoded(codec, b"", 5000)
+
+
+@pytest.mark.parametrize("wire", UPDATE_WIRES)
+@pytest.mark.parametrize("count", [1, 255, 1280, 4097, 3 * 4096 + 1001])
+def test_a_difference_need_not_be_worked_out_first(wire: UpdateWire, count: int) -> None:
+    codec = UPDATE_WIRES[wire]
+    values, less = torch.randn(2, count, generator=torch.Generator().manual_seed(count))
+    assert encoded_difference(codec, values, less) == codec.encode(values - less)
