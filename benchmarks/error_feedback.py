@@ -1,6 +1,6 @@
 """What a lossy codec left out is not lost: it is added to what is sent next.
 
-Owns error feedback (Seide et al., Interspeech 2014; with decay SparseLoCo, arXiv 2508.15706): without it a codec that
+Owns error feedback (Seide et al., Interspeech 2014): without it a codec that
 leaves values out never sends small ones, however long they last. What is owed belongs to one sender and one broadcast,
 the same bytes to everybody; whether they arrived the caller knows, who then keeps what is owed after or before.
 This is the plain form, for swarms that are worked out without nodes; ``training.piece_sums`` does the same in place.
@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from gossamer.training.codecs.codec import Codec
@@ -25,13 +24,12 @@ class Told(NamedTuple):
     owed: Tensor
 
 
-def encode_with(codec: Codec, values: Tensor, owed: Tensor, *, decay: float = 1.0) -> Told:
+def encode_with(codec: Codec, values: Tensor, owed: Tensor) -> Told:
     """Encode ``values`` together with what is ``owed``; all flat fp32.
 
-    ``decay``: what of a debt is left a round later; below 1 none grows for ever. Raises NotFinite where
-    the codec does. Changes none of its inputs.
+    Raises NotFinite where the codec does. Changes none of its inputs.
     """
-    due = torch.add(values, owed if decay == 1.0 else owed * decay)
+    due = values + owed
     data = codec.encode(due)
     packed = codec.packed(data, len(due))
     told = codec.decode(data, len(due)) if packed is None else packed

@@ -155,7 +155,8 @@ async def merged(nodes: int, millions: int, wire: str, merges: int) -> Merged:
             _, after = await _spent_after(swarm, NOT_COUNTED + merges)
         noted = [one for node in swarm for one in node.noted() if one.at_s > began_s]
         pauses = [one.took_s for one in noted if one.what == "paused"]
-        seconds, from_due_s = zip(*_durations(noted, nodes), strict=True)
+        counted = [one for one in noted if one.height <= NOT_COUNTED + merges]
+        seconds, from_due_s = zip(*_durations(counted, nodes), strict=True)
         sent, processor = ((now - then) / nodes / merges for now, then in zip(after, before, strict=True))
         assert swarm[0].status is not None
         return Merged(

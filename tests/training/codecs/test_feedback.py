@@ -34,13 +34,6 @@ def test_what_was_sent_and_what_is_owed_are_what_came_in(codec: Codec) -> None:
     torch.testing.assert_close(sent + owed, total, rtol=0, atol=2e-5)
 
 
-def test_with_decay_a_debt_is_bounded() -> None:
-    owed = torch.zeros(4096)
-    for _ in range(50):
-        owed = encode_with(TopK(), torch.ones(4096), owed, decay=0.5).owed
-    assert owed.max() <= 2.0
-
-
 def test_an_exact_codec_owes_nothing() -> None:
     assert not encode_with(FP32, some(100, 0), torch.zeros(100)).owed.any()
 
