@@ -9,13 +9,13 @@ import socket
 from time import perf_counter
 
 from blake3 import blake3
-from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from gossamer.p2p.libp2p.noise_stream import TAG_BYTES
+from gossamer.p2p.libp2p.bulk_cipher import TAG_BYTES
 
 MESSAGE_BYTES = 256 << 10
-"""Four times what Noise allows."""
-CIPHER, NONCE = ChaCha20Poly1305(bytes(32)), bytes(12)
+"""So few that they stay in a processor's cache."""
+CIPHER, NONCE = AESGCM(bytes(32)), bytes(12)
 
 
 def serve(listener: socket.socket, data: memoryview) -> None:

@@ -24,10 +24,14 @@ import trio
 
 from gossamer.p2p.buffers import Data
 from gossamer.p2p.errors import MalformedMessage, ProtocolUnsupported
+from gossamer.p2p.exclusive import Exclusive
 from gossamer.p2p.patience import renew
 
 FRAME_PAYLOAD_BYTES = 65_507
 """Payload bytes of a full frame: with the 12-byte yamux header it fills one Noise message exactly (65,519)."""
+
+DATA_FRAMES_QUEUED = 8
+"""Data frames that wait in a sink; a stream that wants to send more waits its turn."""
 
 JOINED_BYTES_MAX = 4096
 """Unread pieces are joined up to this size. A piece costs some 40 bytes beside its own, so a window that came two
@@ -87,11 +91,13 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._credit = self._credit_most = credit
         self._credit_step = credit // GRANTS_PER_WINDOW
         """The most that the other side has read without saying so."""
+        self._frame_bytes = FRAME_PAYLOAD_BYTES
         self._sending = False
         self._eof_sent = False
         self._writable = trio.lowlevel.ParkingLot()
 
-        self._window_bytes = window_bytes
+        self.window_bytes = window_bytes
+        self._grant_bytes = window_bytes // GRANTS_PER_WINDOW
         self._granted = window_bytes  # bytes the other side may still send
         self._consumed = 0  # bytes read here that were not granted again yet
         self._unread: deque[Data] = deque()
@@ -160,13 +166,13 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send ``data``; breaks the stream when no byte of it can be sent for ``timeout_s`` seconds."""
-        with _Exclusive(self, "_sending", "another task is sending"):
+        with Exclusive(self, "_sending", "another task is sending"):
             self._check_open()
             if self._eof_sent:
                 raise trio.ClosedResourceError("the end of the stream was already sent")
             await trio.lowlevel.checkpoint()
             view = memoryview(data)
-            if view and self._takes(len(view)):  # Most of what is sent needs no patience.
+            if view and self.takes(len(view)):  # Most of what is sent needs no patience.
                 self._check_open()
                 return self._send_frame(view)
             with trio.move_on_after(self._timeout_s) as patience:
@@ -174,7 +180,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
                     await self._wait_credit()
                     await self._sink.wait_sendable()
                     self._check_open()
-                    size = min(len(view), self._credit, FRAME_PAYLOAD_BYTES)
+                    size = min(len(view), self._credit, self._frame_bytes)
                     self._send_frame(view[:size])
                     view = view[size:]
                     renew(patience, self._timeout_s)
@@ -187,14 +193,14 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._check_open()
         if self._eof_sent:
             raise trio.ClosedResourceError("the end of the stream was already sent")
-        if self._sending or not self._takes(len(data)):
+        if self._sending or not self.takes(len(data)):
             return False
         self._send_frame(memoryview(data))
         return True
 
-    def _takes(self, size: int) -> bool:
+    def takes(self, size: int) -> bool:
         """Whether ``size`` bytes can leave in one frame now."""
-        return size <= self._credit and size <= FRAME_PAYLOAD_BYTES and self._sink.sendable
+        return size <= self._credit and size <= self._frame_bytes and self._sink.sendable
 
     def _send_frame(self, payload: memoryview) -> None:
         self._credit -= len(payload)
@@ -202,14 +208,14 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     async def wait_send_all_might_not_block(self) -> None:
         """Wait until there is credit."""
-        with _Exclusive(self, "_sending", "another task is sending"):
+        with Exclusive(self, "_sending", "another task is sending"):
             self._check_open()
             await trio.lowlevel.checkpoint()
             await self._wait_credit()
 
     async def wait_taken(self) -> None:
         """Wait until the other side has read what was sent, but for one step of its credit, which tells no more."""
-        with _Exclusive(self, "_sending", "another task is sending"):
+        with Exclusive(self, "_sending", "another task is sending"):
             self._check_open()
             while self._credit_most - self._credit > self._credit_step:
                 await self._writable.park()
@@ -217,7 +223,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     async def send_eof(self) -> None:
         """Say that nothing follows; the other direction stays open."""
-        with _Exclusive(self, "_sending", "another task is sending"):
+        with Exclusive(self, "_sending", "another task is sending"):
             self._check_open(broken=False)
             await trio.lowlevel.checkpoint()
             if not self._eof_sent and not self._broken:
@@ -239,17 +245,21 @@ class FlowStream(trio.abc.HalfCloseableStream):
         """
         if max_bytes is not None and operator.index(max_bytes) < 1:
             raise ValueError("max_bytes must be at least 1")
-        with _Exclusive(self, "_receiving", "another task is receiving"):
+        return self._take(max_bytes) if await self._wait_unread() else b""
+
+    async def _wait_unread(self) -> bool:
+        """Whether there is something to read, and not the end."""
+        with Exclusive(self, "_receiving", "another task is receiving"):
             self._check_open(broken=False)
             if self._unread or self._eof_received:
                 await trio.lowlevel.checkpoint()  # Otherwise parking is one.
             while not self._unread:
                 if self._eof_received:
-                    return b""
+                    return False
                 self._check_open()
                 await self._readable.park()
                 self._check_open(broken=False)
-            return self._take(max_bytes)
+            return True
 
     def receive_now(self, max_bytes: int) -> bytes:
         """At most ``max_bytes`` of what is there already, or ``b""``; not a checkpoint. Raises as ``receive_some``."""
@@ -258,14 +268,18 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     async def receive_into(self, room: memoryview) -> int:
         """As ``receive_some``, but as much as is there and fits; returns how much. A checkpoint only where it waits."""
-        first = self.receive_now(1) or await self.receive_some(1)
-        room[: len(first)], filled = first, len(first)
+        if self._closed or self._receiving or not self._unread:
+            await self._wait_unread()
+        filled = 0
         while self._unread and filled < len(room):
-            piece = self._next(len(room) - filled)
-            room[filled : filled + len(piece)] = piece
-            filled += len(piece)
-        self._grant_again(filled - len(first))
+            filled += self._move_next(room[filled:])
+        self._grant_again(filled)
         return filled
+
+    def _move_next(self, room: memoryview) -> int:
+        piece = self._next(len(room))
+        room[: len(piece)] = piece
+        return len(piece)
 
     @property
     def unread(self) -> bool:
@@ -287,8 +301,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
     def _grant_again(self, count: int) -> None:
         # Some at a time: one small frame for every 64 KiB or more, instead of one for every read.
         self._consumed += count
-        due = self._consumed * GRANTS_PER_WINDOW >= self._window_bytes
-        if due and not (self._eof_received or self._broken):
+        if self._consumed >= self._grant_bytes and not (self._eof_received or self._broken):
             self._granted += self._consumed
             self._sink.send_credit(self, self._consumed)
             self._consumed = 0
@@ -378,22 +391,3 @@ class FlowStream(trio.abc.HalfCloseableStream):
             raise trio.ClosedResourceError("this stream was closed")
         if broken and self._broken:
             raise self._broken_as(self._broken)
-
-
-class _Exclusive:
-    """One task at a time in each direction, as trio's stream contract asks: the second gets BusyResourceError."""
-
-    __slots__ = ("_flag", "_message", "_stream")
-
-    def __init__(self, stream: FlowStream, flag: str, message: str) -> None:
-        self._stream = stream
-        self._flag = flag
-        self._message = message
-
-    def __enter__(self) -> None:
-        if getattr(self._stream, self._flag):
-            raise trio.BusyResourceError(self._message)
-        setattr(self._stream, self._flag, True)
-
-    def __exit__(self, *_: object) -> None:
-        setattr(self._stream, self._flag, False)

@@ -77,7 +77,7 @@ async def receive_exactly(stream: trio.abc.ReceiveStream, size: int) -> bytes:
 def _receive_now(stream: FlowStream, max_bytes: int) -> bytes:
     try:
         return stream.receive_now(max_bytes)
-    except trio.ClosedResourceError as error:
+    except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
         raise StreamBroken(f"could not receive: {error}") from error
 
 

@@ -31,7 +31,8 @@ class Limits:
     peer_silence_s: float = 12.0
     """A peer that answers no ping for this long is disconnected."""
     receive_window_bytes: int = 1 << 20
-    """Unread bytes one stream may hold (at least 256 KiB); a peer that sends past it loses its connection."""
+    """Unread bytes one stream may hold (at least 256 KiB); a peer that sends past it loses its connection. That of
+    a fetch grows by 12 MiB on a quick line."""
     peer_events_max: int = 256
     """Connection events one subscriber may leave unread before the oldest is dropped."""
 

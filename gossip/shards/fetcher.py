@@ -22,6 +22,7 @@ from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.shards.job import HolderFailed, Job
 from gossamer.gossip.shards.kept_chunks import KeptChunks
 from gossamer.gossip.shards.messages import (
+    CHUNK_BYTES,
     OUTLINE_BYTES_MAX,
     REQUEST_BYTES_MAX,
     SHARD_PROTOCOL,
@@ -237,12 +238,7 @@ class _Pull:
         if outline_owed:
             await send_message(stream, WantOutline(shard=job.ref))
         while job.missing:
-            while self._may_ask():
-                index = job.unasked.popleft()
-                self._owed.append(index)
-                if self._pacer is not None:
-                    self._pacer.spend(chunk_size(job.ref, index))
-                await send_message(stream, WantChunk(shard=job.ref, index=index))
+            await self._ask(stream)
             await stream.wait_agreed()  # What a holder owes falls due from its first answer on.
             if outline_owed:
                 job.accept_outline(await self._receive_outline(stream))
@@ -258,12 +254,19 @@ class _Pull:
             else:
                 await job.wait_handed_back()
 
-    def _may_ask(self) -> bool:
-        return (
-            len(self._owed) < self._limits.chunks_in_flight_per_peer
-            and bool(self._job.unasked)
-            and (self._pacer is None or self._pacer.delay_s() <= ASKED_AHEAD_S)
-        )
+    async def _ask(self, stream: FlowStream) -> None:
+        """Keep chunks in flight. Where the window holds more of them, several are asked for at a time."""
+        job, pacer = self._job, self._pacer
+        least, fitting = self._limits.chunks_in_flight_per_peer, stream.window_bytes // CHUNK_BYTES
+        if len(self._owed) >= max(least, fitting - least):
+            return
+        while job.unasked and len(self._owed) < max(least, fitting - 1):
+            if pacer is not None:
+                if pacer.delay_s() > ASKED_AHEAD_S:
+                    return
+                pacer.spend(chunk_size(job.ref, job.unasked[0]))
+            self._owed.append(job.unasked.popleft())
+            await send_message(stream, WantChunk(shard=job.ref, index=self._owed[-1]))
 
     async def _receive_outline(self, stream: FlowStream) -> Outline:
         with trio.move_on_after(self._limits.chunk_stall_s):

@@ -27,6 +27,7 @@ from gossamer.gossip.shards.messages import (
 from gossamer.gossip.shards.outlines import ShardMissing
 from gossamer.gossip.shards.serving_turns import ServingTurns, Turn
 from gossamer.gossip.shards.store import ShardStore
+from gossamer.p2p.buffers import Data
 from gossamer.p2p.errors import MalformedMessage, StreamBroken
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.frames import receive_message, send_message
@@ -99,7 +100,7 @@ class ShardServer:
             if isinstance(request, WantOutline):
                 await send_message(stream, await self.store.outline(request.shard))
             elif request is not None:
-                chunk = await self.store.chunk(request.shard, request.index)
+                chunk = await self._chunk_for(stream, request)
                 if part := chunk[request.offset : request.offset + request.size]:
                     await send_message(stream, ChunkFollows(size=len(part)))
                     await self._send(stream, part)
@@ -116,8 +117,13 @@ class ShardServer:
                 raise
         return None
 
-    async def _send_chunk(self, turn: Turn, stream: FlowStream, request: WantChunk) -> None:
+    async def _chunk_for(self, stream: FlowStream, request: WantChunk | WantPart) -> Data:
+        """A copy where it has to wait for its reader, so that the store can let go of the rest. Raises ShardMissing."""
         chunk = await self.store.chunk(request.shard, request.index)
+        return chunk if stream.takes(len(chunk)) else bytes(chunk)
+
+    async def _send_chunk(self, turn: Turn, stream: FlowStream, request: WantChunk) -> None:
+        chunk = await self._chunk_for(stream, request)
         await send_message(stream, ChunkFollows(size=len(chunk)))
         if len(chunk) <= TURNLESS_BYTES_MAX and not turn.begun:
             return await self._send(stream, chunk)
@@ -125,11 +131,11 @@ class ShardServer:
         if not turn.begun:
             turn.turns.ask(turn)
         if not turn.begun:
-            signs = chunk[:SIGNS_MAX]
+            signs = bytes(chunk[:SIGNS_MAX])
             del chunk  # However many wait, only what is being sent is in memory.
             told = await self._wait_for(turn, stream, signs)
             try:
-                chunk = await self.store.chunk(request.shard, request.index)
+                chunk = await self._chunk_for(stream, request)
             except ShardMissing as error:
                 raise StreamBroken(f"a chunk was announced and is gone: {error.what}") from error
         with trio.move_on_after(self._limits.chunk_timeout_s) as patience:

@@ -225,8 +225,8 @@ class ShardStore:
             self._memory.keep_copy(ref, data)
         return data
 
-    async def chunk(self, ref: ShardRef, index: int) -> bytes:
-        """One chunk of a shard, checked against its hash, with no more of the shard in memory. Raises ShardMissing."""
+    async def chunk(self, ref: ShardRef, index: int) -> Data:
+        """One checked chunk of a shard. A view keeps the whole shard in memory. Raises ShardMissing."""
         size = chunk_size(ref, index)
         if size <= 0:
             raise ShardMissing(f"there is no chunk {index} in a shard of {ref.size} bytes")
@@ -234,10 +234,9 @@ class ShardStore:
             return await self._lent.chunk(ref, index)
         start = index * CHUNK_BYTES
         self._entry(ref).asked_s = trio.current_time()
-        # A copy: while it is sent, which is for the receiver to say, the cache can let go of the rest.
         if (data := self._memory.get(ref)) is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
-            return bytes(data[start : start + size])
+            return memoryview(data)[start : start + size]
         if size == ref.size:
             return await self.get(ref)
         held, outline = self._entry(ref), await self.outline(ref)

@@ -17,6 +17,7 @@ import trio
 from gossamer.p2p.crowding import gives_way, range_of_host
 from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.libp2p.allowance import Allowance
+from gossamer.p2p.libp2p.bulk_cipher import has_aes_instructions
 from gossamer.p2p.libp2p.noise_stream import NoiseStream
 from gossamer.p2p.libp2p.shared_port import End
 from gossamer.p2p.libp2p.yamux import Session
@@ -176,6 +177,7 @@ class Connections:
             limits=self._limits,
             admit=partial(self._protocols.admit, peer),
             arrived=carrier.arrived,
+            bulk=relay is None and has_aes_instructions(),
         )
         link = Connection(peer, session, dialled, seen_at, relay, allowance)
         living = self._living(peer)

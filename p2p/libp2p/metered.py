@@ -18,6 +18,9 @@ from dataclasses import dataclass
 
 import trio
 
+UNSENT_BYTES = 16 << 10
+"""What trio lets wait in a socket, so that what is urgent does not queue up there."""
+
 
 @dataclass(slots=True)
 class Meter:
@@ -35,6 +38,7 @@ class MeteredStream(trio.abc.Stream):
         self._meter = meter
         self._socket = stream.socket if isinstance(stream, trio.SocketStream) else None
         self._awaited = 1
+        self._unsent_max = UNSENT_BYTES
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """As of the stream, but a checkpoint only where it waits; what could not be sent whole is counted whole."""
@@ -64,6 +68,30 @@ class MeteredStream(trio.abc.Stream):
                 if error.errno not in (errno.EAGAIN, errno.EBADF):
                     raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
         return await self._stream.receive_some(max_bytes)
+
+    async def receive_into(self, room: memoryview, *, awaited: int) -> int:
+        """Read what the socket holds, else wait as for ``awaited`` bytes; returns how much. Only then a checkpoint."""
+        assert self._socket is not None
+        try:
+            while True:
+                try:
+                    count = os.readv(self._socket.fileno(), [room])
+                except BlockingIOError:
+                    self.await_bytes(awaited)
+                    await trio.lowlevel.wait_readable(self._socket.fileno())
+                else:
+                    self._meter.bytes_received += count
+                    return count
+        except OSError as error:
+            raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
+
+    def allow_unsent(self, count: int) -> None:
+        """Have a socket take so many bytes that cannot leave yet. A hint."""
+        if count == self._unsent_max or self._socket is None:
+            return
+        self._unsent_max = count
+        with contextlib.suppress(OSError, AttributeError):  # Closed, or a system without it.
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, count)
 
     def await_bytes(self, count: int) -> None:
         """Have the next read of a socket wait for ``count`` bytes, at least one, or for the end of the connection.

@@ -39,7 +39,7 @@ from gossamer.p2p.errors import (
 from gossamer.p2p.frames import receive_exactly
 from gossamer.p2p.identity import Identity, peer_id_of
 from gossamer.p2p.libp2p.metered import Meter, MeteredStream
-from gossamer.p2p.libp2p.noise_stream import LENGTH_BYTES, TAG_BYTES, NoiseStream
+from gossamer.p2p.libp2p.noise_stream import LENGTH_BYTES, TAG_BYTES, BulkCarrier, NoiseStream
 from gossamer.p2p.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId
 
@@ -231,10 +231,9 @@ def _stream(socket: trio.abc.Stream, secure: Any, pattern: _Pattern) -> tuple[No
         raise TransportError(
             "the encryption handshake failed: its identity was not looked at before it was parsed"
         )
-    stream = NoiseStream.after(socket, secure.conn.noise_state)
     if isinstance(socket, MeteredStream):
-        stream.awaiting, stream.unread = socket.await_bytes, socket.unread
-    return stream, peer
+        return BulkCarrier(socket, secure.conn.noise_state), peer
+    return NoiseStream.after(socket, secure.conn.noise_state), peer
 
 
 def _failed(error: Exception) -> GossamerError:

@@ -21,17 +21,21 @@ from typing import Final
 
 import trio
 
-from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, FlowStream
+from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FRAME_PAYLOAD_BYTES, FlowStream
+from gossamer.p2p.libp2p.bulk_stream import BULK_FRAME_BYTES, BulkStream
+from gossamer.p2p.libp2p.noise_stream import BulkCarrier
 from gossamer.p2p.limits import Limits
 
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
 SYN, ACK, FIN, RST = 1, 2, 4, 8
+BULK = 0x100
+"""A flag of our own. On a window update it asks for bulk frames (``bulk_stream``); on data it announces one."""
 HEADER: Final = struct.Struct(">BBHII")  # version, type, flags, stream id, length
 INITIAL_WINDOW_BYTES = 256 << 10
 """What the protocol grants on every new stream; more is granted with the opening frame."""
 
-DATA_FRAMES_QUEUED = 8
-"""Data frames that wait for the socket; a stream that wants to send more waits its turn."""
+BULK_PLACES = DATA_FRAMES_QUEUED // 2
+"""For how many data frames a bulk frame counts while it waits for the socket."""
 WRITE_BYTES = 4 * (HEADER.size + FRAME_PAYLOAD_BYTES)
 """Frames that go to the socket together: full ones fill whole encrypted messages, small ones share one."""
 CONTROL_FRAMES_MAX = 1024
@@ -51,7 +55,7 @@ class Session:
 
     ``admit`` is asked before each inbound stream; a refused stream is reset and counted in ``streams_refused``.
     ``arrived()``: bytes that have come to the carrier, whether it can give them out yet or not.
-    Implements FrameSink for its streams.
+    ``bulk``: whether to use bulk frames, if the carrier can. Implements BulkSink for its streams.
     """
 
     def __init__(
@@ -62,9 +66,12 @@ class Session:
         limits: Limits,
         admit: Callable[[], bool],
         arrived: Callable[[], int] = lambda: 0,
+        bulk: bool = False,
     ) -> None:
         assert limits.receive_window_bytes >= INITIAL_WINDOW_BYTES, "the protocol grants 256 KiB unasked"
         self._carrier = carrier
+        self._bulk = carrier if bulk and isinstance(carrier, BulkCarrier) else None
+        self._bulk_asked = False
         self._limits = limits
         self._admit = admit
         self._arrived = arrived
@@ -74,7 +81,8 @@ class Session:
             limits.streams_per_peer_max
         )
 
-        self._outbox: deque[bytes] = deque()
+        self._outbox: deque[bytes | memoryview] = deque()
+        """Frames; a view is the ciphertext of the bulk frame whose header stands before it."""
         self._control_frames = 0
         self._data_frames = 0
         self._writing = False
@@ -158,9 +166,19 @@ class Session:
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
         """Queue one data frame."""
-        self._data_frames += 1
-        self._outbox.append(HEADER.pack(0, DATA, 0, stream.stream_id, len(payload)) + payload)
+        if self._bulk is not None and len(payload) > FRAME_PAYLOAD_BYTES:
+            self._data_frames += BULK_PLACES
+            header = HEADER.pack(0, DATA, BULK, stream.stream_id, len(payload))
+            self._outbox += header, self._bulk.seal_bulk(payload)
+        else:
+            self._data_frames += 1
+            self._outbox.append(HEADER.pack(0, DATA, 0, stream.stream_id, len(payload)) + payload)
         self._outbox_filled.unpark()
+
+    def ask_for_bulk(self, stream: FlowStream, count: int) -> None:
+        """Queue a window update, which is an ordinary one to a peer that knows no bulk frames."""
+        self._bulk_asked = True
+        self._queue_control(WINDOW_UPDATE, BULK, stream.stream_id, count)
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
         """Queue a window update."""
@@ -184,21 +202,31 @@ class Session:
         while True:
             while not self._outbox:
                 await self._outbox_filled.park()
-            batch = [self._outbox.popleft()]
-            size = len(batch[0])
-            while self._outbox and size + len(self._outbox[0]) <= WRITE_BYTES:
-                batch.append(self._outbox.popleft())
-                size += len(batch[-1])
-            data_frames = sum(frame[1] == DATA for frame in batch)
-            self._data_frames -= data_frames
-            self._control_frames -= len(batch) - data_frames
             self._writing = True
             try:
-                await self._carrier.send_all(b"".join(batch))
+                await self._write_next()
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 return self.end("the connection broke", broken=True)
             self._writing = False
             self._outbox_drained.unpark_all()
+
+    async def _write_next(self) -> None:
+        """The payload of a bulk frame, or as many frames as go together."""
+        outbox = self._outbox
+        first = outbox.popleft()
+        if isinstance(first, memoryview):
+            assert self._bulk is not None
+            self._data_frames -= BULK_PLACES - 1
+            return await self._bulk.send_bulk(first)
+        batch: list[bytes | memoryview] = [first]
+        size = len(first)
+        while outbox and isinstance(outbox[0], bytes) and size + len(outbox[0]) <= WRITE_BYTES:
+            batch.append(outbox.popleft())
+            size += len(batch[-1])
+        data_frames = sum(frame[1] == DATA for frame in batch)
+        self._data_frames -= data_frames
+        self._control_frames -= len(batch) - data_frames
+        return await self._carrier.send_all(b"".join(batch))
 
     async def _watch_silence(self) -> None:
         # Counting intervals instead of comparing clocks: when this very process was stopped for a minute, the
@@ -217,15 +245,18 @@ class Session:
         self.end(f"no sign of life for {self._limits.peer_silence_s:g} s", broken=True)
 
     async def _read_frames(self) -> None:
+        try:
+            await self._read_to_end()
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            self.end("the connection broke", broken=True)
+
+    async def _read_to_end(self) -> None:
         header = b""  # the beginning of a header that was cut by the end of a message
         payload_left = 0
         flags = 0
         stream: FlowStream | None = None
         while True:
-            try:
-                received = await self._carrier.receive_some()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
-                return self.end("the connection broke", broken=True)
+            received = await self._carrier.receive_some()
             if not received:
                 return self.end("the peer closed the connection", broken=True)  # A polite one says so first.
             self._heard = True
@@ -260,11 +291,18 @@ class Session:
                 if kind == WINDOW_UPDATE:
                     if stream is not None:
                         stream.add_credit(length)
+                    if flags & BULK and isinstance(stream, BulkStream):
+                        stream.send_in_bulk()
                     self._end_frame(stream, flags)
                     continue
                 if stream is None:
                     # Closed here while the data was under way; tell the sender to stop.
                     self._queue_control(WINDOW_UPDATE, RST, stream_id, 0)
+                if flags & BULK:
+                    if at < len(data) or not await self._receive_bulk(stream, length):
+                        return self._offend("the peer sent a bulk frame that it may not")
+                    self._end_frame(stream, flags)
+                    continue
                 if length > self._limits.receive_window_bytes or (
                     stream is not None and not stream.accept_bytes(length)
                 ):
@@ -276,12 +314,24 @@ class Session:
 
     # --- parts ------------------------------------------------------------------------------------------------
 
+    async def _receive_bulk(self, stream: FlowStream | None, size: int) -> bool:
+        """Take the payload that was announced, or say that it was not asked for. ``stream`` may be closed by now."""
+        if self._bulk is None or not (self._bulk_asked and FRAME_PAYLOAD_BYTES < size <= BULK_FRAME_BYTES):
+            return False
+        if stream is None:
+            await self._bulk.receive_bulk(size)
+        elif isinstance(stream, BulkStream) and stream.takes_bulk and stream.accept_bytes(size):
+            stream.deliver_sealed(await self._bulk.receive_bulk(size))
+        else:
+            return False
+        return True
+
     @property
     def _extra_window(self) -> int:
         return self._limits.receive_window_bytes - INITIAL_WINDOW_BYTES
 
     def _new_stream(self, stream_id: int, *, credit: int) -> FlowStream:
-        stream = FlowStream(
+        stream = (FlowStream if self._bulk is None else BulkStream)(
             self,
             stream_id,
             credit=credit,

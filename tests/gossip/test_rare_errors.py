@@ -158,7 +158,7 @@ class Turn:
 
 
 async def test_chunks_that_do_not_leave(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> None:
-    stream: Any = SimpleNamespace(send_now=lambda _: True, unread=False)
+    stream: Any = SimpleNamespace(send_now=lambda _: True, takes=lambda _: True, unread=False)
     monkeypatch.setattr(server, "send_message", returning(None))
     monkeypatch.setattr(server, "TURNLESS_BYTES_MAX", 0)
     store = SimpleNamespace(chunk=returning(b"chunk"))

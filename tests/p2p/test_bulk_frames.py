@@ -1,0 +1,230 @@
+"""Bulk frames over a real socket: when streams change to them, and what becomes of those that are wrong.
+
+The clock stands still unless a test moves it, so that a line is as quick as the test says.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.testing
+from cryptography.exceptions import InvalidTag
+
+from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, FlowStream
+from gossamer.p2p.frames import receive_exactly
+from gossamer.p2p.libp2p.bulk_cipher import BulkCipher
+from gossamer.p2p.libp2p.bulk_stream import BULK_CREDIT_BYTES, BULK_FRAME_BYTES
+from gossamer.p2p.libp2p.metered import Meter, MeteredStream
+from gossamer.p2p.libp2p.noise_stream import BulkCarrier
+from gossamer.p2p.libp2p.yamux import BULK, DATA, HEADER, Session
+from gossamer.p2p.limits import Limits
+
+pytestmark = pytest.mark.usefixtures("mock_clock")
+
+CHUNK = random.Random(0).randbytes(BULK_FRAME_BYTES)
+KEYS = bytes(32), bytes([1]) * 32
+
+
+class Carrier(BulkCarrier):
+    """Counts the bulk frames that it sends, and can spoil them."""
+
+    def __init__(self, socket: trio.socket.SocketType, keys: tuple[bytes, ...]) -> None:
+        ours, theirs = (SimpleNamespace(k=key, n=0) for key in keys)
+        states = SimpleNamespace(cipher_state_encrypt=ours, cipher_state_decrypt=theirs)
+        self.meter = Meter()
+        super().__init__(
+            MeteredStream(trio.SocketStream(socket), self.meter), SimpleNamespace(noise_protocol=states)
+        )
+        self.bulk_frames = 0
+        self.spoils = False
+
+    async def send_bulk(self, ciphertext: memoryview) -> None:
+        self.bulk_frames += 1
+        ciphertext[7] ^= self.spoils
+        await super().send_bulk(ciphertext)
+
+
+@dataclass
+class Line:
+    sending: Carrier
+    reading: Carrier
+    sender: Session
+    reader: Session
+
+    async def stream(self) -> tuple[FlowStream, FlowStream]:
+        inward = await self.reader.open_stream()
+        return await self.sender.accept_stream(), inward
+
+    async def quick_stream(self) -> tuple[FlowStream, FlowStream]:
+        outward, inward = await self.stream()
+        assert await carried(outward, inward, CHUNK) == CHUNK
+        assert await carried(inward, outward, b"after the credit") == b"after the credit"
+        return outward, inward
+
+
+@asynccontextmanager
+async def connected(*, sender: bool = True, reader: bool = True) -> AsyncIterator[Line]:
+    left, right = trio.socket.socketpair()
+    sending, reading = Carrier(left, KEYS), Carrier(right, KEYS[::-1])
+    line = Line(
+        sending,
+        reading,
+        Session(sending, initiator=True, limits=Limits(), admit=lambda: True, bulk=sender),
+        Session(reading, initiator=False, limits=Limits(), admit=lambda: True, bulk=reader),
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(line.sender.run)
+        nursery.start_soon(line.reader.run)
+        yield line
+        nursery.cancel_scope.cancel()
+
+
+async def carried(
+    outward: FlowStream, inward: FlowStream, data: bytes, room: Callable[[], int] = lambda: 1 << 30
+) -> bytes:
+    arrived, filled = memoryview(bytearray(len(data))), 0
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(outward.send_all, data)
+        while filled < len(data):
+            filled += await inward.receive_into(arrived[filled : filled + room()])
+    return bytes(arrived)
+
+
+async def test_a_quick_line_carries_a_chunk_in_a_frame_and_counts_every_byte() -> None:
+    async with connected() as line:
+        assert await carried(*await line.quick_stream(), CHUNK * 5) == CHUNK * 5
+        assert line.sending.bulk_frames == 5
+        assert line.sending.meter.bytes_sent == line.reading.meter.bytes_received == line.reading.arrived()
+
+
+async def test_a_slow_line_keeps_its_small_frames(mock_clock: trio.testing.MockClock) -> None:
+    async with connected() as line:
+        outward, inward = await line.stream()
+        for _ in range(4):
+            mock_clock.jump(8 * len(CHUNK) / 100e6)
+            assert await carried(outward, inward, CHUNK) == CHUNK
+        assert line.sending.bulk_frames == 0
+        assert inward.window_bytes == Limits().receive_window_bytes
+
+
+@pytest.mark.parametrize("without", ["sender", "reader"])
+async def test_it_takes_both_sides(without: str) -> None:
+    async with connected(**{without: False}) as line:
+        outward, inward = await line.quick_stream()
+        assert await carried(outward, inward, CHUNK * 3) == CHUNK * 3
+        await outward.wait_taken()
+        assert line.sending.bulk_frames == 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_streams_keep_their_bytes_however_they_are_written_and_read(seed: int) -> None:
+    dice = random.Random(seed)
+    sizes = (
+        1,
+        999,
+        FRAME_PAYLOAD_BYTES,
+        FRAME_PAYLOAD_BYTES + 1,
+        len(CHUNK) - 1,
+        len(CHUNK),
+        5 * len(CHUNK) + 1,
+    )
+
+    async def exercise(outward: FlowStream, inward: FlowStream) -> None:
+        for size in dice.sample(sizes * 2, 2 * len(sizes)):
+            data = dice.randbytes(size)
+            assert await carried(outward, inward, data, lambda: dice.choice(sizes)) == data
+            await outward.wait_taken()
+
+    async with connected() as line, trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(exercise, *await line.quick_stream())
+    assert line.sending.bulk_frames > 30
+
+
+async def test_frames_for_a_closed_stream_are_passed_over() -> None:
+    async with connected() as line:
+        (outward, inward), other = await line.quick_stream(), await line.quick_stream()
+        assert outward.send_now(CHUNK)
+        inward.close()
+        assert await carried(*other, CHUNK) == CHUNK
+        assert line.sending.bulk_frames == 2
+
+
+async def test_what_was_sent_before_the_end_can_be_read_in_any_way() -> None:
+    async with connected() as line:
+        outward, inward = await line.quick_stream()
+        await outward.send_all(CHUNK + b"end")
+        outward.close()
+        assert await receive_exactly(inward, len(CHUNK) + 3) == CHUNK + b"end"
+        assert await inward.receive_into(memoryview(bytearray(1))) == 0
+
+
+@pytest.mark.parametrize("room", [1, BULK_FRAME_BYTES])
+async def test_nothing_is_read_of_a_changed_frame_or_after_it(room: int) -> None:
+    async with connected() as line:
+        outward, inward = await line.quick_stream()
+        line.sending.spoils = True
+        await outward.send_all(CHUNK + b"after it")
+        with pytest.raises(trio.BrokenResourceError, match="does not decrypt"):
+            await inward.receive_into(memoryview(bytearray(room)))
+        with pytest.raises(trio.ClosedResourceError):
+            await inward.receive_some()
+        assert line.reader.broken
+
+
+@pytest.mark.parametrize(
+    ("asked", "size", "behind"),
+    [
+        ("never", BULK_FRAME_BYTES, b""),
+        ("on another stream", BULK_FRAME_BYTES, b""),
+        ("here", BULK_FRAME_BYTES + 1, b""),
+        ("here", FRAME_PAYLOAD_BYTES, b""),
+        ("here", BULK_FRAME_BYTES, b"more in the same message"),
+    ],
+)
+async def test_a_frame_that_was_not_asked_for_ends_the_connection(
+    asked: str, size: int, behind: bytes
+) -> None:
+    async with connected() as line:
+        if asked == "on another stream":
+            await line.quick_stream()
+        outward, inward = await (line.quick_stream() if asked == "here" else line.stream())
+        await carried(outward, inward, b"all else has left")
+        await line.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, size) + behind)
+        await line.reader.closed.wait()
+        assert "bulk frame" in line.reader.reason
+
+
+async def test_the_window_holds_for_bulk_frames() -> None:
+    async with connected() as line:
+        outward, _ = await line.quick_stream()
+        outward.add_credit(1 << 30)
+        with pytest.raises(trio.BrokenResourceError):
+            await outward.send_all(bytes(3 * BULK_CREDIT_BYTES))
+        assert "bulk frame" in line.reader.reason
+
+
+async def test_a_connection_may_end_inside_a_frame() -> None:
+    async with connected() as line:
+        outward, inward = await line.quick_stream()
+        await line.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
+        await line.sending.send_bulk(line.sending.seal_bulk(memoryview(CHUNK))[:-1])
+        await line.sending.aclose()
+        with pytest.raises(trio.BrokenResourceError, match="connection broke"):
+            await inward.receive_some()
+
+
+async def test_a_frame_opens_once_and_in_one_direction() -> None:
+    frame, room = BulkCipher(KEYS[0]).seal(memoryview(b"weights")), memoryview(bytearray(7))
+    same = BulkCipher(KEYS[0])
+    same.received(frame).open_into(room)
+    assert room == b"weights"
+    for cipher in (same, BulkCipher(KEYS[1])):
+        with pytest.raises(InvalidTag):
+            cipher.received(frame).open_into(room)
