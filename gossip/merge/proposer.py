@@ -15,6 +15,7 @@ to recompute, and the end. Replies and deadlines of phases that are over are rec
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 
@@ -67,6 +68,9 @@ HOLDERS_MAX = 16
 """Known holders of the results that a MergeAccept names."""
 OWNER_MARGIN = 0.8
 """Owners get this part of the proposer's own wait, so that they report what is missing before it is over."""
+CALLS_MAX = 4
+"""Of one member in one attempt. Who is still taking the last merge over answers each after a second, with no
+contribution. Where merges follow closely, a slower member that was called once would be too late for every one."""
 
 Phase = Literal["calling", "planning", "accepting", "over"]
 
@@ -106,6 +110,14 @@ class Proposal:
         """Everybody this attempt concerns: the members alive and the electorate."""
         self._outbid: Ballot | None = None
 
+        self._call = MergeCall(
+            parent=self.link.parent,
+            height=self.link.height,
+            point=self._point,
+            ballot=self._ballot,
+            absent=list(self._absent),
+        )
+        self._calls_answered: Counter[PeerId] = Counter()
         self._promises = Promises(link, self._voters, presence.unheard)
         self._offers: dict[PeerId, SignedContribution] = {}
 
@@ -121,16 +133,9 @@ class Proposal:
 
     def start(self) -> list[Effect]:
         """Call everybody."""
-        call = MergeCall(
-            parent=self.link.parent,
-            height=self.link.height,
-            point=self._point,
-            ballot=self._ballot,
-            absent=list(self._absent),
-        )
         # Members believed dead may still vote, but nobody waits for them once there is a quorum without.
         self._awaited = set(self.called)
-        return [*self._ask(sorted(self.called), call), Wait(self._stage, self._pace.call_s())]
+        return [*self._ask(sorted(self.called), self._call), Wait(self._stage, self._pace.call_s())]
 
     def answered(self, peer: PeerId, stage: int, reply: object) -> list[Effect]:
         """``peer`` answered what it was asked in ``stage``."""
@@ -141,6 +146,9 @@ class Proposal:
             match self._phase, reply:
                 case "calling", MergeOffer():
                     self._take_offer(peer, reply)
+                    if reply.contribution is None and self._is_worth_another_call(peer):
+                        self._awaited.add(peer)
+                        return self._ask([peer], self._call)
                 case "planning", MergeResults() if self._sums is not None:
                     self._sums.take(peer, reply)
                 case "accepting", Acknowledgement():
@@ -218,6 +226,11 @@ class Proposal:
         if offer.contribution is not None and peer not in self._absent:
             self._offers[peer] = offer.contribution
         self._promises.given_by.add(peer)
+        self._calls_answered[peer] += 1
+
+    def _is_worth_another_call(self, peer: PeerId) -> bool:
+        """A record that is proposed again needs no contributions."""
+        return peer in self._alive and self._calls_answered[peer] < CALLS_MAX and not self._promises.accepted
 
     def _end_call(self) -> list[Effect]:
         if (newest := self._promises.to_propose_again()) is not None:
@@ -358,7 +371,7 @@ class Proposal:
         promised, needed = len(self._promises.given_by & self._voters), quorum(self._voters)
         if promised >= needed and not self._awaited & self._alive:
             return self._end_call()
-        if promised + len(self._awaited & self._voters) < needed:
+        if len((self._promises.given_by | self._awaited) & self._voters) < needed:
             return self._fail(
                 f"{needed} of {len(self._voters)} members must take part, and {promised} answered"
             )

@@ -79,6 +79,7 @@ class IntegerHost:
         self.full = False
         """Nothing more fits on the disk."""
         self.transfer_s = 2 * LATENCY_S
+        self.adoption_s = 0.0
         self.fetches: Counter[bytes] = Counter()
         """How often each shard was asked for."""
 
@@ -144,6 +145,8 @@ class IntegerHost:
         self, committed: CommittedRecord, record_hash: bytes, contributed: bool, *, due_s: float | None
     ) -> None:
         """Take the sums as the anchor."""
+        if self.adoption_s:
+            await trio.sleep(self.adoption_s)
         anchor = [self.value(ref) for ref in committed.record.results]
         self.anchors.append((record_hash, anchor))
         self.contributed.append(contributed)

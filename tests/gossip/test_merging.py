@@ -63,6 +63,21 @@ async def test_everybody_ends_with_the_weighted_sum_of_everybody(count, replicas
         assert not any(member.offences for member in world.up)
 
 
+@pytest.mark.parametrize(("adoption_s", "contributors"), [(2.5, 5), (3600.0, 4)])
+async def test_a_member_that_is_slow_to_take_a_merge_over_is_waited_for_a_few_seconds(
+    adoption_s, contributors, autojump_clock
+):
+    async with open_world(5) as world:
+        world[4].numbers.adoption_s = adoption_s
+        counts = []
+        for point in range(1, 9):
+            world.due(point)
+            with trio.fail_after(5):
+                await world[0].merger.wait_committed(point)
+            counts.append(len(world[0].merger.head_record.record.contributors))
+        assert counts[1:] == [contributors] * 7
+
+
 async def test_merges_follow_each_other(autojump_clock):
     async with open_world(3) as world:
         for point in range(1, 6):
