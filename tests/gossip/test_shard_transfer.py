@@ -569,3 +569,27 @@ async def test_a_fast_line_serves_slow_readers_side_by_side(autojump_clock):
                 nursery.start_soon(lambda fetcher=fetcher: fetcher.fetch(ref, HOLDERS[:1], timeout_s=300))
         alone_s = len(LARGE) / 1e6
         assert trio.current_time() - began_s < 2 * alone_s
+
+
+@pytest.mark.parametrize(("window_chunks", "asked_ahead"), [(1, 4), (9, 8)])
+async def test_a_wide_window_is_kept_full(window_chunks, asked_ahead, autojump_clock):
+    asked = []
+
+    async def listen(_, stream):
+        while request := await receive_message(stream, WantOutline | WantChunk, bytes_max=1024):
+            asked.append(request)
+
+    async with world(listen, None) as seeker:
+        open_stream = seeker.host.open_stream
+
+        async def open_wide(peer, protocol):
+            stream = await open_stream(peer, protocol)
+            stream.window_bytes = window_chunks * CHUNK_BYTES
+            return stream
+
+        seeker.host.open_stream = open_wide
+        ref, _ = await outline_of(LARGE)
+        with pytest.raises(FetchFailed):
+            await seeker.fetch(ref, HOLDERS[:1])
+        assert sum(isinstance(request, WantChunk) for request in asked) == asked_ahead
+        assert await seeker.fetch(ref, HOLDERS[1:2]) == LARGE
