@@ -10,14 +10,17 @@
 #include <string.h>
 
 /* With glibc the loader chooses between them; elsewhere whatever the compiler is told holds. */
-#if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__) && defined(__GLIBC__)
-#define WIDE __attribute__((target_clones("avx2", "default")))
-#else
+#if !defined(__x86_64__) || !defined(__GNUC__) || defined(__clang__) || !defined(__GLIBC__)
 #define WIDE
+#elif __GNUC__ >= 12
+#define WIDE __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
+#else
+#define WIDE __attribute__((target_clones("avx2", "default")))
 #endif
 #define INLINE static inline __attribute__((always_inline))
+#define ALIGNED _Alignas(64)
 
-enum { BLOCK = 256, STRETCH = 1024, LANES = 16, SIGNS = 64 };
+enum { BLOCK = 256, STRETCH = 1024, AHEAD = 512, LANES = 16, SIGNS = 64 };
 
 #define SIGNLESS 0x7fffffffu
 #define INFINITE 0x7f800000u
@@ -29,6 +32,12 @@ INLINE uint32_t bits_of(float value) {
     uint32_t bits;
     memcpy(&bits, &value, sizeof bits);
     return bits;
+}
+
+/* Has memory bring a later block while the one at `values` is worked on. Beyond their end that does no harm. */
+INLINE void fetch_ahead(const float *values) {
+#pragma GCC unroll 16
+    for (int i = 0; i < BLOCK; i += LANES) __builtin_prefetch((void *)((uintptr_t)values + 4 * (AHEAD + i)), 0, 3);
 }
 
 /* The largest magnitude of a block, as bits: they are in the order of the magnitudes, and NaN comes last. */
@@ -49,31 +58,36 @@ INLINE const float *block_at(const float *values, int64_t start, int64_t count, 
     return room;
 }
 
-/* The same of `values` - `less`. Memory brings a later block while this one is worked on. */
+/* The same of `values` - `less`. */
 INLINE const float *difference_at(const float *values, const float *less, int64_t start, int64_t count, float *room) {
     int here = at_most(count - start, BLOCK);
     for (int i = 0; i < here; i++) room[i] = values[start + i] - less[start + i];
     for (int i = here; i < BLOCK; i++) room[i] = 0.0f;
-    if (count - start >= STRETCH + BLOCK)
-        for (int i = STRETCH; i < STRETCH + BLOCK; i += LANES) {
-            __builtin_prefetch(values + start + i);
-            __builtin_prefetch(less + start + i);
-        }
     return room;
 }
 
-/* The sum of a block, of which nothing is left afterwards. */
-INLINE float sum_by_halves(float *values) {
-#pragma GCC unroll 8
-    for (int half = BLOCK / 2; half > 0; half /= 2)
-        for (int i = 0; i < half; i++) values[i] += values[i + half];
-    return values[0];
+/* Sums by halves, written out, so that what is in between stays in registers: of values that are `apart`. */
+INLINE float sum_of_4(const float *values, int apart) {
+    return (values[0] + values[2 * apart]) + (values[apart] + values[3 * apart]);
+}
+
+INLINE float sum_of_16(const float *values, int apart) {
+    return (sum_of_4(values, 4 * apart) + sum_of_4(values + 2 * apart, 4 * apart)) +
+           (sum_of_4(values + apart, 4 * apart) + sum_of_4(values + 3 * apart, 4 * apart));
+}
+
+/* Of a block: its second half is added to the first, and so on. */
+INLINE float sum_by_halves(const float *values) {
+    float lanes[LANES];
+#pragma GCC unroll 2
+    for (int i = 0; i < LANES; i++) lanes[i] = sum_of_16(values + i, LANES);
+    return sum_of_16(lanes, 1);
 }
 
 /* The values without `less`, where there is any. Returns 0 for one that is not finite. */
 WIDE int nf2_pack(const float *values, int64_t count, const float *less, float small, float large, float limit,
                   float large_square, float small_square, float scale_max, float *scales, uint8_t *packed) {
-    float room[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
+    ALIGNED float room[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
     uint8_t codes[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
         const float *from = less ? difference_at(values, less, start, count, room) : block_at(values, start, count, room);
@@ -82,12 +96,14 @@ WIDE int nf2_pack(const float *values, int64_t count, const float *less, float s
         if (bits >= INFINITE) return 0;
         float largest;
         memcpy(&largest, &bits, sizeof largest);
+        fetch_ahead(values + start);
         float unit = largest < SMALLEST_NORMAL ? SMALLEST_NORMAL : largest;
         for (int i = 0; i < BLOCK; i++) {
             sizes[i] = fabsf(from[i]) / unit;
             squares[i] = sizes[i] * sizes[i];
         }
         float least = sqrtf(sum_by_halves(squares) / (float)here) * limit;
+        if (less) fetch_ahead(less + start);
         int larges_count = 0;
         for (int i = 0; i < BLOCK; i++) {
             int is_large = sizes[i] > least;
@@ -115,7 +131,7 @@ WIDE int nf2_pack(const float *values, int64_t count, const float *less, float s
 
 /* Returns 0 for a value that is not finite. */
 WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
-    float room[BLOCK];
+    ALIGNED float room[BLOCK];
     uint8_t codes[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
         const float *from = block_at(values, start, count, room);
@@ -210,65 +226,81 @@ INLINE const float *read_at(const struct input *from, int64_t start, int here, f
 /* Of one stretch. */
 INLINE void average_of(const float *const *inputs, const double *weights, int inputs_count, double weight_sum, int here,
                        float *out) {
-    double sums[STRETCH];
+    ALIGNED double sums[STRETCH];
     for (int i = 0; i < here; i++) sums[i] = 0.0 + (double)inputs[0][i] * weights[0];
     for (int input = 1; input < inputs_count; input++)
         for (int i = 0; i < here; i++) sums[i] += (double)inputs[input][i] * weights[input];
     for (int i = 0; i < here; i++) out[i] = (float)(sums[i] / weight_sum);
 }
 
+/* Of the partial sums that a loop has kept side by side. */
+INLINE float sum_of_lanes(float *lanes) {
+#pragma GCC unroll 2
+    for (int i = 0; i < LANES; i++) lanes[i] += lanes[i + LANES];
+    return sum_of_16(lanes, 1);
+}
+
 INLINE double product(const float *left, const float *right, int count) {
-    float sums[2 * LANES] = {0.0f};
+    float sums[2 * LANES] = {0.0f}, rest = 0.0f;
     int i = 0;
     for (; i + 2 * LANES <= count; i += 2 * LANES)
 #pragma GCC unroll 4
         for (int lane = 0; lane < 2 * LANES; lane++) sums[lane] += left[i + lane] * right[i + lane];
-    for (; i < count; i++) sums[0] += left[i] * right[i];
-    double sum = 0.0;
-    for (int lane = 0; lane < 2 * LANES; lane++) sum += (double)sums[lane];
-    return sum;
+    for (; i < count; i++) rest += left[i] * right[i];
+    return sum_of_lanes(sums) + rest;
 }
 
-/* As many values as every processor has room for in one register. */
-typedef float few __attribute__((vector_size(16)));
-enum { FEW = 4, CHAINS = 4 };
+/* Of some values: how many they are, their mean, and the sum of the squares of their deviations from it. */
+struct part {
+    double size, mean, square_sum;
+};
 
-INLINE double total_of(const few *sums) {
-    double sum = 0.0;
-    for (int chain = 0; chain < CHAINS; chain++)
-        for (int i = 0; i < FEW; i++) sum += (double)sums[chain][i];
-    return sum;
-}
-
-/* Adds to `sums`, as `moments` says. */
-INLINE void count_in(const float *values, const float *less, int count, float about, double *sums) {
-    few plain[CHAINS] = {{0.0f}}, squares[CHAINS] = {{0.0f}}, squares_less[CHAINS] = {{0.0f}};
-    int at = 0;
-    for (; at + CHAINS * FEW <= count; at += CHAINS * FEW) {
+/* Deviations are taken from `about`, and lose digits where that is far from the mean. */
+INLINE struct part part_about(const float *values, int count, float about) {
+    float sums[2 * LANES] = {0.0f}, squares[2 * LANES] = {0.0f}, sum = 0.0f, square = 0.0f;
+    int i = 0;
+    for (; i + 2 * LANES <= count; i += 2 * LANES)
 #pragma GCC unroll 4
-        for (int chain = 0; chain < CHAINS; chain++) {
-            few apart;
-            memcpy(&apart, values + at + chain * FEW, sizeof apart);
-            if (less) {
-                few off;
-                memcpy(&off, less + at + chain * FEW, sizeof off);
-                apart -= off;
-                squares_less[chain] += off * off;
-            }
-            apart -= about;
-            plain[chain] += apart;
-            squares[chain] += apart * apart;
+        for (int lane = 0; lane < 2 * LANES; lane++) {
+            float apart = values[i + lane] - about;
+            sums[lane] += apart;
+            squares[lane] += apart * apart;
         }
+    for (; i < count; i++) {
+        sum += values[i] - about;
+        square += (values[i] - about) * (values[i] - about);
     }
-    for (; at < count; at++) {
-        float off = less ? less[at] : 0.0f, apart = values[at] - off - about;
-        plain[0][0] += apart;
-        squares[0][0] += apart * apart;
-        squares_less[0][0] += off * off;
+    double off = (double)(sum_of_lanes(sums) + sum) / count;
+    return (struct part){count, about + off, (double)(sum_of_lanes(squares) + square) - count * off * off};
+}
+
+/* Adds values to a part, as `moments._joined` does. */
+INLINE void count_in(struct part *all, const float *values, int count) {
+    struct part more = part_about(values, count, 0.0f);
+    if (count * more.mean * more.mean > more.square_sum) more = part_about(values, count, (float)more.mean);
+    double apart = more.mean - all->mean, share = more.size / (all->size + more.size);
+    all->square_sum += more.square_sum + apart * apart * all->size * share;
+    all->mean += apart * share;
+    all->size += more.size;
+}
+
+/* Tensors, ascending, and what was counted of each. Values that are counted begin at `start`. */
+struct tally {
+    const int64_t (*spans)[2];
+    struct part *parts;
+    int64_t tensors, start;
+};
+
+/* The next values; `tally` moves on beyond them. */
+INLINE void tally_up(struct tally *tally, const float *values, int count) {
+    int64_t start = tally->start, stop = start + count;
+    for (; tally->tensors && (*tally->spans)[0] < stop; tally->spans++, tally->parts++, tally->tensors--) {
+        int64_t first = (*tally->spans)[0], last = (*tally->spans)[1];
+        int64_t from = first > start ? first : start, to = last < stop ? last : stop;
+        if (from < to) count_in(tally->parts, values + (from - start), (int)(to - from));
+        if (last > stop) break;
     }
-    sums[0] += total_of(plain);
-    sums[1] += total_of(squares);
-    sums[2] += total_of(squares_less);
+    tally->start = stop;
 }
 
 /* The weighted average. With `factors` also, for how far inputs agree, `along`: the product of each with the sum of
@@ -299,25 +331,34 @@ INLINE float stepped(float parent, float way, float momentum, float memory, floa
     return moved * rest - *kept * pull + mean;
 }
 
+/* The next anchor is counted, where there is a `tally`. */
 WIDE void nesterov(const float *parent, const struct input *delta, const float *momentum, int64_t count, float memory,
-                   float rest, float pull, float *next_parent, float *next_momentum) {
-    float room[STRETCH];
-    for (int64_t start = 0; start < count; start += STRETCH) {
-        int here = at_most(count - start, STRETCH);
+                   float rest, float pull, float *restrict next_parent, float *restrict next_momentum,
+                   struct tally *tally) {
+    ALIGNED float room[BLOCK];
+    for (int64_t start = 0; start < count; start += BLOCK) {
+        int here = at_most(count - start, BLOCK);
+        fetch_ahead(parent + start);
         const float *way = read_at(delta, start, here, room);
+        fetch_ahead(momentum + start);
         for (int64_t i = 0, at = start; i < here; i++, at++)
             next_parent[at] = stepped(parent[at], way[i], momentum[at], memory, rest, pull, next_momentum + at);
+        int64_t done = start + here, counted = start / STRETCH * STRETCH;
+        if (tally && (done == count || done % STRETCH == 0)) tally_up(tally, next_parent + counted, done - counted);
     }
 }
 
 /* Puts live weights on the anchor that `nesterov` would come to, with what they have beyond `base` - `less`. */
 WIDE void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float memory,
                  float rest, float pull, const float *base, const struct input *less, float *restrict live) {
-    float room[BLOCK], room_less[BLOCK] = {0.0f}, kept;
+    ALIGNED float room[BLOCK], room_less[BLOCK] = {0.0f}, kept;
     for (int64_t start = 0; start < count; start += BLOCK) {
         int here = at_most(count - start, BLOCK);
+        fetch_ahead(parent + start);
         const float *way = read_at(delta, start, here, room);
+        fetch_ahead(momentum + start);
         const float *off = less ? read_at(less, start, here, room_less) : room_less;
+        fetch_ahead(live + start);
         for (int64_t i = 0, at = start; i < here; i++, at++) {
             float anchor = stepped(parent[at], way[i], momentum[at], memory, rest, pull, &kept);
             live[at] = live[at] - (base[at] - off[i]) + anchor;
@@ -325,23 +366,26 @@ WIDE void rebase(const float *parent, const struct input *delta, const float *mo
     }
 }
 
-/* Of the values between `from` and `to`, without `less` where there is any: `sums` of their distances from `about` and
- * of the squares of these, and of the squares of `less`. */
-WIDE void moments(const float *values, const struct input *less, int64_t from, int64_t to, float about, double *sums) {
-    float room[STRETCH];
-    sums[0] = sums[1] = sums[2] = 0.0;
-    while (from < to) {
-        int64_t start = from - from % STRETCH;
-        int skipped = (int)(from - start), here = at_most(to - start, STRETCH) - skipped;
-        if (less) count_in(values + from, read_at(less, start, skipped + here, room) + skipped, here, about, sums);
-        else count_in(values + from, 0, here, about, sums);
-        from += here;
+/* Counts the values, without `less` where there is any; returns the square of that. */
+WIDE double count_values(const float *values, const struct input *less, int64_t count, struct tally *tally) {
+    ALIGNED float room[STRETCH], apart[STRETCH];
+    double square_less = 0.0;
+    for (int64_t start = 0; start < count; start += STRETCH) {
+        int here = at_most(count - start, STRETCH);
+        for (int i = 0; i < here; i += BLOCK) fetch_ahead(values + start + i);
+        if (less) {
+            const float *off = read_at(less, start, here, room);
+            for (int i = 0; i < here; i++) apart[i] = values[start + i] - off[i];
+            square_less += product(off, off, here);
+        }
+        tally_up(tally, less ? apart : values + start, here);
     }
+    return square_less;
 }
 
 /* The values without others; `out` may be where they are. */
 WIDE void subtract(const float *values, const struct input *less, int64_t count, float *out) {
-    float room[STRETCH];
+    ALIGNED float room[STRETCH];
     for (int64_t start = 0; start < count; start += STRETCH) {
         int here = at_most(count - start, STRETCH);
         const float *off = read_at(less, start, here, room);
@@ -349,8 +393,19 @@ WIDE void subtract(const float *values, const struct input *less, int64_t count,
     }
 }
 
+/* How many of a whole block of NF2 are large. */
+INLINE int large_ones(const uint8_t *packed) {
+    int count = 0;
+    for (int i = 0; i < BLOCK / 4; i += 8) {
+        uint64_t codes;
+        memcpy(&codes, packed + i, sizeof codes);
+        count += __builtin_popcountll(codes & UINT64_C(0x5555555555555555));
+    }
+    return count;
+}
+
 /* Of each block of packed values, the sum of their squares. */
-void squares(const struct input *from, int64_t count, double *sums) {
+WIDE void squares(const struct input *from, int64_t count, double *sums) {
     double of_byte[256] = {0.0};
     for (int byte = 0; byte < 256; byte++)
         for (int i = 0; i < from->each; i++) {
@@ -361,6 +416,10 @@ void squares(const struct input *from, int64_t count, double *sums) {
         const uint8_t *packed = from->packed + start / from->each;
         int here = at_most(count - start, BLOCK), whole = here / (int)from->each, at = 0;
         double sums_apart[4] = {0.0}, scale = from->scales[start / BLOCK];
+        if (from->each == 4 && here == BLOCK) {
+            sums_apart[0] = whole * of_byte[0] + large_ones(packed) * (of_byte[1] - of_byte[0]);
+            at = whole;
+        }
         for (; at + 4 <= whole; at += 4)
             for (int i = 0; i < 4; i++) sums_apart[i] += of_byte[packed[at + i]];
         for (; at < whole; at++) sums_apart[0] += of_byte[packed[at]];

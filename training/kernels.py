@@ -39,15 +39,19 @@ class _Input(ctypes.Structure):
     )
 
 
-_INPUTS = ctypes.POINTER(_Input)
+class _Tally(ctypes.Structure):
+    _fields_ = (("spans", _MEMORY), ("parts", _MEMORY), ("tensors", _COUNT), ("start", _COUNT))
+
+
+_INPUTS, _TALLY = ctypes.POINTER(_Input), ctypes.POINTER(_Tally)
 _ARGUMENTS = {
     "nf2_pack": (_MEMORY, _COUNT, _MEMORY, *[_FLOAT] * 6, _MEMORY, _MEMORY),
     "e3m0_pack": (_MEMORY, _COUNT, _MEMORY, _MEMORY),
     "unpack": (_INPUTS, _COUNT, _MEMORY),
     "average": (_INPUTS, _MEMORY, _MEMORY, ctypes.c_int, _DOUBLE, _COUNT, *[_MEMORY] * 4),
-    "nesterov": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _MEMORY),
+    "nesterov": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _MEMORY, _TALLY),
     "rebase": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _INPUTS, _MEMORY),
-    "moments": (_MEMORY, _INPUTS, _COUNT, _COUNT, _FLOAT, _MEMORY),
+    "count_values": (_MEMORY, _INPUTS, _COUNT, _TALLY),
     "subtract": (_MEMORY, _INPUTS, _COUNT, _MEMORY),
     "squares": (_INPUTS, _COUNT, _MEMORY),
     "perturb": (_MEMORY, _MEMORY, _COUNT, _COUNT, _FLOAT, _MEMORY),
@@ -115,7 +119,7 @@ def _load() -> ctypes.CDLL | None:
         library = ctypes.CDLL(str(_FILE))
         for name, arguments in _ARGUMENTS.items():
             getattr(library, name).argtypes = arguments
-        library.average.restype = _DOUBLE
+        library.average.restype = library.count_values.restype = _DOUBLE
     except (OSError, AttributeError):  # None was compiled, or it is of another version than this file.
         return None
     return library
@@ -167,6 +171,27 @@ def average(
     return out, list(along), square
 
 
+class Counter:
+    """Measures tensors, each between the two ends of one of the ascending ``spans``, from all values in their order.
+
+    The last digits depend on the processor."""
+
+    def __init__(self, spans: Sequence[tuple[int, int]]) -> None:
+        self._spans = (_COUNT * (2 * len(spans)))(*[end for span in spans for end in span])
+        self._parts = (_DOUBLE * 3 * len(spans))()
+        self.tally = _Tally(ctypes.addressof(self._spans), ctypes.addressof(self._parts), len(spans), 0)
+
+    def add(self, values: Tensor, less: Values | None) -> float:
+        """Count the next values, without ``less`` where there is any; returns the square of that."""
+        assert _library is not None
+        values, form = values.contiguous(), None if less is None else _input(less)
+        return float(_library.count_values(values.data_ptr(), form, values.numel(), self.tally))
+
+    def parts(self) -> list[Sequence[float]]:
+        """Of each tensor: how many values it has, their mean, and the sum of the squares of their deviations."""
+        return [part[:] for part in self._parts]
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class OuterStep:
     """What ``outer_steps.nesterov`` is given, with the average that is ``parent - delta``; contiguous all."""
@@ -181,10 +206,12 @@ class OuterStep:
         return self.parent.numel()
 
 
-def nesterov(step: OuterStep, anchor: Tensor, momentum: Tensor) -> None:
-    """Write what ``step`` comes to."""
+def nesterov(step: OuterStep, anchor: Tensor, momentum: Tensor, counter: Counter | None = None) -> None:
+    """Write what ``step`` comes to, elsewhere than it is read from; ``counter`` is given that anchor."""
     assert _library is not None
-    _library.nesterov(*_arguments(step), anchor.data_ptr(), momentum.data_ptr())
+    _library.nesterov(
+        *_arguments(step), anchor.data_ptr(), momentum.data_ptr(), None if counter is None else counter.tally
+    )
 
 
 def rebase(live: Tensor, step: OuterStep, base: Tensor, less: Values | None) -> None:
@@ -200,16 +227,6 @@ def _arguments(step: OuterStep) -> tuple[object, ...]:
     assert all(values.is_contiguous() for values in (step.parent, step.momentum))
     constants = step.memory, 1.0 - step.rate, step.rate * step.memory
     return step.parent.data_ptr(), _input(step.delta), step.momentum.data_ptr(), len(step), *constants
-
-
-def moments(values: Tensor, less: Values | None, at: slice, about: float) -> tuple[float, float, float]:
-    """Of the values ``at`` some places, without ``less`` where there is any: the sum of their distances from ``about``,
-    the sum of the squares of these, and that of the squares of ``less``. The last digits depend on the processor."""
-    values, sums = values.contiguous(), (_DOUBLE * 3)()
-    assert _library is not None
-    form = None if less is None else _input(less)
-    _library.moments(values.data_ptr(), form, at.start, at.stop, about, sums)
-    return sums[0], sums[1], sums[2]
 
 
 def perturb(weights: Tensor, key: tuple[int, int], first: int, step: float, *, out: Tensor) -> None:

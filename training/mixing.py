@@ -19,15 +19,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from gossamer.training import kernels
 from gossamer.training.codecs.codec import Codec, NotFinite, all_finite
-from gossamer.training.kernels import Values, plain
 from gossamer.training.layout import TensorSpan
+from gossamer.training.moments import Moments, moments_of, moments_of_each
 from gossamer.training.spec_sections import MixingRuleName
 
 EPSILON = 1e-12
@@ -49,7 +47,7 @@ BEGINNER_TOKENS_SHARE = 0.1
 """A beginner, to somebody else, is who has trained on less than this share of the other's tokens."""
 
 CHUNK = 1 << 16
-"""Elements measured at a time: small enough for a processor's cache and for exact fp32 partial sums."""
+"""Elements mixed at a time: few enough for a processor's cache."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -70,24 +68,6 @@ class Refused:
 
     code: str
     text: str
-
-
-class Moments(NamedTuple):
-    """Population variance and mean of a tensor. Compares in this order, which is the order of summation."""
-
-    variance: float
-    mean: float
-
-    @property
-    def square(self) -> float:
-        """Of a value, on average."""
-        return self.variance + self.mean**2
-
-    def within(self, distance: float) -> Moments:
-        """Upper bounds for values whose differences from these have a root mean square of ``distance``."""
-        variance = (math.sqrt(self.variance) + distance) ** 2
-        square = (math.sqrt(self.square) + distance) ** 2
-        return Moments(variance, math.sqrt(max(0.0, square - variance)))
 
 
 def mix(
@@ -112,7 +92,7 @@ def mix_measured(rule: MixingRuleName, own: Measured, *others: Measured) -> MixR
         if span.kind in ("norm", "scalar"):
             continue
         target = math.fsum(model.moments[number].variance for model in models) / len(models)
-        before = _moments(mixed)
+        before = moments_of(mixed)
         ratio = (before.variance + EPSILON) / (target + EPSILON)
         gain = 1.0
         if rule == "variance_corrected":
@@ -152,7 +132,7 @@ class Measured:
     @classmethod
     def of(cls, values: Tensor, spans: Sequence[TensorSpan]) -> Measured:
         """Measure ``values``."""
-        return cls(values, spans, _moments_of_each(values, spans))
+        return cls(values, spans, moments_of_each(values, spans))
 
     def check(self, theirs: Tensor, *, beginner: bool = False) -> Measured | Refused:
         """``theirs``, measured, when it may be mixed with these, one's own; otherwise what is wrong with it.
@@ -198,85 +178,6 @@ def check_peer_values(
     """What is wrong with a single peer's values beside one's own; None when they may be mixed."""
     checked = Measured.of(own, spans).check(theirs, beginner=beginner)
     return checked if isinstance(checked, Refused) else None
-
-
-class Tally:
-    """The moments of tensors, which lie as ``spans`` say, from values that come a stretch at a time."""
-
-    def __init__(self, spans: Sequence[TensorSpan]) -> None:
-        self._spans = spans
-        self._parts: list[list[_Part]] = [[] for _ in spans]
-        self.square_less = 0.0
-        """The square of all that was left off."""
-
-    def add(self, start: int, values: Tensor, less: Values | None = None) -> None:
-        """Count the ``values`` that begin at ``start``, without ``less`` of each where there is any."""
-        count = len(values)
-        chunk = max(count, 1) if kernels.available() else CHUNK  # The kernel takes its own partial sums.
-        for span, parts in zip(self._spans, self._parts, strict=True):
-            first, last = max(span.start - start, 0), min(span.stop - start, count)
-            for at in range(first, last, chunk):
-                part, square_less = _part(values, less, slice(at, min(at + chunk, last)))
-                parts.append(part)
-                self.square_less += square_less
-
-    def moments(self) -> list[Moments]:
-        """Of each tensor."""
-        return [_joined(parts) for parts in self._parts]
-
-
-class _Part(NamedTuple):
-    """Of some values of a tensor."""
-
-    size: int
-    mean: float
-    square_sum: float
-    """Of their deviations from the mean."""
-
-
-def _moments_of_each(values: Tensor, spans: Sequence[TensorSpan]) -> list[Moments]:
-    tally = Tally(spans)
-    tally.add(0, values)
-    return tally.moments()
-
-
-def _moments(values: Tensor) -> Moments:
-    """Mean and variance of one tensor."""
-    chunks = [slice(at, min(at + CHUNK, len(values))) for at in range(0, len(values), CHUNK)]
-    return _joined([_part(values, None, at)[0] for at in chunks])
-
-
-def _joined(parts: Sequence[_Part]) -> Moments:
-    """Those of all parts, in fp64 (Chan, Golub, LeVeque 1979)."""
-    count = sum(part.size for part in parts)
-    mean = sum(part.size * part.mean for part in parts) / count
-    between = sum(part.size * (part.mean - mean) ** 2 for part in parts)
-    return Moments((sum(part.square_sum for part in parts) + between) / count, mean)
-
-
-def _part(values: Tensor, less: Values | None, at: slice) -> tuple[_Part, float]:
-    """Of the values ``at`` some places, without ``less`` where there is any; and the square of that.
-
-    The sum of squares serves as it is while the mean is small against it, as weights have it; otherwise the values are
-    centred first, so that a variance far below the squared mean keeps its digits too.
-    """
-    size = at.stop - at.start
-    total, square_sum, square_less = _sums(values, less, at, 0.0)
-    mean = total / size
-    of_mean = size * mean**2
-    if of_mean <= 0.5 * square_sum:
-        return _Part(size, mean, square_sum - of_mean), square_less
-    return _Part(size, mean, _sums(values, less, at, mean)[1]), square_less
-
-
-def _sums(values: Tensor, less: Values | None, at: slice, about: float) -> tuple[float, float, float]:
-    """Of distances from ``about``, of their squares, and of those of ``less``."""
-    if kernels.available():
-        return kernels.moments(values, less, at, about)
-    left_off = None if less is None else plain(less)[at]
-    apart = (values[at] if left_off is None else values[at] - left_off) - about
-    square_less = 0.0 if left_off is None else torch.dot(left_off, left_off).item()
-    return apart.sum().item(), torch.dot(apart, apart).item(), square_less
 
 
 def _average(models: Sequence[Tensor], *, out: Tensor) -> None:

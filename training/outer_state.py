@@ -27,6 +27,7 @@ from gossamer.training.codecs.stretches import Encoded, stretches
 from gossamer.training.kernels import OuterStep, Values, plain
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.mixing import Refused, decoded
+from gossamer.training.moments import Tally
 from gossamer.training.outer_steps import nesterov
 from gossamer.training.pieces import Pieces
 from gossamer.training.reused_memory import room_for
@@ -53,10 +54,10 @@ class OuterState:
         memory = room_for(2 * count)
         return cls(memory[:count], memory[count:], memory=memory)
 
-    def become(self, step: OuterStep) -> OuterState:
-        """Fill this room with what ``step`` comes to."""
+    def become(self, step: OuterStep, tally: Tally | None = None) -> OuterState:
+        """Fill this room with what ``step`` comes to; ``tally`` counts the anchor."""
         if kernels.available():
-            kernels.nesterov(step, self.anchor, self.momentum)
+            kernels.nesterov(step, self.anchor, self.momentum, None if tally is None else tally.counter)
             return self
         delta = plain(step.delta)
         for start in range(0, len(delta), CHUNK):
@@ -68,6 +69,8 @@ class OuterState:
                 rate=step.rate,
                 memory=step.memory,
             )
+        if tally is not None:
+            tally.add(self.anchor)
         return self
 
     def anchor_at(self, at: slice) -> Tensor:
@@ -99,17 +102,17 @@ class NextState:
         self._known: OuterState | tuple[OuterState, Encoded] = before, update
         self._working = threading.Lock()
 
-    def parts(self) -> Iterator[tuple[slice, OuterState]]:
-        """A stretch at a time, each good until the next is asked for. Raises ValueError as the update's bytes do."""
-        if isinstance(known := self._known, OuterState):
-            yield from known.parts()
-            return
-        before, update = known
+    def parts(self, tally: Tally) -> Iterator[tuple[slice, OuterState]]:
+        """Of one that is not whole yet, a stretch at a time, each good until the next is asked for.
+
+        ``tally`` counts the anchor. Raises ValueError as the update's bytes do."""
+        assert not isinstance(self._known, OuterState)
+        before, update = self._known
         room = None
         for at, part in before.parts():
             if room is None or len(room.anchor) != len(part.anchor):
                 room = OuterState.empty(len(part.anchor))
-            room.become(self._updates.step(part, update.part(at)))
+            room.become(self._updates.step(part, update.part(at)), tally)
             yield at, room
 
     def anchor_at(self, at: slice) -> Tensor | OuterStep:

@@ -20,7 +20,8 @@ from gossamer.training.codecs.codec import BlockCodec, memory_of
 from gossamer.training.codecs.stretches import Encoded, encoded, stretches
 from gossamer.training.kernels import BLOCK, plain, without
 from gossamer.training.merge_math import averaged
-from gossamer.training.mixing import Measured, Moments, Refused, Tally, refusal
+from gossamer.training.mixing import Measured, Refused, refusal
+from gossamer.training.moments import Moments, Tally
 from gossamer.training.outer_state import NextState, OuterState, Updates
 from gossamer.training.outliers import Directions, out_of_proportion
 from gossamer.training.reused_memory import room_for
@@ -143,9 +144,9 @@ class Summing:
         tally = Tally(spans)
         for at in stretches(self._count):
             if self._anchor is None:
-                tally.add(at.start, plain(told.part(at)))
+                tally.add(plain(told.part(at)))
             else:
-                tally.add(at.start, self._anchor[at], told.part(at))
+                tally.add(self._anchor[at], told.part(at))
         moments = tally.moments()
         of_weights = sum(
             (span.stop - span.start) * one.square for span, one in zip(spans, moments, strict=True)
@@ -207,8 +208,7 @@ def followed(
     count, tally = len(before.anchor), Tally(measure.spans)
     try:
         state = NextState(updates, before, Encoded(updates.codec, update, count))
-        for at, part in state.parts():
-            tally.add(at.start, part.anchor)
+        for at, part in state.parts(tally):
             show(4 * at.start, memory_of(part.anchor))
             show(4 * (count + at.start), memory_of(part.momentum))
     except ValueError as error:

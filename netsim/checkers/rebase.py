@@ -76,17 +76,20 @@ class Rebase(Watcher):
 
             return done
 
-        def rebase(state: WholeState, base: Base | None, of: Sequence[int]) -> Callable[[None], None]:
-            # Part by part, so that the node finds it as it would in life: not yet worked out.
-            anchor = torch.cat([part.anchor.clone() for one in state.pieces for _, part in one.parts()])
+        def rebase(
+            state: WholeState, base: Base | None, of: Sequence[tuple[int, slice]]
+        ) -> Callable[[None], None]:
+            # Not as a whole, so that the node finds it as it would in life: not yet worked out.
+            sized = zip(state.pieces, pieces.sizes, strict=True)
+            anchor = torch.cat([worked_out(one.anchor_at(slice(0, size))) for one, size in sized])
             before = trainer.read()
             expected = before.clone()
-            for piece in of:
-                at = slice(*pieces.bounds[piece : piece + 2])
-                since = None if base is None else worked_out(base(piece, slice(0, pieces.size(piece))))
+            for piece, part in of:
+                at = slice(pieces.bounds[piece] + part.start, pieces.bounds[piece] + part.stop)
+                since = None if base is None else worked_out(base(piece, part))
                 if owns and (since is None or not torch.equal(since, owns[0][at])):
                     self.fail("reckons its progress from something else than what it told", machine.number)
-                known = None if host.state is None else host.state.piece(piece).anchor
+                known = None if host.state is None else host.state.piece(piece).anchor[part]
                 # A view of the anchor, not a copy of what may have become something else.
                 if not owns and since is not None and (known is None or since.data_ptr() != known.data_ptr()):
                     self.fail("reckons its progress from something else than its anchor", machine.number)

@@ -42,7 +42,7 @@ log = structlog.get_logger()
 ADOPTIONS_WAITING_MAX = 16
 RESULT_TIMEOUT_S = 60.0
 AT_ONCE_VALUES = 1 << 22
-"""Larger models are put on a new anchor piece by piece, with inner steps in between."""
+"""Larger models are put on a new anchor a stretch at a time, with inner steps in between."""
 LEFT_OUT_MAX = 4
 """Merges in a row that may pass without what this node has contributed. What it learns meanwhile adds up, and is soon
 more than an average takes from one member; then it goes on from what the others have come to."""
@@ -314,8 +314,9 @@ class NodeMergeHost:
                 base = self.values.accounted_for(pledge, record, self.state)
             elif any(contribution.peer == self.local for contribution in record.contributors):
                 base = None  # Of a life before this one, and nobody knows any more how much of it is in the average.
-            parts = [[piece] for piece in moved] if self._trainer.layout.total > AT_ONCE_VALUES else [moved]
-            await self._live.in_turns(partial(self.rebase, state, base, part) for part in parts)
+            parts = [(piece, at) for piece in moved for at in stretches(self.values.pieces.size(piece))]
+            works = [[part] for part in parts] if self._trainer.layout.total > AT_ONCE_VALUES else [parts]
+            await self._live.in_turns(partial(self.rebase, state, base, work) for work in works)
             self.stands_on = record_hash
             if pledge is None:
                 log.info("caught up", height=record.height)
@@ -326,18 +327,19 @@ class NodeMergeHost:
         await self._results.keep(record_hash, record)
         self.adopted(Adoption(record_hash, record, state, pledge.values if pledge else None, duration_s))
 
-    def rebase(self, state: WholeState, base: Base | None, moved: Sequence[int]) -> None:
+    def rebase(self, state: WholeState, base: Base | None, parts: Sequence[tuple[int, slice]]) -> None:
         """Put the live weights on the anchor of ``state``, and what was learned since ``base`` on top; None: nothing.
 
-        To be called in the ``train`` lane.
+        ``parts``: pieces, and a stretch of each. To be called in the ``train`` lane.
         """
         if base is None:
             self.tokens_at_anchor = self._trainer.tokens
-        for piece in moved:
-            start = self.values.pieces.bounds[piece]
-            for at in stretches(self.values.pieces.size(piece)):
-                before = None if base is None else base(piece, at)
-                self._trainer.rebase(start + at.start, state.pieces[piece].anchor_at(at), before)
+        for piece, at in parts:
+            start, before = (
+                self.values.pieces.bounds[piece] + at.start,
+                None if base is None else base(piece, at),
+            )
+            self._trainer.rebase(start, state.pieces[piece].anchor_at(at), before)
         self._void_mixes()
 
     def _base_of(self, parent: bytes) -> WholeState | None:

@@ -254,8 +254,8 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
     """A merge takes a node's own part out of its live weights once too often."""
     honest = NodeMergeHost.rebase
 
-    def rebase(host: NodeMergeHost, state: WholeState, base: Base | None, moved: Sequence[int]) -> None:
-        honest(host, state, None if base is None else lambda *at: 2 * worked_out(base(*at)), moved)
+    def rebase(host: NodeMergeHost, state: WholeState, base: Base | None, parts: Sequence[Any]) -> None:
+        honest(host, state, None if base is None else lambda *at: 2 * worked_out(base(*at)), parts)
 
     return patch.object(NodeMergeHost, "rebase", rebase)
 

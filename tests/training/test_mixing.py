@@ -10,7 +10,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.training import mixing
 from gossamer.training.layout import TensorSpan
 from gossamer.training.mixing import Refused, check_peer_values, mix
 from gossamer.training.spec_sections import MixingRuleName
@@ -112,14 +111,6 @@ def test_models_that_cancel_gain_no_more_than_the_bound_and_constant_ones_nothin
     constant = mix("variance_corrected", torch.zeros(SIZE), [torch.ones(SIZE)], SPANS)
     assert torch.equal(constant.values, torch.full((SIZE,), 0.5))
     assert constant.gain_max == 1.0
-
-
-@pytest.mark.parametrize(("mean", "std"), [(0.0, 0.02), (1.0, 1e-3), (-300.0, 0.1), (0.02, 0.02)])
-def test_moments_agree_with_fp64_however_small_the_variance(mean: float, std: float) -> None:
-    values = torch.randn(200_001, generator=torch.Generator().manual_seed(3)) * std + mean
-    moments = mixing._moments(values)
-    assert moments.mean == pytest.approx(values.double().mean().item(), rel=1e-6, abs=1e-6 * std)
-    assert moments.variance == pytest.approx(values.double().var(correction=0).item(), rel=1e-5)
 
 
 def refused(theirs: torch.Tensor, own: torch.Tensor | None = None) -> str | None:

@@ -1,0 +1,68 @@
+"""Moments of tensors whose values come in stretches, compiled or not."""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+
+import pytest
+import torch
+
+from gossamer.training import kernels
+from gossamer.training.codecs.normal import NF2
+from gossamer.training.layout import TensorSpan
+from gossamer.training.moments import Tally, moments_of
+from gossamer.training.outer_state import OuterState, Updates
+
+BOUNDS = (0, 1, 8, 1024, 1030, 5000, 70_000, 70_001)
+SPANS = [TensorSpan(str(start), start, stop, (stop - start,), "weight") for start, stop in pairwise(BOUNDS)]
+
+
+@pytest.fixture(autouse=True, params=["as installed", "by torch"])
+def _arithmetic(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "by torch":
+        monkeypatch.setattr(kernels, "_library", None)
+
+
+def drawn(seed: int, count: int = BOUNDS[-1]) -> torch.Tensor:
+    return torch.randn(count, generator=torch.Generator().manual_seed(seed))
+
+
+def assert_of(tally: Tally, values: torch.Tensor) -> None:
+    for span, moments in zip(SPANS, tally.moments(), strict=True):
+        tensor = values[span.start : span.stop].double()
+        assert moments.mean == pytest.approx(tensor.mean().item(), abs=1e-5)
+        assert moments.variance == pytest.approx(tensor.var(correction=0).item(), abs=1e-5)
+
+
+@pytest.mark.parametrize(("mean", "std"), [(0.0, 0.02), (1.0, 1e-3), (-300.0, 0.1), (0.02, 0.02)])
+def test_they_agree_with_fp64_however_small_the_variance(mean: float, std: float) -> None:
+    values = drawn(3, 200_001) * std + mean
+    moments = moments_of(values)
+    assert moments.mean == pytest.approx(values.double().mean().item(), rel=1e-6, abs=1e-6 * std)
+    assert moments.variance == pytest.approx(values.double().var(correction=0).item(), rel=1e-5)
+
+
+@pytest.mark.parametrize("stretch", [7, 1024, 5000, BOUNDS[-1]])
+def test_stretches_may_end_anywhere(stretch: int) -> None:
+    values, less, tally = drawn(1), drawn(2), Tally(SPANS)
+    for some, off in zip(values.split(stretch), less.split(stretch), strict=True):
+        tally.add(some, off)
+    assert_of(tally, values - less)
+    assert tally.square_less == pytest.approx(less.double().square().sum().item(), rel=1e-4)
+
+
+def test_an_outer_step_counts_the_anchor_that_it_makes() -> None:
+    before, delta, tally = OuterState(drawn(1), drawn(2)), drawn(3), Tally(SPANS)
+    after = OuterState.empty(BOUNDS[-1])
+    for at in (slice(0, 1280), slice(1280, BOUNDS[-1])):
+        after.part(at).become(Updates(NF2(), 0.7, 0.9).step(before.part(at), delta[at]), tally)
+    assert_of(tally, after.anchor)
+
+
+@pytest.mark.parametrize("wrong", [math.nan, math.inf, -math.inf, 3e38])
+def test_a_value_out_of_all_bounds_shows_in_its_own_tensor_alone(wrong: float) -> None:
+    values, tally = drawn(1), Tally(SPANS)
+    values[1027] = wrong
+    tally.add(values)
+    assert [moments.square < 1e30 for moments in tally.moments()] == [True] * 3 + [False] + [True] * 3
