@@ -81,20 +81,30 @@ class _LaneThread:
 
     async def run(self, function: Callable[[], T]) -> T:
         """The result of ``function()``, or its exception. Can be cancelled until its turn comes."""
-        async with self._turn:
-            if self._thread.ident is None:
-                self._thread.start()
-            task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
-            context = contextvars.copy_context()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            self._turn.acquire_nowait()  # Between two slices of training each turn of a busy event loop is a pause.
+        except trio.WouldBlock:
+            await self._turn.acquire()
+        try:
+            return await self._hand_over(function)
+        finally:
+            self._turn.release()
 
-            def job() -> None:
-                self.began_s = time.perf_counter()
-                result = outcome.capture(context.run, function)
-                token.run_sync_soon(trio.lowlevel.reschedule, task, result)
+    async def _hand_over(self, function: Callable[[], T]) -> T:
+        if self._thread.ident is None:
+            self._thread.start()
+        task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
+        context = contextvars.copy_context()
 
-            self._jobs.put(job)
-            result: T = await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
-            return result
+        def job() -> None:
+            self.began_s = time.perf_counter()
+            result = outcome.capture(context.run, function)
+            token.run_sync_soon(trio.lowlevel.reschedule, task, result)
+
+        self._jobs.put(job)
+        result: T = await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+        return result
 
     def _work(self) -> None:
         while True:

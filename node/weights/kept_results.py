@@ -34,7 +34,7 @@ MERGES_KEPT_MAX = 8
 than merges are apart."""
 ACCEPTED_KEPT = 2
 """Records accepted on one link whose results stay pinned: the one that stands, and one on its way to replace it."""
-AHEAD_BYTES_MIN = 1 << 20
+AHEAD_BYTES_MIN = 1 << 18
 """Of an update that is written while it is applied. Smaller ones are quicker all at once, when they are accepted."""
 TRIED_KEPT = 4096
 """Shards of attempts at a merge that are remembered; earlier ones stay until room is needed."""
