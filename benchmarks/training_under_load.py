@@ -12,6 +12,7 @@ import os
 import random
 import sys
 import tempfile
+import time
 from functools import partial
 from pathlib import Path
 
@@ -141,23 +142,28 @@ async def measure(repeats: int = 21) -> list[Figure]:
         os.sched_setaffinity(0, cores)
         process.kill()
         await process.wait()
+    (alone, share_alone), (beside, share) = zip(*quiet, strict=True), zip(*loaded, strict=True)
     return [
-        Figure("training alone", "tokens/s", tuple(quiet)),
-        Figure("training while sending and receiving", "tokens/s", tuple(loaded)),
+        Figure("training alone", "tokens/s", alone),
+        Figure("training while sending and receiving", "tokens/s", beside),
         Figure("  rate of each direction meanwhile", "MB/s", tuple(rates)),
-        Figure("training lost to that", "%", lost(loaded, quiet), at_most=3.0),
+        Figure("training lost to that", "%", lost(beside, alone), at_most=3.0),
+        Figure("  by the time that training has of its core", "%", lost(share, share_alone), at_most=3.0),
     ]
 
 
-async def _train_for(trainer: Trainer, compute: ThreadCompute, seconds: float) -> float:
-    """Tokens per second over a window of about ``seconds``."""
+async def _train_for(trainer: Trainer, compute: ThreadCompute, seconds: float) -> tuple[float, float]:
+    """Over a window of about ``seconds``: tokens per second, and training's share of its core."""
+    trained_s = partial(compute.run, time.thread_time, lane="train", cost_s=0.0)
+    before_s = await trained_s()
     began_s, tokens, steps = trio.current_time(), 0, 1
     while trio.current_time() - began_s < seconds:
         slice_began_s = trio.current_time()
         report = await compute.run(partial(trainer.run_slice, steps), lane="train", cost_s=0.0)
         tokens += report.tokens
         steps = max(1, round(SLICE_S * steps / (trio.current_time() - slice_began_s)))
-    return tokens / (trio.current_time() - began_s)
+    took_s = trio.current_time() - began_s
+    return tokens / took_s, (await trained_s() - before_s) / took_s
 
 
 if __name__ == "__main__":

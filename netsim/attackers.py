@@ -190,6 +190,9 @@ class RottenStore:
         data[-1] ^= 1
         return bytes(data)
 
+    def at_hand(self, ref: ShardRef) -> None:
+        """No shard as a whole."""
+
 
 def _serve_rotten_shards(node: GossipNode) -> None:
     node.shard_server = ShardServer(

@@ -18,7 +18,8 @@ import trio
 
 from gossamer.netsim.determinism import SimClock, sim_clock
 from gossamer.netsim.links import FRAME_OVERHEAD_BYTES, Cuts, Lines, LinkModel
-from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FlowStream
+from gossamer.p2p.flow import FlowStream
+from gossamer.p2p.frame_sink import DATA_FRAMES_QUEUED
 from gossamer.p2p.libp2p.metered import Meter
 from gossamer.p2p.limits import Limits
 from gossamer.p2p.protocols import Protocols

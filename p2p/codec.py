@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import functools
 import math
+import re
 from collections.abc import Iterable
 from typing import Any, NoReturn, TypeVar, get_args
 
@@ -131,7 +132,7 @@ def decode(data: bytes, message_type: type[T], *, bytes_max: int) -> T:
         raise MalformedMessage(f"not a {_name(message_type)}: {error}") from error
     if not _encodes_to(message, data):  # type: ignore[arg-type]
         raise MalformedMessage(f"a {_name(message_type)} in a non-canonical form")
-    if not (_is_in_wire_order(type(message)) or _finite(plain)):  # type: ignore[arg-type]
+    if _NOT_FINITE.search(data) and not _finite(plain):
         raise MalformedMessage(f"a {_name(message_type)} with a number that is not finite")
     return message
 
@@ -152,6 +153,10 @@ _NO_TAGS = dict.fromkeys(
     (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799),
     _refuse_tag,
 )
+
+
+_NOT_FINITE = re.compile(rb"\xf9[\x7c-\x7f\xfc-\xff]")
+"""How infinities and NaN begin in canonical CBOR. Other bytes may look the same, but few messages have any."""
 
 
 def _finite(plain: Any) -> bool:

@@ -18,20 +18,17 @@ from __future__ import annotations
 import operator
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
 
 import trio
 
 from gossamer.p2p.buffers import Data
 from gossamer.p2p.errors import MalformedMessage, ProtocolUnsupported
 from gossamer.p2p.exclusive import Exclusive
+from gossamer.p2p.frame_sink import FrameSink
 from gossamer.p2p.patience import renew
 
 FRAME_PAYLOAD_BYTES = 65_507
 """Payload bytes of a full frame: with the 12-byte yamux header it fills one Noise message exactly (65,519)."""
-
-DATA_FRAMES_QUEUED = 8
-"""Data frames that wait in a sink; a stream that wants to send more waits its turn."""
 
 JOINED_BYTES_MAX = 4096
 """Unread pieces are joined up to this size. A piece costs some 40 bytes beside its own, so a window that came two
@@ -42,32 +39,6 @@ GRANTS_PER_WINDOW = 16
 heard of every few seconds, and what fits into one step costs no frame."""
 
 
-class FrameSink(Protocol):
-    """Where a stream's frames go. All but ``wait_sendable`` return at once and keep the order of calls."""
-
-    @property
-    def sendable(self) -> bool:
-        """Whether one more data frame may be queued now."""
-
-    async def wait_sendable(self) -> None:
-        """Wait until one more data frame may be queued; it is queued before the next checkpoint, or never."""
-
-    def send_data(self, stream: FlowStream, payload: memoryview) -> None:
-        """Queue one data frame, after ``wait_sendable``. ``payload`` is the caller's: copy it."""
-
-    def send_credit(self, stream: FlowStream, count: int) -> None:
-        """Allow the other side ``count`` more bytes."""
-
-    def send_eof(self, stream: FlowStream) -> None:
-        """Tell the other side that no more bytes follow."""
-
-    def send_reset(self, stream: FlowStream) -> None:
-        """Tell the other side that the stream is dead in both directions."""
-
-    def forget(self, stream: FlowStream) -> None:
-        """Drop the stream: nothing is delivered to it any more."""
-
-
 class FlowStream(trio.abc.HalfCloseableStream):
     """A bounded, ordered byte stream. Errors are trio's: Closed (here), Broken (there), Busy (two callers).
 
@@ -76,7 +47,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     def __init__(
         self,
-        sink: FrameSink,
+        sink: FrameSink[FlowStream],
         stream_id: int,
         *,
         credit: int,
@@ -202,6 +173,12 @@ class FlowStream(trio.abc.HalfCloseableStream):
         """Whether ``size`` bytes can leave in one frame now."""
         return size <= self._credit and size <= self._frame_bytes and self._sink.sendable
 
+    async def wait_turn(self, size: int) -> None:
+        """Where nothing but frames before the socket keeps ``size`` bytes from leaving in one, wait for these."""
+        if size <= self._credit and size <= self._frame_bytes and not self._sink.sendable:
+            with trio.move_on_after(self._timeout_s):
+                await self._sink.wait_sendable()
+
     def _send_frame(self, payload: memoryview) -> None:
         self._credit -= len(payload)
         self._sink.send_data(self, payload)
@@ -238,6 +215,9 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     # --- receiving --------------------------------------------------------------------------------------------
 
+    def expect_much(self) -> None:
+        """Whoever reads is about to ask for large pieces: a hint, which may widen ``window_bytes``."""
+
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """At least one byte, at most ``max_bytes``; ``b""`` once the other side has sent its end.
 
@@ -265,6 +245,10 @@ class FlowStream(trio.abc.HalfCloseableStream):
         """At most ``max_bytes`` of what is there already, or ``b""``; not a checkpoint. Raises as ``receive_some``."""
         self._check_open(broken=False)
         return self._take(max_bytes) if self._unread and not self._receiving else b""
+
+    def peek(self) -> Data:
+        """Some of what ``receive_now`` would give, without reading it."""
+        return self._unread[0] if self._unread and not self._receiving else b""
 
     async def receive_into(self, room: memoryview) -> int:
         """As ``receive_some``, but as much as is there and fits; returns how much. A checkpoint only where it waits."""

@@ -24,16 +24,30 @@ LENGTH_BYTES = 4
 T = TypeVar("T")
 
 
+def frame_of(message: msgspec.Struct) -> bytes:
+    """What ``message`` is on a stream."""
+    data = codec.encode(message)
+    return len(data).to_bytes(LENGTH_BYTES, "big") + data
+
+
 async def send_message(stream: FlowStream, message: msgspec.Struct) -> None:
     """Send one frame. Raises StreamBroken."""
-    data = codec.encode(message)
-    frame = len(data).to_bytes(LENGTH_BYTES, "big") + data
+    await send_frame(stream, frame_of(message))
+
+
+async def send_frame(stream: FlowStream, frame: bytes) -> None:
+    """The same with what ``frame_of`` has made."""
     await trio.lowlevel.checkpoint_if_cancelled()
     try:
         if not stream.send_now(frame):
             await stream.send_all(frame)
     except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
         raise StreamBroken(f"could not send: {error}") from error
+
+
+def skip_frame(stream: FlowStream, frame: bytes) -> bool:
+    """Read ``frame`` if that has arrived next, and say whether it had. Raises StreamBroken."""
+    return stream.peek()[: len(frame)] == frame and bool(_receive_now(stream, len(frame)))
 
 
 async def receive_message(

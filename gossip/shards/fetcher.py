@@ -25,8 +25,10 @@ from gossamer.gossip.shards.messages import (
     CHUNK_BYTES,
     OUTLINE_BYTES_MAX,
     REQUEST_BYTES_MAX,
+    RUN_CHUNKS_MAX,
     SHARD_PROTOCOL,
     ChunkFollows,
+    ChunksFollow,
     NotHeld,
     Outline,
     WantChunk,
@@ -43,7 +45,7 @@ from gossamer.p2p.errors import (
     TransportError,
 )
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.frames import receive_message, send_message
+from gossamer.p2p.frames import frame_of, receive_message, send_frame, send_message
 from gossamer.p2p.limits import Limits
 from gossamer.p2p.pacer import Pacer
 from gossamer.p2p.patience import renew
@@ -244,29 +246,31 @@ class _Pull:
                 job.accept_outline(await self._receive_outline(stream))
                 outline_owed = False
             elif self._owed:
-                index = self._owed[0]
-                await self._receive_chunk(stream, index)
-                job.accept_chunk(index, self._peer)
-                self._owed.popleft()
-                self._fetcher.count_pulled(self._peer, chunk_size(job.ref, index))
+                await self._receive_owed(stream)
             elif job.unasked and self._pacer is not None:
-                await trio.sleep(max(0.0, self._pacer.delay_s() - ASKED_AHEAD_S))
+                await trio.sleep(max(0.0, self._pacer.delay_s() - _ahead_s(self._pacer)))
             else:
                 await job.wait_handed_back()
 
     async def _ask(self, stream: FlowStream) -> None:
         """Keep chunks in flight. Where the window holds more of them, several are asked for at a time."""
         job, pacer = self._job, self._pacer
+        stream.expect_much()
         least, fitting = self._limits.chunks_in_flight_per_peer, stream.window_bytes // CHUNK_BYTES
         if len(self._owed) >= max(least, fitting - least):
             return
+        if pacer is not None and pacer.delay_s() > _ahead_s(pacer):
+            return
+        requests = []
         while job.unasked and len(self._owed) < max(least, fitting - 1):
             if pacer is not None:
                 if pacer.delay_s() > ASKED_AHEAD_S:
-                    return
+                    break
                 pacer.spend(chunk_size(job.ref, job.unasked[0]))
             self._owed.append(job.unasked.popleft())
-            await send_message(stream, WantChunk(shard=job.ref, index=self._owed[-1]))
+            requests.append(frame_of(WantChunk(shard=job.ref, index=self._owed[-1])))
+        if requests:
+            await send_frame(stream, b"".join(requests))
 
     async def _receive_outline(self, stream: FlowStream) -> Outline:
         with trio.move_on_after(self._limits.chunk_stall_s):
@@ -276,32 +280,57 @@ class _Pull:
             self._refuse(reply)
         raise HolderFailed("stall", "no outline in time")
 
-    async def _receive_chunk(self, stream: FlowStream, index: int) -> None:
-        """Put a chunk in its place, within ``chunk_timeout_s`` of its turn, with no pause above ``chunk_stall_s``."""
-        size = missing = chunk_size(self._job.ref, index)
-        due_s = trio.current_time()
+    async def _receive_owed(self, stream: FlowStream) -> None:
+        """Chunk after chunk while any is owed, all under one deadline that is moved: a new one for each costs more."""
+        with trio.move_on_after(min(self._limits.chunk_turn_s, self._limits.chunk_stall_s)) as patience:
+            while self._owed:
+                first = self._owed[0]
+                for index in range(first, first + await self._receive_next(stream, patience)):
+                    self._job.accept_chunk(index, self._peer)
+                    self._owed.popleft()
+                    self._fetcher.count_pulled(self._peer, chunk_size(self._job.ref, index))
+                await self._ask(stream)
+        if patience.cancelled_caught:
+            raise HolderFailed("stall", f"chunk {first} came too slowly")
+
+    async def _receive_next(self, stream: FlowStream, patience: trio.CancelScope) -> int:
+        """Put the chunks of one reply in their place, and return how many they are.
+
+        Within ``chunk_timeout_s`` of their turn, with no pause above ``chunk_stall_s``.
+        """
+        due_s, filled = trio.current_time(), 0
         latest_s = due_s + self._limits.chunk_turn_s
         waiting = True
-        with trio.CancelScope() as scope:
-            scope.deadline = min(latest_s, trio.current_time() + self._limits.chunk_stall_s)
-            reply = await receive_message(stream, ChunkFollows | NotHeld, bytes_max=REQUEST_BYTES_MAX)
-            if not isinstance(reply, ChunkFollows):
-                self._refuse(reply)
-            elif reply.size != size:
-                raise HolderFailed("malformed", f"{reply.size} bytes for a chunk of {size}")
-            place = self._job.place_of(index)
-            while missing:
-                renew(scope, self._limits.chunk_stall_s, latest_s=latest_s)
-                if not (count := await stream.receive_into(place[size - missing :])):
-                    raise StreamBroken(f"the stream ended {missing} bytes early")
-                missing -= count
-                if waiting and size - missing > SIGNS_MAX:
-                    waiting = False
-                    latest_s = trio.current_time() + self._limits.chunk_timeout_s
-                elif waiting and trio.current_time() - due_s > self._limits.chunk_timeout_s:
-                    self._leave_if_others_would_do()
-        if scope.cancelled_caught:
-            raise HolderFailed("stall", f"chunk {index} came too slowly")
+        renew(patience, self._limits.chunk_stall_s, latest_s=latest_s)
+        chunks = await self._receive_announcement(stream)
+        place = self._job.place_of(self._owed[0], chunks)
+        while filled < len(place):
+            renew(patience, self._limits.chunk_stall_s, latest_s=latest_s)
+            if not (count := await stream.receive_into(place[filled:])):
+                raise StreamBroken(f"the stream ended {len(place) - filled} bytes early")
+            filled += count
+            if waiting and filled > SIGNS_MAX:
+                waiting = False
+                latest_s = trio.current_time() + self._limits.chunk_timeout_s
+            elif waiting and trio.current_time() - due_s > self._limits.chunk_timeout_s:
+                self._leave_if_others_would_do()
+        return chunks
+
+    async def _receive_announcement(self, stream: FlowStream) -> int:
+        """How many of the chunks that are owed follow."""
+        first = self._owed[0]
+        reply = await receive_message(
+            stream, ChunkFollows | ChunksFollow | NotHeld, bytes_max=REQUEST_BYTES_MAX
+        )
+        if isinstance(reply, ChunksFollow):
+            if list(self._owed)[: reply.count] != list(range(first, first + reply.count)):
+                raise HolderFailed("malformed", f"{reply.count} chunks in a row, which were not asked for")
+            return reply.count
+        if not isinstance(reply, ChunkFollows):
+            self._refuse(reply)
+        if reply.size != (size := chunk_size(self._job.ref, first)):
+            raise HolderFailed("malformed", f"{reply.size} bytes for a chunk of {size}")
+        return 1
 
     def _leave_if_others_would_do(self) -> None:
         """A holder that serves others first is no fault of its own, and the only one is worth waiting for."""
@@ -312,3 +341,9 @@ class _Pull:
         if reply is None:
             raise StreamBroken("the holder closed the stream")
         raise HolderFailed("not-held", "does not hold the shard")
+
+
+def _ahead_s(pacer: Pacer) -> float:
+    """So long before a chunk may come, asking begins: later under a high cap, so that whole runs are asked for."""
+    is_high = pacer.worth(ASKED_AHEAD_S / 2) >= RUN_CHUNKS_MAX * CHUNK_BYTES
+    return ASKED_AHEAD_S / 2 if is_high else ASKED_AHEAD_S

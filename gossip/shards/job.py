@@ -52,9 +52,9 @@ class Job:
         """Where the whole shard comes to lie."""
         return buffer_of(self.ref.size)
 
-    def place_of(self, index: int) -> memoryview:
-        """Where a chunk is to be written, by whoever owes it. It counts once it is accepted."""
-        return self.memory[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES]
+    def place_of(self, index: int, count: int = 1) -> memoryview:
+        """Where ``count`` chunks are to be written, by whoever owes them. Each counts once it is accepted."""
+        return self.memory[index * CHUNK_BYTES : (index + count) * CHUNK_BYTES]
 
     def go_on_from(self, beginning: Beginning) -> None:
         """Have what an earlier fetch has left, with the outline that it was checked against."""

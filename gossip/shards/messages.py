@@ -20,6 +20,8 @@ PART_BYTES_MAX = 64 << 10
 
 CHUNK_BYTES = 1 << 20
 """Shards are cut every CHUNK_BYTES. Part of the format, not a limit: another value gives other roots."""
+RUN_CHUNKS_MAX = 4
+"""Consecutive chunks that may be sent as one."""
 
 
 # --- shards: pulled by content, in chunks --------------------------------------------------------------------
@@ -58,6 +60,12 @@ class ChunkFollows(Message, frozen=True):
     """``size`` raw bytes follow on the stream, outside any frame."""
 
     size: Annotated[int, Meta(ge=1, le=1 << 20)]
+
+
+class ChunksFollow(Message, frozen=True):
+    """The one reply to ``count`` requests for consecutive chunks, whose raw bytes follow on the stream."""
+
+    count: Annotated[int, Meta(ge=2, le=RUN_CHUNKS_MAX)]
 
 
 class NotHeld(Message, frozen=True):

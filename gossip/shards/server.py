@@ -15,22 +15,25 @@ from gossamer.gossip.address_ranges import is_routed
 from gossamer.gossip.ledger import PeerLedger
 from gossamer.gossip.shards.fetcher import PACED_PIECE_BYTES, PACED_PIECE_S, SIGNS_MAX
 from gossamer.gossip.shards.messages import (
+    CHUNK_BYTES,
     PARTS_PROTOCOL,
     REQUEST_BYTES_MAX,
+    RUN_CHUNKS_MAX,
     SHARD_PROTOCOL,
     ChunkFollows,
+    ChunksFollow,
     NotHeld,
     WantChunk,
     WantOutline,
     WantPart,
 )
-from gossamer.gossip.shards.outlines import ShardMissing
+from gossamer.gossip.shards.outlines import ShardMissing, chunk_count, chunk_size
 from gossamer.gossip.shards.serving_turns import ServingTurns, Turn
 from gossamer.gossip.shards.store import ShardStore
 from gossamer.p2p.buffers import Data
 from gossamer.p2p.errors import MalformedMessage, StreamBroken
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.frames import receive_message, send_message
+from gossamer.p2p.frames import frame_of, receive_message, send_message, skip_frame
 from gossamer.p2p.limits import DEFAULT_LIMITS, Limits
 from gossamer.p2p.pacer import Pacer
 from gossamer.p2p.transport import PeerId, Transport
@@ -123,13 +126,18 @@ class ShardServer:
         return chunk if stream.takes(len(chunk)) else bytes(chunk)
 
     async def _send_chunk(self, turn: Turn, stream: FlowStream, request: WantChunk) -> None:
+        await stream.wait_turn(chunk_size(request.shard, request.index))
         chunk = await self._chunk_for(stream, request)
-        await send_message(stream, ChunkFollows(size=len(chunk)))
         if len(chunk) <= TURNLESS_BYTES_MAX and not turn.begun:
+            await send_message(stream, ChunkFollows(size=len(chunk)))
             return await self._send(stream, chunk)
         told = 0
         if not turn.begun:
             turn.turns.ask(turn)
+        if turn.begun and (run := self._run_from(request, stream)) is not None:
+            chunk = run
+        count = -(-len(chunk) // CHUNK_BYTES)
+        await send_message(stream, ChunksFollow(count=count) if count > 1 else ChunkFollows(size=len(chunk)))
         if not turn.begun:
             signs = bytes(chunk[:SIGNS_MAX])
             del chunk  # However many wait, only what is being sent is in memory.
@@ -138,16 +146,32 @@ class ShardServer:
                 chunk = await self._chunk_for(stream, request)
             except ShardMissing as error:
                 raise StreamBroken(f"a chunk was announced and is gone: {error.what}") from error
-        with trio.move_on_after(self._limits.chunk_timeout_s) as patience:
+        timeout_s = self._limits.chunk_timeout_s
+        with trio.move_on_after(timeout_s):
             await self._send(stream, memoryview(chunk)[told:])
-            turn.chunks_sent += 1
+            turn.chunks_sent += count
             if turn.goes_on and stream.unread:
                 return None  # The next one is asked for already.
             if turn.turns.wanted:
                 await stream.wait_taken()  # What has left may still fill the line.
-        if patience.cancelled_caught:
-            raise StreamBroken(f"the peer did not read a chunk within {self._limits.chunk_timeout_s:g} s")
-        return turn.end()
+            return turn.end()
+        raise StreamBroken(f"the peer did not read a chunk within {timeout_s:g} s")
+
+    def _run_from(self, first: WantChunk, stream: FlowStream) -> memoryview | None:
+        """That chunk with those after it that were asked for next, if they can leave in one frame now.
+
+        Their requests are read. What a chunk costs beside cipher and hash is spent once for all of them.
+        """
+        if self._pacer is not None or not stream.takes(2 * CHUNK_BYTES):
+            return None
+        if (whole := self.store.at_hand(first.shard)) is None:
+            return None
+        stop, most = first.index + 1, min(first.index + RUN_CHUNKS_MAX, chunk_count(first.shard))
+        while stop < most and stream.takes((stop + 1 - first.index) * CHUNK_BYTES):
+            if not skip_frame(stream, frame_of(WantChunk(shard=first.shard, index=stop))):
+                break
+            stop += 1
+        return memoryview(whole)[first.index * CHUNK_BYTES : stop * CHUNK_BYTES]
 
     async def _wait_for(self, turn: Turn, stream: FlowStream, signs: bytes) -> int:
         """Send one byte of ``signs`` after the other until it is ``turn``; returns how many."""

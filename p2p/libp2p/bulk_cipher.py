@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from gossamer.p2p.buffers import buffer_of
 KEY_USE = "gossamer 2026-12-25 bulk frame"
 TAG_BYTES = 16
 NONCE = bytes(12)
+KEYS_AT_ONCE = 16
+"""A frame drives the code that makes a key out of the processor's cache, and fetching it takes ten times the work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,22 +43,23 @@ class BulkCipher:
     """One direction of a connection, whose frames come here in their order."""
 
     def __init__(self, noise_key: bytes) -> None:
-        self._noise_key = noise_key
-        self._numbers = itertools.count()
+        self._ciphers = _ciphers_of(noise_key)
 
     def seal(self, payload: memoryview) -> memoryview:
         """The ciphertext of the next frame."""
         ciphertext = buffer_of(len(payload) + TAG_BYTES)
-        self._next().encrypt_into(NONCE, payload, None, ciphertext)
+        next(self._ciphers).encrypt_into(NONCE, payload, None, ciphertext)
         return ciphertext
 
     def received(self, ciphertext: memoryview) -> Sealed:
         """The next frame, to be opened by whoever reads it."""
-        return Sealed(ciphertext, self._next())
+        return Sealed(ciphertext, next(self._ciphers))
 
-    def _next(self) -> AESGCM:
-        material = self._noise_key + next(self._numbers).to_bytes(8, "big")
-        return AESGCM(blake3(material, derive_key_context=KEY_USE).digest())
+
+def _ciphers_of(noise_key: bytes) -> Iterator[AESGCM]:
+    for first in itertools.count(0, KEYS_AT_ONCE):
+        materials = (noise_key + number.to_bytes(8, "big") for number in range(first, first + KEYS_AT_ONCE))
+        yield from [AESGCM(blake3(material, derive_key_context=KEY_USE).digest()) for material in materials]
 
 
 @functools.cache

@@ -43,11 +43,13 @@ class MeteredStream(trio.abc.Stream):
     async def send_all(self, data: bytes | memoryview) -> None:
         """As of the stream, but a checkpoint only where it waits; what could not be sent whole is counted whole."""
         self._meter.bytes_sent += len(data)
+        rest = memoryview(data)
         if self._socket is not None:
             with contextlib.suppress(OSError):  # The stream waits, or says in its own words what is wrong.
-                data = memoryview(data)[os.write(self._socket.fileno(), data) :]
-        if data:
-            await self._stream.send_all(data)
+                while rest := rest[os.write(self._socket.fileno(), rest) :]:
+                    await trio.lowlevel.wait_writable(self._socket.fileno())
+        if rest:
+            await self._stream.send_all(rest)
 
     async def wait_send_all_might_not_block(self) -> None:
         """As of the stream."""

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from gossamer.p2p.buffers import Data, buffer_of
 from gossamer.p2p.libp2p.bulk_cipher import BulkCipher, Sealed
+from gossamer.p2p.libp2p.line_speed import LineSpeed
 from gossamer.p2p.libp2p.metered import UNSENT_BYTES, MeteredStream
 
 LENGTH_BYTES = 2
@@ -28,7 +29,7 @@ TAG_BYTES = 16
 PLAINTEXT_BYTES_MAX = (1 << 16) - 1 - TAG_BYTES
 """Plaintext of one message: 65,519 bytes."""
 SOCKET_READ_BYTES = 256 << 10
-AWAITED_BYTES_MAX = 1 << 20 if sys.platform == "linux" else PLAINTEXT_BYTES_MAX
+AWAITED_BYTES_MAX = 2 << 20 if sys.platform == "linux" else PLAINTEXT_BYTES_MAX
 """Linux makes room in a socket for what is waited for. Elsewhere one could be full before that is there."""
 READ_AHEAD_BYTES = 4096
 """Beyond a bulk frame: the message that announces the next one needs no read of its own."""
@@ -153,6 +154,13 @@ class BulkCarrier(NoiseStream):
         self.awaiting, self.unread = socket.await_bytes, socket.unread
         self.seal_bulk = BulkCipher(noise.noise_protocol.cipher_state_encrypt.k).seal
         self._inbound = BulkCipher(noise.noise_protocol.cipher_state_decrypt.k)
+        self.speed = LineSpeed()
+
+    async def _read(self) -> bool:
+        more = await super()._read()
+        count = len(self._unopened)
+        self.speed.read(count, trio.current_time(), emptied=count < SOCKET_READ_BYTES)
+        return more
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """As of any other."""
@@ -171,6 +179,7 @@ class BulkCarrier(NoiseStream):
         end = size + TAG_BYTES
         room, here = buffer_of(end + READ_AHEAD_BYTES), self._take(end)
         room[: len(here)], filled = here, len(here)
+        self.speed.frame_begins(trio.current_time())
         while filled < end:
             awaited = min(end - filled, AWAITED_BYTES_MAX)
             if not (count := await self._socket.receive_into(room[filled:], awaited=awaited)):
@@ -178,4 +187,5 @@ class BulkCarrier(NoiseStream):
             self._received += count
             filled += count
             self._unopened = memoryview(bytes(room[end:filled]))
+        self.speed.frame_ends(trio.current_time())
         return self._inbound.received(room[:end])

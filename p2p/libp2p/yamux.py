@@ -21,21 +21,23 @@ from typing import Final
 
 import trio
 
-from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FRAME_PAYLOAD_BYTES, FlowStream
-from gossamer.p2p.libp2p.bulk_stream import BULK_FRAME_BYTES, BulkStream
+from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, FlowStream
+from gossamer.p2p.frame_sink import DATA_FRAMES_QUEUED
+from gossamer.p2p.libp2p.bulk_stream import LONG_FRAME_BYTES, BulkStream
 from gossamer.p2p.libp2p.noise_stream import BulkCarrier
 from gossamer.p2p.limits import Limits
 
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
 SYN, ACK, FIN, RST = 1, 2, 4, 8
-BULK = 0x100
-"""A flag of our own. On a window update it asks for bulk frames (``bulk_stream``); on data it announces one."""
+BULK, LONG = 0x100, 0x200
+"""Flags of our own. On a window update they ask for bulk frames (``bulk_stream``), and for long ones; on data the first
+announces one."""
 HEADER: Final = struct.Struct(">BBHII")  # version, type, flags, stream id, length
 INITIAL_WINDOW_BYTES = 256 << 10
 """What the protocol grants on every new stream; more is granted with the opening frame."""
 
-BULK_PLACES = DATA_FRAMES_QUEUED // 2
-"""For how many data frames a bulk frame counts while it waits for the socket."""
+BULK_PLACE_BYTES = 256 << 10
+"""For so much of it a bulk frame counts as one more data frame, while it waits for the socket."""
 WRITE_BYTES = 4 * (HEADER.size + FRAME_PAYLOAD_BYTES)
 """Frames that go to the socket together: full ones fill whole encrypted messages, small ones share one."""
 CONTROL_FRAMES_MAX = 1024
@@ -167,18 +169,24 @@ class Session:
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
         """Queue one data frame."""
         if self._bulk is not None and len(payload) > FRAME_PAYLOAD_BYTES:
-            self._data_frames += BULK_PLACES
+            ciphertext = self._bulk.seal_bulk(payload)
+            self._data_frames += 1 + len(ciphertext) // BULK_PLACE_BYTES
             header = HEADER.pack(0, DATA, BULK, stream.stream_id, len(payload))
-            self._outbox += header, self._bulk.seal_bulk(payload)
+            self._outbox += header, ciphertext
         else:
             self._data_frames += 1
             self._outbox.append(HEADER.pack(0, DATA, 0, stream.stream_id, len(payload)) + payload)
         self._outbox_filled.unpark()
 
+    @property
+    def is_quick(self) -> bool:
+        """Whether the line has shown itself to be quick enough for bulk frames."""
+        return self._bulk is not None and self._bulk.speed.is_quick(trio.current_time())
+
     def ask_for_bulk(self, stream: FlowStream, count: int) -> None:
         """Queue a window update, which is an ordinary one to a peer that knows no bulk frames."""
         self._bulk_asked = True
-        self._queue_control(WINDOW_UPDATE, BULK, stream.stream_id, count)
+        self._queue_control(WINDOW_UPDATE, BULK | LONG, stream.stream_id, count)
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
         """Queue a window update."""
@@ -216,7 +224,7 @@ class Session:
         first = outbox.popleft()
         if isinstance(first, memoryview):
             assert self._bulk is not None
-            self._data_frames -= BULK_PLACES - 1
+            self._data_frames -= len(first) // BULK_PLACE_BYTES
             return await self._bulk.send_bulk(first)
         batch: list[bytes | memoryview] = [first]
         size = len(first)
@@ -292,7 +300,7 @@ class Session:
                     if stream is not None:
                         stream.add_credit(length)
                     if flags & BULK and isinstance(stream, BulkStream):
-                        stream.send_in_bulk()
+                        stream.send_in_bulk(long=bool(flags & LONG))
                     self._end_frame(stream, flags)
                     continue
                 if stream is None:
@@ -316,7 +324,7 @@ class Session:
 
     async def _receive_bulk(self, stream: FlowStream | None, size: int) -> bool:
         """Take the payload that was announced, or say that it was not asked for. ``stream`` may be closed by now."""
-        if self._bulk is None or not (self._bulk_asked and FRAME_PAYLOAD_BYTES < size <= BULK_FRAME_BYTES):
+        if self._bulk is None or not (self._bulk_asked and FRAME_PAYLOAD_BYTES < size <= LONG_FRAME_BYTES):
             return False
         if stream is None:
             await self._bulk.receive_bulk(size)

@@ -158,12 +158,14 @@ class Turn:
 
 
 async def test_chunks_that_do_not_leave(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> None:
-    stream: Any = SimpleNamespace(send_now=lambda _: True, takes=lambda _: True, unread=False)
+    stream: Any = SimpleNamespace(
+        send_now=lambda _: True, takes=lambda size: size < 100, wait_turn=returning(None), unread=False
+    )
     monkeypatch.setattr(server, "send_message", returning(None))
     monkeypatch.setattr(server, "TURNLESS_BYTES_MAX", 0)
     store = SimpleNamespace(chunk=returning(b"chunk"))
     serving = bare(ShardServer, store=store, _limits=Limits(), _pacer=None)
-    request: Any = SimpleNamespace(shard=None, index=0)
+    request: Any = SimpleNamespace(shard=SimpleNamespace(size=5), index=0)
     with pytest.raises(StreamBroken, match="too many others are served"):
         await serving._send_chunk(Turn(comes=False), stream, request)  # type: ignore[arg-type]
 
@@ -185,13 +187,13 @@ async def test_chunks_that_do_not_leave(monkeypatch: pytest.MonkeyPatch, autojum
 
 async def test_a_holder_that_serves_others_first_or_ends_early(monkeypatch: pytest.MonkeyPatch) -> None:
     ref, _ = await outline_of(b"12345")
-    pull = bare(_Pull, _job=Job(ref, [PEER]), _limits=Limits())
+    pull = bare(_Pull, _job=Job(ref, [PEER]), _limits=Limits(), _owed=[0])
     with pytest.raises(PeerUnreachable, match="it serves others first"):
         pull._leave_if_others_would_do()
     monkeypatch.setattr(fetcher, "receive_message", returning(fetcher.ChunkFollows(size=5)))
     stream: Any = SimpleNamespace(receive_into=returning(0))
     with pytest.raises(StreamBroken, match="ended 5 bytes early"):
-        await pull._receive_chunk(stream, 0)
+        await pull._receive_next(stream, trio.CancelScope())
 
 
 async def test_a_lent_file_that_cannot_be_read() -> None:

@@ -6,10 +6,7 @@ The clock stands still unless a test moves it, so that a line is as quick as the
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from types import SimpleNamespace
+from collections.abc import Callable
 
 import pytest
 import trio
@@ -19,70 +16,13 @@ from cryptography.exceptions import InvalidTag
 from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, FlowStream
 from gossamer.p2p.frames import receive_exactly
 from gossamer.p2p.libp2p.bulk_cipher import BulkCipher
-from gossamer.p2p.libp2p.bulk_stream import BULK_CREDIT_BYTES, BULK_FRAME_BYTES
-from gossamer.p2p.libp2p.metered import Meter, MeteredStream
-from gossamer.p2p.libp2p.noise_stream import BulkCarrier
-from gossamer.p2p.libp2p.yamux import BULK, DATA, HEADER, Session
+from gossamer.p2p.libp2p.bulk_stream import BULK_CREDIT_BYTES, BULK_FRAME_BYTES, LONG_FRAME_BYTES
+from gossamer.p2p.libp2p.line_speed import FRAME_S_MAX
+from gossamer.p2p.libp2p.yamux import BULK, DATA, HEADER
 from gossamer.p2p.limits import Limits
+from tests.p2p.bulk_line import CHUNK, KEYS, connected
 
 pytestmark = pytest.mark.usefixtures("mock_clock")
-
-CHUNK = random.Random(0).randbytes(BULK_FRAME_BYTES)
-KEYS = bytes(32), bytes([1]) * 32
-
-
-class Carrier(BulkCarrier):
-    """Counts the bulk frames that it sends, and can spoil them."""
-
-    def __init__(self, socket: trio.socket.SocketType, keys: tuple[bytes, ...]) -> None:
-        ours, theirs = (SimpleNamespace(k=key, n=0) for key in keys)
-        states = SimpleNamespace(cipher_state_encrypt=ours, cipher_state_decrypt=theirs)
-        self.meter = Meter()
-        super().__init__(
-            MeteredStream(trio.SocketStream(socket), self.meter), SimpleNamespace(noise_protocol=states)
-        )
-        self.bulk_frames = 0
-        self.spoils = False
-
-    async def send_bulk(self, ciphertext: memoryview) -> None:
-        self.bulk_frames += 1
-        ciphertext[7] ^= self.spoils
-        await super().send_bulk(ciphertext)
-
-
-@dataclass
-class Line:
-    sending: Carrier
-    reading: Carrier
-    sender: Session
-    reader: Session
-
-    async def stream(self) -> tuple[FlowStream, FlowStream]:
-        inward = await self.reader.open_stream()
-        return await self.sender.accept_stream(), inward
-
-    async def quick_stream(self) -> tuple[FlowStream, FlowStream]:
-        outward, inward = await self.stream()
-        assert await carried(outward, inward, CHUNK) == CHUNK
-        assert await carried(inward, outward, b"after the credit") == b"after the credit"
-        return outward, inward
-
-
-@asynccontextmanager
-async def connected(*, sender: bool = True, reader: bool = True) -> AsyncIterator[Line]:
-    left, right = trio.socket.socketpair()
-    sending, reading = Carrier(left, KEYS), Carrier(right, KEYS[::-1])
-    line = Line(
-        sending,
-        reading,
-        Session(sending, initiator=True, limits=Limits(), admit=lambda: True, bulk=sender),
-        Session(reading, initiator=False, limits=Limits(), admit=lambda: True, bulk=reader),
-    )
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(line.sender.run)
-        nursery.start_soon(line.reader.run)
-        yield line
-        nursery.cancel_scope.cancel()
 
 
 async def carried(
@@ -92,25 +32,62 @@ async def carried(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outward.send_all, data)
         while filled < len(data):
+            inward.expect_much()
             filled += await inward.receive_into(arrived[filled : filled + room()])
     return bytes(arrived)
 
 
-async def test_a_quick_line_carries_a_chunk_in_a_frame_and_counts_every_byte() -> None:
+async def test_a_quick_line_carries_four_chunks_in_a_frame_and_counts_every_byte() -> None:
     async with connected() as line:
         assert await carried(*await line.quick_stream(), CHUNK * 5) == CHUNK * 5
-        assert line.sending.bulk_frames == 5
+        assert line.sending.bulk_frames == 2
         assert line.sending.meter.bytes_sent == line.reading.meter.bytes_received == line.reading.arrived()
 
 
 async def test_a_slow_line_keeps_its_small_frames(mock_clock: trio.testing.MockClock) -> None:
     async with connected() as line:
         outward, inward = await line.stream()
-        for _ in range(4):
-            mock_clock.jump(8 * len(CHUNK) / 100e6)
-            assert await carried(outward, inward, CHUNK) == CHUNK
+        for _ in range(40):
+            mock_clock.jump(8 * FRAME_PAYLOAD_BYTES / 100e6)
+            assert await carried(outward, inward, CHUNK[:FRAME_PAYLOAD_BYTES]) == CHUNK[:FRAME_PAYLOAD_BYTES]
         assert line.sending.bulk_frames == 0
         assert inward.window_bytes == Limits().receive_window_bytes
+
+
+async def test_a_reader_that_knows_no_long_frames_gets_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossamer.p2p.libp2p.yamux.LONG", 0)
+    async with connected() as line:
+        assert await carried(*await line.quick_stream(), CHUNK * 5) == CHUNK * 5
+        assert line.sending.bulk_frames == 5
+
+
+async def test_later_streams_of_a_quick_line_begin_with_bulk_frames() -> None:
+    async with connected() as line:
+        await line.quick_stream()
+        before = line.sending.bulk_frames
+        outward, inward = await line.stream()
+        inward.expect_much()
+        await inward.send_all(b"request")
+        await outward.receive_some()
+        assert outward.send_now(CHUNK)
+        assert await receive_exactly(inward, len(CHUNK)) == CHUNK
+        assert line.sending.bulk_frames == before + 1
+
+
+async def test_a_line_that_has_become_slow_gets_small_frames_again(
+    mock_clock: trio.testing.MockClock,
+) -> None:
+    async with connected() as line:
+        outward, inward = await line.quick_stream()
+        frame = line.sending.seal_bulk(memoryview(CHUNK))
+        await line.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(2 * FRAME_S_MAX)
+        await line.sending.send_bulk(frame)
+        assert await receive_exactly(inward, len(CHUNK)) == CHUNK
+        _, later = await line.stream()
+        later.expect_much()
+        assert later.window_bytes == Limits().receive_window_bytes
 
 
 @pytest.mark.parametrize("without", ["sender", "reader"])
@@ -144,7 +121,7 @@ async def test_streams_keep_their_bytes_however_they_are_written_and_read(seed: 
     async with connected() as line, trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(exercise, *await line.quick_stream())
-    assert line.sending.bulk_frames > 30
+    assert line.sending.bulk_frames >= 30
 
 
 async def test_frames_for_a_closed_stream_are_passed_over() -> None:
@@ -183,7 +160,7 @@ async def test_nothing_is_read_of_a_changed_frame_or_after_it(room: int) -> None
     [
         ("never", BULK_FRAME_BYTES, b""),
         ("on another stream", BULK_FRAME_BYTES, b""),
-        ("here", BULK_FRAME_BYTES + 1, b""),
+        ("here", LONG_FRAME_BYTES + 1, b""),
         ("here", FRAME_PAYLOAD_BYTES, b""),
         ("here", BULK_FRAME_BYTES, b"more in the same message"),
     ],
@@ -195,7 +172,8 @@ async def test_a_frame_that_was_not_asked_for_ends_the_connection(
         if asked == "on another stream":
             await line.quick_stream()
         outward, inward = await (line.quick_stream() if asked == "here" else line.stream())
-        await carried(outward, inward, b"all else has left")
+        await outward.send_all(b"all else has left")
+        await inward.receive_some()
         await line.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, size) + behind)
         await line.reader.closed.wait()
         assert "bulk frame" in line.reader.reason

@@ -158,6 +158,7 @@ REFUSED = {
     "integral float for an integer": cbor2.dumps(plain(count=1.0), canonical=True),
     "wide float": CANONICAL.replace(b"eratio\xf9\x00\x00", b"eratio\xfb" + struct.pack(">d", 0.0)),
     "not a number": cbor2.dumps(plain(ratio=float("nan")), canonical=True),
+    "minus infinity": cbor2.dumps(plain(ratio=float("-inf")), canonical=True),
     "infinity": cbor2.dumps(plain(ratio=float("inf")), canonical=True),
     "unknown field": cbor2.dumps(plain(extra=1), canonical=True),
     "default left out": cbor2.dumps({"type": "Point", "count": 1}, canonical=True),

@@ -9,7 +9,13 @@ import trio.testing
 
 from gossamer.p2p.errors import MalformedMessage, StreamBroken
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.frames import receive_exactly, receive_message, send_message
+from gossamer.p2p.frames import (
+    frame_of,
+    receive_exactly,
+    receive_message,
+    send_message,
+    skip_frame,
+)
 
 WINDOW_BYTES = 256
 
@@ -148,3 +154,20 @@ async def test_a_stream_that_breaks_is_reported_as_ours() -> None:
     with pytest.raises(StreamBroken):
         await receive_message(right, Text, bytes_max=100)
     assert await receive_exactly(stream_pair()[1], 0) == b""
+
+
+@pytest.mark.parametrize("missing", [0, 1, 5, len(frame_of(Text(text="one"))) - 1])
+async def test_only_a_frame_that_is_all_here_is_skipped(missing: int) -> None:
+    (left, right), frame = stream_pair(), frame_of(Text(text="one"))
+    await left.send_all(frame[: len(frame) - missing])
+    assert skip_frame(right, frame) == (not missing)
+    assert right.unread == bool(missing)
+
+
+async def test_a_frame_is_skipped_only_where_it_comes_next() -> None:
+    left, right = stream_pair()
+    one, two = frame_of(Text(text="one")), frame_of(Text(text="two"))
+    await left.send_all(one + two + one)
+    assert not skip_frame(right, two)
+    assert skip_frame(right, one)
+    assert await receive_message(right, Text, bytes_max=100) == Text(text="two")

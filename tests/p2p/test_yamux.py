@@ -11,13 +11,13 @@ import trio.testing
 
 from gossamer.p2p.codec import WireMessage
 from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, GRANTS_PER_WINDOW
+from gossamer.p2p.frame_sink import DATA_FRAMES_QUEUED
 from gossamer.p2p.frames import send_message
 from gossamer.p2p.libp2p.noise_stream import NoiseStream
 from gossamer.p2p.libp2p.yamux import (
     ACK,
     CONTROL_FRAMES_MAX,
     DATA,
-    DATA_FRAMES_QUEUED,
     FIN,
     GO_AWAY,
     HEADER,
