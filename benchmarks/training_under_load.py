@@ -27,14 +27,17 @@ from gossamer.gossip.shards.fetcher import ShardFetcher
 from gossamer.gossip.shards.server import ShardServer
 from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.compute import ThreadCompute
+from gossamer.node.costs import Costs
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.weights.gossip_node import SLICE_S
+from gossamer.node.weights.live import LiveWeights
 from gossamer.p2p.identity import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.limits import Limits
 from gossamer.p2p.pacer import Pacer
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 from gossamer.training.data import Corpus
+from gossamer.training.default_run import EVERY_STEPS
 from gossamer.training.run_spec import parse_run_spec, run_id
 from gossamer.training.trainer import Trainer
 
@@ -155,13 +158,13 @@ async def measure(repeats: int = 21) -> list[Figure]:
 async def _train_for(trainer: Trainer, compute: ThreadCompute, seconds: float) -> tuple[float, float]:
     """Over a window of about ``seconds``: tokens per second, and training's share of its core."""
     trained_s = partial(compute.run, time.thread_time, lane="train", cost_s=0.0)
-    before_s = await trained_s()
+    live, before_s = LiveWeights(trainer, compute, Costs()), await trained_s()
     began_s, tokens, steps = trio.current_time(), 0, 1
     while trio.current_time() - began_s < seconds:
         slice_began_s = trio.current_time()
-        report = await compute.run(partial(trainer.run_slice, steps), lane="train", cost_s=0.0)
+        report = await live.train(min(steps, EVERY_STEPS), EVERY_STEPS)
         tokens += report.tokens
-        steps = max(1, round(SLICE_S * steps / (trio.current_time() - slice_began_s)))
+        steps = max(1, round(SLICE_S * report.steps / (trio.current_time() - slice_began_s)))
     took_s = trio.current_time() - began_s
     return tokens / took_s, (await trained_s() - before_s) / took_s
 

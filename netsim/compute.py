@@ -54,6 +54,10 @@ class SimCompute:
         """Never: what runs has been charged for all of it."""
         return False
 
+    def is_loop_busy(self) -> bool:
+        """Never: it takes no virtual time."""
+        return False
+
     def busy_s(self, lane: Lane) -> float:
         """No time, for the same reason."""
         return 0.0

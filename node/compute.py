@@ -40,6 +40,9 @@ class Compute(Protocol):
     def busy_s(self, lane: Lane) -> float:
         """For how long what runs in that lane has been running, which it may ask. In netsim no time passes so."""
 
+    def is_loop_busy(self) -> bool:
+        """Whether the event loop is at work, and would be slow to give a lane its next job. Never in netsim."""
+
 
 class ThreadCompute:
     """Compute on two threads of its own, one per lane: training never waits for a mix, weights have one writer.
@@ -51,9 +54,11 @@ class ThreadCompute:
     def __init__(self) -> None:
         sys.setswitchinterval(THREAD_SWITCH_S)
         self._lanes: dict[Lane, _LaneThread] = {"train": _LaneThread("train"), "side": _LaneThread("side")}
+        self._loop = _LoopWatch()
 
     async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
         """Run ``function`` in this lane's thread. Not abandoned on cancellation: weights are never half written."""
+        trio.lowlevel.add_instrument(self._loop)  # Nothing happens where it was added before.
         return await self._lanes[lane].run(function)
 
     def is_wanted(self, lane: Lane) -> bool:
@@ -63,6 +68,22 @@ class ThreadCompute:
     def busy_s(self, lane: Lane) -> float:
         """Since what runs there began."""
         return time.perf_counter() - self._lanes[lane].began_s
+
+    def is_loop_busy(self) -> bool:
+        """Whether it does anything but wait."""
+        return not self._loop.waits
+
+
+class _LoopWatch(trio.abc.Instrument):
+    """Whether the event loop waits for something to do; may be read by any thread."""
+
+    waits = False
+
+    def before_io_wait(self, timeout: float) -> None:
+        self.waits = timeout > 0
+
+    def after_io_wait(self, timeout: float) -> None:
+        self.waits = False
 
 
 class _LaneThread:

@@ -318,11 +318,11 @@ class GossipNode(Node):
             match self.rounds.plan():
                 case Train(steps_max=steps_max):
                     self.phase = "training"
-                    slice_steps = await self._train_slice(min(slice_steps, steps_max))
+                    slice_steps = await self._train_slice(slice_steps, steps_max)
                 case AwaitFinalMerge() if are_awaited(self.progress.of_alive(), longer_s=SOON_S):
                     # Merges without what this node learns would forget its data.
                     self.phase = "training"
-                    slice_steps = await self._train_slice(slice_steps)
+                    slice_steps = await self._train_slice(slice_steps, slice_steps)
                 case AwaitFinalMerge():
                     self.phase = "merging"
                     with trio.move_on_after(SOON_S):
@@ -331,14 +331,12 @@ class GossipNode(Node):
                     self.phase = "finished"
                     await self._progress.wait()
 
-    async def _train_slice(self, steps: int) -> int:
-        """Take ``steps`` inner steps; returns how many make the next slice about ``SLICE_S`` long."""
+    async def _train_slice(self, steps: int, steps_max: int) -> int:
+        """Take about ``steps`` inner steps; returns how many make the next slice about ``SLICE_S`` long."""
         began_s, is_first = trio.current_time(), not self.steps_per_s
         is_extra = not isinstance(self.rounds.plan(), Train)
         self.trainer.stage = self.rounds.stage
-        report = await self.runtime.compute.run(
-            partial(self.trainer.run_slice, steps), lane="train", cost_s=steps * self.runtime.costs.step_s
-        )
+        report = await self.live.train(min(steps, steps_max), steps_max)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
         self._took(report.steps, report.tokens, report.loss, elapsed_s)
         due = self.rounds.trained(self.trainer.step)

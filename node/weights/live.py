@@ -17,13 +17,15 @@ from torch import Tensor
 from gossamer.node.compute import Compute, Lane
 from gossamer.node.costs import Costs
 from gossamer.node.home.config import Measured
-from gossamer.training.learner import Learner
+from gossamer.training.learner import Learner, SliceReport
 
 T = TypeVar("T")
 
 PAUSE_S, PAUSE_SHARE = 0.06, 0.04
 """What may be done between two steps: for so long, or for so much of a step where that is more. A slow member would
 never be done before the next merge otherwise."""
+SLICE_S_MAX = 2.0
+"""For so long at most a slice of inner steps goes on because the event loop is busy."""
 
 
 class LiveWeights:
@@ -36,6 +38,23 @@ class LiveWeights:
         self.costs = costs
         self.measures = measures
         self._compute = compute
+
+    async def train(self, steps: int, steps_max: int) -> SliceReport:
+        """Take a slice of ``steps`` inner steps; fewer where other work waits for the weights.
+
+        The event loop begins the next slice. While it is busy, with the shards of a merge perhaps, training would stand
+        still until it comes to that, so the slice goes on, up to ``steps_max``.
+        """
+        take = partial(self._take_slice, steps, steps_max)
+        return await self._compute.run(take, lane="train", cost_s=steps * self.costs.step_s)
+
+    def _take_slice(self, steps: int, steps_max: int) -> SliceReport:
+        report, compute = self.trainer.run_slice(steps), self._compute
+        while report.steps < steps_max and compute.is_loop_busy():
+            if compute.is_wanted("train") or compute.busy_s("train") > SLICE_S_MAX:
+                break
+            report = _together(report, self.trainer.run_slice(1))
+        return report
 
     async def between_steps(self, work: Callable[[], T]) -> T:
         """Do ``work`` once the slice of inner steps that runs is over."""
@@ -66,3 +85,9 @@ class LiveWeights:
         """Of ``values``, or of the live weights, on all that is held out or about ``bytes_max`` of it."""
         evaluate = partial(self.trainer.evaluate, values, bytes_max=bytes_max)
         return await self._compute.run(evaluate, lane="train", cost_s=self.costs.evaluate_s)
+
+
+def _together(one: SliceReport, other: SliceReport) -> SliceReport:
+    tokens = one.tokens + other.tokens
+    loss_sum = one.loss * one.tokens + other.loss * other.tokens
+    return SliceReport(one.steps + other.steps, tokens, loss_sum / max(1, tokens))

@@ -5,10 +5,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 
+import pytest
 import trio
 
 from gossamer.node.compute import ThreadCompute
+from gossamer.node.costs import Costs
+from gossamer.node.weights.live import SLICE_S_MAX, LiveWeights
+from gossamer.training.learner import SliceReport
 
 
 async def test_what_runs_in_a_lane_sees_that_somebody_waits_for_it() -> None:
@@ -32,3 +37,55 @@ async def test_what_runs_in_a_lane_sees_that_somebody_waits_for_it() -> None:
         with trio.fail_after(60):
             assert await compute.run(lambda: 5, lane="train", cost_s=0.0) == 5
     assert not compute.is_wanted("train")
+
+
+async def test_what_runs_in_a_lane_sees_whether_the_event_loop_is_at_work() -> None:
+    compute, idle, held, looked = ThreadCompute(), trio.Event(), threading.Event(), threading.Event()
+    token = trio.lowlevel.current_trio_token()
+
+    def look() -> bool:
+        while compute.is_loop_busy():
+            held.wait(0.001)
+        token.run_sync_soon(idle.set)
+        held.wait()
+        busy = compute.is_loop_busy()
+        looked.set()
+        return busy
+
+    async def hold_the_loop() -> None:
+        await idle.wait()
+        held.set()
+        looked.wait()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(hold_the_loop)
+        assert await compute.run(look, lane="train", cost_s=0.0)
+
+
+@pytest.mark.parametrize(
+    ("busy", "wanted", "step_s", "taken"),
+    [
+        (False, False, 0.0, 2),
+        (True, False, 0.0, 6),
+        (True, True, 0.0, 2),
+        (True, False, SLICE_S_MAX / 3.5, 4),
+    ],
+)
+async def test_a_slice_goes_on_while_the_loop_is_busy(
+    busy: bool, wanted: bool, step_s: float, taken: int
+) -> None:
+    losses: list[float] = []
+
+    def run_slice(steps: int) -> SliceReport:
+        losses.extend([float(len(losses))] * steps)
+        return SliceReport(steps, 10 * steps, losses[-1])
+
+    async def run(work: Callable[[], SliceReport], **_: object) -> SliceReport:
+        return work()
+
+    compute = SimpleNamespace(
+        run=run, is_loop_busy=lambda: busy, is_wanted=lambda _: wanted, busy_s=lambda _: step_s * len(losses)
+    )
+    report = await LiveWeights(SimpleNamespace(run_slice=run_slice), compute, Costs()).train(2, 6)
+    assert (report.steps, report.tokens) == (taken, 10 * taken)
+    assert report.loss == pytest.approx(sum(losses) / taken)
