@@ -60,23 +60,32 @@ def test_all_meet_and_come_together(machines: int) -> None:
     assert statistics.median(left) < 0.2
 
 
-def test_what_the_swarm_holds_in_all_is_not_changed_by_meeting() -> None:
-    """Where nothing is learned, the mean of all starts stays where it is."""
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_what_the_swarm_holds_in_all_is_not_changed_by_meeting(seed: int) -> None:
+    """Where nothing is learned, the mean of where all are bound for stays as it is, whoever meets how often."""
 
     async def script(world: World) -> None:
         nodes = await world.start_all()
         for node in nodes:
             node.trainer.run_slice = idling(node.trainer)  # type: ignore[method-assign]
         await trio.sleep(1)
-        for node in nodes:
-            pairs_of(node).void_mixes()
-        before = torch.stack([pairs_of(node)._start for node in nodes]).mean(0)
+        pairs = [pairs_of(node) for node in nodes]
+        for each in pairs:
+            each.void_mixes()
+        before = torch.stack([bound_for(each) for each in pairs]).mean(0)
         await trio.sleep(45)
-        assert min(pairs_of(node).mixes for node in nodes) >= 5
-        after = torch.stack([pairs_of(node)._start for node in nodes]).mean(0)
+        await until(lambda: not any(each._asking or each._meeting for each in pairs))
+        assert min(each.mixes for each in pairs) >= 5
+        after = torch.stack([bound_for(each) for each in pairs]).mean(0)
         torch.testing.assert_close(after, before, rtol=0, atol=1e-5)
 
-    played(script)
+    played(script, seed=seed)
+
+
+def bound_for(pairs: PairExchanger) -> torch.Tensor:
+    """Where momentum alone would carry a member in the end."""
+    memory = pairs._outer.momentum
+    return pairs._start + pairs._momentum * memory / (1 - memory)
 
 
 def idling(learner: Learner) -> Callable[[int], SliceReport]:
