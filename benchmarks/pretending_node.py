@@ -61,7 +61,7 @@ def run_slice(trainer: Trainer, steps: int) -> SliceReport:
         paused_s = time.perf_counter() - _ready_s.pop() if _ready_s else 0.0
         time.sleep(STEP_S * trainer.layout.total)
         began_s = time.perf_counter()
-        trainer._before_change()
+        trainer._before_update()
         paused_s += time.perf_counter() - began_s
         trainer.step += 1
         if paused_s > TOLD_S:

@@ -1,12 +1,13 @@
 """Copies of vectors as they are at one moment, made while training goes on.
 
 Between two changes of the weights lies most of a training step, which only reads them. So a copy is made beside it, and
-whoever is about to change them first copies what is left.
+whoever must not change them under it first copies what is left.
 """
 
 from __future__ import annotations
 
 import threading
+import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator
 
@@ -31,6 +32,25 @@ class Copying:
                     room, values = self._left[0]
                     room.copy_(values)
                     self._left.popleft()  # Only now: what is not in the list any more may be changed.
+
+
+class Copyings:
+    """Those of one owner of vectors, for as long as anybody waits for them. Used by one thread at a time."""
+
+    def __init__(self) -> None:
+        self._begun: list[weakref.ref[Copying]] = []
+
+    def begin(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Copying:
+        """One more, of which nothing is copied yet."""
+        copying = Copying(pairs)
+        self._begun = [*(begun for begun in self._begun if begun()), weakref.ref(copying)]
+        return copying
+
+    def finish(self) -> None:
+        """Return once all are done."""
+        while self._begun:
+            if copying := self._begun.pop()():
+                copying.finish()
 
 
 def _stretches(pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[tuple[Tensor, Tensor]]:

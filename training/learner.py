@@ -70,7 +70,10 @@ class Learner(Protocol):
         """A copy of the live weights, or of one fragment of them."""
 
     def reading(self) -> Callable[[], Tensor]:
-        """The live weights as they are now, for whoever calls what is returned: once or more, and beside training."""
+        """The live weights as they are now, for whoever calls what is returned: once or more, and beside training.
+
+        Steps that are taken before the first call has returned may be in them, or in parts of them.
+        """
 
     def add(self, fragment: int | None, delta: Tensor) -> None:
         """Add ``delta`` to the live weights, or to one fragment. Raises ValueError unless every element is finite."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Annotated, Any
 
 import msgspec
@@ -27,7 +27,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gossamer.p2p.errors import GossamerError
-from gossamer.training.copying import Copying
+from gossamer.training.copying import Copyings
 from gossamer.training.evaluation import held_out_accuracy, held_out_loss
 from gossamer.training.execution import checkpoint_layers, in_one_shape, in_pieces
 from gossamer.training.export import read_safetensors, safetensors_parts
@@ -42,8 +42,8 @@ from gossamer.training.tasks import Data, Task, build_task
 from gossamer.training.windows import NOT_LEARNED, Batch
 
 CHECKPOINT_FORMAT = "2"
-COPIED_BYTES_MAX = 256 << 20
-"""Of an optimizer's state, for a checkpoint: more would hold a step up, and take the memory of the model twice."""
+LARGE_WEIGHTS_BYTES = 128 << 20
+"""To copy more weights, or their optimizer's state, may take longer than a step: no step waits for that."""
 
 log = structlog.get_logger()
 
@@ -110,8 +110,7 @@ class Trainer:
         self._gradient = torch.zeros_like(self._live)
         self._bind()
         self._optimizer = build_optimizer(spec.optimizer, self.layout, self._live, self._gradient)
-        self._copyings: list[Copying] = []
-        """Begun since the last change of what they copy."""
+        self._copyings = Copyings()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
         self._rows = fit.rows if fit else None
         self._autocast = (
@@ -172,12 +171,21 @@ class Trainer:
         if self._accumulate > 1:
             self._gradient.mul_(share / learned.clamp(min=1))
         self._clip()
-        self._before_change()
+        self._before_update()
         self._optimizer.take_step(
             rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
         )
         self.step += 1
         return loss, learned
+
+    def _before_update(self) -> None:
+        """Copies of a small model are of one step."""
+        if not self._is_large:
+            self._copyings.finish()
+
+    @property
+    def _is_large(self) -> bool:
+        return self._live.nbytes > LARGE_WEIGHTS_BYTES
 
     def _add_gradient(self, batch: Batch, share: Tensor) -> Tensor:
         """Add the gradient of the loss of all targets, divided by ``share``; that loss, not divided."""
@@ -224,9 +232,12 @@ class Trainer:
         return self._slot(fragment).to("cpu", copy=True)
 
     def reading(self) -> Callable[[], Tensor]:
-        """The live weights as they are now, for whoever calls what is returned: once or more, and beside training."""
+        """The live weights as they are now, for whoever calls what is returned: once or more, and beside training.
+
+        Those of a large model may have some steps more in them, each stretch as many as were taken when it was read.
+        """
         values = room_for(self.layout.total)
-        copying = self._begin_copying([(values, self._live)])
+        copying = self._copyings.begin([(values, self._live)])
 
         def read() -> Tensor:
             copying.finish()
@@ -234,32 +245,22 @@ class Trainer:
 
         return read
 
-    def _begin_copying(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Copying:
-        copying = Copying(pairs)
-        self._copyings.append(copying)
-        return copying
-
-    def _before_change(self) -> None:
-        """Weights or the optimizer's state are about to change: what is to be copied as it is now must be by then."""
-        while self._copyings:
-            self._copyings.pop().finish()
-
     def add(self, fragment: int | None, delta: Tensor) -> None:
         """Add ``delta`` to the live weights, or to one fragment. Raises ValueError unless every element is finite."""
         slot = self._slot(fragment)
         check_values(delta, slot.numel())
-        self._before_change()
+        self._copyings.finish()
         slot.add_(delta.to(self.device))
 
     def write(self, values: Tensor) -> None:
         """Replace the live weights. Raises ValueError unless every element is finite."""
         check_values(values, self.layout.total)
-        self._before_change()
+        self._copyings.finish()
         self._live.copy_(values)
 
     def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
         """Put the live weights from ``start`` on onto ``anchor``, and what they have beyond ``base`` on top."""
-        self._before_change()
+        self._copyings.finish()
         rebase(self._live[start : start + len(anchor)], anchor, base)
 
     def _slot(self, fragment: int | None) -> Tensor:
@@ -291,8 +292,8 @@ class Trainer:
     def snapshot(self) -> Snapshot:
         """The same as of now, for whoever reads it: beside training, too.
 
-        A large state of the optimizer is read where it lies, and may be some steps newer than the weights. It is of
-        running means, and AdamW's squares are read last: they know of every gradient that its means know of.
+        Of a large model it may hold some steps more than it counts, and the optimizer's state is read where it lies.
+        That is of running means, and AdamW's squares are read last: they know of every gradient that its means know of.
         """
         progress = _Progress(
             format=CHECKPOINT_FORMAT,
@@ -302,10 +303,8 @@ class Trainer:
             tokens=self.tokens,
         )
         vectors = self._vectors()
-        is_large = sum(vector.nbytes for vector in self._optimizer.state.values()) > COPIED_BYTES_MAX
-        copies = {name: room_for(len(vectors[name])) for name in (["weights"] if is_large else vectors)}
-        copying = self._begin_copying((room, vectors[name]) for name, room in copies.items())
-
+        copies = {name: room_for(len(vectors[name])) for name in (["weights"] if self._is_large else vectors)}
+        copying = self._copyings.begin((room, vectors[name]) for name, room in copies.items())
         vectors |= copies
 
         def parts() -> Iterator[bytes | memoryview]:
@@ -339,7 +338,7 @@ class Trainer:
                 raise bad_checkpoint(f"{name}: {error}") from error
         if fault := self._optimizer.fault_of(vectors):
             raise bad_checkpoint(fault)
-        self._before_change()
+        self._copyings.finish()
         for name, vector in vectors.items():
             own[name].copy_(vector)
         self.step, self.tokens = progress.step, progress.tokens

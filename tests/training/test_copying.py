@@ -10,7 +10,7 @@ import torch
 
 from gossamer.p2p.buffers import REUSED_BYTES_MIN, let_go
 from gossamer.training import copying
-from gossamer.training.copying import Copying
+from gossamer.training.copying import Copying, Copyings
 from gossamer.training.reused_memory import room_for
 
 COUNT = REUSED_BYTES_MIN // 4
@@ -19,6 +19,20 @@ COUNT = REUSED_BYTES_MIN // 4
 @pytest.fixture(autouse=True)
 def small_stretches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copying, "STRETCH", 100)
+
+
+def test_a_copy_that_nobody_waits_for_any_more_is_not_made() -> None:
+    copyings, values = Copyings(), torch.ones(250)
+    wanted, given_up = torch.zeros(250), torch.zeros(250)
+    under_way = copyings.begin([(wanted, values)])
+    for _ in range(100):
+        copyings.begin([(given_up, values)])
+    assert len(copyings._begun) == 2
+    copyings.finish()
+    values.zero_()
+    under_way.finish()
+    assert wanted.all()
+    assert not given_up.any()
 
 
 def test_whoever_comes_first_copies_and_nobody_returns_before_all_is_done() -> None:

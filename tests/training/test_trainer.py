@@ -121,20 +121,41 @@ def test_what_is_read_is_of_the_moment_in_which_it_was_asked_for(
     assert resumed.save() == saved
 
 
-def test_a_large_checkpoint_has_the_weights_of_its_moment_and_the_optimizer_as_it_is_found(
+def test_no_step_of_a_large_model_waits_for_a_checkpoint(
     spec: RunSpec, make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.training.trainer.COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr("gossamer.training.trainer.LARGE_WEIGHTS_BYTES", 0)
     monkeypatch.setattr("gossamer.training.export.PART_VALUES", 1000)
     trainer, resumed = make_trainer(spec), make_trainer(spec)
     trainer.run_slice(3)
-    before, copied = trainer.read(), trainer.snapshot()
+    copied = trainer.snapshot()
     trainer.run_slice(2)
     resumed.load(b"".join(map(bytes, copied)))
     assert resumed.step == 3
-    assert torch.equal(resumed.read(), before)
+    assert torch.equal(resumed.read(), trainer.read())
     torch.testing.assert_close(resumed._optimizer.state, trainer._optimizer.state, rtol=0, atol=0)
     assert "adam_square" not in [*trainer._vectors()][:-1]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda trainer: trainer.rebase(0, torch.zeros(10), None),
+        lambda trainer: trainer.add(None, torch.ones(trainer.layout.total)),
+        lambda trainer: trainer.write(torch.zeros(trainer.layout.total)),
+    ],
+    ids=["merge", "mix", "write"],
+)
+def test_what_is_read_of_a_large_model_may_have_later_steps_in_it_and_no_other_change(
+    trainer: Trainer, monkeypatch: pytest.MonkeyPatch, change: Callable[[Trainer], None]
+) -> None:
+    monkeypatch.setattr("gossamer.training.trainer.LARGE_WEIGHTS_BYTES", 0)
+    read = trainer.reading()
+    trainer.run_slice(2)
+    learned = trainer.read()
+    change(trainer)
+    assert torch.equal(read(), learned)
+    assert not torch.equal(trainer.read(), learned)
 
 
 def test_peers_start_differently_unless_the_run_shares_its_initial_weights(
