@@ -3,7 +3,7 @@
     python -m benchmarks.campaign [--seeds A:B] [-j N] [--kept FILE]
 
 Each seed of the scenario ``swarm-test`` draws its faults for eight nodes and an hour, in virtual time; all checkers
-look on, and in the end a healthy core must agree. A seed takes about half a minute of a core, so all 500 take hours.
+look on, and in the end a healthy core must agree. A seed takes a core from half a minute to two, so all 500 take hours.
 How each has ended is kept in docs/campaign/outcomes.jsonl, under the scenario and the code that it is of: a run that
 was stopped goes on where it was. A process that was killed, by a lack of memory perhaps, says nothing of its seed,
 which is run again the next time. Exit code 1 where a seed failed or is missing; what to type to see it is printed.

@@ -48,8 +48,6 @@ NOT_COUNTED = 2
 """Merges, the first ones."""
 LOOK_S = 0.3
 RUN_S_MAX = 600.0
-HIVEMIND_S = 0.89
-"""What averaging as much among four peers took with hivemind 1.1.12 on two such cores."""
 MODELS = {10: (8, 320), 67: (8, 832), 133: (12, 960)}
 """Layers and width, by millions of values."""
 SWARMS = ("2x10", "4x10", "8x10", "4x67", "4x133")
@@ -211,17 +209,12 @@ def memory_most(pid: int | str | None) -> int:
 
 
 async def measure(repeats: int = 5) -> list[Figure]:
-    """Seconds per merge, in the default run and with updates in fp32."""
+    """Seconds per merge, in the default run and with updates in fp32. Their bar is torchft's time: see ``main``."""
     figures = []
     for name, wire in (("the default run", "nf2"), ("fp32", "fp32")):
         of = await merged(4, 10, wire, repeats)
         figures.append(
-            Figure(
-                f"merge of {of.parameters / 1e6:.1f} M values, 4 nodes, {name}",
-                "s",
-                of.seconds,
-                at_most=HIVEMIND_S,
-            )
+            Figure(f"merge of {of.parameters / 1e6:.1f} M values, 4 nodes, {name}", "s", of.seconds)
         )
     return figures
 
