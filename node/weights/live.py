@@ -21,7 +21,7 @@ from gossamer.training.learner import Learner, SliceReport
 
 T = TypeVar("T")
 
-PAUSE_S, PAUSE_SHARE = 0.06, 0.04
+PAUSE_S, PAUSE_SHARE = 0.04, 0.04
 """What may be done between two steps: for so long, or for so much of a step where that is more. A slow member would
 never be done before the next merge otherwise."""
 SLICE_S_MAX = 2.0

@@ -205,7 +205,7 @@ async def test_a_large_model_is_put_on_an_anchor_in_turns_unless_steps_are_slow(
     node = Node(1.0)
     node.lanes.takes_s = step_s
     moved = defaultdict(list)
-    node.lanes.busy_s = lambda lane: 0.025 * len(moved[trio.current_time()])
+    node.lanes.busy_s = lambda lane: 0.015 * len(moved[trio.current_time()])
 
     def move(piece: int) -> None:
         moved[trio.current_time()].append(piece)
