@@ -30,7 +30,16 @@ structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
 
+PROCESS_TEST_S_MAX = 600
+"""For a test with real processes: longer than any wait of its own, which says more when it runs out."""
+
 Entries = list[MutableMapping[str, Any]]
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("process"):
+            item.add_marker(pytest.mark.timeout(PROCESS_TEST_S_MAX))
 
 
 def pytest_collection_finish() -> None:

@@ -20,13 +20,13 @@ import pytest
 from gossamer.cli.main import main
 from gossamer.node.home.folder import Home
 from tests.process.single_node import running
+from tests.process.swarm import WAIT_S_MAX
 
 pytestmark = pytest.mark.process
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE / "homes" / "examples.npz"
 ANSWERS: dict[str, Any] = json.loads((HERE / "answers.json").read_text())
-UP_S_MAX = 90.0
 
 OFFLINE = (["config", "show"], ["config", "paths"], ["config", "limits"], ["keys", "show"], ["version"])
 ONLINE = (["status"], ["peers"], ["eval"], ["invite"], ["export"])
@@ -99,7 +99,7 @@ def opened(left: Left, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 def once_begun(process: subprocess.Popen[bytes], folder: Path, ask: Any) -> Any:
     """Its status as soon as it has looked at what was left."""
-    socket, end_s = Home.at(folder / "home").control_socket, time.perf_counter() + UP_S_MAX
+    socket, end_s = Home.at(folder / "home").control_socket, time.perf_counter() + WAIT_S_MAX
     while process.poll() is None and time.perf_counter() < end_s:
         if (
             socket.exists()

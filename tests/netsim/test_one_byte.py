@@ -100,6 +100,17 @@ async def test_a_swarm_learns_to_the_end_and_holds_the_same_bits(autojump_clock:
         assert not (await node.keeper.verify()).comes_back
 
 
+async def test_all_hold_the_same_bits_ten_seconds_after_the_last_record(autojump_clock: object) -> None:
+    async with world(1, 5) as one:
+        await one.start_all()
+        with trio.fail_after(120):
+            while any(node.learner.step < 400 for node in nodes(one)):
+                await trio.sleep(0.1)
+        await trio.sleep(10)
+        assert all(node.logs.records == 5 * 400 for node in nodes(one))
+        assert len({node.learner.digest() for node in nodes(one)}) == 1
+
+
 @pytest.mark.parametrize("seed", range(20, 23))
 async def test_a_step_that_halves_between_a_probe_and_its_batch_halves_for_all(
     autojump_clock: object, seed: int

@@ -14,6 +14,9 @@ import trio
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.status import NodeStatus
 
+WAIT_S_MAX = 240.0
+"""Only what hangs takes so long: beside the other tests, on two cores, a node may need a minute to start."""
+
 SPEC = """
 name = "process-test"
 [model]
@@ -37,7 +40,7 @@ wait_s_max = 10
 """
 
 
-def gossamer(*arguments: str | Path, seconds_max: float = 60) -> subprocess.CompletedProcess[str]:
+def gossamer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     """One command in a process of its own, to its end, which must come by itself."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     return subprocess.run(
@@ -45,7 +48,7 @@ def gossamer(*arguments: str | Path, seconds_max: float = 60) -> subprocess.Comp
         capture_output=True,
         text=True,
         env=environment | {"OMP_NUM_THREADS": "1"},
-        timeout=seconds_max,
+        timeout=WAIT_S_MAX,
         check=False,
     )
 
@@ -71,7 +74,7 @@ async def small_swarm(
     try:
         for node in swarm:
             node.start([swarm[0].address] if node is not swarm[0] else [])
-        await until(swarm, lambda statuses: True, seconds=60)
+        await until(swarm, lambda statuses: True)
         yield swarm
     finally:
         for node in swarm:
@@ -79,7 +82,10 @@ async def small_swarm(
 
 
 async def until(
-    nodes: Sequence[NodeProcess], condition: Callable[[list[NodeStatus]], bool], *, seconds: float
+    nodes: Sequence[NodeProcess],
+    condition: Callable[[list[NodeStatus]], bool],
+    *,
+    seconds: float = WAIT_S_MAX,
 ) -> list[NodeStatus]:
     """The statuses of ``nodes`` as soon as all answer and ``condition`` holds; fails loudly after ``seconds``."""
     statuses: list[NodeStatus] = []

@@ -14,7 +14,6 @@ from tests.process.swarm import SPEC, until
 
 @pytest.mark.process
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 async def test_a_run_is_joined_by_its_id_through_a_node_of_another_run(tmp_path: Path) -> None:
     specs = [tmp_path / "theirs.toml", tmp_path / "ours.toml"]
     for steps, file in zip((100, 200), specs, strict=True):
@@ -30,9 +29,9 @@ async def test_a_run_is_joined_by_its_id_through_a_node_of_another_run(tmp_path:
             "--bootstrap-only", "--run", str(specs[1]), "--listen", place[1], "--bootstrap", known
         ),
     ):
-        await until([gate, member], lambda statuses: True, seconds=60)
+        await until([gate, member], lambda statuses: True)
         with running([*join, "--listen", place[2], "--bootstrap", known], tmp_path / "join.log") as process:
             newcomer.process = process
-            (status,) = await until([newcomer], lambda statuses: not statuses[0].problem, seconds=60)
+            (status,) = await until([newcomer], lambda statuses: not statuses[0].problem)
         assert status.run_id == run
         assert status.refusals.get("wrong-run", 0) <= 2

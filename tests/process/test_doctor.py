@@ -55,7 +55,6 @@ def doctor_in(home: Home) -> str:
     )
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("mount", "found", "fix"),
     [
@@ -83,7 +82,6 @@ def test_a_disk_that_takes_nothing_more(home: Home, mount: str, found: str, fix:
     assert fix.format(home=quoted) in findings["disk"].fix
 
 
-@pytest.mark.timeout(240)
 def test_modules_of_the_same_names_do_no_harm(home: Home, tmp_path: Path) -> None:
     """The folders of this package have common names, and people's own files are called so too."""
     elsewhere = tmp_path / "elsewhere"
@@ -95,7 +93,6 @@ def test_modules_of_the_same_names_do_no_harm(home: Home, tmp_path: Path) -> Non
     assert examined(ran)["modules"].level == "ok", ran.stderr
 
 
-@pytest.mark.timeout(240)
 async def test_a_swarm_that_is_there(home: Home, tmp_path: Path) -> None:
     """A node's own doctor finds it well; a newcomer's finds it, and whose clock is wrong."""
     spec = tmp_path / "run.toml"

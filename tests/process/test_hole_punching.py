@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.process.punching import meet
+from tests.process.swarm import WAIT_S_MAX
 
 
 @pytest.mark.process
-@pytest.mark.timeout(300)
 async def test_two_hidden_members_do_without_the_relay_between_them(tmp_path: Path) -> None:
-    statuses = await meet(tmp_path, seconds=240)
+    statuses = await meet(tmp_path, seconds=WAIT_S_MAX)
     assert [status.reach for status in statuses[1:]] == ["private", "private"]

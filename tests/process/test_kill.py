@@ -46,7 +46,6 @@ def merged(statuses: list[NodeStatus], *, contributors: int, height: int) -> boo
 
 
 @pytest.mark.process
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("victim", [0, pytest.param(2, marks=pytest.mark.slow)])
 async def test_a_killed_node_costs_no_pause_and_returns_to_the_next_merge(
     tmp_path: Path, victim: int
@@ -59,27 +58,22 @@ async def test_a_killed_node_costs_no_pause_and_returns_to_the_next_merge(
             lambda s: (
                 merged(s, contributors=4, height=1) and s[victim].checkpoint_step > 0 and s[victim].mixes > 0
             ),
-            seconds=90,
         )
         before = all_four[victim]
         dead.kill()
 
         pauses = Pauses([status.peer for status in all_four if status is not before])
         height = before.last_merge.height + 1
-        three = await until(
-            rest, pauses.watching(lambda s: merged(s, contributors=3, height=height)), seconds=60
-        )
+        three = await until(rest, pauses.watching(lambda s: merged(s, contributors=3, height=height)))
         assert before.peer not in three[0].last_merge.contributors
 
         dead.start([three[0].addresses[0]])
-        (back,) = await until([dead], lambda s: s[0].phase != "starting", seconds=60)
+        (back,) = await until([dead], lambda s: s[0].phase != "starting")
         assert back.peer == before.peer
         assert back.step >= before.checkpoint_step
 
         height = three[0].last_merge.height + 1
-        last = await until(
-            swarm, pauses.watching(lambda s: merged(s, contributors=4, height=height)), seconds=90
-        )
+        last = await until(swarm, pauses.watching(lambda s: merged(s, contributors=4, height=height)))
         assert before.peer in last[0].last_merge.contributors
         assert pauses.longest_s < PAUSE_S_MAX
         assert all(status.refusals.get("hash", 0) == 0 for status in last)

@@ -21,7 +21,6 @@ SEARCH_S = 8.0
 
 @pytest.mark.process
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 async def test_members_on_a_local_network_find_each_other_with_no_address_typed(tmp_path: Path) -> None:
     """One has the spec, one knows the run id alone, and a third, of another run, is left in peace."""
     spec_file, other_file = tmp_path / "run.toml", tmp_path / "other.toml"
@@ -38,13 +37,12 @@ async def test_members_on_a_local_network_find_each_other_with_no_address_typed(
             first.running("--run", str(spec_file), *lan),
             second.running("--run", run, *lan),
         ):
-            await until([stranger], lambda statuses: True, seconds=90)
+            await until([stranger], lambda statuses: True)
             merged = await until(
                 [first, second],
                 lambda statuses: merged_alike(statuses, 1) and len(statuses[0].last_merge.contributors) == 2,
-                seconds=120,
             )
-            (alone,) = await until([stranger], lambda statuses: True, seconds=10)
+            (alone,) = await until([stranger], lambda statuses: True)
     assert merged[1].run_id == run
     assert alone.peers == []
     assert not any(status.refusals.get("wrong-run") for status in (*merged, alone))

@@ -9,13 +9,13 @@ import pytest
 
 from benchmarks.js_nodes import FOLDER, NODE
 from tests.process.relayed import merge_through, relay
+from tests.process.swarm import WAIT_S_MAX
 
 ROOT = Path(__file__).parents[2]
 OURS = sys.executable, "-m", "tests.process.narrow_relay"
 
 
 @pytest.mark.process
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("command", "folder"),
     [
@@ -34,5 +34,5 @@ async def test_two_members_merge_through_a_relay_that_carries_little(
     tmp_path: Path, command: tuple[str | Path, ...], folder: Path
 ) -> None:
     with relay(command, folder) as address:
-        statuses = await merge_through(address, tmp_path, height=1, seconds=240)
+        statuses = await merge_through(address, tmp_path, height=1, seconds=WAIT_S_MAX)
         assert all(peer.relay in address for status in statuses for peer in status.peers)

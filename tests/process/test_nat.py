@@ -35,7 +35,6 @@ def knows_its_place(statuses: list[NodeStatus]) -> bool:
 
 
 @pytest.mark.process
-@pytest.mark.timeout(420)
 async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=40_000, merges=400))
@@ -47,12 +46,11 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
         for node in first[1:]:
             joins = ("--run", str(spec_file), "--bootstrap", bootstrap, "--threads", "1")
             running.enter_context(node.running(*joins))
-        known = await until(first, knows_its_place, seconds=180)
+        known = await until(first, knows_its_place)
         assert all("/p2p-circuit/p2p/" in known[number].addresses[-1] for number in HIDDEN)
         merged = await until(
             first,
             lambda statuses: merged_alike(statuses, 1) and len(statuses[0].last_merge.contributors) == 6,
-            seconds=120,
         )
         # The two that nobody can dial have met all the same, through somebody else.
         (of_each_other,) = [peer for peer in merged[4].peers if peer.peer == nodes[5].peer]
@@ -68,7 +66,6 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
         await until(
             [nodes[4]],
             lambda statuses: bool(statuses[0].relays) and nodes[0].peer not in statuses[0].relays,
-            seconds=60,
         )
         # One address, of a peer that nobody can dial.
         invited = gossamer("invite", "--home", nodes[4].home.data_folder, "--peers", "1")
@@ -86,6 +83,5 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
                 and {late.peer, nodes[4].peer, nodes[5].peer} <= set(statuses[0].last_merge.contributors)
                 and nodes[0].peer not in statuses[0].last_merge.contributors
             ),
-            seconds=180,
         )
     assert len(grown[0].last_merge.contributors) == 6

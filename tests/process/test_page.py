@@ -68,9 +68,8 @@ def chromium_is_there() -> None:
 
 
 @pytest.mark.process
-@pytest.mark.timeout(400)
 @pytest.mark.usefixtures("chromium_is_there")
 async def test_a_merge_and_a_killed_peer_show(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=3, steps=STEPS, merges=MERGES) as swarm:
-        await until(swarm, lambda statuses: all(len(status.peers) == 2 for status in statuses), seconds=90)
+        await until(swarm, lambda statuses: all(len(status.peers) == 2 for status in statuses))
         await trio.to_thread.run_sync(watch, swarm[0], swarm[2])

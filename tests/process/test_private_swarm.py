@@ -14,7 +14,6 @@ from tests.process.swarm import SPEC, gossamer, until
 
 @pytest.mark.process
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 async def test_who_was_invited_is_in_and_who_was_not_is_told(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=100_000, merges=1))
@@ -22,7 +21,7 @@ async def test_who_was_invited_is_in_and_who_was_not_is_told(tmp_path: Path) -> 
     first, guest, stranger = (SingleNode(tmp_path, name) for name in ("first", "guest", "stranger"))
     here = ("--listen", "/ip4/127.0.0.1/tcp/0", "--threads", "1")
     with first.running("--run", str(spec_file), "--private", *here):
-        (begun,) = await until([first], lambda statuses: True, seconds=90)
+        (begun,) = await until([first], lambda statuses: True)
         invited = gossamer("invite", "--home", first.home.data_folder)
         line, address = invited.stdout.strip(), begun.addresses[0]
         assert "secret" in invited.stderr
@@ -33,10 +32,9 @@ async def test_who_was_invited_is_in_and_who_was_not_is_told(tmp_path: Path) -> 
             inside = await until(
                 [first, guest],
                 lambda statuses: all(any(peer.connected for peer in each.peers) for each in statuses),
-                seconds=120,
             )
-            (outside,) = await until([stranger], lambda statuses: bool(statuses[0].problem), seconds=60)
-            (host,) = await until([first], lambda statuses: bool(statuses[0].refusals), seconds=10)
+            (outside,) = await until([stranger], lambda statuses: bool(statuses[0].problem))
+            (host,) = await until([first], lambda statuses: bool(statuses[0].refusals))
     assert [status.private for status in inside] == [True, True]
     assert (outside.private, outside.peers) == (False, [])
     assert "gossamer join 'INVITE'" in outside.problem

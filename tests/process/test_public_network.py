@@ -15,11 +15,10 @@ from gossamer.cli.testnet.node_process import free_ports
 from gossamer.gossip.discovery.public_runs import PUBLIC_RUNS
 from tests.p2p.kad_nodes import open_nodes
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, gossamer, until
+from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
 
 @pytest.mark.process
-@pytest.mark.timeout(300)
 async def test_a_public_run_is_found_by_name_and_joined_by_who_knows_nobody(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=100_000, merges=1))
@@ -28,14 +27,14 @@ async def test_a_public_run_is_found_by_name_and_joined_by_who_knows_nobody(tmp_
     async with open_nodes(4) as table:
         public = ("--public", "--bootstrap", table[0].address)
         with member.running("--run", str(spec_file), "--listen", places[0], *public, "--bootstrap-only"):
-            with trio.fail_after(120):
+            with trio.fail_after(WAIT_S_MAX):
                 while not all(node.held[PUBLIC_RUNS] for node in table):
                     await trio.sleep(0.2)
             listed = await trio.to_thread.run_sync(partial(gossamer, "swarms", *public))
             assert "process-test" in listed.stdout, listed.stderr
             with newcomer.running("process-test", "--listen", places[1], *public, verb="join"):
                 (status,) = await until(
-                    [newcomer], lambda statuses: statuses[0].step > 0 and not statuses[0].problem, seconds=120
+                    [newcomer], lambda statuses: statuses[0].step > 0 and not statuses[0].problem
                 )
     assert status.run_name == "process-test"
     assert status.refusals == {}

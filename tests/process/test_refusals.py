@@ -78,13 +78,12 @@ def test_no_run_at_all(home: Home) -> None:
     assert "gossamer join" in ran.stderr
 
 
-@pytest.mark.timeout(180)
 async def test_a_second_daemon_and_a_damaged_checkpoint(tmp_path: Path) -> None:
     # A merge leaves a checkpoint, even one with nobody else: here they come faster than by the clock.
     async with small_swarm(tmp_path, nodes=1, steps=19200, merges=192) as [node]:
         home = node.home
-        first = (await until([node], lambda s: s[0].checkpoint_step > 0, seconds=60))[0]
-        second = (await until([node], lambda s: s[0].checkpoint_step > first.checkpoint_step, seconds=60))[0]
+        first = (await until([node], lambda s: s[0].checkpoint_step > 0))[0]
+        second = (await until([node], lambda s: s[0].checkpoint_step > first.checkpoint_step))[0]
 
         ran = gossamer("run", "--home", home.data_folder, "--run", tmp_path / "run.toml")
         refused(ran, ExitCode.TAKEN, "already running", "gossamer stop")
@@ -93,7 +92,7 @@ async def test_a_second_daemon_and_a_damaged_checkpoint(tmp_path: Path) -> None:
         newest = max((home.run_folder(bytes.fromhex(second.run_id)) / "checkpoints").glob("*.safetensors"))
         newest.write_bytes(newest.read_bytes()[:-100])
         node.start([])
-        back = (await until([node], lambda s: s[0].step > 0, seconds=60))[0]
+        back = (await until([node], lambda s: s[0].step > 0))[0]
         assert back.peer == first.peer
         # The damaged generation is passed over; the one before it is not the beginning.
         assert first.checkpoint_step <= back.step < second.checkpoint_step + 2000

@@ -25,7 +25,6 @@ def merged(statuses: list[NodeStatus], contributors: int, height: int) -> bool:
 
 @pytest.mark.process
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 async def test_trainers_that_know_only_the_rendezvous_merge_and_then_do_without_it(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=16_000, merges=64))
@@ -39,11 +38,11 @@ async def test_trainers_that_know_only_the_rendezvous_merge_and_then_do_without_
     ]
     try:
         with rendezvous.running("--bootstrap-only", "--run", str(spec_file), *place):
-            (up,) = await until([rendezvous], lambda statuses: True, seconds=60)
+            (up,) = await until([rendezvous], lambda statuses: True)
             for node in trainers:
                 node.start([up.addresses[0]])
-            both = await until(trainers, lambda statuses: merged(statuses, 2, 1), seconds=120)
-            (seen,) = await until([rendezvous], lambda s: len(s[0].peers) == 2, seconds=20)
+            both = await until(trainers, lambda statuses: merged(statuses, 2, 1))
+            (seen,) = await until([rendezvous], lambda s: len(s[0].peers) == 2)
             assert seen.phase == "rendezvous"
             assert not any(loaded_torch(pid) for pid in [seen.pid])
             assert all(loaded_torch(status.pid) for status in both)
@@ -71,7 +70,7 @@ async def test_trainers_that_know_only_the_rendezvous_merge_and_then_do_without_
             assert invite.addresses[0] == seen.addresses[0]
 
         height = both[0].last_merge.height
-        after = await until(trainers, lambda statuses: merged(statuses, 2, height + 2), seconds=90)
+        after = await until(trainers, lambda statuses: merged(statuses, 2, height + 2))
         assert all(now.step > then.step and not now.refusals for now, then in zip(after, both, strict=True))
     finally:
         for node in trainers:

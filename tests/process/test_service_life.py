@@ -18,11 +18,10 @@ from gossamer.node.daemon.control import ask
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
 from gossamer.p2p.errors import GossamerError
-from tests.process.swarm import SPEC, gossamer, merged_alike, small_swarm, until
+from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, merged_alike, small_swarm, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
-WAIT_S_MAX = 90.0
 MANUAL = Path(__file__).parents[2] / "docs" / "OPERATING.md"
 
 
@@ -93,7 +92,6 @@ def after_rotation(home: Home) -> None:
     subprocess.run(["sh", "-ec", script], check=True, timeout=30)
 
 
-@pytest.mark.timeout(180)
 async def test_a_rotated_log_goes_on_in_a_new_file_and_no_line_is_lost(tmp_path: Path) -> None:
     home = home_with_key(tmp_path / "home")
     spec, logs = tmp_path / "run.toml", tmp_path / "logs"
@@ -123,7 +121,6 @@ async def test_a_rotated_log_goes_on_in_a_new_file_and_no_line_is_lost(tmp_path:
     assert (after[-1], after.count("merged")) == ("node down", 2)
 
 
-@pytest.mark.timeout(240)
 async def test_a_hand_over_changes_no_bit_of_what_is_learned(tmp_path: Path) -> None:
     spec, steps = tmp_path / "run.toml", 400
     spec.write_text(SPEC.format(steps=steps, merges=1))
@@ -148,16 +145,15 @@ async def test_a_hand_over_changes_no_bit_of_what_is_learned(tmp_path: Path) -> 
     assert weights[0] == weights[1]
 
 
-@pytest.mark.timeout(240)
 async def test_who_handed_over_is_the_same_member_to_the_others(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=2, steps=16_000, merges=64) as (first, second):
         nodes = [first, second]
-        before = (await until(nodes, lambda s: merged_alike(s, 1), seconds=60))[1]
+        before = (await until(nodes, lambda s: merged_alike(s, 1)))[1]
         assert (await handed_over(second.home, lambda: second.up))["settled"]
         second.start([first.address])
-        (back,) = await until([second], lambda s: s[0].phase == "training", seconds=60)
+        (back,) = await until([second], lambda s: s[0].phase == "training")
         assert (back.peer, back.step >= before.step) == (before.peer, True)
-        height = (await until(nodes, lambda s: True, seconds=30))[0].last_merge.height
-        both = await until(nodes, lambda s: merged_alike(s, height + 1), seconds=90)
+        height = (await until(nodes, lambda s: True))[0].last_merge.height
+        both = await until(nodes, lambda s: merged_alike(s, height + 1))
         assert before.peer in both[0].last_merge.contributors
         assert all(not status.refusals for status in both)

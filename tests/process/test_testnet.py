@@ -22,9 +22,9 @@ from gossamer.training.export import load_exported
 from gossamer.training.merge_math import weights_hash
 from gossamer.training.run_spec import load_run_spec, run_id
 from gossamer.training.trainer import Trainer
-from tests.process.swarm import SPEC, gossamer
+from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.process
 
 STEPS = 500
 """Long enough that all have met before the first of them is done."""
@@ -40,21 +40,22 @@ class Status(msgspec.Struct):
 
 def ask(*arguments: str | Path, prints: Any) -> Any:
     """What one ``gossamer testnet`` command prints as JSON, one line, when all goes well."""
-    ran = gossamer("testnet", *arguments, "--json", "--quiet", seconds_max=150)
+    ran = gossamer("testnet", *arguments, "--json", "--quiet")
     assert (ran.returncode, ran.stderr) == (ExitCode.OK, "")
     (line,) = ran.stdout.splitlines()
     return msgspec.json.decode(line, type=prints)
 
 
-def when(folder: Path, condition: Callable[[list[NodeRow]], bool], *, seconds: float) -> list[NodeRow]:
+def when(folder: Path, condition: Callable[[list[NodeRow]], bool]) -> list[NodeRow]:
     """The nodes of a running testnet as soon as ``condition`` holds."""
     rows: list[NodeRow] = []
-    for _ in range(round(seconds / POLL_S)):
+    end_s = time.perf_counter() + WAIT_S_MAX
+    while time.perf_counter() < end_s:
         rows = ask("status", "--dir", folder, prints=Status).nodes
         if condition(rows):
             return rows
         time.sleep(POLL_S)
-    raise AssertionError(f"not within {seconds} s: {rows}")
+    raise AssertionError(f"not within {WAIT_S_MAX} s: {rows}")
 
 
 def is_up(home: Home) -> bool:
@@ -137,7 +138,7 @@ def homes(rows: list[NodeRow]) -> list[Home]:
 def test_a_testnet_in_the_background_obeys(tmp_path: Path, spec_file: Path) -> None:
     folder = tmp_path / "swarm"
     with background(folder, spec_file):
-        before = when(folder, all_train, seconds=60)
+        before = when(folder, all_train)
         assert [row.name for row in before] == ["node-1", "node-2"]
         second = gossamer("testnet", "up", "--detach", "--run", spec_file, "--dir", folder)
         assert second.returncode == ExitCode.TAKEN
@@ -147,7 +148,7 @@ def test_a_testnet_in_the_background_obeys(tmp_path: Path, spec_file: Path) -> N
         assert [is_up(home) for home in homes(before)] == [False, True]
         again = ask("start", "1", "--dir", folder, prints=NodeRow)
         assert again.pid != before[0].pid
-        after = when(folder, all_train, seconds=60)
+        after = when(folder, all_train)
         assert [row.restarts for row in after] == [1, 0]
         assert [row.status.peer for row in after] == [row.status.peer for row in before]
 
@@ -163,16 +164,16 @@ def test_nodes_end_with_their_supervisor_and_the_testnet_can_be_taken_up_again(
 ) -> None:
     folder = tmp_path / "swarm"
     with background(folder, spec_file):
-        first = when(folder, all_train, seconds=60)
+        first = when(folder, all_train)
     # The supervisor was killed, and had no time to say anything.
-    for _ in range(50):
+    for _ in range(round(WAIT_S_MAX / POLL_S)):
         if not any(is_up(home) for home in homes(first)):
             break
         time.sleep(POLL_S)
     else:
         raise AssertionError("nodes without a supervisor")
     with background(folder, spec_file):
-        again = when(folder, all_train, seconds=60)
+        again = when(folder, all_train)
         assert [row.status.peer for row in again] == [row.status.peer for row in first]
         assert ask("down", "--purge", "--dir", folder, prints=dict) == {"down": True, "purged": True}
     assert not list(folder.glob("node-*"))

@@ -69,13 +69,12 @@ async def hold_open(port: int, byte_every_s: float) -> None:
 
 @pytest.mark.process
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 async def test_a_killed_peer_shows_within_ten_seconds(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     settings = f'[metrics]\nlisten = "127.0.0.1:{port}"\n'
     async with small_swarm(tmp_path, nodes=3, steps=STEPS, merges=MERGES, first_settings=settings) as swarm:
         watched, dead = swarm[0], swarm[2]
-        before = (await until(swarm, acquainted, seconds=90))[0]
+        before = (await until(swarm, acquainted))[0]
         told = await scrape(port)
         assert told["gossamer_members alive"] == told["gossamer_connections"] == 2
         assert told["gossamer_step"] >= before.step
