@@ -46,12 +46,12 @@ async def test_a_live_node_survives_all_kinds_of_garbage(tmp_path: Path) -> None
         told_before = len(victim.log_file.read_text())
         for garbage in KINDS:
             await throw_as_a_stranger(garbage, target)
-            (now,) = await until([victim], lambda s, step=before.step: s[0].step > step)
+            (now,) = await until([victim], lambda s, step=before.step: s[0].step > step, seconds=20)
             assert has_a_peer(now), garbage.name
             refused = now.refusals.get("malformed", 0) - before.refusals.get("malformed", 0)
             assert refused == refusals_due(garbage), garbage.name
             before = now
-        (after,) = await until([victim], lambda s: s[0].mixes > before.mixes)
+        (after,) = await until([victim], lambda s: s[0].mixes > before.mixes, seconds=20)
 
         assert set(after.refusals) == {"malformed"}
         assert after.problem == ""

@@ -33,6 +33,8 @@ batch_records = 8
 
 CUT_S = 20.0
 """Long enough that both sides give each other up."""
+AGREED_S_MAX = 10.0
+"""After the last record was made."""
 
 
 def alike(statuses: Sequence[NodeStatus]) -> bool:
@@ -103,7 +105,7 @@ async def test_one_killed_one_cut_off_and_one_late_end_with_equal_files(
             # It does not begin at nothing, and those who are there go on without those who are not.
             assert began[-1].records.applied > 400
             await trio.sleep(max(0.0, cut_s + CUT_S - trio.current_time()))
-            (alone,) = await until([away], lambda s: not any(p.connected for p in s[0].peers))
+            (alone,) = await until([away], lambda s: not any(p.connected for p in s[0].peers), seconds=10)
             apart = await until(there, lambda s: True)
             assert alone.records.vector not in {status.records.vector for status in apart}
             assert alone.step > met[3].step, "who is cut off goes on by itself"
@@ -115,7 +117,7 @@ async def test_one_killed_one_cut_off_and_one_late_end_with_equal_files(
 
             await until(live, all_learned)
             learned_s = trio.current_time()
-            last = await until(live, alike)
+            last = await until(live, alike, seconds=AGREED_S_MAX)
             print(f"equal {trio.current_time() - learned_s:.1f} s after the last record")
             assert last[0].records.applied >= len(live) * STEPS
             assert not any(status.refusals for status in last)

@@ -166,7 +166,7 @@ def test_nodes_end_with_their_supervisor_and_the_testnet_can_be_taken_up_again(
     with background(folder, spec_file):
         first = when(folder, all_train)
     # The supervisor was killed, and had no time to say anything.
-    for _ in range(round(WAIT_S_MAX / POLL_S)):
+    for _ in range(50):
         if not any(is_up(home) for home in homes(first)):
             break
         time.sleep(POLL_S)
