@@ -22,7 +22,7 @@ demo: $(READY)  ## four nodes and one alone train on this machine, merge and rep
 	@echo "To watch a swarm in your browser while it trains: $(BIN)/gossamer testnet up, and open the page that it names."
 
 compare: $(READY)  ## is the merged model better than the best node alone, and than plain averaging? three seeds
-	$(BIN)/python -m benchmarks.compare examples/compare.toml
+	$(BIN)/python -m benchmarks.quality.compare examples/compare.toml
 
 quick: check  ## lint, types, and the tests without simulated swarms or processes
 	OMP_NUM_THREADS=1 $(PYTEST) $(QUICK)
@@ -73,24 +73,24 @@ bench: $(READY)  ## every promised figure; another simulator tells how quick thi
 	$(BIN)/python -m benchmarks
 
 experiments: $(READY)  ## the published findings of docs/EXPERIMENTS.md, in full; it writes their tables and pictures
-	$(BIN)/python -m benchmarks.experiments
+	$(BIN)/python -m benchmarks.sim.experiments
 
 one-byte-learning: $(READY)  ## one byte per probe against fp32 MeZO on text, four nodes against one; what is done is kept
-	$(BIN)/python -m benchmarks.one_byte_learning
+	$(BIN)/python -m benchmarks.one_byte.learning
 
 campaign: $(READY)  ## 500 hours of small swarms in which anything may go wrong; what is done is kept
-	$(BIN)/python -m benchmarks.campaign
+	$(BIN)/python -m benchmarks.endurance.campaign
 
 quality: $(READY)  ## method by method, how well a swarm trains over home links beside data-parallel training; what is done is kept
-	$(BIN)/python -m benchmarks.quality
-	$(BIN)/python -m benchmarks.uneven_members
-	$(BIN)/python -m benchmarks.larger_model
+	$(BIN)/python -m benchmarks.quality.methods
+	$(BIN)/python -m benchmarks.quality.uneven_members
+	$(BIN)/python -m benchmarks.quality.larger_model
 
 fine-tuning: $(READY)  ## how much of data-parallel training a swarm keeps when it fine-tunes a pretrained model; what is done is kept
-	$(BIN)/python -m benchmarks.fine_tuning
+	$(BIN)/python -m benchmarks.quality.fine_tuning
 
 homes: $(READY)  ## three homes behind NAT routers fine-tune a model, in network namespaces; needs root. Options: ARGS=--help
-	$(BIN)/python -m benchmarks.homes $(ARGS)
+	$(BIN)/python -m benchmarks.homes.walkthrough $(ARGS)
 
 clean:
 	rm -rf $(VENV) .venv-lowest .venv-newest demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
@@ -107,9 +107,9 @@ $(READY): pyproject.toml constraints.txt scripts/preflight.sh scripts/requiremen
 	PYTHON=$(PYTHON) bash scripts/preflight.sh
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(PIP) $$(grep '^pip==' constraints.txt)
-	torch=$$($(BIN)/python -P training/torch_builds.py) && $(PIP) $$torch
+	torch=$$($(BIN)/python -P training/devices/torch_builds.py) && $(PIP) $$torch
 	$(BIN)/python scripts/requirements.py dev > $(VENV)/requirements.txt
 	$(PIP) --no-warn-conflicts -c constraints.txt -r $(VENV)/requirements.txt
 	$(PIP) --no-deps -c constraints.txt libp2p -e .
-	$(BIN)/python -m compileall -qq -j 0 -x '/(tests?|SelfTest|_internal|transformers/models)/' $(VENV)/lib cli gossip netsim node p2p training || true
+	$(BIN)/python -m compileall -qq -j 0 -x '/(tests?|SelfTest|_internal|transformers/models)/' $(VENV)/lib gossamer/common cli gossip netsim node p2p training || true
 	touch $@

@@ -7,35 +7,26 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from benchmarks import (
-    codecs,
-    dashboard,
-    global_merge,
-    merge_with_a_death,
-    mixing_kernel,
-    one_byte_cost,
-    overlap,
-    private_swarm,
-    record_traffic,
-    shard_transfer,
-    simulation,
-    training_under_load,
-)
 from benchmarks.harness import Figure
+from benchmarks.merge import codecs, duration, failover, mixing_kernel
+from benchmarks.network import blob_transfer, private_swarm
+from benchmarks.one_byte import cost, traffic
+from benchmarks.sim import speed
+from benchmarks.throughput import dashboard, overlap, training_under_load
 
 BENCHMARKS: dict[str, Callable[[], Awaitable[list[Figure]]]] = {
-    "shard-transfer": shard_transfer.measure,
+    "shard-transfer": blob_transfer.measure,
     "training-under-load": training_under_load.measure,
     "mixing-kernel": mixing_kernel.measure,
     "codecs": codecs.measure,
     "dashboard": dashboard.measure,
-    "global-merge": global_merge.measure,
-    "merge-with-a-death": merge_with_a_death.measure,
+    "global-merge": duration.measure,
+    "merge-with-a-death": failover.measure,
     "overlap": overlap.measure,
     "private-swarm": private_swarm.measure,
-    "one-byte-cost": one_byte_cost.measure,
-    "record-traffic": record_traffic.measure,
-    "simulation": simulation.measure,
+    "one-byte-cost": cost.measure,
+    "record-traffic": traffic.measure,
+    "simulation": speed.measure,
 }
 
 

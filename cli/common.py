@@ -20,7 +20,7 @@ import msgspec
 import typer
 from rich.console import Console, RenderableType
 
-from gossamer.cli.advice import Place
+from gossamer.cli.views.advice import Place
 
 if TYPE_CHECKING:
     from gossamer.node.home.folder import Home
@@ -122,8 +122,8 @@ class Common:
         timeout_s: float = 30.0,
     ) -> T:
         """Ask the node that runs in this home; one that does not listen yet is waited for."""
-        from gossamer.cli.silent_nodes import naming_who_is_silent, once_started
-        from gossamer.node.daemon.control import call
+        from gossamer.cli.unresponsive import naming_who_is_silent, once_started
+        from gossamer.node.daemon.control.socket import call
 
         socket = self.home.control_socket
         with naming_who_is_silent(self.home):
@@ -137,7 +137,7 @@ class Common:
 
     def working(self, doing: str) -> AbstractContextManager[None]:
         """Show on stderr what the block is ``doing``, if it takes a while; not with ``--quiet`` or ``--json``."""
-        from gossamer.node.daemon.activity import ACTIVITY
+        from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
         def report(text: str, seconds: int) -> None:
             self.err().print(f"{text} ... {seconds} s", markup=False, soft_wrap=True)
@@ -148,7 +148,7 @@ class Common:
 
     def show_log(self) -> None:
         """Show on stderr what is logged while this command does work of its own, such as a download."""
-        from gossamer.node.daemon.logs import set_up_logging
+        from gossamer.node.daemon.monitoring.logs import set_up_logging
         from gossamer.node.home.config import NodeConfig
 
         config = NodeConfig(log_level=self.log_level or "info", log_format="console")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 
-from gossamer.p2p.errors import GossamerError
+from gossamer.common.errors import GossamerError
 
 
 class ExitCode(enum.IntEnum):

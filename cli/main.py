@@ -18,9 +18,9 @@ import msgspec
 import typer
 from rich.console import Console
 
-from gossamer.cli import ask_commands, home_commands, node_commands, swarm_commands, train_commands
-from gossamer.cli.advice import Place
 from gossamer.cli.checks import doctor
+from gossamer.cli.commands import control, node, swarms, train
+from gossamer.cli.commands import home as home_commands
 from gossamer.cli.common import Common, remember_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
 from gossamer.cli.help_flags import RootGroup
@@ -28,8 +28,9 @@ from gossamer.cli.service import commands as service_commands
 from gossamer.cli.sim import commands as sim_commands
 from gossamer.cli.sim import compare as sim_compare
 from gossamer.cli.testnet import commands as testnet
-from gossamer.node.daemon.heap import use_large_pages
-from gossamer.p2p.errors import GossamerError
+from gossamer.cli.views.advice import Place
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.process.heap import use_large_pages
 
 app = typer.Typer(
     name="gossamer",
@@ -42,10 +43,10 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-node_commands.register(app)
-swarm_commands.register(app)
-train_commands.register(app)
-ask_commands.register(app)
+node.register(app)
+swarms.register(app)
+train.register(app)
+control.register(app)
 testnet.register(app)
 sim_commands.register(app)
 sim_compare.register(sim_commands.sim_app)

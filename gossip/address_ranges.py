@@ -1,6 +1,6 @@
 """Whose an address may be, as far as it tells: what one operator gets many of counts as one.
 
-Owns what a range is for an address that can be dialled (for an IP address it is ``p2p.crowding``'s), and the choice of
+Owns what a range is for an address that can be dialled (for an IP address it is ``p2p.eviction``'s), and the choice of
 few out of many that are in different ones. Also says from where an address can be dialled. Pure functions.
 """
 
@@ -11,8 +11,8 @@ import ipaddress
 from collections.abc import Iterable, Sequence
 from typing import Literal, get_args
 
-from gossamer.p2p.crowding import LOCAL, RANGES_REMEMBERED, range_of_host
-from gossamer.p2p.libp2p.circuits import split_circuit
+from gossamer.p2p.eviction import LOCAL, RANGES_REMEMBERED, range_of_host
+from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId
 
 NAMES = "names"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from gossamer.p2p.buffers import Data
+from gossamer.common.buffers import Data
 
 Parts = Callable[[], Awaitable[Data]]
 """Gives the next part of a file, which is good until the one after is asked for; no bytes at the end."""

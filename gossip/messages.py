@@ -1,9 +1,9 @@
 """What all messages have in common: their base, and the fields that several of them have.
 
 Each protocol has its messages in a module of its own, in the folder of the code that speaks it. A struct's bytes are
-its canonical CBOR (``p2p.codec``); bounds written there are checked while decoding, so code that holds a message holds
-one within its bounds. Meaning (signatures, freshness, quorum) is checked by the parts that use the messages.
-``docs/PROTOCOL.md`` has a table of all, which ``node.protocol_table`` makes.
+its canonical CBOR (``common.cbor``); bounds written there are checked while decoding, so code that holds a message
+holds one within its bounds. Meaning (signatures, freshness, quorum) is checked by the parts that use the messages.
+``docs/PROTOCOL.md`` has a table of all, which ``eference.protocol`` makes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gossamer.p2p.codec import WireMessage
+from gossamer.common.cbor import WireMessage
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """A BLAKE3-256 digest."""

@@ -15,7 +15,7 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from gossamer.p2p.errors import GossamerError
+from gossamer.common.errors import GossamerError
 
 FORMAT = 1
 """Version of the file's form; a reader refuses another one."""

@@ -1,7 +1,8 @@
 """What a simulation is: the swarm, its network, its machines, what goes wrong, and what must hold. Values only.
 
-Owns the schema of a scenario. A scenario and a seed decide everything that happens (``netsim.determinism``); nothing
-here runs. Reading files, names and ``--set`` is ``netsim.registry``'s, drawing from ranges ``netsim.draw``'s.
+Owns the schema of a scenario. A scenario and a seed decide everything that happens (``netsim.world.determinism``);
+nothing here runs. Reading files, names and ``--set`` is ``netsim.plan.registry``'s, drawing from ranges
+``netsim.plan.draw``'s.
 
 A ``Range`` is one number, or ``[low, high]`` to draw from per machine, pair or seed. It is a list with bounds and no
 pair of fixed length: msgspec 0.22 crashes on a union of that with a number.
@@ -14,8 +15,8 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.spec_sections import Init, OuterSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import Init, OuterSpec
 
 FORMAT = 1
 """Version of the schema; results carry it too."""
@@ -198,7 +199,7 @@ class Join(_Fault, frozen=True, kw_only=True, tag="join"):
 
 
 class Attack(_Fault, frozen=True, kw_only=True, tag="attack"):
-    """A hostile member of ``netsim.attackers`` for ``for_s``."""
+    """A hostile member of ``netsim.world.attackers`` for ``for_s``."""
 
     attacker: str
 
@@ -299,7 +300,7 @@ class Scenario(_Section, frozen=True, kw_only=True):
     """If set, merges and inner steps of the run are made to fit a merge this often at slowness 1."""
     sample_every_s: Annotated[float, Meta(gt=0, le=1e6)] = 5.0
     topology: str = "full"
-    """Who may mix with whom (``netsim.topology``)."""
+    """Who may mix with whom (``netsim.world.topology``)."""
     run: RunSpec
     outers: Annotated[tuple[OuterSpec, ...], Meta(max_length=16)] = ()
     """Outer steps of which each seed draws one for the run; none: the run's own."""

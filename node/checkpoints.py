@@ -18,8 +18,8 @@ from dataclasses import dataclass
 import structlog
 from blake3 import blake3
 
+from gossamer.common.buffers import Data
 from gossamer.gossip.disk import Disk
-from gossamer.p2p.buffers import Data
 
 FOLDER = "checkpoints"
 GENERATIONS = 2

@@ -15,34 +15,34 @@ from functools import partial
 
 import trio
 
+from gossamer.common.errors import GossamerError
+from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import best_for_strangers, scope_of
 from gossamer.gossip.discovery.address_book import AddressBook, parse_peer_address, without_foreign_relays
 from gossamer.gossip.discovery.advert_table import ADVERT_S
 from gossamer.gossip.discovery.adverts import AdvertExchange
-from gossamer.gossip.discovery.dht import Dht
-from gossamer.gossip.discovery.dht_search import SEEDS_MAX, DhtSearch
-from gossamer.gossip.discovery.dht_table import KEY_BYTES, run_key
-from gossamer.gossip.discovery.links import Links
+from gossamer.gossip.discovery.connection_manager import Links
+from gossamer.gossip.discovery.dht.client import SEEDS_MAX, DhtSearch
+from gossamer.gossip.discovery.dht.routing_table import KEY_BYTES, run_key
+from gossamer.gossip.discovery.dht.service import Dht
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.discovery.reachability import Reachability
-from gossamer.gossip.discovery.visits import GUESTS_MAX
+from gossamer.gossip.discovery.transient_connections import GUESTS_MAX
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.ledger import PeerLedger
+from gossamer.gossip.membership.anti_entropy import AntiEntropy
+from gossamer.gossip.membership.duplicate_key import KeyUse
+from gossamer.gossip.membership.members import MemberTable
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import Message
-from gossamer.gossip.notices.anti_entropy import AntiEntropy
-from gossamer.gossip.notices.key_use import KeyUse
-from gossamer.gossip.notices.members import MemberTable
-from gossamer.gossip.notices.messages import Heartbeat
-from gossamer.gossip.notices.notice_table import NoticeTable
-from gossamer.gossip.swarm import Swarm
+from gossamer.gossip.reputation import PeerLedger
 from gossamer.node.runtime import ContactOptions
-from gossamer.p2p.advert import ADDRESSES_MAX, Advert, Claim, sign_advert
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.identity import Signer
-from gossamer.p2p.libp2p.circuits import split_circuit
-from gossamer.p2p.limits import Limits
+from gossamer.p2p.identity.advert import ADDRESSES_MAX, Advert, Claim, sign_advert
+from gossamer.p2p.identity.keys import Signer
+from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerRecord, PeerUp, Transport
-from gossamer.training.run_spec import RunSpec, canonical_bytes, run_id
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 
 OUT_OF_REACH_S = 30.0
 """Without a connection to any member that is up, though they are heard of."""
@@ -118,7 +118,7 @@ class Contact(abc.ABC):
         self._in_touch_s = self.began_s
         """When a member was last connected or came or went."""
         self.bytes_sent_today = 0
-        """Since 00:00 UTC, by this and earlier processes; ``node.daemon.day_budget`` counts."""
+        """Since 00:00 UTC, by this and earlier processes; ``node.daemon.network.daily_budget`` counts."""
         self.bytes_received_today = 0
 
     @abc.abstractmethod

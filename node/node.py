@@ -19,22 +19,22 @@ import structlog
 import trio
 from torch import Tensor
 
+from gossamer.common.rate_limiter import Pacer
+from gossamer.gossip.blobs.fetcher import ShardFetcher
+from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.blobs.store import ShardStore
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.ledger import PeerLedger
-from gossamer.gossip.notices.members import HEARTBEAT_S_MIN, heartbeat_interval_s
-from gossamer.gossip.notices.messages import Heartbeat
+from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, heartbeat_interval_s
+from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.progress import Progress
-from gossamer.gossip.shards.fetcher import ShardFetcher
-from gossamer.gossip.shards.server import ShardServer
-from gossamer.gossip.shards.store import ShardStore
+from gossamer.gossip.reputation import PeerLedger
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.contact import Contact
-from gossamer.node.life import NodeState
-from gossamer.node.loss_watch import SMOOTHING_STEPS, LossWatch
+from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossWatch
+from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.p2p.pacer import Pacer
 from gossamer.p2p.transport import PeerId, Transport
-from gossamer.training.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec
 
 log = structlog.get_logger()
 

@@ -15,12 +15,12 @@ from collections.abc import Callable
 import trio
 
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.notices.messages import Heartbeat
+from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.node.contact import Contact
 from gossamer.node.runtime import ContactOptions
-from gossamer.p2p.identity import Signer
+from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId, Transport
-from gossamer.training.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec
 
 
 class Rendezvous(Contact):

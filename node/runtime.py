@@ -6,13 +6,13 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
+from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.node.compute import Compute
 from gossamer.node.costs import Costs
 from gossamer.node.home.config import Measured
-from gossamer.p2p.identity import Signer
-from gossamer.p2p.limits import Limits
-from gossamer.p2p.swarm_key import SwarmKey
+from gossamer.p2p.identity.keys import Signer
+from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport
 
 

@@ -21,11 +21,11 @@ from collections.abc import Callable
 
 import trio
 
-from gossamer.p2p.buffers import Data
-from gossamer.p2p.errors import MalformedMessage, ProtocolUnsupported
+from gossamer.common.buffers import Data
+from gossamer.common.errors import MalformedMessage, ProtocolUnsupported
+from gossamer.common.idle_timeout import renew
 from gossamer.p2p.exclusive import Exclusive
 from gossamer.p2p.frame_sink import FrameSink
-from gossamer.p2p.patience import renew
 
 FRAME_PAYLOAD_BYTES = 65_507
 """Payload bytes of a full frame: with the 12-byte yamux header it fills one Noise message exactly (65,519)."""

@@ -1,7 +1,7 @@
 """The only door to other machines: the Transport interface and the value types that pass through it.
 
 Owns no behaviour. Two implementations exist, ``p2p.libp2p.transport`` (real sockets) and
-``netsim.network`` (virtual time); ``tests/conformance`` holds both to the same contract.
+``netsim.world.network`` (virtual time); ``tests/conformance`` holds both to the same contract.
 
 The contract, beyond the types:
 

@@ -20,7 +20,7 @@ from setuptools.build_meta import *  # noqa: F403 - the other hooks are its own
 FILE = "gossamer-old-units.pth"
 LINE = (
     b'import sys; ["-m", "cli"] in (sys.orig_argv[1:3], sys.orig_argv[2:4])'
-    b' and __import__("gossamer.cli.old_units")\n'
+    b' and __import__("gossamer.cli.legacy_entry")\n'
 )
 Settings = Mapping[str, Any] | None
 

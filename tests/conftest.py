@@ -15,9 +15,9 @@ import structlog
 from hypothesis import HealthCheck, settings
 from structlog.testing import capture_logs
 
-from gossamer.netsim.determinism import SimClock, deterministic_scheduling
-from gossamer.netsim.sharing import notices_worked_out_once, own_encodings_known
-from gossamer.node.daemon.activity import ACTIVITY
+from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
+from gossamer.netsim.world.shared_work import notices_worked_out_once, own_encodings_known
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
 ALIKE = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
 """Processors with vectors of 512 bits round sums and powers in another way, and a simulated swarm whose weights differ
@@ -38,11 +38,11 @@ PROCESS_TEST_S_MAX = 600
 
 SWARM_HARNESSES = frozenset(
     {
-        "gossamer.netsim.campaign",
-        "gossamer.netsim.runner",
-        "gossamer.netsim.trained_swarm",
-        "gossamer.netsim.world",
-        "tests.gossip.merge_world",
+        "gossamer.netsim.run.campaign",
+        "gossamer.netsim.run.runner",
+        "gossamer.netsim.run.trained_swarm",
+        "gossamer.netsim.world.world",
+        "tests.gossip.merge.world",
         "tests.netsim.checked_world",
         "tests.netsim.small_world",
         "tests.node.dht_world",
@@ -53,9 +53,9 @@ SIMULATING = (
     "benchmarks",
     "sim",
     "netsim/research",
-    "netsim/test_plots.py",
-    "netsim/test_one_byte_returns.py",
-    "cli/test_sim_commands.py",
+    "netsim/report/test_plots.py",
+    "netsim/one_byte/test_restarts.py",
+    "cli/sim/test_commands.py",
 )
 """So do these folders and files, which reach the simulator in other ways."""
 

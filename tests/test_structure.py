@@ -9,12 +9,16 @@ import networkx as nx
 import pytest
 
 ROOT = Path(__file__).parents[1]
-PACKAGES = ("cli", "netsim", "node", "gossip", "training", "p2p")
+PACKAGES = ("cli", "netsim", "node", "gossip", "training", "p2p", "gossamer/common")
 PARAMETERS_MAX = 8
 
 
 def named(file: Path) -> str:
-    return ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+    return (
+        ".".join(file.relative_to(ROOT).with_suffix("").parts)
+        .removesuffix(".__init__")
+        .removeprefix("gossamer.")
+    )
 
 
 @pytest.fixture(scope="module")

@@ -41,7 +41,7 @@ async def check_accelerator(subject: Subject) -> Sequence[Finding]:
     device = subject.config.device
     with trio.move_on_after(TEST_S_MAX):
         done = await trio.run_process(
-            [sys.executable, "-P", "-m", "gossamer.training.self_test", device],
+            [sys.executable, "-P", "-m", "gossamer.training.inner.self_test", device],
             capture_stdout=True,
             capture_stderr=True,
             check=False,

@@ -19,10 +19,10 @@ from typing import Any
 import msgspec
 
 from gossamer.cli.checks.finding import Finding, Subject
+from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
 from gossamer.node.status import NodeStatus
-from gossamer.p2p.errors import GossamerError
 
 LOG_BYTES_MAX = 256 << 10
 """The end of each log file."""

@@ -17,13 +17,13 @@ from rich.markup import escape
 
 from gossamer.cli.common import Common, command
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.invites import given_invite
-from gossamer.p2p.errors import SwarmKeyError
+from gossamer.cli.inputs.invites import given_invite
+from gossamer.common.errors import SwarmKeyError
 
 if TYPE_CHECKING:
     from gossamer.cli.checks.finding import Finding, Subject
     from gossamer.node.home.folder import Home
-    from gossamer.p2p.swarm_key import SwarmKey
+    from gossamer.p2p.identity.swarm_key import SwarmKey
 
 STYLES = {"ok": "green", "warn": "yellow", "fail": "bold red", "skip": "dim"}
 
@@ -103,7 +103,7 @@ def _subject(common: Common, invite: str | None, bootstrap: Sequence[str]) -> Su
 
 
 def _key_of(home: Home, run: bytes | None) -> SwarmKey | None:
-    from gossamer.p2p.swarm_key import SwarmKey
+    from gossamer.p2p.identity.swarm_key import SwarmKey
 
     try:
         return None if run is None else SwarmKey.load(home.swarm_key_file(run))

@@ -12,10 +12,10 @@ from typing import Literal
 import msgspec
 import trio
 
+from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import SwarmKey
 
 CHECK_S_MAX = 90.0
 """Importing torch on a slow disk, and waking an accelerator, take most of it."""

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gossamer.cli.checks.finding import Finding, Subject, failure
+from gossamer.common.errors import AddressError
+from gossamer.common.fsync import sync
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.node.home.config import ConfigError, format_bytes
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import cure_for
-from gossamer.p2p.durable import sync
-from gossamer.p2p.errors import AddressError
-from gossamer.p2p.limits import DEFAULT_LIMITS
 
 FREE_BYTES_MIN = 256 << 20
 FREE_BYTES_WANTED = 2 << 30
@@ -29,8 +29,8 @@ SYNC_S_WANTED = 0.25
 
 def check_key(subject: Subject) -> Sequence[Finding]:
     """The keys are there, whole, and nobody else's to read."""
-    from gossamer.p2p.identity import Identity
-    from gossamer.p2p.swarm_key import SwarmKey
+    from gossamer.p2p.identity.keys import Identity
+    from gossamer.p2p.identity.swarm_key import SwarmKey
 
     file = subject.home.identity_file
     peer = Identity.load(file).peer

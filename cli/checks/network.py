@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from gossamer.cli.checks.finding import Finding, Subject, failure
-from gossamer.p2p.errors import (
+from gossamer.common.errors import (
     GossamerError,
     IdentityError,
     NotAllowed,
@@ -24,13 +24,13 @@ from gossamer.p2p.errors import (
     PortInUse,
     SwarmKeyError,
 )
-from gossamer.p2p.limits import DEFAULT_LIMITS
-from gossamer.p2p.swarm_key import SwarmKey
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 
 if TYPE_CHECKING:
     from gossamer.gossip.address_ranges import Scope
-    from gossamer.gossip.notices.messages import Notice
+    from gossamer.gossip.membership.messages import Notice
 
 PEERS_DIALLED = 8
 NOTICES_ASKED = 64
@@ -51,7 +51,7 @@ async def check_port(subject: Subject) -> Sequence[Finding]:
 
 
 async def _check_listening(subject: Subject, address: str) -> Finding:
-    from gossamer.p2p.identity import Identity
+    from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
     try:
@@ -65,7 +65,7 @@ async def _check_listening(subject: Subject, address: str) -> Finding:
 
 async def _is_our_own(subject: Subject, address: str) -> bool:
     """Whether who listens there proves this home's key."""
-    from gossamer.p2p.identity import Identity
+    from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
     try:
@@ -101,8 +101,8 @@ async def check_addresses(subject: Subject) -> Sequence[Finding]:
 
 async def _addresses_of_running_node(subject: Subject) -> tuple[Sequence[str], Scope | None]:
     """Its best address and who can dial it. Unlike the settings, it knows about its router and its relays."""
-    from gossamer.node.daemon.control import MakeInvite, ask
-    from gossamer.p2p.invite import Invite
+    from gossamer.node.daemon.control.socket import MakeInvite, ask
+    from gossamer.p2p.identity.invite import Invite
 
     try:
         answer: dict[str, Any] = await ask(
@@ -116,7 +116,7 @@ async def _addresses_of_running_node(subject: Subject) -> tuple[Sequence[str], S
 
 async def _addresses_of_interfaces(listen: Sequence[str]) -> Sequence[str]:
     """What a node that listens there would tell others; found on other ports, as these may be taken."""
-    from gossamer.p2p.identity import Identity
+    from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
     found: list[str] = []
@@ -129,7 +129,7 @@ async def _addresses_of_interfaces(listen: Sequence[str]) -> Sequence[str]:
 
 def _sockets(listen: Sequence[str]) -> list[str]:
     """Without the ways through relays."""
-    from gossamer.p2p.libp2p.circuits import split_circuit
+    from gossamer.p2p.libp2p.relay.client import split_circuit
 
     return [address for address in listen if split_circuit(address) is None]
 
@@ -181,7 +181,7 @@ class _Answers:
 
 async def check_peers(subject: Subject) -> Sequence[Finding]:
     """Whether those that this node would start from answer, prove their ids and follow the run; and their clocks."""
-    from gossamer.p2p.identity import Identity
+    from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
     try:
@@ -231,7 +231,7 @@ async def check_key_use(subject: Subject) -> Sequence[Finding]:
 async def _is_spoken_for(subject: Subject) -> bool:
     """What a node has said before it was killed is passed on for an hour. So only a word counts that is newer than what
     was known some time after the first look."""
-    from gossamer.p2p.identity import Identity
+    from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
     try:
@@ -257,8 +257,8 @@ async def _is_spoken_for(subject: Subject) -> bool:
 
 
 def _is_goodbye(notice: Notice) -> bool:
-    from gossamer.gossip.notices.messages import Heartbeat
-    from gossamer.p2p.codec import decode
+    from gossamer.common.cbor import decode
+    from gossamer.gossip.membership.messages import Heartbeat
 
     return decode(notice.body, Heartbeat, bytes_max=DIAL_LIMITS.notice_bytes_max).leaving
 
@@ -281,10 +281,10 @@ async def _known_peers(subject: Subject) -> list[PeerRecord]:
 
 async def _ask(transport: Transport, record: PeerRecord, run: bytes | None, answers: _Answers) -> None:
     """Dial, have the peer prove its id, ask for the run's spec, and for what members say of themselves."""
-    from gossamer.gossip.discovery.first_questions import fetch_spec
+    from gossamer.gossip.discovery.join_queries import fetch_spec
     from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, WantPeers
-    from gossamer.gossip.notices.messages import Notices
-    from gossamer.p2p.rpc import call
+    from gossamer.gossip.membership.messages import Notices
+    from gossamer.p2p.streams.rpc import call
 
     timeout_s = DIAL_LIMITS.call_timeout_s
     try:
@@ -303,11 +303,11 @@ async def _ask(transport: Transport, record: PeerRecord, run: bytes | None, answ
 
 def _signed(run: bytes, packed: Sequence[bytes]) -> list[Notice]:
     """Those whose signatures hold."""
-    from gossamer.gossip.notices.envelopes import Verdict
-    from gossamer.gossip.notices.messages import Notice
-    from gossamer.gossip.notices.notice_table import NoticeTable
-    from gossamer.p2p.codec import decode
-    from gossamer.p2p.identity import Identity
+    from gossamer.common.cbor import decode
+    from gossamer.gossip.membership.envelopes import Verdict
+    from gossamer.gossip.membership.messages import Notice
+    from gossamer.gossip.membership.register_table import NoticeTable
+    from gossamer.p2p.identity.keys import Identity
 
     table = NoticeTable(signer=Identity.generate(), run=run, incarnation=1, limits=DIAL_LIMITS)
     now_s = trio.current_time()

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from gossamer.cli.checks.finding import Finding, Subject
 from gossamer.cli.checks.software import DISTRIBUTION, installed_version
-from gossamer.cli.silent_nodes import naming_who_is_silent
-from gossamer.cli.views import reach_text
-from gossamer.node.daemon.control import NoDaemon, ask
+from gossamer.cli.unresponsive import naming_who_is_silent
+from gossamer.cli.views.status import reach_text
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import NoDaemon, ask
 from gossamer.node.status import NodeStatus
-from gossamer.p2p.errors import GossamerError
 
 ANSWER_S_MAX = 10.0
 

@@ -21,9 +21,9 @@ import typer
 from rich.markup import escape
 
 import gossamer
+from gossamer.cli.commands.node_options import BootstrapOnly
 from gossamer.cli.common import Common, command
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.node_options import BootstrapOnly
 from gossamer.cli.service.home import ServiceError, check_startable, name_of, own_program, sudo, typed
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, Unit
 
@@ -313,7 +313,7 @@ def _home_at(unit: Unit) -> Home:
 
 
 def _is_running(home: Home) -> bool:
-    from gossamer.node.daemon.control import NoDaemon, call
+    from gossamer.node.daemon.control.socket import NoDaemon, call
 
     try:
         call(home.control_socket, "status")

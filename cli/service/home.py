@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gossamer.cli.service.unit import Unit
-from gossamer.p2p.errors import GossamerError
+from gossamer.common.errors import GossamerError
 
 if TYPE_CHECKING:
     from gossamer.node.home.folder import Home
@@ -29,8 +29,8 @@ class ServiceError(GossamerError):
 
 def check_startable(home: Home, unit: Unit) -> None:
     """A unit that fails at every start is no use to anybody."""
-    from gossamer.p2p.errors import IdentityError
-    from gossamer.p2p.identity import Identity
+    from gossamer.common.errors import IdentityError
+    from gossamer.p2p.identity.keys import Identity
 
     if not home.identity_file.exists():
         raise IdentityError(
@@ -54,7 +54,7 @@ def _check_data(home: Home, unit: Unit) -> None:
     """Where a node's own data are may have been typed for one life of it alone."""
     from gossamer.node.home.config_file import load_config
     from gossamer.node.model.past_runs import past_run
-    from gossamer.training.spec_sections import StdlibDataSpec
+    from gossamer.training.spec.sections import StdlibDataSpec
 
     past = past_run(home, home.remembered_run())
     if past is None or isinstance(past.spec.data, StdlibDataSpec):

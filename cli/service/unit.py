@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.p2p.errors import GossamerError
+from gossamer.common.errors import GossamerError
 
 MARK = "# Written by gossamer service install"
 BOOTSTRAP_ONLY = "--bootstrap-only"

@@ -1,8 +1,8 @@
 """``gossamer sim``: simulations of whole swarms in virtual time, run, replayed, drawn and listed.
 
-Owns the command lines and what a scenario becomes under their options. Running is ``netsim.campaign``'s, judging
-``netsim.runner``'s, and what people see of both ``cli.sim.views``'s. The simulator is imported when a command needs it,
-torch only where one seed is replayed.
+Owns the command lines and what a scenario becomes under their options. Running is ``netsim.run.campaign``'s, judging
+``netsim.run.runner``'s, and what people see of both ``cli.sim.views``'s. The simulator is imported when a command
+needs it, torch only where one seed is replayed.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ import msgspec
 import typer
 
 from gossamer.cli.common import Common, command
-from gossamer.cli.durations import parse_duration_s
-from gossamer.p2p.errors import GossamerError
+from gossamer.cli.inputs.durations import parse_duration_s
+from gossamer.common.errors import GossamerError
 
 if TYPE_CHECKING:
-    from gossamer.netsim.campaign import Job, Runner
     from gossamer.netsim.results import SeedResult
+    from gossamer.netsim.run.campaign import Job, Runner
     from gossamer.netsim.scenario import Scenario
 
 SEEDS_MAX = 1_000_000
-RUNNER = "gossamer.netsim.runner"
+RUNNER = "gossamer.netsim.run.runner"
 
 sim_app = typer.Typer(
     help="Whole swarms in virtual time, with faults, on this machine.", no_args_is_help=True
@@ -74,7 +74,7 @@ class Asked:
 
     def changed(self, scenario: Scenario) -> Scenario:
         """``scenario`` with all the changes; the small form comes first."""
-        from gossamer.netsim.registry import parse_changes, small_form, with_changes
+        from gossamer.netsim.plan.registry import parse_changes, small_form, with_changes
 
         if self.small and scenario.experiment is None:
             raise typer.BadParameter(f"{scenario.name} is no experiment, so it has no small form")
@@ -124,10 +124,10 @@ def run(
     """Run a scenario with one seed or many, and check everything that must hold."""
     from gossamer.cli.sim.progress_view import progress_view
     from gossamer.cli.sim.views import figures_view, seeds_view
-    from gossamer.netsim.campaign import run_campaign
-    from gossamer.netsim.feasible import check_scenario
-    from gossamer.netsim.registry import load_scenario, scenario_as_toml
+    from gossamer.netsim.plan.registry import load_scenario, scenario_as_toml
+    from gossamer.netsim.plan.validation import check_scenario
     from gossamer.netsim.results import encode_line, header_for
+    from gossamer.netsim.run.campaign import run_campaign
 
     asked = Asked(scenario, nodes, duration, settings or [], small)
     base = load_scenario(scenario)
@@ -197,8 +197,8 @@ def replay(
 ) -> None:
     """Run one seed again, exactly as it was: what happened when, and the swarm as it was then."""
     from gossamer.cli.sim.views import Timeline, failures_text, state_view
-    from gossamer.netsim.feasible import check_scenario
-    from gossamer.netsim.registry import load_scenario, parse_scenario, variant_of
+    from gossamer.netsim.plan.registry import load_scenario, parse_scenario, variant_of
+    from gossamer.netsim.plan.validation import check_scenario
     from gossamer.netsim.results import read_header
 
     if (scenario is None) == (results is None):
@@ -248,7 +248,7 @@ def plot(
     ] = None,
 ) -> None:
     """Draw results: loss, bytes, dispersion and membership over time, and the faults below them."""
-    from gossamer.netsim.plots import plot_results
+    from gossamer.netsim.report.plots import plot_results
 
     out = results.with_suffix(".png") if out is None else out
     plot_results(results, out)
@@ -259,7 +259,7 @@ def plot(
 def ls(common: Common) -> None:
     """The scenarios that come with gossamer."""
     from gossamer.cli.sim.views import scenarios_table
-    from gossamer.netsim.registry import builtin_names, load_scenario
+    from gossamer.netsim.plan.registry import builtin_names, load_scenario
 
     scenarios = [load_scenario(name) for name in builtin_names()]
     rows = [
@@ -309,8 +309,8 @@ def _scenario_in(results: Path) -> str | None:
 
 def _jobs(scenario: Scenario, seeds: Sequence[int], trace: Path | None) -> list[Job]:
     """One for each seed of each variant, variant by variant."""
-    from gossamer.netsim.campaign import Job
-    from gossamer.netsim.registry import variant_of
+    from gossamer.netsim.plan.registry import variant_of
+    from gossamer.netsim.run.campaign import Job
 
     names = [variant.name for variant in scenario.experiment.variants] if scenario.experiment else [""]
     forms = {name: variant_of(scenario, name) for name in names}
@@ -326,7 +326,7 @@ def _jobs(scenario: Scenario, seeds: Sequence[int], trace: Path | None) -> list[
 
 def _processes(jobs: Sequence[Job], wanted: int | None) -> int:
     """As many as were asked for, if they fit into memory; else as many as there are cores, or as fit."""
-    from gossamer.netsim.feasible import check_memory, processes_that_fit
+    from gossamer.netsim.plan.validation import check_memory, processes_that_fit
 
     forms = [job.scenario for job in {job.variant: job for job in jobs}.values()]
     if wanted is None:

@@ -1,6 +1,6 @@
 """``gossamer sim compare``: runs beside each other on a model and data of one's own, and the schedule that suits them.
 
-Owns the command line, its progress bar and its table. Training is ``netsim.comparison``'s.
+Owns the command line, its progress bar and its table. Training is ``netsim.run.comparison``'s.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from gossamer.cli.common import Common, command, named_path
-from gossamer.cli.views import duration
+from gossamer.cli.views.status import duration
 
 if TYPE_CHECKING:
-    from gossamer.netsim.comparison import Compared, Comparison
-    from gossamer.training.run_spec import RunSpec
+    from gossamer.netsim.run.comparison import Compared, Comparison
+    from gossamer.training.spec.run_spec import RunSpec
 
 LATENCY_S = 0.03
 """Of a home line."""
@@ -63,11 +63,11 @@ def compare(
     ] = None,
 ) -> None:
     """Train runs on your own data as a swarm would, and say which schedule suits your lines."""
-    from gossamer.netsim.comparison import MEETING_S, Comparison, Place, recommended, runs_of
-    from gossamer.netsim.trained_swarm import Line
-    from gossamer.training.data import DataPlace
-    from gossamer.training.run_spec import load_run_spec
-    from gossamer.training.spec_models import HuggingFaceSpec
+    from gossamer.netsim.run.comparison import MEETING_S, Comparison, Place, recommended, runs_of
+    from gossamer.netsim.run.trained_swarm import Line
+    from gossamer.training.data.corpus import DataPlace
+    from gossamer.training.spec.models import HuggingFaceSpec
+    from gossamer.training.spec.run_spec import load_run_spec
 
     specs = {file.stem: load_run_spec(file) for file in runs}
     if base is not None and not isinstance(next(iter(specs.values())).model, HuggingFaceSpec):
@@ -108,7 +108,7 @@ def _trained(
     common: Common, comparison: Comparison, runs: Mapping[str, RunSpec], nodes: int
 ) -> list[Compared]:
     """One node alone, then a swarm for each of ``runs``, with a bar."""
-    from gossamer.netsim.product_errors import errors_told
+    from gossamer.netsim.world.node_errors import errors_told
 
     first = next(iter(runs.values()))
     bar = Progress(
@@ -140,7 +140,7 @@ def _trained(
 
 def _check(spec: RunSpec, first: RunSpec) -> None:
     """Losses compare where model and data are the same."""
-    from gossamer.training.spec_sections import OneByteSpec
+    from gossamer.training.spec.sections import OneByteSpec
 
     if isinstance(spec.one_byte, OneByteSpec):
         raise typer.BadParameter(f"{spec.name} is in one-byte mode, which has no merges to schedule")

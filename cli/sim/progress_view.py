@@ -10,9 +10,9 @@ from typing import Protocol
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
-from gossamer.cli.views import duration
-from gossamer.netsim.campaign import Job
+from gossamer.cli.views.status import duration
 from gossamer.netsim.results import SeedResult
+from gossamer.netsim.run.campaign import Job
 
 LINES_EVERY_S = 5.0
 
@@ -21,7 +21,8 @@ LINES_EVERY_S = 5.0
 
 
 class ProgressView(Protocol):
-    """Shows how a campaign gets on; a context manager around the time it may draw. Is a ``netsim.campaign.View``."""
+    """Shows how a campaign gets on; a context manager around the time it may draw. Is a
+    ``netsim.run.campaign.View``."""
 
     def __enter__(self) -> ProgressView: ...
 

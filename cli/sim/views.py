@@ -18,7 +18,7 @@ from rich.text import Text
 
 from gossamer.cli.common import Common
 from gossamer.cli.sim.progress_view import seed_text
-from gossamer.cli.views import duration
+from gossamer.cli.views.status import duration
 from gossamer.netsim.experiments import Verdict
 from gossamer.netsim.results import METRICS, Event, Sample, SeedResult, encode_line
 from gossamer.netsim.scenario import ExpectSpec, Scenario

@@ -19,17 +19,17 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from gossamer.cli.advice import TESTNET_FOLDER, Place, shown_from_here
+from gossamer.cli.commands.node import based_on
 from gossamer.cli.common import Common, command, named_path
-from gossamer.cli.node_commands import based_on
-from gossamer.cli.own_data import data_for, data_spec, holds_examples, labelled_run, look_at
-from gossamer.cli.views import parameters_text
+from gossamer.cli.inputs.data_files import data_for, data_spec, holds_examples, labelled_run, look_at
+from gossamer.cli.views.advice import TESTNET_FOLDER, Place, shown_from_here
+from gossamer.cli.views.status import parameters_text
+from gossamer.common.errors import GossamerError
 from gossamer.node.status import counted
-from gossamer.p2p.errors import GossamerError
 
 if TYPE_CHECKING:
     from gossamer.node.params import Params
-    from gossamer.training.run_spec import RunSpec
+    from gossamer.training.spec.run_spec import RunSpec
 
 T = TypeVar("T")
 POLL_S = 0.3
@@ -171,7 +171,7 @@ def status(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
 @command(testnet_app, "dashboard")
 def dashboard(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
     """Open a page about all nodes in the browser."""
-    from gossamer.cli.dashboard import show_page
+    from gossamer.cli.commands.dashboard import show_page
 
     answer: dict[str, Any] = _ask(folder, "dashboard")
     show_page(common, answer["url"])
@@ -223,7 +223,7 @@ def down(
     """Stop all nodes, each with a checkpoint and a goodbye."""
     from gossamer.cli.testnet.folder import held, supervisor_home
     from gossamer.cli.testnet.folder import purge as purge_folder
-    from gossamer.node.daemon.control import NoDaemon
+    from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.home.folder import AlreadyRunning
 
     def ended() -> bool:
@@ -254,7 +254,7 @@ def down(
 
 
 def _size(spec: RunSpec) -> str:
-    from gossamer.training.spec_models import HuggingFaceSpec
+    from gossamer.training.spec.models import HuggingFaceSpec
 
     size = parameters_text(spec.model.parameters)
     return f"adapters for {size}" if isinstance(spec.model, HuggingFaceSpec) and spec.model.lora else size
@@ -269,9 +269,9 @@ def _spec(
     data: Path | None = None,
 ) -> RunSpec:
     from gossamer.node.home.config import NodeConfig
-    from gossamer.training.default_run import default_run
-    from gossamer.training.run_spec import check_startable, load_run_spec
-    from gossamer.training.schedules import check_fan_out
+    from gossamer.training.spec.defaults import default_run
+    from gossamer.training.spec.run_spec import check_startable, load_run_spec
+    from gossamer.training.spec.schedules import check_fan_out
 
     if run is None and data is not None and holds_examples(data):
         spec = labelled_run("testnet", data)
@@ -349,7 +349,7 @@ def _pick(common: Common, folder: Path, method: str, number: int, done: str) -> 
 
 def _ask(folder: Path, method: str, params: Params | None = None, *, result_type: type[T] = dict) -> T:  # type: ignore[assignment]
     from gossamer.cli.testnet.folder import supervisor_home
-    from gossamer.node.daemon.control import NoDaemon, call
+    from gossamer.node.daemon.control.socket import NoDaemon, call
 
     try:
         return call(supervisor_home(folder.resolve()).control_socket, method, params, result_type=result_type)

@@ -22,14 +22,14 @@ from pathlib import Path
 
 import msgspec
 
-from gossamer.cli.advice import Place, shown_from_here
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
+from gossamer.cli.views.advice import Place, shown_from_here
+from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import Measured
 from gossamer.node.home.folder import AlreadyRunning, Home
-from gossamer.p2p.errors import GossamerError
-from gossamer.training.run_spec import RunSpec, run_id, spec_as_toml
-from gossamer.training.spec_models import HuggingFaceSpec
-from gossamer.training.spec_sections import MergeSpec, ScheduleSpec
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, run_id, spec_as_toml
+from gossamer.training.spec.sections import MergeSpec, ScheduleSpec
 
 
 class TestnetError(GossamerError):

@@ -17,7 +17,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.views import arrival_text, duration, linked, loss, mix_text, one_line, progress_text
+from gossamer.cli.views.status import arrival_text, duration, linked, loss, mix_text, one_line, progress_text
 from gossamer.node.home.config import format_bytes
 from gossamer.node.status import NodeStatus
 

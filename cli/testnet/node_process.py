@@ -18,14 +18,14 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
-from gossamer.cli.node_commands import prepare_home
+from gossamer.cli.commands.node import prepare_home
 from gossamer.cli.testnet.live_view import NodeRow
-from gossamer.node.daemon.control import ask
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.config import Measured
 from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
 from gossamer.node.status import NodeStatus
-from gossamer.p2p.errors import GossamerError
 
 STATUS_TIMEOUT_S = 10.0
 WORK_S_MAX = 3600.0

@@ -15,9 +15,9 @@ from rich.table import Table
 from rich.text import Text
 
 from gossamer.cli.testnet.live_view import NodeRow
-from gossamer.cli.views import duration, loss, printable
+from gossamer.cli.views.status import duration, loss, printable
+from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
-from gossamer.p2p.errors import GossamerError
 
 
 class WeightsDiffer(GossamerError):

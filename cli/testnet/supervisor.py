@@ -17,21 +17,21 @@ from typing import Any
 import msgspec
 import trio
 
+from gossamer.cli.testnet.dashboard import NodesShown
 from gossamer.cli.testnet.folder import Plan, TestnetError, held, lay_out, place_for_merged, supervisor_home
 from gossamer.cli.testnet.live_view import NodeRow, View
 from gossamer.cli.testnet.node_process import NodeProcess
-from gossamer.cli.testnet.page import NodesShown
-from gossamer.cli.testnet.patience import Patience
 from gossamer.cli.testnet.report import Report, build_report, with_merged_loss
-from gossamer.node.daemon.control import Evaluate, Sample, serve_control
-from gossamer.node.daemon.dashboard.writing import prompt_of
-from gossamer.node.daemon.ending import EndSignals
+from gossamer.cli.testnet.stall_detector import Patience
+from gossamer.common.background import open_service_nursery
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import Evaluate, Sample, serve_control
+from gossamer.node.daemon.dashboard.samples import prompt_of
+from gossamer.node.daemon.process.signals import EndSignals
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.service import open_service_nursery
-from gossamer.training.run_spec import RunSpec, run_id
-from gossamer.training.spec_models import HuggingFaceSpec
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, run_id
 
 WATCH_EVERY_S = 0.5
 STARTUP_S_MAX = 120.0

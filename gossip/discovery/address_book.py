@@ -26,13 +26,13 @@ import msgspec
 import structlog
 from msgspec import Meta
 
+from gossamer.common.errors import AddressError
+from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import most_diverse, range_of
 from gossamer.gossip.disk import Disk
-from gossamer.p2p.errors import AddressError
-from gossamer.p2p.identity import is_peer_id, public_key_of
-from gossamer.p2p.libp2p.circuits import split_circuit
-from gossamer.p2p.libp2p.foreign_keys import id_bytes
-from gossamer.p2p.limits import Limits
+from gossamer.p2p.identity.keys import is_peer_id, public_key_of
+from gossamer.p2p.libp2p.relay.client import split_circuit
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.transport import PeerId, PeerRecord
 
 PATH = "peers.json"

@@ -15,14 +15,14 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 
+from gossamer.common.errors import AddressError
+from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import is_routed, range_of
 from gossamer.gossip.discovery.address_book import parse_peer_address
-from gossamer.gossip.discovery.dht_records import CLOCK_OFF_S
-from gossamer.p2p.advert import Advert, AdvertRefused, read_advert
-from gossamer.p2p.errors import AddressError
-from gossamer.p2p.identity import Signer
-from gossamer.p2p.libp2p.listening import multiaddr_of
-from gossamer.p2p.limits import Limits
+from gossamer.gossip.discovery.dht.provider_records import CLOCK_OFF_S
+from gossamer.p2p.identity.advert import Advert, AdvertRefused, read_advert
+from gossamer.p2p.identity.keys import Signer
+from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 from gossamer.p2p.transport import PeerId
 
 ADVERTS_HELD_MAX = 256

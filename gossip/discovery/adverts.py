@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 import structlog
 import trio
 
+from gossamer.common.errors import MalformedMessage, TransportError
 from gossamer.gossip.discovery.advert_table import ADVERTS_PER_GIVER_MAX, AdvertTable, giver_of
 from gossamer.gossip.discovery.messages import ADVERTS_PROTOCOL, ADVERTS_TOLD_MAX, Adverts, WantAdverts
-from gossamer.gossip.discovery.visits import Visits
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.advert import Advert, AdvertRefused
-from gossamer.p2p.errors import MalformedMessage, TransportError
-from gossamer.p2p.rpc import call
+from gossamer.gossip.discovery.transient_connections import Visits
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.p2p.identity.advert import Advert, AdvertRefused
+from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 
 FIRST_ASK_S = 30.0

@@ -14,8 +14,8 @@ from collections.abc import Callable, Collection, Sequence
 
 from gossamer.gossip.address_ranges import SCOPES, is_routed, scope_of
 from gossamer.gossip.discovery.address_book import without_foreign_relays
-from gossamer.p2p.libp2p.circuits import split_circuit
-from gossamer.p2p.libp2p.listening import host_and_port, multiaddr_of
+from gossamer.p2p.libp2p.relay.client import split_circuit
+from gossamer.p2p.libp2p.tcp.listening import host_and_port, multiaddr_of
 from gossamer.p2p.transport import Transport
 
 REPORTS_MAX = 16

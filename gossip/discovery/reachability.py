@@ -3,7 +3,7 @@
 Owns REACH_PROTOCOL: neighbours are asked to dial back, and asked themselves they dial nobody but the host that the
 question came from. Owns what follows from the answers: which of ``own_addresses`` hold, whether this peer relays for
 others, the reservations at relays where it cannot be dialled itself, and the attempts to replace a relayed connection
-by a direct one. Never decides whom to be connected with (``gossip.discovery.links``).
+by a direct one. Never decides whom to be connected with (``gossip.discovery.connection_manager``).
 
 Only neighbours who see this peer at an address of the internet can tell what the internet can do; on a local network
 alone nobody is asked, and nothing changes. One who lies costs a detour, or a dial that fails, until the next look.
@@ -22,16 +22,16 @@ from typing import Literal
 import structlog
 import trio
 
+from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
 from gossamer.gossip.address_ranges import is_routed, most_diverse
 from gossamer.gossip.discovery.address_book import AddressBook, can_be_dialled
-from gossamer.gossip.discovery.links import Links
+from gossamer.gossip.discovery.connection_manager import Links
 from gossamer.gossip.discovery.messages import REACH_PROTOCOL, DialBack, WantDialBack
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.errors import CallRefused, MalformedMessage, TransportError
-from gossamer.p2p.libp2p.circuits import circuit_address, split_circuit
-from gossamer.p2p.libp2p.listening import multiaddr_of
-from gossamer.p2p.rpc import call
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
+from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
+from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerRecord
 
 ASKED_MAX = 4

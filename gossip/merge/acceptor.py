@@ -9,9 +9,9 @@ record is a good one, and the one accepted before may be given up for it, is jud
 
 from __future__ import annotations
 
+from gossamer.common.errors import CallRefused
 from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, Outbid
 from gossamer.gossip.messages import Hash, Message
-from gossamer.p2p.errors import CallRefused
 
 ATTEMPT_JUMP_MAX = 1 << 20
 """How far a ballot's attempt may be ahead of the last promised: nobody can use up the numbers."""

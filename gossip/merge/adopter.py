@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import trio
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.gossip.merge.all_reduce import MergeWork
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.host import MergeHost
 from gossamer.gossip.merge.member import MergeMember
 from gossamer.gossip.merge.messages import CommittedRecord
-from gossamer.gossip.merge.turns import MergeTurns
-from gossamer.gossip.merge.work import MergeWork
+from gossamer.gossip.merge.proposer_rotation import MergeTurns
 from gossamer.gossip.messages import ShardRef
 from gossamer.gossip.progress import Progress
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.transport import PeerId
 
 ADOPT_RETRY_S = 2.0

@@ -15,6 +15,9 @@ from collections.abc import Awaitable, Callable, Collection
 
 import trio
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord, MergeReply, WantRecord
 from gossamer.gossip.merge.record import (
@@ -26,9 +29,6 @@ from gossamer.gossip.merge.record import (
     outranks,
     record_hash,
 )
-from gossamer.gossip.merge.shape import MergeShape
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.transport import PeerId
 
 SHARDS_NAMED_MAX = 1 << 20

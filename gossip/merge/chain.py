@@ -10,12 +10,12 @@ from __future__ import annotations
 import trio
 from blake3 import blake3
 
+from gossamer.common.cbor import decode, encode
+from gossamer.common.errors import MalformedMessage
+from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.record import Link, genesis_hash, outranks, record_hash
-from gossamer.p2p.codec import decode, encode
-from gossamer.p2p.errors import MalformedMessage
-from gossamer.p2p.limits import Limits
 
 RECORDS = "merges/records"
 DIGEST_BYTES = 32

@@ -15,13 +15,13 @@ from collections.abc import Collection
 import msgspec
 import trio
 
+from gossamer.common.cbor import decode, encode
+from gossamer.common.errors import MalformedMessage
+from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.chain import sealed, unsealed
 from gossamer.gossip.merge.messages import VotingStatus
 from gossamer.gossip.merge.record import Link
-from gossamer.p2p.codec import decode, encode
-from gossamer.p2p.errors import MalformedMessage
-from gossamer.p2p.limits import Limits
 from gossamer.p2p.transport import PeerId
 
 DEPARTURES = "merges/departures"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, PieceResult
 from gossamer.gossip.messages import ShardRef
-from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.transport import PeerId
 
 

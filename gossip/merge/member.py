@@ -14,8 +14,13 @@ from collections.abc import Collection
 
 import trio
 
+from gossamer.common.cbor import decode, encode
+from gossamer.common.errors import CallRefused, GossamerError, MalformedMessage
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, check_attempt, promise
+from gossamer.gossip.merge.all_reduce import MergeWork
+from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.chain import MergeChain, sealed, unsealed
 from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.host import MergeHost, MergerSide
@@ -54,13 +59,8 @@ from gossamer.gossip.merge.record import (
     sign_acknowledgement,
     sign_contribution,
 )
-from gossamer.gossip.merge.shape import MergeRules
-from gossamer.gossip.merge.work import MergeWork
 from gossamer.gossip.messages import Message, Noted
 from gossamer.gossip.progress import Progress
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.codec import decode, encode
-from gossamer.p2p.errors import CallRefused, GossamerError, MalformedMessage
 from gossamer.p2p.transport import PeerId
 
 PROMISE = "merges/promise"

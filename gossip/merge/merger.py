@@ -17,8 +17,12 @@ from functools import partial
 
 import trio
 
+from gossamer.common.errors import CallRefused, GossamerError
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.adopter import Adopter
+from gossamer.gossip.merge.all_reduce import MergeWork
+from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.departures import Departures
@@ -48,19 +52,15 @@ from gossamer.gossip.merge.messages import (
     VotingStatus,
     WrongParent,
 )
-from gossamer.gossip.merge.pace import MergePace
 from gossamer.gossip.merge.proposer import Proposal
+from gossamer.gossip.merge.proposer_rotation import MergeTurns
 from gossamer.gossip.merge.record import can_decide, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
-from gossamer.gossip.merge.shape import MergeRules
 from gossamer.gossip.merge.statistics import MergeStatistics
-from gossamer.gossip.merge.turns import MergeTurns
+from gossamer.gossip.merge.timeouts import MergePace
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
-from gossamer.gossip.merge.work import MergeWork
 from gossamer.gossip.messages import Message, ShardRef
 from gossamer.gossip.progress import Progress
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.errors import CallRefused, GossamerError
 from gossamer.p2p.transport import PeerDown, PeerId
 
 TICK_S = 0.5

@@ -6,8 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from gossamer.common.cbor import Broadcast
 from gossamer.gossip.messages import Count, Hash, Message, Noted, PeerText, ShardRef, Signature
-from gossamer.p2p.codec import Broadcast
 from gossamer.p2p.transport import ProtocolName
 
 MERGE_PROTOCOL = ProtocolName("/gossamer/merge/1")

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 
+from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.effects import (
     Ask,
     Concluded,
@@ -45,7 +46,6 @@ from gossamer.gossip.merge.messages import (
     PrefetchResults,
     SignedContribution,
 )
-from gossamer.gossip.merge.pace import MergePace
 from gossamer.gossip.merge.promises import Promises
 from gossamer.gossip.merge.record import (
     Link,
@@ -59,9 +59,9 @@ from gossamer.gossip.merge.record import (
     record_hash,
     require,
 )
-from gossamer.gossip.merge.shape import MergeRules
 from gossamer.gossip.merge.sums import Sums
-from gossamer.p2p.identity import Signer
+from gossamer.gossip.merge.timeouts import MergePace
+from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 HOLDERS_MAX = 16

@@ -24,6 +24,9 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
+from gossamer.common.cbor import encode
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import (
     Acknowledgement,
     AcknowledgementClaim,
@@ -35,11 +38,8 @@ from gossamer.gossip.merge.messages import (
     RosterEntry,
     SignedContribution,
 )
-from gossamer.gossip.merge.shape import MergeShape
 from gossamer.gossip.messages import ShardRef
-from gossamer.p2p.codec import encode
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.identity import Signer
+from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 ROSTER_MEMORY = 3

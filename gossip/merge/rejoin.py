@@ -16,11 +16,11 @@ from collections.abc import Callable
 
 import trio
 
+from gossamer.common.errors import GossamerError, ProtocolUnsupported
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL, Rejoin, VotingStatus, WrongParent
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.errors import GossamerError, ProtocolUnsupported
 from gossamer.p2p.transport import PeerId
 
 LOOK_S = 0.25

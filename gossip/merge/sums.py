@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import MergeResults, PieceResult, SignedContribution
 from gossamer.gossip.merge.record import Link, owners, require
-from gossamer.gossip.merge.shape import MergeShape
 from gossamer.p2p.transport import PeerId
 
 

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from gossamer.netsim.checkers.base import Checker, Machine, Report, World
 from gossamer.netsim.checkers.bounds import Bounded, Leaks, task_census
-from gossamer.netsim.checkers.conduct import HonestNotBanned
+from gossamer.netsim.checkers.contributions import Pledges
 from gossamer.netsim.checkers.departures import Departures
 from gossamer.netsim.checkers.disks import CheckpointsHold
 from gossamer.netsim.checkers.equal_bits import EqualBits
 from gossamer.netsim.checkers.exact_average import ExactAverage
 from gossamer.netsim.checkers.order import Agreement, Monotonic
-from gossamer.netsim.checkers.pledges import Pledges
 from gossamer.netsim.checkers.rebase import Rebase
+from gossamer.netsim.checkers.reputation import HonestNotBanned
 from gossamer.netsim.checkers.swarm import AgreementAtTheEnd, Membership, Progress
 from gossamer.netsim.checkers.updates import ExactUpdates
 from gossamer.netsim.checkers.weights import Finite, Hashes

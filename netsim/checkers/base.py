@@ -15,13 +15,13 @@ from typing import Any, ClassVar, Protocol
 
 import trio
 
-from gossamer.netsim.disk import SimDisk
-from gossamer.netsim.network import SimNetwork
+from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.network import SimNetwork
 from gossamer.node.node import Node
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.p2p.identity import Signer
+from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
-from gossamer.training.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec
 
 FAILURES_MAX = 20
 """Failures one checker reports of one seed: the first ones say what is wrong."""

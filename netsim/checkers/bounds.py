@@ -13,12 +13,12 @@ from dataclasses import dataclass
 
 import trio
 
-from gossamer.gossip.ledger import PEERS_MAX
-from gossamer.gossip.notices.messages import NOTICE_BODIES
-from gossamer.gossip.shards.outlines import FOLDER
+from gossamer.gossip.blobs.manifests import FOLDER
+from gossamer.gossip.membership.messages import NOTICE_BODIES
+from gossamer.gossip.reputation import PEERS_MAX
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, tasks_under
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.node.weights.kept_results import ACCEPTED_KEPT, MERGES_KEPT_MAX
+from gossamer.node.weights.retention import ACCEPTED_KEPT, MERGES_KEPT_MAX
 
 TASKS_BASE, TASKS_PER_PEER, TASKS_PER_MEMBER = 60, 20, 2
 """Tasks of a process: its own, those that serve and ask each connected peer, those that a merge has for each member."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import trio
 
+from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.chain import RECORDS
 from gossamer.gossip.merge.departures import DEPARTURES
 from gossamer.gossip.merge.member import ABSENT_PERIODS_CONFIRMED, PROMISE
 from gossamer.gossip.merge.record import ROSTER_MEMORY, Link
 from gossamer.gossip.messages import Message
-from gossamer.gossip.notices.messages import Heartbeat
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
 from gossamer.netsim.checkers.order import damaged_under
 from gossamer.node.weights.gossip_node import GossipNode

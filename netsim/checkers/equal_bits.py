@@ -8,7 +8,7 @@ import torch
 from blake3 import blake3
 
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.pledges import RECORDS_KEPT
+from gossamer.netsim.checkers.contributions import RECORDS_KEPT
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
 

@@ -10,11 +10,12 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
 from gossamer.gossip.merge.record import Link, owners
 from gossamer.gossip.messages import ShardRef
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.pledges import (
+from gossamer.netsim.checkers.contributions import (
     LINKS_KEPT,
     RECORDS_KEPT,
     Pledge,
@@ -29,10 +30,9 @@ from gossamer.netsim.checkers.pledges import (
 )
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
-from gossamer.p2p.buffers import Data
-from gossamer.training.outer_state import WholeState, updates_of
-from gossamer.training.pieces import Pieces
-from gossamer.training.schedules import Schedule
+from gossamer.training.outer.partitions import Pieces
+from gossamer.training.outer.state import WholeState, updates_of
+from gossamer.training.spec.schedules import Schedule
 
 
 class ExactAverage(Watcher):

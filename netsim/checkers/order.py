@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 
+from gossamer.gossip.blobs.manifests import FOLDER
+from gossamer.gossip.membership.messages import Heartbeat, Notice
 from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.chain import RECORDS, MergeChain
 from gossamer.gossip.merge.member import PROMISE
 from gossamer.gossip.merge.messages import Ballot, MergeRecord
 from gossamer.gossip.merge.record import Link, electorate
 from gossamer.gossip.messages import Message, ShardRef
-from gossamer.gossip.notices.messages import Heartbeat, Notice
-from gossamer.gossip.shards.outlines import FOLDER
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.node.life import PATH as NODE_STATE
+from gossamer.node.persistent_state import PATH as NODE_STATE
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.node.weights.lasting import WRITTEN_EVERY
+from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.p2p.transport import PeerId
 
 LINKS_KEPT = 32

@@ -9,13 +9,13 @@ import torch
 from gossamer.gossip.merge.messages import Contribution, MergeRecord
 from gossamer.gossip.messages import ShardRef
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.pledges import Pledge, Pledges, pieces_of
+from gossamer.netsim.checkers.contributions import Pledge, Pledges, pieces_of
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_values import Base
 from gossamer.node.weights.merge_values import Pledge as OwnPledge
-from gossamer.training.outer_state import WholeState, updates_of
-from gossamer.training.pieces import Pieces
-from gossamer.training.rebasing import worked_out
+from gossamer.training.outer.partitions import Pieces
+from gossamer.training.outer.rebasing import worked_out
+from gossamer.training.outer.state import WholeState, updates_of
 
 
 class Rebase(Watcher):

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import math
 
+from gossamer.gossip.membership.members import SUSPECT_S_MAX, heartbeat_interval_s
 from gossamer.gossip.merge.record import quorum
-from gossamer.gossip.notices.members import SUSPECT_S_MAX, heartbeat_interval_s
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, is_calm, short
 from gossamer.netsim.checkers.equal_bits import hash_of
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
-from gossamer.training.schedules import Schedule
+from gossamer.training.spec.schedules import Schedule
 
 SETTLED_S = 60.0
 """A swarm has had time to find itself when it was calm for this long; a node, when it has run for this long."""

@@ -15,7 +15,7 @@ import torch
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, PieceResult
 from gossamer.gossip.messages import ShardRef
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.pledges import (
+from gossamer.netsim.checkers.contributions import (
     Pledges,
     Values,
     average,
@@ -27,7 +27,7 @@ from gossamer.netsim.checkers.pledges import (
 )
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
-from gossamer.training.outer_state import updates_of
+from gossamer.training.outer.state import updates_of
 
 NOTHING = np.zeros(1, np.float32)
 """What is owed at first, whatever the size of a piece."""

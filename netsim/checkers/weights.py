@@ -8,14 +8,14 @@ from __future__ import annotations
 import numpy as np
 import torch
 
+from gossamer.common.buffers import Data
+from gossamer.gossip.blobs.manifests import FOLDER, Shard
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import FOLDER, Shard
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.pledges import name_of
+from gossamer.netsim.checkers.contributions import name_of
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
-from gossamer.p2p.buffers import Data
-from gossamer.training.rebasing import Anchor, Origin
+from gossamer.training.outer.rebasing import Anchor, Origin
 
 
 class Finite(Watcher):

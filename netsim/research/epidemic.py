@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import trio
 
 from gossamer.netsim.research.lockstep import Member, Model, Received, Seat, Vector, mean_with, unpack
-from gossamer.netsim.topology import random_regular_graph
+from gossamer.netsim.world.topology import random_regular_graph
 
 
 class Epidemic(Member):

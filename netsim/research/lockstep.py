@@ -2,7 +2,7 @@
 
 Owns the rounds, a member's wires and the measurement. Whom a member calls, and what it makes of the answers, is its
 exchange's: a subclass of ``Member``, written as a node would be, from what one member knows. Everything travels as
-frames through streams of ``netsim.network`` and follows from one seed.
+frames through streams of ``netsim.world.network`` and follows from one seed.
 
 Round r lasts from r to r + 1 virtual seconds. What has not arrived when it ends is missing, and each exchange says what
 that means to it. A lossy link breaks the connection under a request, or under its reply, with a given probability each.
@@ -21,12 +21,12 @@ import numpy as np
 import trio
 from numpy.typing import NDArray
 
-from gossamer.netsim.determinism import SimClock, deterministic_scheduling
-from gossamer.netsim.network import open_sim_network
-from gossamer.p2p.codec import WireMessage
-from gossamer.p2p.errors import CallRefused, MalformedMessage, StreamBroken, TransportError
-from gossamer.p2p.limits import Limits
-from gossamer.p2p.rpc import call, serve_calls
+from gossamer.common.cbor import WireMessage
+from gossamer.common.errors import CallRefused, MalformedMessage, StreamBroken, TransportError
+from gossamer.common.limits import Limits
+from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
+from gossamer.netsim.world.network import open_sim_network
+from gossamer.p2p.streams.rpc import call, serve_calls
 from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName, Transport
 
 PROTOCOL = ProtocolName("/netsim/research/1")

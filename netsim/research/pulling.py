@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from gossamer.netsim.research.lockstep import Member, Message, Model, Seat, Vector, mean_with, unpack
-from gossamer.netsim.topology import Topology, Weights
+from gossamer.netsim.world.topology import Topology, Weights
 
 
 class Want(Message, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import trio
 
 from gossamer.netsim.research.lockstep import Member, Message, Received, Seat, Vector, unpack
-from gossamer.netsim.topology import Topology
+from gossamer.netsim.world.topology import Topology
 
 
 class Parcel(Message, frozen=True, kw_only=True):

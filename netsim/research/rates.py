@@ -28,7 +28,7 @@ from gossamer.netsim.research.lockstep import MemberFactory, Outcome, run_lockst
 from gossamer.netsim.research.pairs import RandomMatching
 from gossamer.netsim.research.pulling import GraphGossip, RandomPull
 from gossamer.netsim.research.push_sum import PushSum
-from gossamer.netsim.topology import Topology, draw_topology
+from gossamer.netsim.world.topology import Topology, draw_topology
 
 DIMENSION = 16
 """Elements of each member's vector: enough for a round's luck with one of them not to matter."""

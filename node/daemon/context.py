@@ -21,33 +21,33 @@ import structlog
 import trio
 from blake3 import blake3
 
+from gossamer.common.background import open_service_nursery
+from gossamer.common.errors import SwarmKeyError
+from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.address_book import AddressBook, check_address
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
-from gossamer.gossip.discovery.public_relays import PublicRelays, relays_in
-from gossamer.gossip.discovery.relay_watch import RelayWatch
-from gossamer.node.daemon.control import serve_control
-from gossamer.node.daemon.dashboard.own_node import OwnNode
-from gossamer.node.daemon.dashboard.site import serve_page
-from gossamer.node.daemon.lan import LanSearch
-from gossamer.node.daemon.metrics_server import listen_for_metrics
-from gossamer.node.daemon.port_control import NatPmpRouter, PcpRouter
-from gossamer.node.daemon.port_mapping import PortMapping, UpnpRouter, worth_mapping
+from gossamer.gossip.discovery.public.relay_watch import RelayWatch
+from gossamer.gossip.discovery.public.relays import PublicRelays, relays_in
+from gossamer.node.daemon.control.socket import serve_control
+from gossamer.node.daemon.dashboard.local_node import OwnNode
+from gossamer.node.daemon.dashboard.server import serve_page
+from gossamer.node.daemon.monitoring.metrics_server import listen_for_metrics
+from gossamer.node.daemon.network.lan import LanSearch
+from gossamer.node.daemon.network.port_control import NatPmpRouter, PcpRouter
+from gossamer.node.daemon.network.port_mapping import PortMapping, UpnpRouter, worth_mapping
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
-from gossamer.node.newcomer import Newcomer
+from gossamer.node.joining import Newcomer
 from gossamer.node.version import VERSION
-from gossamer.p2p.errors import SwarmKeyError
-from gossamer.p2p.identity import Identity
-from gossamer.p2p.libp2p.relay import RelayTerms
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.libp2p.relay.server import RelayTerms
 from gossamer.p2p.libp2p.relay_listening import named_relay
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
-from gossamer.p2p.limits import Limits
-from gossamer.p2p.service import open_service_nursery
-from gossamer.p2p.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, PeerRecord
-from gossamer.training.run_spec import RunSpec, canonical_bytes, check_startable, run_id, spec_from_bytes
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, check_startable, run_id, spec_from_bytes
 
 T = TypeVar("T")
 MEMBERS_ASKED_MAX = 16

@@ -1,7 +1,8 @@
 """Holds a node's training until enough members are ready (``--wait-for``), and reports their progress.
 
-Connects the roster protocol and the start gate (``gossip.roster``) to the node, the log and ``start.json`` in the run's
-folder. A member counts as ready when its heartbeats arrive: every release sends them once its model is loaded.
+Connects the roster protocol and the start gate (``gossip.presence``) to the node, the log and ``start.json`` in
+the run's folder. A member counts as ready when its heartbeats arrive: every release sends them once its model is
+loaded.
 """
 
 from __future__ import annotations
@@ -16,18 +17,18 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from gossamer.gossip.discovery.first_questions import greet
-from gossamer.gossip.discovery.links import Links
+from gossamer.common.errors import MalformedMessage, TransportError
+from gossamer.common.limits import Limits
+from gossamer.gossip.discovery.connection_manager import Links
+from gossamer.gossip.discovery.join_queries import greet
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.notices.members import MemberTable
-from gossamer.gossip.roster.messages import DOWNLOADING, LOADING, READY, Presence
-from gossamer.gossip.roster.names import member_label
-from gossamer.gossip.roster.roster import Roster
-from gossamer.gossip.roster.start_gate import GateState, StartGate
-from gossamer.node.daemon.control import Start
+from gossamer.gossip.membership.members import MemberTable
+from gossamer.gossip.presence.messages import DOWNLOADING, LOADING, READY, Presence
+from gossamer.gossip.presence.names import member_label
+from gossamer.gossip.presence.poller import Roster
+from gossamer.gossip.presence.start_gate import GateState, StartGate
+from gossamer.node.daemon.control.socket import Start
 from gossamer.node.status import WAIT_ADVICE, Newcomer, NodeStatus, PeerStatus, Waiting
-from gossamer.p2p.errors import MalformedMessage, TransportError
-from gossamer.p2p.limits import Limits
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 
 STATE_FILE = "start.json"

@@ -16,34 +16,34 @@ import structlog
 import trio
 from torch import Tensor
 
-from gossamer.gossip.roster.start_gate import StartGate
+from gossamer.common.background import open_service_nursery
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.contact import bootstrap_records
 from gossamer.node.costs import Costs
-from gossamer.node.daemon.activity import ACTIVITY
-from gossamer.node.daemon.commands import Commands
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
-from gossamer.node.daemon.control import Evaluate
-from gossamer.node.daemon.heap import give_back_freed_memory, keep_freed_memory
-from gossamer.node.daemon.learning import build_learner
-from gossamer.node.daemon.living import live_among_people, live_from_start, run_daemon
+from gossamer.node.daemon.control.socket import Evaluate
+from gossamer.node.daemon.handlers import Commands
+from gossamer.node.daemon.lifecycle import live_among_people, live_from_start, run_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
-from gossamer.node.daemon.narration import Summary, progress_text
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.daemon.monitoring.progress_log import Summary, progress_text
+from gossamer.node.daemon.process.heap import give_back_freed_memory, keep_freed_memory
+from gossamer.node.daemon.training_setup import build_learner
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.home.folder import Home
-from gossamer.node.home.starting import remove_start_note
-from gossamer.node.life import begin_life
+from gossamer.node.home.startup_marker import remove_start_note
 from gossamer.node.model.past_runs import past_run
 from gossamer.node.node import Node, open_shards
 from gossamer.node.one_byte.one_byte_node import OneByteNode
+from gossamer.node.persistent_state import begin_life
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.service import open_service_nursery
-from gossamer.training.one_byte import OneByteLearner
-from gossamer.training.run_spec import RunSpec, run_id
-from gossamer.training.spec_models import HuggingFaceSpec
-from gossamer.training.trainer import Trainer
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.one_byte.learner import OneByteLearner
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, run_id
 
 log = structlog.get_logger()
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 import structlog
 import trio
 
-from gossamer.gossip.discovery.public_bootstrap import look_up_entrances
-from gossamer.gossip.discovery.public_runs import PUBLIC_RUNS, key_of_run
-from gossamer.gossip.discovery.public_table import PublicTable, leads_there
+from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
+from gossamer.gossip.discovery.public.dht_client import PublicTable, leads_there
+from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS, key_of_run
 from gossamer.node.contact import Contact
 from gossamer.node.daemon.context import DaemonContext
 from gossamer.p2p.libp2p.transport import Libp2pTransport

@@ -14,19 +14,19 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from gossamer.node.daemon.answers import describe_member
-from gossamer.node.daemon.contact_commands import ContactCommands
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.contact_handlers import ContactCommands
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
-from gossamer.node.daemon.control import METHODS, Handler
-from gossamer.node.daemon.living import live_among_people, live_from_start, run_daemon
+from gossamer.node.daemon.control.replies import describe_member
+from gossamer.node.daemon.control.socket import METHODS, Handler
+from gossamer.node.daemon.lifecycle import live_among_people, live_from_start, run_daemon
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.node.status import WITHOUT_MODEL, NodeStatus
-from gossamer.p2p.errors import GossamerError
-from gossamer.training.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec
 
 log = structlog.get_logger()
 

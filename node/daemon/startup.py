@@ -13,10 +13,10 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
-from gossamer.node.daemon.activity import ACTIVITY
-from gossamer.node.daemon.answers import make_invite, show_spec
-from gossamer.node.daemon.control import (
+from gossamer.node.daemon.control.replies import make_invite, show_spec
+from gossamer.node.daemon.control.socket import (
     METHODS,
     GetDashboard,
     GetSpec,
@@ -28,12 +28,12 @@ from gossamer.node.daemon.control import (
     Stop,
 )
 from gossamer.node.daemon.lobby import Lobby
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.params import Params
 from gossamer.node.status import WITHOUT_MODEL, NodeStatus
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport
-from gossamer.training.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec
 
 
 class Startup:

@@ -1,7 +1,7 @@
 """Node configuration: what is mine (ports, disk, device, bandwidth), never part of a run and never shared.
 
 Owns the settings, their defaults, and where each value came from: flag over ``GOSSAMER_*`` environment over
-``config.toml`` over default. What a swarm must agree on is in the run spec (``training.run_spec``) instead.
+``config.toml`` over default. What a swarm must agree on is in the run spec (``training.spec.run_spec``) instead.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Annotated, Any, Literal, get_type_hints
 import msgspec
 from msgspec import Meta
 
-from gossamer.gossip.roster.names import check_display_name
-from gossamer.p2p.errors import GossamerError
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.presence.names import check_display_name
 
 
 class ConfigError(GossamerError):
@@ -308,7 +308,7 @@ def parse_host_and_port(text: str) -> tuple[str, int]:
 def _check_peer_ids(peers: Iterable[str]) -> None:
     """Raises ValueError."""
     # Imported here, because whoever asks for help needs no cryptography.
-    from gossamer.p2p.identity import public_key_of
+    from gossamer.p2p.identity.keys import public_key_of
     from gossamer.p2p.transport import PeerId
 
     for peer in peers:

@@ -11,6 +11,7 @@ from typing import get_args
 
 import msgspec
 
+from gossamer.common.user_text import UnreadableText, parse_toml, text_of
 from gossamer.node.home.config import (
     SETTING_TYPES,
     ConfigError,
@@ -19,7 +20,6 @@ from gossamer.node.home.config import (
     parse_bytes,
     parse_part,
 )
-from gossamer.p2p.saved_text import UnreadableText, parse_toml, text_of
 
 ENVIRONMENT_PREFIX = "GOSSAMER_"
 _NOT_SETTINGS = frozenset({"GOSSAMER_HOME"})

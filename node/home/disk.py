@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 import trio
 
 from gossamer.gossip.disk import Parts
-from gossamer.node.home.new_file import NewFile
+from gossamer.node.home.atomic_file import NewFile
 
 _TEMPORARY_SUFFIX = ".part"
 _Listing = list[tuple[str, int]]

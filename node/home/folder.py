@@ -21,8 +21,8 @@ from pathlib import Path
 
 import platformdirs
 
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.private_file import cure_for_refusal
+from gossamer.common.errors import GossamerError
+from gossamer.common.private_file import cure_for_refusal
 
 SOCKET_PATH_BYTES_MAX = 100
 """Unix socket paths end at 104 (macOS) or 108 bytes (Linux), the closing zero included."""

@@ -17,23 +17,23 @@ import trio
 from msgspec import UNSET
 from torch import nn
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.manifests import outline_of
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import outline_of
 from gossamer.node.model import hub
 from gossamer.node.model.files import describe_files
-from gossamer.p2p.errors import GossamerError
-from gossamer.training import huggingface
-from gossamer.training.base_weights import base_to_bytes, load_base, shapes_of
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.mlp import MLP
-from gossamer.training.model import GPT
-from gossamer.training.pretrained import BESIDE, TOKENIZER, Pretrained
-from gossamer.training.pretrained_config import CONFIG, PretrainedError, unreadable, unusable
-from gossamer.training.pretrained_weights import INDEX, WEIGHTS, checkpoint_files, names_in_index
-from gossamer.training.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
-from gossamer.training.spec_models import HuggingFaceSpec, MlpSpec
-from gossamer.training.spec_sections import OneByteSpec
+from gossamer.training.models import huggingface
+from gossamer.training.models.base_weights import base_to_bytes, load_base, shapes_of
+from gossamer.training.models.gpt import GPT
+from gossamer.training.models.mlp import MLP
+from gossamer.training.models.pretrained import BESIDE, TOKENIZER, Pretrained
+from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unreadable, unusable
+from gossamer.training.models.pretrained_weights import INDEX, WEIGHTS, checkpoint_files, names_in_index
+from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.sections import OneByteSpec
 
 _SOME_HASH = "0" * 64
 """In the place of one that is not known yet."""

@@ -16,22 +16,22 @@ import trio
 from msgspec import UNSET
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.manifests import ShardMissing, outline_of
+from gossamer.gossip.blobs.store import ShardStore
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import ShardMissing, outline_of
-from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.model import hub
 from gossamer.node.model.base import pack_model, pack_start
 from gossamer.node.model.fetch import HubSource, ModelFetch
 from gossamer.node.model.files import FOLDER, ModelFolder
-from gossamer.node.model.holders import Holders
-from gossamer.p2p.errors import GossamerError
-from gossamer.training.base_weights import BaseError, Shapes, base_from_bytes, base_to_bytes, load_base
+from gossamer.node.model.providers import Holders
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.pretrained import Pretrained
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.spec_models import HuggingFaceSpec
-from gossamer.training.spec_sections import OneByteSpec
+from gossamer.training.models.base_weights import BaseError, Shapes, base_from_bytes, base_to_bytes, load_base
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import OneByteSpec
 
 
 class BaseSource:

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 import structlog
 import trio
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.progress import Progress
 from gossamer.node.home.config import format_bytes
 from gossamer.node.model import hub
 from gossamer.node.model.files import ModelFolder, Piece
-from gossamer.node.model.holders import ATTEMPTS, RETRY_S, Holders, nobody_has_it
-from gossamer.p2p.errors import GossamerError
+from gossamer.node.model.providers import ATTEMPTS, RETRY_S, Holders, nobody_has_it
 
 FROM_HUB, FROM_MEMBERS = 2, 3
 """Pieces that are asked for at the same time."""

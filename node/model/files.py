@@ -21,13 +21,13 @@ import structlog
 import trio
 from blake3 import blake3
 
+from gossamer.gossip.blobs.manifests import Shard, ref_of
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
+from gossamer.gossip.blobs.store import ShardStore
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.messages import CHUNK_BYTES, Outline
-from gossamer.gossip.shards.outlines import Shard, ref_of
-from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.home.config import format_bytes
-from gossamer.training.base_weights import BaseError
-from gossamer.training.pretrained import PIECE_BYTES, Pretrained, WeightsFile
+from gossamer.training.models.base_weights import BaseError
+from gossamer.training.models.pretrained import PIECE_BYTES, Pretrained, WeightsFile
 
 FOLDER = "base"
 """Below the folder of the run."""

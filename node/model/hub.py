@@ -20,10 +20,10 @@ from typing import Any, TypeVar
 import structlog
 import trio
 
+from gossamer.common.background import open_service_nursery
+from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.service import open_service_nursery
-from gossamer.training.libraries import INSTALL
+from gossamer.training.models.extras import INSTALL
 
 CONFIG = "config.json"
 CONNECT_S = 5.0

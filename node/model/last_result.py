@@ -15,16 +15,17 @@ import torch
 from msgspec import UNSET
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
+from gossamer.common.limits import Limits
+from gossamer.gossip.blobs.manifests import ShardMissing
+from gossamer.gossip.blobs.store import ShardStore
 from gossamer.gossip.merge.adopter import UPDATES_KEPT
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import ShardMissing
-from gossamer.gossip.shards.store import ShardStore
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.life import NodeState, read_state
 from gossamer.node.model.base import files_ref, model_from_nothing
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
@@ -32,19 +33,18 @@ from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.results import write_result
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import Weights
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.limits import Limits
-from gossamer.training.chat import ModelEncoder
-from gossamer.training.export import read_safetensors
+from gossamer.node.persistent_state import NodeState, read_state
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.merge_math import weights_hash
-from gossamer.training.mixing import Refused
-from gossamer.training.outer_state import OuterState, decode_state, merge_pieces, updates_of
-from gossamer.training.pretrained import Pretrained
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.schedules import Schedule
-from gossamer.training.spec_models import HuggingFaceSpec
-from gossamer.training.tuned_model import TunedModel
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.outer.mixing import Refused
+from gossamer.training.outer.state import OuterState, decode_state, merge_pieces, updates_of
+from gossamer.training.serialization import read_safetensors
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.schedules import Schedule
+from gossamer.training.tokens.tokenization import ModelEncoder
 
 T = TypeVar("T")
 

@@ -14,11 +14,11 @@ from pathlib import Path
 from blake3 import blake3
 from msgspec import UNSET
 
-from gossamer.gossip.shards.outlines import FOLDER as SHARDS
+from gossamer.gossip.blobs.manifests import FOLDER as SHARDS
 from gossamer.node.checkpoints import FOLDER, step_in
 from gossamer.node.home.folder import SPEC_FILE, Home
-from gossamer.training.run_spec import RunSpec, SpecError, run_id, spec_from_bytes
-from gossamer.training.spec_models import HuggingFaceSpec
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, SpecError, run_id, spec_from_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,16 +14,21 @@ import torch
 from msgspec import UNSET
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
 from gossamer.node.model.export_request import Export
 from gossamer.node.node import Weights
 from gossamer.node.status import MergeReport
-from gossamer.p2p.errors import GossamerError
-from gossamer.training.export import export_safetensors
-from gossamer.training.model_card import ModelCard
-from gossamer.training.model_folder import ModelFolderError, check_spares_base, files_beside, write_model
-from gossamer.training.run_spec import RunSpec, run_id
-from gossamer.training.tasks import Task
-from gossamer.training.tuned_model import TunedModel
+from gossamer.training.inner.tasks import Task
+from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.publish.model_card import ModelCard
+from gossamer.training.publish.model_folder import (
+    ModelFolderError,
+    check_spares_base,
+    files_beside,
+    write_model,
+)
+from gossamer.training.serialization import export_safetensors
+from gossamer.training.spec.run_spec import RunSpec, run_id
 
 WEIGHTS_SUFFIX = ".safetensors"
 FILE_NAME = "model.safetensors"

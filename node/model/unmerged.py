@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.schedules import Schedule
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.schedules import Schedule
 
 FAR_SHARE = 0.1
 """Of the steps taken."""

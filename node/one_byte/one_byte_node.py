@@ -1,8 +1,8 @@
 """The node of one-byte mode: probes directions on its own data, and applies what everybody's probes said.
 
-Owns the wiring of the mode, and the way of a record: probed and applied here (``node.one_byte.applied_records``),
-collected into a batch that is signed and durable (``gossip.records.author``), pushed (``gossip.records.spread``),
-counted at every node alike (``gossip.records.logs``) and applied there. There are no rounds and no agreement: who holds
+Owns the wiring of the mode, and the way of a record: probed and applied here (``node.one_byte.applied_probes``),
+collected into a batch that is signed and durable (``gossip.probes.author``), pushed (``gossip.probes.broadcast``),
+counted at every node alike (``gossip.probes.logs``) and applied there. There are no rounds and no agreement: who holds
 the same batches holds the same weights.
 """
 
@@ -11,22 +11,22 @@ from __future__ import annotations
 import structlog
 import trio
 
-from gossamer.gossip.notices.messages import Heartbeat
-from gossamer.gossip.records.author import RecordAuthor
-from gossamer.gossip.records.batches import LogRules
-from gossamer.gossip.records.spread import LogSpread
-from gossamer.gossip.shards.server import ShardServer
+from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.probes.author import RecordAuthor
+from gossamer.gossip.probes.batches import LogRules
+from gossamer.gossip.probes.broadcast import LogSpread
 from gossamer.node.home.folder import remedy_for
-from gossamer.node.life import NodeState
 from gossamer.node.model.base import files_ref, weights_ref
 from gossamer.node.node import LOSS_TOLD_MAX, STOP_TIMEOUT_S, Node, Weights, Which
-from gossamer.node.one_byte.record_keeper import RecordKeeper
-from gossamer.node.one_byte.record_snapshots import RecordSnapshots
+from gossamer.node.one_byte.probe_keeper import RecordKeeper
+from gossamer.node.one_byte.snapshots import RecordSnapshots
+from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.p2p.transport import PeerId
-from gossamer.training.one_byte import RecordLearner
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.spec_sections import OneByteSpec
+from gossamer.training.one_byte.learner import RecordLearner
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import OneByteSpec
 
 WAIT_TOLD_S = 30.0
 """Without room for a record of one's own; a moment of it is usual where shares are bounded."""

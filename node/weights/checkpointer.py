@@ -11,13 +11,13 @@ from functools import partial
 import structlog
 import trio
 
+from gossamer.common.buffers import let_go
 from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.home.folder import remedy_for
-from gossamer.node.weights.lasting import LARGE_BYTES
 from gossamer.node.weights.live import LiveWeights
-from gossamer.p2p.buffers import let_go
-from gossamer.training.outer_state import state_bytes
-from gossamer.training.trainer import CheckpointError
+from gossamer.node.weights.recovery import LARGE_BYTES
+from gossamer.training.inner.trainer import CheckpointError
+from gossamer.training.outer.state import state_bytes
 
 EVERY_S_MIN = 10.0
 SHARE_MAX = 0.02

@@ -4,7 +4,7 @@ Owns the order of an exchange. Never stops training: weights are changed only by
 the result is blended with the progress made meanwhile, ``live <- live + (mixed - own snapshot)``. Nothing of a failed
 exchange is applied.
 
-Relies on: ``node.weights.snapshots`` for values that may be mixed, ``training.outliers`` for which of them are.
+Relies on: ``node.weights.snapshots`` for values that may be mixed, ``training.outer.outliers`` for which of them are.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ import structlog
 import torch
 import trio
 
-from gossamer.gossip.swarm import Swarm
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.node.status import MixReport
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.partners import Partners
 from gossamer.node.weights.rounds import Exchange
 from gossamer.node.weights.snapshots import SnapshotPuller
 from gossamer.p2p.transport import PeerId
-from gossamer.training.mixing import Measured, MixResult, mix_measured
-from gossamer.training.outliers import NO_OBJECTION, Distances, Judgement
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.schedules import Schedule
+from gossamer.training.outer.mixing import Measured, MixResult, mix_measured
+from gossamer.training.outer.outliers import NO_OBJECTION, Distances, Judgement
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.schedules import Schedule
 
 T = TypeVar("T")
 log = structlog.get_logger()

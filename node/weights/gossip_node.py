@@ -1,7 +1,7 @@
 """The node of gossip mode: trains its own replica, mixes with a few peers at a time, merges with all on schedule.
 
 Owns the wiring of the mode: which part hears what from which other part. A reader who follows a shard goes
-``node.weights.exchange`` -> ``gossip.shards.fetcher`` -> ``gossip.shards.store``; who follows a merge goes
+``node.weights.exchange`` -> ``gossip.blobs.fetcher`` -> ``gossip.blobs.store``; who follows a merge goes
 ``gossip.merge.merger`` -> ``node.weights.merge_host`` -> ``node.weights.merges``.
 """
 
@@ -14,21 +14,22 @@ import structlog
 import trio
 from msgspec import UNSET
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
-from gossamer.gossip.merge.shape import MergeRules
-from gossamer.gossip.notices.messages import Heartbeat
-from gossamer.gossip.shards.server import ShardServer
-from gossamer.node.life import NodeMemory, NodeState
-from gossamer.node.loss_watch import merged_problem
+from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.model.base import files_ref, start_ref
 from gossamer.node.node import LOSS_TOLD_MAX, STOP_TIMEOUT_S, Node, Weights, Which
+from gossamer.node.persistent_state import NodeMemory, NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.status import Foretold
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_form import MergeForm
+from gossamer.node.weights.merge_format import MergeForm
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merge_values import MergeValues
 from gossamer.node.weights.merges import Merges
@@ -45,16 +46,15 @@ from gossamer.node.weights.rounds import (
 )
 from gossamer.node.weights.snapshots import SnapshotPuller, Snapshots
 from gossamer.node.weights.swarm_progress import SwarmProgress
-from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.named import WIRES
-from gossamer.training.learner import Learner
-from gossamer.training.merge_math import weights_hash
-from gossamer.training.mixing import BEGINNER_TOKENS_SHARE
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.schedules import Schedule
-from gossamer.training.spec_models import HuggingFaceSpec
-from gossamer.training.spec_sections import PairsSpec
+from gossamer.training.codecs.registry import WIRES
+from gossamer.training.inner.learner import Learner
+from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.outer.mixing import BEGINNER_TOKENS_SHARE
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.schedules import Schedule
+from gossamer.training.spec.sections import PairsSpec
 
 log = structlog.get_logger()
 

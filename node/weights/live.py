@@ -17,7 +17,7 @@ from torch import Tensor
 from gossamer.node.compute import Compute, Lane
 from gossamer.node.costs import Costs
 from gossamer.node.home.config import Measured
-from gossamer.training.learner import Learner, SliceReport
+from gossamer.training.inner.learner import Learner, SliceReport
 
 T = TypeVar("T")
 

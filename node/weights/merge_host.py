@@ -7,7 +7,7 @@ has thinned out counts as what others can read in it: the rest stays, until ther
 
 The agreement itself is ``gossip.merge.merger``; what shards hold is ``node.weights.merge_values``. Inputs stay pinned
 until a commit, results for two more merges. What the results of a record follow from is durable before its
-acceptance is said (``node.weights.kept_results``): others may have to fetch them from here alone.
+acceptance is said (``node.weights.retention``): others may have to fetch them from here alone.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ import structlog
 import torch
 import trio
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.fetcher import ShardFetcher
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PieceResult
 from gossamer.gossip.merge.record import genesis_hash
-from gossamer.gossip.merge.shape import MergeShape
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.fetcher import ShardFetcher
-from gossamer.gossip.shards.store import ShardStore
-from gossamer.gossip.swarm import Swarm
 from gossamer.node.status import Arrival
-from gossamer.node.weights.kept_results import KeptResults
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_values import Base, Inputs, MergeValues, Own, Pledge
-from gossamer.p2p.errors import GossamerError
+from gossamer.node.weights.retention import KeptResults
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.stretches import stretches
-from gossamer.training.mixing import BEGINNER_TOKENS_SHARE, Refused
-from gossamer.training.outer_state import WholeState
+from gossamer.training.codecs.streaming import stretches
+from gossamer.training.outer.mixing import BEGINNER_TOKENS_SHARE, Refused
+from gossamer.training.outer.state import WholeState
 
 log = structlog.get_logger()
 

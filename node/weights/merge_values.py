@@ -15,21 +15,24 @@ from functools import partial
 
 from torch import Tensor
 
-from gossamer.gossip.ledger import PeerLedger
+from gossamer.common.buffers import Data
+from gossamer.gossip.blobs.manifests import Outliner, Shard
+from gossamer.gossip.blobs.store import ShardStore
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
 from gossamer.gossip.merge.messages import MergeRecord, PieceResult
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.outlines import Outliner, Shard
-from gossamer.gossip.shards.store import ShardStore
+from gossamer.gossip.reputation import PeerLedger
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_form import MergeForm
-from gossamer.p2p.buffers import Data
+from gossamer.node.weights.merge_format import MergeForm
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.stretches import Encoded, encoded_difference
-from gossamer.training.mixing import Measured, Refused, check_peer_values
-from gossamer.training.outer_state import (
+from gossamer.training.codecs.streaming import Encoded, encoded_difference
+from gossamer.training.outer.mixing import Measured, Refused, check_peer_values
+from gossamer.training.outer.partition_sums import Debt, Fault, Input, Step, Sum, Summing, followed
+from gossamer.training.outer.partitions import Pieces
+from gossamer.training.outer.rebasing import Difference, Origin
+from gossamer.training.outer.state import (
     NextState,
     OuterState,
     WholeState,
@@ -37,9 +40,6 @@ from gossamer.training.outer_state import (
     encode_state,
     state_bytes,
 )
-from gossamer.training.piece_sums import Debt, Fault, Input, Step, Sum, Summing, followed
-from gossamer.training.pieces import Pieces
-from gossamer.training.rebasing import Difference, Origin
 
 Base = Callable[[int, slice], Origin]
 """Weights from which progress is reckoned: those of a piece, a stretch at a time."""

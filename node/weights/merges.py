@@ -17,20 +17,20 @@ import torch
 import trio
 from msgspec.structs import replace
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.waiting import alone_wait_text
 from gossamer.gossip.progress import Progress
 from gossamer.node.checkpoints import Checkpoint
 from gossamer.node.home.config import Measured
 from gossamer.node.home.folder import remedy_for
-from gossamer.node.life import NodeMemory
+from gossamer.node.persistent_state import NodeMemory
 from gossamer.node.status import Arrival, MergeReport
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
 from gossamer.node.weights.rounds import Finished, MergeWatch, Rounds, Train
 from gossamer.node.weights.swarm_progress import SwarmProgress
-from gossamer.p2p.errors import GossamerError
-from gossamer.training.merge_math import weights_hash
+from gossamer.training.outer.averaging import weights_hash
 
 log = structlog.get_logger()
 

@@ -1,9 +1,9 @@
 """Symmetric exchanges for NoLoCo: two members meet, and both step or neither does, as far as a network allows.
 
-Owns this node's outer step of ``training.outer_steps.pair_step``: where it began, its momentum, and the one meeting
-that may be under way. A meeting is an offer that is accepted, the pulling of what the other brought, and a receipt each
-way; who holds both the other's bytes and the other's receipt steps. A receipt that is lost leaves one side without its
-step: that side counts it. Training goes on meanwhile, ``live <- live + (next start - own end)``.
+Owns this node's outer step of ``training.outer.optimizers.pair_step``: where it began, its momentum, and the one
+meeting that may be under way. A meeting is an offer that is accepted, the pulling of what the other brought, and a
+receipt each way; who holds both the other's bytes and the other's receipt steps. A receipt that is lost leaves one
+side without its step: that side counts it. Training goes on meanwhile, ``live <- live + (next start - own end)``.
 
 When everybody's step ends at one time, all would ask and find all others asking. So a coin decides who asks and who
 waits to be asked for a while.
@@ -22,10 +22,13 @@ import structlog
 import torch
 import trio
 
+from gossamer.common.cbor import encode
+from gossamer.common.errors import CallRefused, GossamerError, MalformedMessage
+from gossamer.common.rate_limiter import Pacer
+from gossamer.gossip.blobs.fetcher import ShardFetcher
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.fetcher import ShardFetcher
-from gossamer.gossip.shards.store import ShardStore
-from gossamer.gossip.swarm import Swarm
 from gossamer.node.status import MixReport
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.messages import (
@@ -40,16 +43,13 @@ from gossamer.node.weights.messages import (
 )
 from gossamer.node.weights.partners import Partners
 from gossamer.node.weights.rounds import Exchange
-from gossamer.p2p.codec import encode
-from gossamer.p2p.errors import CallRefused, GossamerError, MalformedMessage
-from gossamer.p2p.pacer import Pacer
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.named import WIRES
-from gossamer.training.mixing import Refused, check_peer_values, decoded
-from gossamer.training.outer_steps import Side, pair_step
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.schedules import Schedule
-from gossamer.training.spec_sections import PairsSpec
+from gossamer.training.codecs.registry import WIRES
+from gossamer.training.outer.mixing import Refused, check_peer_values, decoded
+from gossamer.training.outer.optimizers import Side, pair_step
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.schedules import Schedule
+from gossamer.training.spec.sections import PairsSpec
 
 log = structlog.get_logger()
 

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import TypeVar
 
 from gossamer.p2p.transport import PeerId
-from gossamer.training.spec_sections import PartnerChoice
+from gossamer.training.spec.sections import PartnerChoice
 
 T = TypeVar("T")
 

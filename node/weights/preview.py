@@ -12,14 +12,14 @@ import statistics
 import torch
 import trio
 
-from gossamer.gossip.swarm import Swarm
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.node.status import Foretold
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.snapshots import SnapshotPuller
-from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.transport import PeerId
-from gossamer.training.merge_math import weighted_average
-from gossamer.training.mixing import Measured
+from gossamer.training.outer.averaging import weighted_average
+from gossamer.training.outer.mixing import Measured
 
 AT_ONCE_MAX = 4
 """Members pulled from at the same time."""

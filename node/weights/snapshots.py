@@ -17,19 +17,19 @@ from dataclasses import dataclass, field
 import structlog
 import trio
 
+from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
+from gossamer.common.rate_limiter import Pacer
+from gossamer.gossip.blobs.fetcher import FetchFailed, ShardFetcher
+from gossamer.gossip.blobs.store import ShardStore, StoreFull
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.shards.fetcher import FetchFailed, ShardFetcher
-from gossamer.gossip.shards.store import ShardStore, StoreFull
-from gossamer.gossip.swarm import Swarm
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
-from gossamer.p2p.errors import CallRefused, MalformedMessage, TransportError
-from gossamer.p2p.pacer import Pacer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import Codec
-from gossamer.training.codecs.named import WIRES
-from gossamer.training.mixing import Measured, Refused, decoded
-from gossamer.training.spec_sections import Wire
+from gossamer.training.codecs.registry import WIRES
+from gossamer.training.outer.mixing import Measured, Refused, decoded
+from gossamer.training.spec.sections import Wire
 
 SHARED_S = 0.1
 """For how long a snapshot is given to others who ask."""

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import trio
 
-from gossamer.gossip.notices.messages import Heartbeat
-from gossamer.gossip.swarm import Swarm
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.swarm import Swarm
 from gossamer.node.weights.rounds import MemberProgress, Rounds
 from gossamer.p2p.transport import PeerId
-from gossamer.training.learner import Learner
+from gossamer.training.inner.learner import Learner
 
 
 class SwarmProgress:

@@ -14,16 +14,16 @@ from functools import partial
 
 import trio
 
-from gossamer.p2p.crowding import gives_way, range_of_host
-from gossamer.p2p.errors import GossamerError
-from gossamer.p2p.libp2p.allowance import Allowance
-from gossamer.p2p.libp2p.bulk_cipher import has_aes_instructions
-from gossamer.p2p.libp2p.noise_stream import NoiseStream
-from gossamer.p2p.libp2p.shared_port import End
-from gossamer.p2p.libp2p.yamux import Session
-from gossamer.p2p.limits import Limits
+from gossamer.common.errors import GossamerError
+from gossamer.common.limits import Limits
+from gossamer.p2p.eviction import gives_way, range_of_host
+from gossamer.p2p.libp2p.circuit_limits import Allowance
+from gossamer.p2p.libp2p.mux.yamux import Session
+from gossamer.p2p.libp2p.security.bulk_cipher import has_aes_instructions
+from gossamer.p2p.libp2p.security.noise_stream import NoiseStream
+from gossamer.p2p.libp2p.tcp.port_reuse import End
 from gossamer.p2p.peer_events import PeerEvents
-from gossamer.p2p.protocols import Protocols
+from gossamer.p2p.streams.protocols import Protocols
 from gossamer.p2p.transport import PeerId
 
 CONNECTIONS_PER_PEER_MAX = 2

@@ -11,15 +11,15 @@ from collections import Counter
 
 import trio
 
+from gossamer.common.errors import GossamerError, SwarmKeyMismatch
+from gossamer.common.limits import Limits
 from gossamer.p2p.connection_gater import ConnectionGater
-from gossamer.p2p.errors import GossamerError, SwarmKeyMismatch
-from gossamer.p2p.libp2p.allowance import allowance_of
+from gossamer.p2p.libp2p.circuit_limits import allowance_of
 from gossamer.p2p.libp2p.connections import Connection, Connections
-from gossamer.p2p.libp2p.looks import Looks
-from gossamer.p2p.libp2p.metered import Meter, MeteredStream
-from gossamer.p2p.libp2p.multiplexer import agreed_on_multiplexer
-from gossamer.p2p.libp2p.noise_handshake import NoiseHandshake
-from gossamer.p2p.limits import Limits
+from gossamer.p2p.libp2p.mux.negotiation import agreed_on_multiplexer
+from gossamer.p2p.libp2p.probe_dials import Looks
+from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
+from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 from gossamer.p2p.transport import PeerId
 
 

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from gossamer.p2p.errors import PeerUnreachable, ProtocolUnsupported
-from gossamer.p2p.identity import is_peer_id
-from gossamer.p2p.libp2p.identify import AGENT
-from gossamer.p2p.libp2p.listening import host_and_port
-from gossamer.p2p.libp2p.noise_handshake import OPEN_GREETING
-from gossamer.p2p.limits import Limits
+from gossamer.common.errors import PeerUnreachable, ProtocolUnsupported
+from gossamer.common.limits import Limits
+from gossamer.p2p.identity.keys import is_peer_id
+from gossamer.p2p.libp2p.protocols.identify import AGENT
+from gossamer.p2p.libp2p.security.noise_handshake import OPEN_GREETING
+from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.transport import PeerId, PeerRecord
 
 if TYPE_CHECKING:

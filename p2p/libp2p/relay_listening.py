@@ -12,11 +12,11 @@ from functools import partial
 
 import trio
 
-from gossamer.p2p.errors import AddressError, GossamerError
-from gossamer.p2p.libp2p.circuits import split_circuit
-from gossamer.p2p.libp2p.foreign_keys import id_bytes
-from gossamer.p2p.libp2p.listening import host_and_port
+from gossamer.common.errors import AddressError, GossamerError
+from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.relay_access import RelayAccess
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
+from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.transport import PeerRecord
 
 AGAIN_S, AGAIN_S_MAX = 2.0, 300.0

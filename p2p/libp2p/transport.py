@@ -20,38 +20,38 @@ from functools import partial
 
 import trio
 
-from gossamer.p2p import multistream
-from gossamer.p2p.connection_gater import ConnectionGater
-from gossamer.p2p.errors import (
+from gossamer.common.background import open_service_nursery
+from gossamer.common.errors import (
     GossamerError,
     PeerUnreachable,
     SwarmKeyMismatch,
 )
+from gossamer.common.limits import DEFAULT_LIMITS, Limits
+from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.identity import Identity
-from gossamer.p2p.libp2p.address_race import race, unreachable
-from gossamer.p2p.libp2p.allowance import CircuitStream, allowance_of
-from gossamer.p2p.libp2p.circuits import Circuits, split_circuit
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.libp2p.circuit_limits import CircuitStream, allowance_of
 from gossamer.p2p.libp2p.connections import Connection, Connections
-from gossamer.p2p.libp2p.dialled_socket import DialledSocket
-from gossamer.p2p.libp2p.foreign_handshake import ForeignHandshake
-from gossamer.p2p.libp2p.hole_punching import HolePuncher
-from gossamer.p2p.libp2p.identify import Identify
 from gossamer.p2p.libp2p.inbound import Inbound, other_end
-from gossamer.p2p.libp2p.listening import dialable_addresses, host_and_port, listen_on, multiaddr_of
-from gossamer.p2p.libp2p.looks import Looks
-from gossamer.p2p.libp2p.metered import Meter, MeteredStream
-from gossamer.p2p.libp2p.multiplexer import select_multiplexer
-from gossamer.p2p.libp2p.noise_handshake import NoiseHandshake
-from gossamer.p2p.libp2p.relay import Relay, RelayTerms
+from gossamer.p2p.libp2p.mux.negotiation import select_multiplexer
+from gossamer.p2p.libp2p.probe_dials import Looks
+from gossamer.p2p.libp2p.protocols.identify import Identify
+from gossamer.p2p.libp2p.relay.client import Circuits, split_circuit
+from gossamer.p2p.libp2p.relay.hole_punching import HolePuncher
+from gossamer.p2p.libp2p.relay.server import Relay, RelayTerms
+from gossamer.p2p.libp2p.relay.upgrades import Upgrades
 from gossamer.p2p.libp2p.relay_access import RelayAccess, public_limits
 from gossamer.p2p.libp2p.relay_listening import listen_through, named_relay
-from gossamer.p2p.libp2p.shared_port import End, own_end, share_port
-from gossamer.p2p.libp2p.upgrades import Upgrades
-from gossamer.p2p.limits import DEFAULT_LIMITS, Limits
-from gossamer.p2p.protocols import Protocols
-from gossamer.p2p.service import open_service_nursery
-from gossamer.p2p.swarm_key import SwarmKey
+from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
+from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
+from gossamer.p2p.libp2p.tcp.dialled_socket import DialledSocket
+from gossamer.p2p.libp2p.tcp.happy_eyeballs import race, unreachable
+from gossamer.p2p.libp2p.tcp.listening import dialable_addresses, host_and_port, listen_on, multiaddr_of
+from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
+from gossamer.p2p.libp2p.tcp.port_reuse import End, own_end, share_port
+from gossamer.p2p.streams import multistream
+from gossamer.p2p.streams.protocols import Protocols
 from gossamer.p2p.transport import PeerEvent, PeerId, PeerRecord, ProtocolName, StreamHandler, Traffic
 
 INTERFACES_LOOK_S = 10.0

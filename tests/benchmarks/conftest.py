@@ -7,14 +7,18 @@ import sys
 import pytest
 from blake3 import blake3
 
-from benchmarks import kept
+from benchmarks import stored_results
 
 
 @pytest.fixture(autouse=True)
 def probes_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the benchmarks, the digest of a probe is that of its name."""
     for name, module in [*sys.modules.items()]:
-        if name.startswith("benchmarks.") and module is not kept and hasattr(module, "probe_digest"):
+        if (
+            name.startswith("benchmarks.")
+            and module is not stored_results
+            and hasattr(module, "probe_digest")
+        ):
             monkeypatch.setattr(
                 module, "probe_digest", lambda probe, *_: blake3(probe.__name__.encode()).digest()
             )

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import campaign
-from benchmarks.kept import KeptRows
-from gossamer.netsim.campaign import Job
-from gossamer.netsim.registry import load_scenario
+from benchmarks.endurance import campaign
+from benchmarks.stored_results import KeptRows
+from gossamer.netsim.plan.registry import load_scenario
 from gossamer.netsim.results import Failure, SeedResult
+from gossamer.netsim.run.campaign import Job
 
 SPLIT = Failure(checker="agree", what="two heads", at_s=3600.0, machine=None)
 

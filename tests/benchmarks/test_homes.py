@@ -6,9 +6,9 @@ from math import inf
 
 import pytest
 
-from benchmarks.home_machine import Merge
-from benchmarks.homes import Gaps, conflicting_heights, longest_gap, summary
-from benchmarks.readme import README, instructions, option
+from benchmarks.homes.machine import Merge
+from benchmarks.homes.readme import README, instructions, option
+from benchmarks.homes.walkthrough import Gaps, conflicting_heights, longest_gap, summary
 from gossamer.node.status import MergeReport
 
 

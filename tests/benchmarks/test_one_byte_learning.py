@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks import one_byte_learning, one_byte_runs
-from benchmarks.one_byte_learning import SMALL, measure
-from benchmarks.one_byte_outcome import Outcome, draw
-from benchmarks.one_byte_runs import Course, Method, Trial, normals
-from tests.netsim.test_world import small_corpus
+from benchmarks.one_byte import learning
+from benchmarks.one_byte import trials as one_byte_runs
+from benchmarks.one_byte.learning import SMALL, measure
+from benchmarks.one_byte.outcome import Outcome, draw
+from benchmarks.one_byte.trials import Course, Method, Trial, normals
+from tests.netsim.world.test_world import small_corpus
 
 START = 3.0
 
@@ -22,7 +23,7 @@ def test_a_small_comparison_from_the_base_to_the_picture(
 ) -> None:
     """All of it: a gossip swarm trains the base, bytes and floats lower the loss of a text that the base never saw."""
     monkeypatch.setattr(one_byte_runs, "library_sources", small_corpus)
-    monkeypatch.setattr(one_byte_learning, "character_names", lambda: small_corpus(letters=b"STUVWXYZ\n"))
+    monkeypatch.setattr(learning, "character_names", lambda: small_corpus(letters=b"STUVWXYZ\n"))
     rows = measure(SMALL, tmp_path)
     assert [row.trial for row in rows] == list(SMALL.trials())
     for row in rows:
@@ -47,7 +48,7 @@ def test_a_small_comparison_from_the_base_to_the_picture(
         again.append(trial)
         return rows[-1].course
 
-    monkeypatch.setattr(one_byte_learning, "run_trial", noted)
+    monkeypatch.setattr(learning, "run_trial", noted)
     assert [row.course for row in measure(SMALL, tmp_path)] == [row.course for row in rows]
     assert again == [rows[-1].trial]
     measure(SMALL, tmp_path)

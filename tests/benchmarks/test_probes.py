@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import campaign
-from gossamer.netsim.registry import load_scenario
+from benchmarks.endurance import campaign
+from gossamer.netsim.plan.registry import load_scenario
 
 ROOT = Path(__file__).parents[2]
 SUBJECT = """
@@ -24,13 +24,15 @@ def probe(value):
     return [doubled(value)]
 """
 PRINT_KEYS = """
-from benchmarks import campaign, quality
+from benchmarks.endurance import campaign
+from benchmarks.quality import methods as quality
 print(campaign.keys_of(campaign.load_scenario(campaign.SCENARIO), [0])[0])
 print(quality.digest(quality.trial_of(quality.TABLES[0], quality.CHOSEN, 1), "swarm"))
 """
 PRINT_OTHER_KEYS = """
-from benchmarks import fine_tuning, larger_model, one_byte_learning, quality, uneven_members
-from benchmarks.kept import probe_digest
+from benchmarks.one_byte import learning as one_byte_learning
+from benchmarks.quality import fine_tuning, larger_model, methods as quality, uneven_members
+from benchmarks.stored_results import probe_digest
 print(uneven_members.key_of(uneven_members.spec_of(quality.CHOSEN, 1), None))
 print(larger_model.key_of(quality.CHOSEN, larger_model.spec_of(quality.CHOSEN, 1, 150, [])))
 print(fine_tuning.key_of(fine_tuning.spec_of("adapters", fine_tuning.CHOSEN, 1, 60, []), fine_tuning.CHOSEN))
@@ -61,8 +63,8 @@ def substitute(file, pattern, replacement):
 def test_a_digest_depends_on_behaviour_and_arguments_but_not_on_the_source_text(tmp_path):
     def digest(source, argument=3):
         (tmp_path / "subject.py").write_text(source)
-        program = f"import subject, benchmarks.kept as kept; print(kept.probe_digest(subject.probe, {argument}).hex())"
-        return printed(program, tmp_path, ROOT)
+        imports = "import subject; from benchmarks.stored_results import probe_digest"
+        return printed(f"{imports}; print(probe_digest(subject.probe, {argument}).hex())", tmp_path, ROOT)
 
     original = digest(SUBJECT)
     assert digest("# A comment.\n" + SUBJECT.replace("doubled", "twice")) == original
@@ -90,7 +92,10 @@ def test_real_keys_survive_a_refactoring_and_notice_changes_of_protocol_and_opti
         shutil.copytree(
             ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__", "node_modules")
         )
-    members, muon = tmp_path / "gossamer/gossip/notices/members.py", tmp_path / "gossamer/training/muon.py"
+    members, muon = (
+        tmp_path / "gossamer/gossip/membership/members.py",
+        tmp_path / "gossamer/training/inner/muon.py",
+    )
     campaign_key, quality_key = printed(PRINT_KEYS, tmp_path)
 
     substitute(members, r"\bSUSPECT_S_MIN\b", "SUSPICION_S_MIN")

@@ -9,9 +9,8 @@ import msgspec
 import pytest
 import torch
 
-from benchmarks import quality
-from benchmarks.kept import KeptRows
-from benchmarks.quality import (
+from benchmarks.quality import methods as quality
+from benchmarks.quality.methods import (
     DEFAULT,
     FROM_SCRATCH,
     MUON,
@@ -22,15 +21,16 @@ from benchmarks.quality import (
     rows,
     verdict,
 )
-from benchmarks.quality_picture import draw
-from benchmarks.quality_runs import swarm
-from benchmarks.quality_spec import base_spec
-from benchmarks.quality_trials import Outcome, Trial, alone, data_parallel, started_at, trainers
-from gossamer.training.data import Corpus
-from gossamer.training.default_run import default_run
-from gossamer.training.run_spec import RunSpec
-from gossamer.training.spec_models import GptSpec
-from tests.netsim.test_world import small_corpus
+from benchmarks.quality.plot import draw
+from benchmarks.quality.spec import base_spec
+from benchmarks.quality.swarms import swarm
+from benchmarks.quality.trials import Outcome, Trial, alone, data_parallel, started_at, trainers
+from benchmarks.stored_results import KeptRows
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.spec.defaults import default_run
+from gossamer.training.spec.models import GptSpec
+from gossamer.training.spec.run_spec import RunSpec
+from tests.netsim.world.test_world import small_corpus
 
 TINY = GptSpec(layers=2, width=16, heads=2, context=16)
 STEPS = 40

@@ -9,7 +9,8 @@ from types import MappingProxyType
 
 import trio
 
-from gossamer.node.daemon.control import (
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import (
     Evaluate,
     Handler,
     HandOver,
@@ -31,7 +32,6 @@ from gossamer.node.status import (
     RecordStatus,
     Verification,
 )
-from gossamer.p2p.errors import GossamerError
 
 PEERS = [f"12D3KooW{letter * 44}" for letter in "ABC"]
 

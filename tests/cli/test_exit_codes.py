@@ -4,8 +4,8 @@ from pathlib import Path
 
 from gossamer.cli import exit_codes
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
-from gossamer.node.daemon.control import ControlError
-from gossamer.p2p.errors import GossamerError
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import ControlError
 
 
 def test_errors_map_to_codes_here_and_over_the_socket() -> None:
@@ -17,7 +17,7 @@ def test_errors_map_to_codes_here_and_over_the_socket() -> None:
 def test_every_error_that_has_a_code_exists() -> None:
     sources = "".join(
         path.read_text()
-        for package in ("p2p", "gossip", "training", "node", "netsim", "cli")
+        for package in ("p2p", "gossip", "training", "node", "netsim", "cli", "common")
         for path in (Path(exit_codes.__file__).parent.parent / package).rglob("*.py")
     )
     for name in exit_codes._BY_ERROR:

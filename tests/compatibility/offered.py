@@ -17,11 +17,11 @@ from msgspec import inspect
 from gossamer.cli.checks.finding import Finding
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import app
-from gossamer.node.daemon import metrics
-from gossamer.node.daemon.control import METHODS
+from gossamer.node.daemon.control.socket import METHODS
+from gossamer.node.daemon.monitoring import metrics
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import Foretold, LogStatus, MergeReport, NodeStatus, Verification
-from gossamer.training.run_spec import RunSpec, parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 
 ANSWERS = {
     "status": NodeStatus,

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.node.model.base import spec_based_on
-from gossamer.p2p.advert import read_list
-from gossamer.p2p.invite import Invite
-from gossamer.training.labelled import LabelledData
-from gossamer.training.run_spec import load_run_spec, run_id
+from gossamer.p2p.identity.advert import read_list
+from gossamer.p2p.identity.invite import Invite
+from gossamer.training.data.labelled import LabelledData
+from gossamer.training.spec.run_spec import load_run_spec, run_id
 
 HERE = Path(__file__).parent
 ANSWERS: dict[str, Any] = json.loads((HERE / "answers.json").read_text())

@@ -16,13 +16,13 @@ import pytest
 import trio
 import trio.testing
 
-from gossamer.netsim.determinism import SimClock
-from gossamer.netsim.network import SimNetwork, open_sim_network
-from gossamer.p2p.identity import Identity
+from gossamer.common.background import open_service_nursery
+from gossamer.common.limits import Limits
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.network import SimNetwork, open_sim_network
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.limits import Limits
-from gossamer.p2p.service import open_service_nursery
-from gossamer.p2p.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 
 SHORT_LIMITS = Limits(

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from gossamer.p2p.errors import NotAllowed, PeerUnreachable, SwarmKeyMismatch
-from gossamer.p2p.identity import Identity
-from gossamer.p2p.swarm_key import SwarmKey
+from gossamer.common.errors import NotAllowed, PeerUnreachable, SwarmKeyMismatch
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.identity.swarm_key import SwarmKey
 
 if TYPE_CHECKING:
     from tests.conformance.conftest import World

@@ -7,10 +7,16 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from gossamer.p2p.codec import WireMessage
-from gossamer.p2p.errors import CallRefused, CallTimeout, MalformedMessage, ProtocolUnsupported, StreamBroken
-from gossamer.p2p.frames import receive_message, send_message
-from gossamer.p2p.rpc import call, serve_calls
+from gossamer.common.cbor import WireMessage
+from gossamer.common.errors import (
+    CallRefused,
+    CallTimeout,
+    MalformedMessage,
+    ProtocolUnsupported,
+    StreamBroken,
+)
+from gossamer.p2p.streams.frames import receive_message, send_message
+from gossamer.p2p.streams.rpc import call, serve_calls
 from gossamer.p2p.transport import PeerId, ProtocolName, Transport
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ import pytest
 import trio
 import trio.testing
 
-from gossamer.p2p.errors import PeerUnreachable, ProtocolUnsupported
+from gossamer.common.errors import PeerUnreachable, ProtocolUnsupported
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.libp2p.noise_stream import PLAINTEXT_BYTES_MAX, SOCKET_READ_BYTES
+from gossamer.p2p.libp2p.security.noise_stream import PLAINTEXT_BYTES_MAX, SOCKET_READ_BYTES
 from gossamer.p2p.transport import PeerDown, PeerId, PeerUp, ProtocolName, Transport
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import LOCAL, NAMES, most_diverse, range_of
 from gossamer.gossip.discovery.address_book import ANCHORS_MAX, AddressBook, check_address
-from gossamer.p2p.identity import peer_id_of
-from gossamer.p2p.limits import Limits
+from gossamer.p2p.identity.keys import peer_id_of
 from tests.gossip.world import MemoryDisk
 
 ROOM = 12

@@ -8,15 +8,15 @@ from collections.abc import Callable
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from gossamer.common.cbor import encode
+from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.gossip.disk import Parts
-from gossamer.gossip.ledger import PeerLedger
-from gossamer.gossip.notices.members import MemberTable
-from gossamer.gossip.notices.messages import Heartbeat
-from gossamer.gossip.notices.notice_table import NoticeTable
-from gossamer.gossip.swarm import Swarm
-from gossamer.p2p.codec import encode
-from gossamer.p2p.identity import Identity, Signer
-from gossamer.p2p.limits import DEFAULT_LIMITS, Limits
+from gossamer.gossip.membership.members import MemberTable
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.gossip.reputation import PeerLedger
+from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import Transport
 
 RUN = bytes(range(32))

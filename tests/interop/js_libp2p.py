@@ -11,12 +11,12 @@ import base64
 import msgspec
 import trio
 
-from benchmarks.js_nodes import JsNodes
-from gossamer.gossip.discovery.public_bootstrap import look_up_entrances
-from gossamer.gossip.discovery.public_table import PublicTable
-from gossamer.p2p.identity import Identity
-from gossamer.p2p.libp2p.abroad import open_abroad
-from gossamer.p2p.libp2p.kad_messages import content_key
+from benchmarks.network.js_nodes import JsNodes
+from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
+from gossamer.gossip.discovery.public.dht_client import PublicTable
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.protocols.kad_messages import content_key
+from gossamer.p2p.libp2p.public_transport import open_abroad
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerRecord
 

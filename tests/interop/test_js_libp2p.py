@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.js_nodes import FOLDER, NODE
+from benchmarks.network.js_nodes import FOLDER, NODE
 from tests.process.internet import Place, internet
 
 ROOT = Path(__file__).parents[2]

@@ -15,14 +15,14 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from gossamer.gossip.records.batches import Batch, InvalidBatch, Offer, check, make, parse
-from gossamer.gossip.records.logs import RecordLogs
-from gossamer.netsim.record_learner import SketchedTask
+from benchmarks.one_byte.synthetic_learner import SketchedTask
+from gossamer.gossip.probes.batches import Batch, InvalidBatch, Offer, check, make, parse
+from gossamer.gossip.probes.logs import RecordLogs
 from gossamer.node.one_byte.one_byte_node import rules_of
-from gossamer.p2p.identity import Identity
-from gossamer.training.one_byte import OneByteLearner, RecordRun
-from gossamer.training.run_spec import RunSpec, load_run_spec, parse_run_spec, run_id, spec_as_toml
-from gossamer.training.spec_sections import OneByteSpec
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.one_byte.learner import OneByteLearner, RecordRun
+from gossamer.training.spec.run_spec import RunSpec, load_run_spec, parse_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.sections import OneByteSpec
 from tests.interop import plain
 
 ROOT = Path(__file__).parents[2]

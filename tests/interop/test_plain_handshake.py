@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
-from gossamer.p2p.identity import Identity, peer_id_of, public_key_of
+from gossamer.p2p.identity.keys import Identity, peer_id_of, public_key_of
+from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerUp
 from tests.interop import plain_handshake as plain
 

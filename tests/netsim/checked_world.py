@@ -7,15 +7,15 @@ from functools import partial
 import msgspec
 import trio
 
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.netsim.checkers import Checker, Report, build, task_census
-from gossamer.netsim.determinism import SimClock
-from gossamer.netsim.disk import SimDisk
-from gossamer.netsim.network import LinkModel, open_sim_network
-from gossamer.netsim.quadratic import Quadratic, QuadraticProblem
+from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.results import Failure
-from gossamer.netsim.world import Machine, World
-from gossamer.p2p.limits import DEFAULT_LIMITS
-from gossamer.training.run_spec import RunSpec, parse_run_spec, run_id
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.netsim.world.world import Machine, World
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.conftest import one_history
 
 SPEC = parse_run_spec("""

@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator
 
 import trio
 
-from gossamer.netsim.network import HOME_LINK, open_sim_network
-from gossamer.netsim.quadratic import Quadratic, QuadraticProblem
-from gossamer.netsim.world import Machine, World, ed25519_signer
-from gossamer.training.run_spec import RunSpec, run_id
+from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
+from gossamer.netsim.world.network import HOME_LINK, open_sim_network
+from gossamer.netsim.world.world import Machine, World, ed25519_signer
+from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
 @contextlib.asynccontextmanager

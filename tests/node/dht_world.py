@@ -9,25 +9,25 @@ from collections.abc import AsyncIterator, Callable, Sequence
 import msgspec
 import trio
 
-from gossamer.gossip.discovery.dht_records import RECORD_S, sign_record
-from gossamer.gossip.discovery.dht_table import distance, peer_key
+from gossamer.common.background import open_service_nursery
+from gossamer.common.errors import GossamerError
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.discovery.dht.provider_records import RECORD_S, sign_record
+from gossamer.gossip.discovery.dht.routing_table import distance, peer_key
 from gossamer.gossip.discovery.messages import DHT_PROTOCOL, DhtContact, Find, Found, Provide
 from gossamer.gossip.messages import Noted
-from gossamer.netsim.network import SimNetwork, address_of
-from gossamer.node.newcomer import Newcomer
+from gossamer.netsim.world.network import SimNetwork, address_of
+from gossamer.node.joining import Newcomer
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
-from gossamer.p2p.errors import GossamerError
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.frames import receive_message, send_message
-from gossamer.p2p.identity import Identity, Signer
-from gossamer.p2p.limits import DEFAULT_LIMITS
-from gossamer.p2p.rpc import call
-from gossamer.p2p.service import open_service_nursery
+from gossamer.p2p.identity.keys import Identity, Signer
+from gossamer.p2p.streams.frames import receive_message, send_message
+from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
-from gossamer.training.run_spec import RunSpec, run_id
+from gossamer.training.spec.run_spec import RunSpec, run_id
 from tests.gossip.world import MemoryDisk
-from tests.netsim.test_world import SPEC
+from tests.netsim.world.test_world import SPEC
 
 
 def spec_named(name: str) -> RunSpec:

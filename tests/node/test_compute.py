@@ -13,7 +13,7 @@ import trio
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.weights.live import SLICE_S_MAX, LiveWeights
-from gossamer.training.learner import SliceReport
+from gossamer.training.inner.learner import SliceReport
 
 
 async def test_what_runs_in_a_lane_sees_that_somebody_waits_for_it() -> None:

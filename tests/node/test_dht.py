@@ -9,10 +9,12 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from gossamer.common.errors import CallRefused, OtherRun, ProtocolUnsupported
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.discovery.adverts import ASK_S, fetch_adverts
-from gossamer.gossip.discovery.dht import ALONE_S_MAX, STALE_S
-from gossamer.gossip.discovery.dht_table import run_key
-from gossamer.gossip.discovery.links import HELLO_WAIT_S
+from gossamer.gossip.discovery.connection_manager import HELLO_WAIT_S
+from gossamer.gossip.discovery.dht.routing_table import run_key
+from gossamer.gossip.discovery.dht.service import ALONE_S_MAX, STALE_S
 from gossamer.gossip.discovery.messages import (
     DHT_PROTOCOL,
     HELLO_PROTOCOL,
@@ -22,18 +24,16 @@ from gossamer.gossip.discovery.messages import (
     WantPeers,
     WantSpec,
 )
-from gossamer.gossip.discovery.visits import GUESTS_MAX
-from gossamer.netsim.network import address_of, open_sim_network
-from gossamer.netsim.world import ed25519_signer
-from gossamer.node.daemon.answers import tell_adverts
+from gossamer.gossip.discovery.transient_connections import GUESTS_MAX
+from gossamer.netsim.world.network import address_of, open_sim_network
+from gossamer.netsim.world.world import ed25519_signer
+from gossamer.node.daemon.control.replies import tell_adverts
 from gossamer.node.rendezvous import Rendezvous
-from gossamer.p2p.advert import read_advert
-from gossamer.p2p.errors import CallRefused, OtherRun, ProtocolUnsupported
-from gossamer.p2p.identity import Identity
-from gossamer.p2p.limits import DEFAULT_LIMITS
-from gossamer.p2p.rpc import call, serve_calls
+from gossamer.p2p.identity.advert import read_advert
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.streams.rpc import call, serve_calls
 from gossamer.p2p.transport import PeerId, PeerRecord
-from gossamer.training.run_spec import run_id
+from gossamer.training.spec.run_spec import run_id
 from tests.gossip.world import heartbeat
 from tests.node.dht_world import LIES, found_in_s, invitation, lie, live, simulated, spec_named
 

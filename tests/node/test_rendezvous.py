@@ -9,18 +9,18 @@ from collections.abc import AsyncIterator
 import trio
 from trio.testing import MockClock
 
-from gossamer.gossip.discovery.first_questions import fetch_spec, members_known_to
-from gossamer.netsim.network import address_of
-from gossamer.netsim.world import Machine, World
-from gossamer.node.model.holders import Holders
+from gossamer.common.background import open_service_nursery
+from gossamer.gossip.discovery.join_queries import fetch_spec, members_known_to
+from gossamer.netsim.world.network import address_of
+from gossamer.netsim.world.world import Machine, World
+from gossamer.node.model.providers import Holders
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
-from gossamer.p2p.identity import Identity
-from gossamer.p2p.service import open_service_nursery
+from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerRecord
-from gossamer.training.run_spec import canonical_bytes, run_id
+from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.netsim.small_world import open_small_world
-from tests.netsim.test_world import SPEC, anchors, finished, live, until
+from tests.netsim.world.test_world import SPEC, anchors, finished, live, until
 
 
 @contextlib.asynccontextmanager

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import trio
 
-from gossamer.p2p.errors import GossamerError, ProtocolUnsupported
+from gossamer.common.errors import GossamerError, ProtocolUnsupported
 from gossamer.p2p.transport import PeerRecord, ProtocolName, Transport
 
 HEADER = b"\x13/multistream/1.0.0\n"

@@ -9,17 +9,17 @@ import pytest
 import trio
 import trio.testing
 
-from gossamer.p2p.codec import WireMessage, decode, encode
-from gossamer.p2p.errors import (
+from gossamer.common.cbor import WireMessage, decode, encode
+from gossamer.common.errors import (
     IdentityError,
     InviteError,
     MalformedMessage,
 )
-from gossamer.p2p.identity import Identity
-from gossamer.p2p.invite import Invite
-from gossamer.p2p.libp2p.circuit_messages import HopMessage, receive
-from gossamer.p2p.private_file import read_private
-from gossamer.p2p.swarm_key import SwarmKey
+from gossamer.common.private_file import read_private
+from gossamer.p2p.identity.invite import Invite
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.libp2p.relay.messages import HopMessage, receive
 
 
 class Loose(WireMessage, frozen=True):

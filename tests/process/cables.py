@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 import psutil
 import trio
 
-from gossamer.cli.node_commands import prepare_home
+from gossamer.cli.commands.node import prepare_home
 from gossamer.cli.testnet.node_process import NodeProcess
 
 CHUNK_BYTES_MAX = 1 << 16

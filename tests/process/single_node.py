@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from gossamer.cli.node_commands import prepare_home
-from gossamer.node.daemon.control import ask
+from gossamer.cli.commands.node import prepare_home
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-from gossamer.p2p.errors import GossamerError
 
 
 @contextmanager

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.node.daemon.logs import short_peer
+from gossamer.node.daemon.monitoring.logs import short_peer
 from gossamer.node.status import NodeStatus
-from gossamer.p2p.identity import Identity
+from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId, PeerRecord
 from tests.p2p.garbage import GOSSAMER_PROTOCOLS, KINDS, Garbage, throw

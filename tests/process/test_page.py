@@ -12,9 +12,9 @@ import pytest
 import trio
 
 from gossamer.cli.testnet.node_process import NodeProcess
-from gossamer.node.daemon.control import call
+from gossamer.node.daemon.control.socket import call
 from gossamer.node.status import NodeStatus
-from tests.dashboard.chromium import browser, installed, window
+from tests.node.daemon.dashboard.chromium import browser, installed, window
 from tests.process.swarm import small_swarm, until
 
 STEPS, MERGES = 16_000, 64

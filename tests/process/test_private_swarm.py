@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.p2p.swarm_key import SwarmKey
-from gossamer.training.run_spec import load_run_spec, run_id
+from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 

@@ -14,10 +14,10 @@ import trio
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.testnet.node_process import free_ports
-from gossamer.node.daemon.control import ask
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-from gossamer.p2p.errors import GossamerError
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, merged_alike, small_swarm, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]

@@ -17,11 +17,11 @@ from gossamer.cli.testnet.folder import supervisor_home
 from gossamer.cli.testnet.live_view import NodeRow
 from gossamer.cli.testnet.report import Report
 from gossamer.node.home.folder import AlreadyRunning, Home
-from gossamer.training.data import Corpus
-from gossamer.training.export import load_exported
-from gossamer.training.merge_math import weights_hash
-from gossamer.training.run_spec import load_run_spec, run_id
-from gossamer.training.trainer import Trainer
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.serialization import load_exported
+from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer
 
 pytestmark = pytest.mark.process

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
-from gossamer.cli.top_view import Moment
-from gossamer.node.daemon.http_server import CLIENTS_MAX
+from gossamer.cli.views.top import Moment
+from gossamer.node.daemon.monitoring.http_server import CLIENTS_MAX
 from gossamer.node.status import NodeStatus
 from tests.process.swarm import small_swarm, until
 from tests.scraping import scrape

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 
 import trio
 
-from gossamer.netsim.injection import Moment, StepCounter, at_operation
-from gossamer.netsim.network import SimHost
-from gossamer.netsim.world import Machine, World
+from gossamer.netsim.world.crash_injection import Moment, StepCounter, at_operation
+from gossamer.netsim.world.network import SimHost
+from gossamer.netsim.world.world import Machine, World
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.training.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 
 SPEC = parse_run_spec("""

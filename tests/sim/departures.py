@@ -2,7 +2,7 @@
 
 import trio
 
-from gossamer.training.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import parse_run_spec
 
 SPEC = parse_run_spec("""
 name = "friends"

@@ -15,10 +15,18 @@ import torch
 import trio
 from blake3 import blake3
 
-from gossamer.gossip import ledger
+from gossamer.common.cbor import decode
+from gossamer.gossip import reputation
+from gossamer.gossip.blobs.download import Job
+from gossamer.gossip.blobs.messages import Outline
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.membership.anti_entropy import AntiEntropy
+from gossamer.gossip.membership.envelopes import Verdict, register_key
+from gossamer.gossip.membership.members import MemberTable
+from gossamer.gossip.membership.messages import PACKED_NOTICE_BYTES_MAX, Heartbeat, Notice
+from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.merge import all_reduce, proposer
 from gossamer.gossip.merge import member as merge_member
-from gossamer.gossip.merge import proposer, work
 from gossamer.gossip.merge import record as merge_record
 from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.departures import Departures
@@ -28,28 +36,20 @@ from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, MergeRecord, 
 from gossamer.gossip.merge.proposer import Proposal
 from gossamer.gossip.merge.record import Link
 from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.notices.anti_entropy import AntiEntropy
-from gossamer.gossip.notices.envelopes import Verdict, register_key
-from gossamer.gossip.notices.members import MemberTable
-from gossamer.gossip.notices.messages import PACKED_NOTICE_BYTES_MAX, Heartbeat, Notice
-from gossamer.gossip.notices.notice_table import NoticeTable
-from gossamer.gossip.shards.job import Job
-from gossamer.gossip.shards.messages import Outline
-from gossamer.netsim.quadratic import Quadratic
-from gossamer.node import life
+from gossamer.netsim.learners.quadratic import Quadratic
+from gossamer.node import persistent_state
 from gossamer.node.checkpoints import Checkpoints
-from gossamer.node.life import NodeState
+from gossamer.node.persistent_state import NodeState
 from gossamer.node.weights import merge_values
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merge_values import Base
-from gossamer.p2p.codec import decode
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain
-from gossamer.training.mixing import Measured
-from gossamer.training.outer_state import WholeState
-from gossamer.training.piece_sums import Debt
-from gossamer.training.rebasing import worked_out
+from gossamer.training.outer.mixing import Measured
+from gossamer.training.outer.partition_sums import Debt
+from gossamer.training.outer.rebasing import worked_out
+from gossamer.training.outer.state import WholeState
 
 Plant = Callable[[], contextlib.AbstractContextManager[object]]
 
@@ -96,12 +96,12 @@ def old_notices_accepted() -> contextlib.AbstractContextManager[object]:
 
 def state_not_synced() -> contextlib.AbstractContextManager[object]:
     """A node begins a life whose number a power cut can take back."""
-    honest = life.save_state
+    honest = persistent_state.save_state
 
     async def save_state(disk: Disk, state: NodeState) -> None:
         await honest(_Unsynced(disk), state)  # type: ignore[arg-type]
 
-    return patch.object(life, "save_state", save_state)
+    return patch.object(persistent_state, "save_state", save_state)
 
 
 def promise_not_synced() -> contextlib.AbstractContextManager[object]:
@@ -205,7 +205,7 @@ def duplicate_counted() -> contextlib.AbstractContextManager[object]:
 
 def weights_not_capped() -> contextlib.AbstractContextManager[object]:
     """A member's weight in a merge is what it says."""
-    return patch.object(work, "capped_weights", lambda weights, newcomers: list(weights))
+    return patch.object(all_reduce, "capped_weights", lambda weights, newcomers: list(weights))
 
 
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:
@@ -285,7 +285,7 @@ def old_checkpoints_deleted_first() -> contextlib.AbstractContextManager[object]
 
 def honest_peer_banned() -> contextlib.AbstractContextManager[object]:
     """Who is slow or goes away in the middle of a transfer is taken for hostile."""
-    return patch.object(ledger, "COSTS", {**ledger.COSTS, "stall": 100.0, "broken": 100.0})
+    return patch.object(reputation, "COSTS", {**reputation.COSTS, "stall": 100.0, "broken": 100.0})
 
 
 def departure_not_synced() -> contextlib.AbstractContextManager[object]:

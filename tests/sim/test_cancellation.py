@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossamer.netsim.world import World
+from gossamer.netsim.world.world import World
 from gossamer.node.weights.gossip_node import GossipNode
 from tests.sim.deaths import VERBS, Death, Story, live, with_patience_lost
 

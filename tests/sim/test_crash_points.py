@@ -9,8 +9,8 @@ from typing import get_args
 
 import pytest
 
-from gossamer.netsim.injection import Moment
-from gossamer.netsim.world import World
+from gossamer.netsim.world.crash_injection import Moment
+from gossamer.netsim.world.world import World
 from tests.sim import planted
 from tests.sim.deaths import MACHINES, Death, live
 

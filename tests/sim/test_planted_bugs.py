@@ -5,9 +5,9 @@ from functools import cache
 
 import pytest
 
-from gossamer.netsim.registry import parse_scenario
+from gossamer.netsim.plan.registry import parse_scenario
 from gossamer.netsim.results import Failure, SeedResult
-from gossamer.netsim.runner import run_seed
+from gossamer.netsim.run.runner import run_seed
 from gossamer.netsim.scenario import Scenario
 from tests.netsim.checked_world import caught, simulate
 from tests.sim import departures, planted

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("cli", "node", "training", "gossip", "p2p", "netsim")
+PACKAGES = ("cli", "node", "training", "gossip", "p2p", "netsim", "gossamer/common")
 
 
 Role = Literal["fix", "explanation", "other"]

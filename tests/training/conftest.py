@@ -9,11 +9,11 @@ import pytest
 import torch
 from hypothesis import settings
 
-from gossamer.training.data import Corpus
-from gossamer.training.labelled import Examples, LabelledData
-from gossamer.training.run_spec import RunSpec, parse_run_spec, run_id
-from gossamer.training.spec_models import MlpSpec
-from gossamer.training.trainer import Trainer
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.labelled import Examples, LabelledData
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 
 # Examples differ in size and the first ones warm torch up: a deadline for each would only measure the machine.
 settings.register_profile("training", deadline=None, max_examples=50)

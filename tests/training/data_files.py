@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossamer.training.documents import Completion, Conversation, Document, Encoded, Text
+from gossamer.training.data.documents import Completion, Conversation, Document, Encoded, Text
 
 
 def story(number: int, lines: int = 40) -> str:

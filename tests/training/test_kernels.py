@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from gossamer.training import kernels
-from gossamer.training.byte_code import rate_units
 from gossamer.training.codecs.blocks import E3M0
 from gossamer.training.codecs.codec import Codec, NotFinite
 from gossamer.training.codecs.normal import NF2
-from gossamer.training.directions import KeySequence
-from gossamer.training.integer_state import Grid, IntegerState, Move
-from gossamer.training.merge_math import weighted_average
-from gossamer.training.outer_state import OuterState, Updates
-from gossamer.training.probing import Prober
-from gossamer.training.rebasing import Difference, rebase
+from gossamer.training.one_byte.byte_code import rate_units
+from gossamer.training.one_byte.directions import KeySequence
+from gossamer.training.one_byte.integer_state import Grid, IntegerState, Move
+from gossamer.training.one_byte.probing import Prober
+from gossamer.training.outer.averaging import weighted_average
+from gossamer.training.outer.rebasing import Difference, rebase
+from gossamer.training.outer.state import OuterState, Updates
 
 T = TypeVar("T")
 

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.model import GPT
-from gossamer.training.spec_models import GptSpec
+from gossamer.training.models.gpt import GPT
+from gossamer.training.spec.models import GptSpec
 
 
 def gpt(seed: int = 0, **changes: int) -> GPT:

@@ -12,7 +12,7 @@ from gossamer.training import kernels
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.layout import TensorSpan
 from gossamer.training.moments import Tally, moments_of
-from gossamer.training.outer_state import OuterState, Updates
+from gossamer.training.outer.state import OuterState, Updates
 
 BOUNDS = (0, 1, 8, 1024, 1030, 5000, 70_000, 70_001)
 SPANS = [TensorSpan(str(start), start, stop, (stop - start,), "weight") for start, stop in pairwise(BOUNDS)]

@@ -11,7 +11,7 @@ import torch
 import transformers
 from tokenizers import decoders, models, pre_tokenizers, trainers
 
-from gossamer.training.run_spec import RunSpec, parse_run_spec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 
 CONTEXT, POSITIONS, VOCABULARY = 16, 64, 320
 

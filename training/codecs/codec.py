@@ -1,7 +1,7 @@
 """What every codec is: a pure way from a flat tensor to bytes and back.
 
 Owns the interface, and the checks that all codecs share. A codec has no state and no randomness of its own: what a
-lossy one leaves out is kept by ``training.piece_sums``, at the sender.
+lossy one leaves out is kept by ``training.outer.partition_sums``, at the sender.
 
 What is decoded may come from anyone. Every codec bounds the bytes that it takes, which follow from the number of values
 alone, refuses any other number, and gives finite values of bounded size or none. It runs on the CPU as separate

@@ -14,11 +14,11 @@ import msgspec
 import structlog
 import trio
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.progress import Progress
 from gossamer.node.daemon.dashboard.history import Curve, Merge, MergeMarks, Points
+from gossamer.node.daemon.dashboard.samples import Allowance, Written
 from gossamer.node.daemon.dashboard.scene import Scene, Watched, scene_of
-from gossamer.node.daemon.dashboard.writing import Allowance, Written
-from gossamer.p2p.errors import GossamerError
 
 LOOK_EVERY_S = 1.0
 LOOK_S_PER_MEMBER = 0.005

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
-from gossamer.gossip.roster.names import member_label
+from gossamer.gossip.presence.names import member_label
 from gossamer.node.status import Newcomer, NodeStatus, PeerStatus, steps_text
 
 NODES_MAX = 200

@@ -14,14 +14,14 @@ import pytest
 import trio
 from numpy.typing import NDArray
 
-from gossamer.netsim.determinism import SimClock
+from gossamer.common.errors import CallRefused
 from gossamer.netsim.research.epidemic import ELLocal, ELOracle
 from gossamer.netsim.research.lockstep import MemberFactory, Model, Outcome, Seat, lockstep, run_lockstep
 from gossamer.netsim.research.pairs import RandomMatching
 from gossamer.netsim.research.pulling import GraphGossip, RandomPull
 from gossamer.netsim.research.push_sum import PushSum
-from gossamer.netsim.topology import Weights, draw_topology
-from gossamer.p2p.errors import CallRefused
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.topology import Weights, draw_topology
 from gossamer.p2p.transport import Transport
 
 

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from gossamer.netsim.research import rates
-from gossamer.netsim.topology import draw_topology
+from gossamer.netsim.world.topology import draw_topology
 
 
 # The digits are those of published tables: variance ratios among 96 members.

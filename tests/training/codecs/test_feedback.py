@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.error_feedback import encode_with
+from benchmarks.quality.error_feedback import encode_with
 from gossamer.training.codecs.blocks import E3M0
 from gossamer.training.codecs.codec import Codec
 from gossamer.training.codecs.normal import NF2

@@ -1,0 +1,200 @@
+"""Hundreds of hours in the life of small swarms in which anything may go wrong: does every one of them come through?
+
+    python -m benchmarks.endurance.campaign [--seeds A:B] [-j N] [--kept FILE]
+
+Each seed of the scenario ``swarm-test`` draws its faults for eight nodes and an hour, in virtual time; all checkers
+look on, and in the end a healthy core must agree. A seed takes a core from half a minute to two, so all 500 take hours.
+Outcomes are stored in docs/campaign/outcomes.jsonl, keyed by the scenario, the seed and the outcome of ``probe``, so an
+interrupted campaign resumes and a change of the protocol starts it again. A seed whose process was killed, perhaps for
+lack of memory, is run again the next time. Exit code 1 where a seed failed or is missing; the command that replays it
+is printed.
+
+Relies on: ``netsim.run.campaign`` for the processes, ``benchmarks.stored_results`` for the rows.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Literal
+
+from blake3 import blake3
+from msgspec.structs import replace
+
+from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
+from gossamer.netsim.plan.registry import load_scenario, scenario_as_toml
+from gossamer.netsim.results import Event, Sample, SeedResult, header_for
+from gossamer.netsim.run.campaign import Job, run_campaign
+from gossamer.netsim.scenario import (
+    Attack,
+    BitFlip,
+    Break,
+    Crash,
+    DiskFull,
+    DiskSlow,
+    Kill,
+    Leave,
+    Partition,
+    PowerCut,
+    RandomFaultsSpec,
+    Scenario,
+    Slow,
+    Stall,
+    Suspend,
+    Throttle,
+)
+
+SCENARIO = "swarm-test"
+SEEDS = "0:500"
+KEPT = Path("docs/campaign/outcomes.jsonl")
+
+PROBE_NODES, PROBE_S, PROBE_CALM_S = 4, 1500.0, 240.0
+PROBE_FAULTS = (
+    Leave(at_s=70, for_s=80, machines=(0,)),
+    Kill(at_s=170, for_s=40, machines=(1,)),
+    # Half of the swarm stops, and later crashes, for longer than the others wait for a quorum.
+    Leave(at_s=230, for_s=170, machines=(2, 3)),
+    PowerCut(at_s=470, for_s=200, machines=(0, 1)),
+    Crash(at_s=700, for_s=20, machines=(2,)),
+    Partition(at_s=790, for_s=100),
+    Stall(at_s=930, for_s=40, machines=(3,)),
+    Suspend(at_s=980, for_s=50, machines=(0,)),
+    Slow(at_s=1030, for_s=60, machines=(1,)),
+    Throttle(at_s=1030, for_s=60, machines=(2,)),
+    Break(at_s=1090, machines=(3,)),
+    DiskFull(at_s=1100, for_s=70, machines=(0,)),
+    DiskSlow(at_s=1100, for_s=70, machines=(1,)),
+    BitFlip(at_s=1170, machines=(2,)),
+    Kill(at_s=1180, for_s=1, machines=(2,)),
+    Attack(at_s=1130, for_s=120, attacker="nan-fragments"),
+)
+"""Every kind of fault that the campaign draws, at fixed times."""
+
+
+class Outcome(KeptRow, frozen=True, kw_only=True):
+    """How a seed ended."""
+
+    seed: int
+    verdict: Literal["passed", "failed"]
+    failures: list[str]
+    trace: str
+    """The hash of all that happened, hex: equal wherever the same code runs this seed."""
+    wall_s: float
+
+
+class Keeper:
+    """Keeps every seed as soon as it has ended, and says so on stderr. Implements netsim.campaign.View."""
+
+    def __init__(self, kept: KeptRows[Outcome], keys: dict[int, str]) -> None:
+        self._kept = kept
+        self._keys = keys
+        self._left = len(keys)
+
+    def progress(self, job: Job, virtual_s: float) -> None:
+        """Too small a step to tell of."""
+
+    def finished(self, result: SeedResult) -> None:
+        """A seed has ended."""
+        failures = [f"{failure.checker}: {failure.what}" for failure in result.failures]
+        if all(failure.checker != "process" for failure in result.failures):
+            self._kept.add(
+                Outcome(
+                    key=self._keys[result.seed],
+                    seed=result.seed,
+                    verdict=result.verdict,
+                    failures=failures,
+                    trace=result.trace,
+                    wall_s=result.wall_s,
+                )
+            )
+        self._left -= 1
+        told = f"seed {result.seed} {result.verdict} in {result.wall_s:.0f} s, {self._left} to go"
+        print(" | ".join([told, *failures]), file=sys.stderr, flush=True)
+
+
+def probe(scenario: Scenario) -> list[object]:
+    """What happens, and when, in a small swarm with PROBE_FAULTS, once for each outer step of ``scenario``."""
+    from gossamer.netsim.run.runner import run_seed  # It imports torch, which the parent process never needs.
+
+    small = replace(
+        scenario,
+        nodes=PROBE_NODES,
+        duration_s=PROBE_S,
+        fault=PROBE_FAULTS,
+        random_faults=RandomFaultsSpec(),
+        liveness=replace(scenario.liveness, last_s=PROBE_CALM_S),
+    )
+    history: list[object] = []
+
+    def record(line: Sample | Event | SeedResult) -> None:
+        # Not the trace hash, which includes the wording of events.
+        match line:
+            case Sample():
+                history.append((line.at_s, line.seen, line.step, line.height, line.bytes_sent))
+            case Event():
+                history.append((line.at_s, line.what, line.machines))
+            case SeedResult():
+                history.append((line.verdict, line.deliveries))
+
+    for number, outer in enumerate(scenario.outers):
+        init = scenario.inits[number % len(scenario.inits)]
+        run_seed(replace(small, outers=(outer,), inits=(init,)), number, emit=record)
+    return history
+
+
+def keys_of(scenario: Scenario, seeds: Iterable[int]) -> dict[int, str]:
+    """The keys under which the outcomes of ``seeds`` are stored."""
+    scenario = replace(scenario, about="")
+    world = blake3(probe_digest(probe, scenario) + scenario_as_toml(scenario).encode()).hexdigest()
+    return {seed: f"{world}/{seed}" for seed in seeds}
+
+
+def seed_range(text: str) -> range:
+    """``A:B`` as on the command line. Raises ValueError."""
+    first, end = map(int, text.split(":"))
+    return range(first, end)
+
+
+def main() -> int:
+    """Run the seeds that are missing and sum all of them up."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--seeds", type=seed_range, default=SEEDS, metavar="A:B", help="from A up to B, without B"
+    )
+    parser.add_argument("-j", "--jobs", type=int, default=os.cpu_count() or 1, help="seeds at a time")
+    parser.add_argument("--kept", type=Path, default=KEPT)
+    arguments = parser.parse_args()
+    scenario = load_scenario(SCENARIO)
+    keys = keys_of(scenario, arguments.seeds)
+    kept = KeptRows(arguments.kept, Outcome)
+    missing = {seed: key for seed, key in keys.items() if kept.get(key) is None}
+    if missing:
+        with tempfile.TemporaryDirectory() as folder:
+            run_campaign(
+                [Job(scenario=scenario, seed=seed) for seed in missing],
+                processes=arguments.jobs,
+                header=header_for(scenario_as_toml(scenario)),
+                out=Path(folder) / "results.jsonl",
+                view=Keeper(kept, missing),
+            )
+    outcomes = [outcome for key in keys.values() if (outcome := kept.get(key)) is not None]
+    failed = [outcome for outcome in outcomes if outcome.verdict == "failed"]
+    hours = scenario.duration_s * len(outcomes) / 3600
+    print(
+        f"{len(outcomes) - len(failed)} of {len(keys)} seeds passed: {scenario.nodes} nodes, {hours:,.0f} hours"
+    )
+    for outcome in failed:
+        print(f"gossamer sim replay {outcome.seed} {SCENARIO}    {'; '.join(outcome.failures)}")
+    if lost := len(keys) - len(outcomes):
+        print(f"{lost} ended with their process: the same command runs them again")
+    return 1 if failed or lost else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

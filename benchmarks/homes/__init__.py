@@ -1,0 +1,1 @@
+"""Three homes behind NAT routers follow the README."""

@@ -1,0 +1,66 @@
+"""The commands shown in the README, parsed from it so that ``benchmarks.homes.walkthrough`` cannot drift."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+
+README = Path(__file__).parents[2] / "README.md"
+ONE_MACHINE, SEVERAL_MACHINES = "Fine-tune a model", "Train on several machines"
+
+Command = tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Instructions:
+    """How to fine-tune a model on several machines."""
+
+    new_run: Command
+    init: Command
+    start: Command
+    invite: Command
+    join: Command
+    resume: Command
+    export: Command
+    use_model: str
+    """A Python program that loads the export."""
+
+
+def instructions(readme: str) -> Instructions:
+    """Raises ValueError unless the section on several machines has exactly the commands that the benchmark plays."""
+    several = commands(readme, SEVERAL_MACHINES)
+    expected = [f"gossamer {verb}" for verb in ("init", "run", "invite", "join", "run", "export")]
+    if (found := [" ".join(command[:2]) for command in several]) != expected:
+        raise ValueError(
+            f"the README's section {SEVERAL_MACHINES!r} has {found}, but the benchmark plays {expected}"
+        )
+    (new_run,) = (command for command in commands(readme, ONE_MACHINE) if command[1:3] == ("train", "new"))
+    (use_model,) = code_blocks(readme, ONE_MACHINE, "python")
+    return Instructions(new_run, *several, use_model)
+
+
+def commands(readme: str, heading: str) -> list[Command]:
+    """The shell commands of a section, without comments."""
+    lines = "".join(code_blocks(readme, heading, "sh")).splitlines()
+    return [tuple(words) for line in lines if (words := shlex.split(line, comments=True))]
+
+
+def code_blocks(readme: str, heading: str, language: str) -> list[str]:
+    """The fenced blocks of a section. Raises ValueError if there is no such section."""
+    _, found, rest = readme.partition(f"\n## {heading}\n")
+    if not found:
+        raise ValueError(f"the README has no section {heading!r}")
+    return re.findall(rf"^```{language}\n(.*?)^```$", rest.partition("\n## ")[0], re.MULTILINE | re.DOTALL)
+
+
+def option(command: Command, name: str) -> str:
+    """The value of the option ``name``."""
+    return command[command.index(name) + 1]
+
+
+def with_option(command: Command, name: str, value: str) -> Command:
+    """``command`` with another value for the option ``name``."""
+    at = command.index(name) + 1
+    return (*command[:at], value, *command[at + 1 :])

@@ -1,0 +1,1 @@
+"""Benchmarks of merge time and memory."""

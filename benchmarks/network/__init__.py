@@ -1,0 +1,1 @@
+"""Benchmarks of transfer speed, discovery and joining."""

@@ -1,0 +1,134 @@
+"""Shard transfer between two processes over libp2p, against raw trio TCP with 1 MiB writes.
+
+Run as a module it is the sending process: it serves one shard on all doors and prints where.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import random
+import socket
+import sys
+import tempfile
+import threading
+from functools import partial
+from pathlib import Path
+from time import perf_counter
+
+import trio
+
+from benchmarks.harness import Figure, ratios
+from benchmarks.network import bare_transfer
+from gossamer.common.buffers import buffer_of
+from gossamer.common.limits import Limits
+from gossamer.gossip.blobs.fetcher import ShardFetcher
+from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.reputation import PeerLedger
+from gossamer.node.daemon.process.heap import keep_freed_memory
+from gossamer.node.home.disk import LocalDisk
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.transport import PeerId, PeerRecord
+
+SHARD_BYTES = 64 << 20
+WRITE_BYTES = 1 << 20
+ANYWHERE = ("/ip4/127.0.0.1/tcp/0",)
+
+
+def settle() -> None:
+    """Treat memory as a daemon does: keep what is freed, and look for no garbage among what is there by now."""
+    keep_freed_memory()
+    gc.collect()
+    gc.freeze()
+
+
+async def serve() -> None:
+    """The sender: a shard server and a raw TCP server, both with the same bytes."""
+    settle()
+    limits = Limits()
+    data = os.urandom(SHARD_BYTES)
+    bare = socket.create_server(("127.0.0.1", 0))
+    threading.Thread(target=bare_transfer.serve, args=(bare, memoryview(data)), daemon=True).start()
+    with tempfile.TemporaryDirectory() as folder:
+        async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=limits) as transport:
+            store = ShardStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
+            ref = await store.put(data)
+            ShardServer(transport=transport, store=store, ledger=PeerLedger()).serve()
+
+            async def send_raw(stream: trio.SocketStream) -> None:
+                for start in range(0, len(data), WRITE_BYTES):
+                    await stream.send_all(memoryview(data)[start : start + WRITE_BYTES])
+
+            async with trio.open_nursery() as nursery:
+                listeners = await nursery.start(
+                    partial(trio.serve_tcp, send_raw, 0, host="127.0.0.1"),
+                )
+                where = {
+                    "peer": transport.local.peer,
+                    "addresses": list(transport.local.addresses),
+                    "root": ref.root.hex(),
+                    "bare_port": bare.getsockname()[1],
+                    "port": listeners[0].socket.getsockname()[1],
+                }
+                print(json.dumps(where), flush=True)
+                await trio.sleep_forever()
+
+
+async def measure(repeats: int = 21) -> list[Figure]:
+    """Figures in MB/s and the ratio of the two."""
+    settle()
+    limits = Limits()
+    process = await trio.lowlevel.open_process(
+        [sys.executable, "-m", "benchmarks.network.blob_transfer"], stdout=-1
+    )
+    try:
+        assert process.stdout is not None
+        where = json.loads(await process.stdout.receive_some())
+        sender = PeerRecord(PeerId(where["peer"]), tuple(where["addresses"]))
+        ref = ShardRef(root=bytes.fromhex(where["root"]), size=SHARD_BYTES)
+        shard_rates, raw_rates, bare_rates = [], [], []
+        async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=limits) as transport:
+            await transport.connect(sender)
+            fetcher = ShardFetcher(
+                transport=transport,
+                ledger=PeerLedger(),
+                limits=limits,
+                rng=random.Random(1),
+                reach=lambda _: transport.connect(sender),
+            )
+            for _ in range(repeats + 1):
+                began = perf_counter()
+                await fetcher.fetch_shard(ref, [sender.peer], timeout_s=60)
+                shard_rates.append(SHARD_BYTES / 1e6 / (perf_counter() - began))
+                raw_rates.append(await _receive_raw(where["port"]))
+                bare_rates.append(bare_transfer.receive(where["bare_port"], buffer_of(SHARD_BYTES)))
+    finally:
+        process.kill()
+        await process.wait()
+    # The first round warms both paths up.
+    shard_rates, raw_rates = shard_rates[1:], raw_rates[1:]
+    return [
+        Figure("shard transfer, two processes, verified", "MB/s", tuple(shard_rates)),
+        Figure("raw trio TCP, 1 MiB writes", "MB/s", tuple(raw_rates)),
+        Figure("shard transfer / raw TCP", "x", ratios(shard_rates, raw_rates), at_least=0.3),
+        Figure("cipher and hash on a bare socket / raw TCP", "x", ratios(bare_rates[1:], raw_rates)),
+    ]
+
+
+async def _receive_raw(port: int) -> float:
+    stream = await trio.open_tcp_stream("127.0.0.1", port)
+    received = 0
+    began = perf_counter()
+    async with stream:
+        while chunk := await stream.receive_some(WRITE_BYTES):
+            received += len(chunk)
+    assert received == SHARD_BYTES
+    return SHARD_BYTES / 1e6 / (perf_counter() - began)
+
+
+if __name__ == "__main__":
+    trio.run(serve)

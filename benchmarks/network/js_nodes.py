@@ -1,0 +1,58 @@
+"""Nodes of js-libp2p with its hash table, as they come from npm: libp2p_nodes/table.mjs, and how it is asked."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+FOLDER = Path(__file__).parents[1] / "libp2p_nodes"
+NODE = FOLDER / "node_modules" / ".bin" / "node"
+
+
+def install() -> None:
+    """Have npm bring them, unless they are there."""
+    if not NODE.exists():
+        subprocess.run(["npm", "install", "--no-audit", "--no-fund"], cwd=FOLDER, check=True)
+
+
+class JsNodes:
+    """``count`` nodes in one process, at ports of the IP address ``host``; ``within``: the command that runs it."""
+
+    def __init__(self, host: str, count: int, *, within: Sequence[str] = ()) -> None:
+        self._command = [*within, str(NODE), "table.mjs", host, str(count)]
+        self._process: subprocess.Popen[str] | None = None
+        self.addresses: list[str] = []
+
+    def start(self, elsewhere: list[str]) -> None:
+        """Come up, knowing the first of ``elsewhere``, if there is any."""
+        self._process = subprocess.Popen(
+            [*self._command, *elsewhere[:1]],
+            cwd=FOLDER,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self.addresses = self._answer()
+
+    def ask(self, **question: str) -> Any:
+        """What table.mjs answers."""
+        assert self._process is not None
+        assert self._process.stdin is not None
+        self._process.stdin.write(msgspec.json.encode(question).decode() + "\n")
+        self._process.stdin.flush()
+        return self._answer()
+
+    def _answer(self) -> Any:
+        assert self._process is not None
+        assert self._process.stdout is not None
+        return msgspec.json.decode(self._process.stdout.readline())
+
+    def kill(self) -> None:
+        """As a power cut would."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()

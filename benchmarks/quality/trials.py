@@ -1,0 +1,125 @@
+"""What a trial of ``benchmarks.quality.methods`` is, and how it is trained without a swarm.
+
+Owns exact data-parallel training, every node for itself, and what a trial comes to. Nothing here takes part in a swarm,
+so that what is kept of such training outlives changes of the network. Never compares anything.
+
+Data-parallel training averages the nodes' gradients and takes one step with the product's optimizer; its bytes are
+those of a ring all-reduce in fp32, 8 d (N - 1) / N for d parameters at every step, and its time is its steps and those
+bytes on the line.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TypeVar
+
+import msgspec
+from torch.nn import functional as F
+
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.inner.optimizers import learning_rate
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.spec.run_spec import RunSpec, run_id
+
+T = TypeVar("T", bound=Trainer)
+
+LATENCY_S = 0.03
+STEP_S = 0.1
+"""An inner step takes as long on every machine."""
+LINE_BITS_PER_S = 20e6
+"""What the line of each machine carries, up and down."""
+
+
+class Trial(msgspec.Struct, frozen=True, kw_only=True):
+    """A swarm of ``nodes`` with this spec over home links.
+
+    ``start_step``: all begin with the weights and the optimizer that data-parallel training has after so many steps.
+    """
+
+    spec: RunSpec
+    nodes: int = 8
+    start_step: int = 0
+
+
+class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    """What a trial came to. ``loss`` is held out, in nats per byte; of the merged model, where there is one."""
+
+    loss: float
+    bytes_per_node: float
+    """Sent, everything included."""
+    peak_bytes_per_s: float
+    """By the busiest node in its busiest second."""
+    time_s: float
+    """Virtual seconds, from the first step until all nodes hold the result."""
+    merges: int
+    local_loss: float
+    """Mean over the nodes, of their own models before the last merge."""
+
+
+def trainers(trial: Trial, corpus: Corpus) -> list[Trainer]:
+    """The nodes' trainers, each on its part, all from the same weights."""
+    return [
+        trainer_of(Trainer, trial, corpus, number, peer=f"node-{number}") for number in range(trial.nodes)
+    ]
+
+
+def trainer_of(kind: type[T], trial: Trial, corpus: Corpus, number: int, *, peer: str) -> T:
+    """Of the node ``number``, on its part of the text."""
+    part = (number % trial.nodes + 1, trial.nodes)
+    run = run_id(trial.spec)
+    return kind(trial.spec, corpus, run=run, peer=peer, part=part, device="cpu")
+
+
+def data_parallel(trial: Trial, corpus: Corpus, *, until: int | None = None) -> tuple[Outcome, Trainer]:
+    """Exact data-parallel training: one model, the mean of the nodes' gradients at every step; ``until`` some step."""
+    spec = trial.spec
+    nodes = trainers(trial, corpus)
+    model = nodes[0]
+    for step in range(until or spec.train.steps):
+        model._gradient.zero_()
+        for node in nodes:
+            inputs, targets = node.task.batch(step)
+            logits = model._model(inputs)
+            (F.cross_entropy(logits.flatten(0, -2), targets.flatten()) / trial.nodes).backward()  # type: ignore[no-untyped-call]
+        model._clip()
+        model._optimizer.take_step(learning_rate(spec.optimizer, spec.train.steps, step))
+        model.step += 1
+    steps = spec.train.steps
+    step_bytes = 8 * model.layout.total * (trial.nodes - 1) / trial.nodes
+    hops_s = 2 * (trial.nodes - 1) * LATENCY_S
+    loss = model.evaluate() if until is None else math.nan
+    outcome = Outcome(
+        loss=loss,
+        bytes_per_node=steps * step_bytes,
+        peak_bytes_per_s=LINE_BITS_PER_S / 8,
+        time_s=steps * (STEP_S + hops_s + step_bytes / (LINE_BITS_PER_S / 8)),
+        merges=steps,
+        local_loss=loss,
+    )
+    return outcome, model
+
+
+def alone(trial: Trial, corpus: Corpus) -> Outcome:
+    """Every node for itself, and nothing ever sent: the mean of what they come to."""
+    losses = []
+    for node in trainers(trial, corpus):
+        node.run_slice(trial.spec.train.steps)
+        losses.append(node.evaluate())
+    return Outcome(
+        loss=sum(losses) / len(losses),
+        bytes_per_node=0.0,
+        peak_bytes_per_s=0.0,
+        time_s=trial.spec.train.steps * STEP_S,
+        merges=0,
+        local_loss=sum(losses) / len(losses),
+    )
+
+
+def started_at(trial: Trial, corpus: Corpus, model: Trainer) -> bytes:
+    """The state of a node of ``trial`` that begins where ``model`` is: its weights, its optimizer's state, its step."""
+    node = trainers(trial, corpus)[0]
+    assert node.layout.spans == model.layout.spans, "an optimizer's state is in the order of the layout"
+    for name, vector in node._vectors().items():
+        vector.copy_(model._vectors()[name])
+    node.step, node.tokens = model.step, model.step * model.task.batch_tokens
+    return node.save()

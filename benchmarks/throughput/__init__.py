@@ -1,0 +1,1 @@
+"""Benchmarks of training throughput while a node communicates."""

@@ -1,0 +1,173 @@
+"""Training beside the network: tokens per second alone, and while receiving and sending 100 MB/s at the same time.
+
+One process trains as the daemon does (slices in the train lane of ThreadCompute) and holds one connection to a peer
+process. In loaded windows each pulls shards from the other, paced to 100 MB/s by the product's own pacer. Run as a
+module it is that peer. Training has one thread and a core to itself; the event loop and the peer share the others.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import sys
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+
+import torch
+import trio
+
+from benchmarks.harness import Figure, lost
+from benchmarks.network.blob_transfer import settle
+from gossamer.common.limits import Limits
+from gossamer.common.rate_limiter import Pacer
+from gossamer.gossip.blobs.fetcher import ShardFetcher
+from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.reputation import PeerLedger
+from gossamer.node.compute import ThreadCompute
+from gossamer.node.costs import Costs
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.weights.gossip_node import SLICE_S
+from gossamer.node.weights.live import LiveWeights
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.spec.defaults import EVERY_STEPS
+from gossamer.training.spec.run_spec import parse_run_spec, run_id
+
+RATE_BYTES_PER_S = 100_000_000
+SHARD_BYTES = 32 << 20
+WINDOW_S = 2.0
+ANYWHERE = ("/ip4/127.0.0.1/tcp/0",)
+LIMITS = Limits()
+
+
+class Traffic:
+    """Pulls the other side's shard over and over while ``on``; one per process."""
+
+    def __init__(self, transport: Transport, peer: PeerRecord, shard: ShardRef) -> None:
+        self._peer = peer
+        self._shard = shard
+        self._fetcher = ShardFetcher(
+            transport=transport,
+            ledger=PeerLedger(),
+            limits=LIMITS,
+            rng=random.Random(1),
+            reach=lambda _: transport.connect(peer),
+        )
+
+    async def pull_for(self, seconds: float) -> None:
+        """Pull at the paced rate for ``seconds``."""
+        pacer = Pacer(RATE_BYTES_PER_S, late_s_max=0.1)
+        with trio.move_on_after(seconds):
+            while True:
+                await self._fetcher.fetch_shard(self._shard, [self._peer.peer], timeout_s=60, pacer=pacer)
+
+
+async def _store(transport: Transport, folder: str) -> tuple[ShardStore, ShardRef]:
+    store = ShardStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
+    shard = await store.put(os.urandom(SHARD_BYTES))
+    ShardServer(transport=transport, store=store, ledger=PeerLedger()).serve()
+    return store, shard
+
+
+def _tell(transport: Transport, shard: ShardRef) -> str:
+    return json.dumps(
+        {"peer": transport.local.peer, "addresses": transport.local.addresses, "root": shard.root.hex()}
+    )
+
+
+def _told(line: str) -> tuple[PeerRecord, ShardRef]:
+    where = json.loads(line)
+    record = PeerRecord(PeerId(where["peer"]), tuple(where["addresses"]))
+    return record, ShardRef(root=bytes.fromhex(where["root"]), size=SHARD_BYTES)
+
+
+async def peer() -> None:
+    """The other process: on each line of standing input it pulls for as many seconds as the line says."""
+    # In life it is on another machine, and never takes the core from an event loop that holds the interpreter.
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    settle()
+    with tempfile.TemporaryDirectory() as folder:
+        async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=LIMITS) as transport:
+            _, shard = await _store(transport, folder)
+            print(_tell(transport, shard), flush=True)
+            lines = trio.wrap_file(sys.stdin)
+            traffic = Traffic(transport, *_told(await lines.readline()))
+            async for line in lines:
+                await traffic.pull_for(float(line))
+
+
+async def measure(repeats: int = 21) -> list[Figure]:
+    """Tokens/s in windows with and without traffic, in turn, and their ratio."""
+    spec = parse_run_spec('name = "load-bench"')
+    identity = Identity.generate()
+    corpus = await trio.to_thread.run_sync(partial(Corpus.load, "stdlib", None))
+    trainer = Trainer(spec, corpus, run=run_id(spec), peer=identity.peer, part=None, device="cpu")
+    compute = ThreadCompute()
+    settle()
+    torch.set_num_threads(1)
+    own, *others = cores = os.sched_getaffinity(0)
+    await compute.run(partial(os.sched_setaffinity, 0, [own]), lane="train", cost_s=0.0)
+    os.sched_setaffinity(0, others)
+    quiet, loaded, rates = [], [], []
+    process = await trio.lowlevel.open_process(
+        [sys.executable, "-m", "benchmarks.throughput.training_under_load"], stdin=-1, stdout=-1
+    )
+    try:
+        assert process.stdout is not None
+        assert process.stdin is not None
+        with tempfile.TemporaryDirectory() as folder:
+            async with open_libp2p(identity, listen=ANYWHERE, limits=LIMITS) as transport:
+                _, shard = await _store(transport, folder)
+                traffic = Traffic(transport, *_told((await process.stdout.receive_some()).decode()))
+                await process.stdin.send_all(f"{_tell(transport, shard)}\n".encode())
+                await _train_for(trainer, compute, WINDOW_S)
+                for _ in range(repeats):
+                    quiet.append(await _train_for(trainer, compute, WINDOW_S))
+                    before = transport.traffic()
+                    async with trio.open_nursery() as nursery:
+                        await process.stdin.send_all(f"{WINDOW_S}\n".encode())
+                        nursery.start_soon(traffic.pull_for, WINDOW_S)
+                        loaded.append(await _train_for(trainer, compute, WINDOW_S))
+                    after = transport.traffic()
+                    moved = (
+                        after.bytes_sent - before.bytes_sent + after.bytes_received - before.bytes_received
+                    ) / 2
+                    rates.append(moved / 1e6 / WINDOW_S)
+    finally:
+        os.sched_setaffinity(0, cores)
+        process.kill()
+        await process.wait()
+    (alone, share_alone), (beside, share) = zip(*quiet, strict=True), zip(*loaded, strict=True)
+    return [
+        Figure("training alone", "tokens/s", alone),
+        Figure("training while sending and receiving", "tokens/s", beside),
+        Figure("  rate of each direction meanwhile", "MB/s", tuple(rates)),
+        Figure("training lost to that", "%", lost(beside, alone), at_most=3.0),
+        Figure("  by the time that training has of its core", "%", lost(share, share_alone), at_most=3.0),
+    ]
+
+
+async def _train_for(trainer: Trainer, compute: ThreadCompute, seconds: float) -> tuple[float, float]:
+    """Over a window of about ``seconds``: tokens per second, and training's share of its core."""
+    trained_s = partial(compute.run, time.thread_time, lane="train", cost_s=0.0)
+    live, before_s = LiveWeights(trainer, compute, Costs()), await trained_s()
+    began_s, tokens, steps = trio.current_time(), 0, 1
+    while trio.current_time() - began_s < seconds:
+        slice_began_s = trio.current_time()
+        report = await live.train(min(steps, EVERY_STEPS), EVERY_STEPS)
+        tokens += report.tokens
+        steps = max(1, round(SLICE_S * report.steps / (trio.current_time() - slice_began_s)))
+    took_s = trio.current_time() - began_s
+    return tokens / took_s, (await trained_s() - before_s) / took_s
+
+
+if __name__ == "__main__":
+    trio.run(peer)

@@ -1,0 +1,1 @@
+"""The top-level commands of ``gossamer``."""

@@ -1,0 +1,191 @@
+"""Commands about this home and this program, which need no running node: config, keys, version, help."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from importlib.metadata import version as version_of
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
+from rich.markup import escape
+from rich.table import Table
+
+from gossamer.cli.common import Common, command
+from gossamer.cli.exit_codes import ExitCode
+
+if TYPE_CHECKING:
+    from gossamer.training.spec.models import ModelSpec
+
+config_app = typer.Typer(help="What this node is set to, and where it keeps things.", no_args_is_help=True)
+keys_app = typer.Typer(help="The identity of this node.", no_args_is_help=True)
+
+
+def register(app: typer.Typer) -> None:
+    """Add this module's commands to ``app``."""
+    app.add_typer(config_app, name="config", rich_help_panel="This machine")
+    app.add_typer(keys_app, name="keys", rich_help_panel="This machine")
+    command(app, "version", rich_help_panel="This machine")(version)
+    command(app, "help", rich_help_panel="This machine")(help_topic)
+
+
+@command(config_app, "show")
+def config_show(common: Common) -> None:
+    """Every setting, its value, and where the value comes from."""
+    from gossamer.node.home.config import ConfigError, setting_as_toml
+    from gossamer.node.home.config_file import load_config
+
+    try:
+        loaded = load_config(common.home.config_file, os.environ)
+    except ConfigError:
+        # Errors send people here, to see what can be set.
+        if not common.json:
+            common.out().print(_settings_there_are())
+        raise
+    table = _table("setting", "value", "from")
+    result = {}
+    for key, origin in loaded.origins.items():
+        value = getattr(loaded.config, key)
+        table.add_row(key, "" if value is None else escape(setting_as_toml(key, value)), origin)
+        result[key] = {"value": str(value) if isinstance(value, Path) else value, "origin": origin}
+    common.print(result, table)
+
+
+def _settings_there_are() -> Table:
+    """Every setting, what it may look like, and what it is."""
+    from gossamer.node.home.config import describe_settings
+
+    table = _table("setting", "for example", "what it is")
+    for key, (about, example) in describe_settings().items():
+        table.add_row(key, example, about)
+    return table
+
+
+@command(config_app, "paths")
+def config_paths(common: Common) -> None:
+    """Where this node keeps its key, settings, shards and logs."""
+    home = common.home
+    run = home.remembered_run()
+    paths = {
+        "config": home.config_file,
+        "identity": home.identity_file,
+        **({} if run is None else {"swarm key": home.swarm_key_file(run)}),
+        "runs": home.runs_folder,
+        "logs": home.logs_folder,
+        "lock": home.lock_file,
+        "control": home.control_socket,
+    }
+    table = _table("what", "where", "")
+    for name, path in paths.items():
+        table.add_row(name, escape(str(path)), "" if path.exists() else "not there yet")
+    common.print({name: str(path) for name, path in paths.items()}, table)
+
+
+@command(config_app, "limits")
+def config_limits(common: Common) -> None:
+    """Every bound on what a peer may make this node hold, send or wait for."""
+    from gossamer.common.limits import Limits
+
+    limits = dataclasses.asdict(Limits())
+    table = _table("limit", "value")
+    for name, value in limits.items():
+        table.add_row(name, f"{value:,}")
+    common.print(limits, table)
+
+
+@command(config_app, "check")
+def config_check(
+    common: Common,
+    spec: Annotated[
+        Path | None, typer.Argument(metavar="SPEC.toml", help="A run spec to check as well.")
+    ] = None,
+) -> None:
+    """Check the settings of this node, and a run spec if one is named; says its run id."""
+    from gossamer.node.home.config_file import load_config
+
+    file = common.home.config_file
+    load_config(file, os.environ)
+    settings = str(file) if file.exists() else f"{file} (not there: defaults)"
+    result: dict[str, object] = {"config": settings}
+    lines = [f"config  {escape(settings)}  ok"]
+    if spec is not None:
+        from gossamer.training.spec.run_spec import load_run_spec, run_id
+
+        loaded = load_run_spec(spec)
+        result |= {"spec": str(spec), "run_id": run_id(loaded).hex(), "parameters": loaded.model.parameters}
+        lines.append(f"spec    {escape(str(spec))}  ok: {escape(loaded.name)}, {_described(loaded.model)}")
+        if loaded.model.parameters:
+            lines.append(f"run id  {run_id(loaded).hex()}")
+    common.print(result, "\n".join(lines))
+
+
+def _described(model: ModelSpec) -> str:
+    from gossamer.training.spec.models import HuggingFaceSpec
+
+    if model.parameters:
+        return f"{model.parameters:,} parameters"
+    named = (
+        model.name if isinstance(model, HuggingFaceSpec) and model.name else "which --base DIRECTORY names"
+    )
+    return f"whose model, {named}, is looked up when it starts; the run id is known only then"
+
+
+@command(keys_app, "show")
+def keys_show(common: Common) -> None:
+    """This node's peer id, which is its public key. The private key is never shown."""
+    from gossamer.p2p.identity.keys import Identity
+
+    file = common.home.identity_file
+    peer = Identity.load(file).peer
+    common.print(
+        {"peer": peer, "file": str(file)},
+        f"peer  {peer}\nkey   {escape(str(file))} (private: back it up, never share it)",
+    )
+
+
+@command(keys_app, "renew")
+def keys_renew(common: Common) -> None:
+    """Give this home another key, as one that was copied needs. What it has trained stays; the old key is kept."""
+    from gossamer.p2p.identity.keys import Identity
+
+    home = common.home
+    file = home.identity_file
+    with home.lock(), home.explaining():
+        former = Identity.load(file).peer
+        kept = file.with_name(f"identity-{former[-8:]}.key")
+        file.replace(kept)
+        peer = Identity.create(file).peer
+    common.print(
+        {"peer": peer, "file": str(file), "former": {"peer": former, "file": str(kept)}},
+        f"peer    {peer}  {escape(str(file))} (new, mode 0600: back it up)\n"
+        f"former  {former}  {escape(str(kept))} (use it nowhere else while another node has it)",
+    )
+    common.hint("next    go on with the same run and model: gossamer run")
+
+
+def version(common: Common) -> None:
+    """The versions of gossamer and of what it stands on."""
+    names = ("gossamer", "libp2p", "torch", "trio", "cbor2", "blake3")
+    versions = {name: version_of(name) for name in names}
+    common.print(versions, "\n".join(f"{name:<9} {number}" for name, number in versions.items()))
+
+
+def help_topic(
+    common: Common,
+    topic: Annotated[
+        Literal["exit-codes"], typer.Argument(metavar="TOPIC", help="What to explain: exit-codes.")
+    ] = "exit-codes",
+) -> None:
+    """Explain what is not a command: the exit codes."""
+    table = _table("code", "meaning")
+    for code in ExitCode:
+        table.add_row(str(int(code)), code.meaning)
+    common.print({str(int(code)): code.meaning for code in ExitCode}, table)
+
+
+def _table(*columns: str) -> Table:
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for column in columns:
+        table.add_column(column, overflow="fold")
+    return table

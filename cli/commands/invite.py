@@ -1,0 +1,75 @@
+"""``gossamer invite``: prints an invite and says who can use it."""
+
+from __future__ import annotations
+
+import re
+import time
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+from rich.markup import escape
+
+from gossamer.cli.common import Common
+from gossamer.cli.inputs.durations import parse_duration_s
+
+if TYPE_CHECKING:
+    from gossamer.node.daemon.control.socket import MakeInvite
+
+EXPIRES_DEFAULT = "7d"
+"""Long enough for a person to answer, and about as long as addresses of homes stay what they are."""
+POLL_S, POLLS_MAX = 0.5, 60
+"""While a node that has just started is still asking its router or looking for relays."""
+POLLS_PER_MESSAGE = 8
+
+
+def invite(
+    common: Common,
+    peers: Annotated[int, typer.Option("--peers", min=1, max=8, help="Addresses to put in, at most.")] = 6,
+    expires: Annotated[
+        str, typer.Option("--expires", help="For example 12h or 7d, or never.")
+    ] = EXPIRES_DEFAULT,
+    address: Annotated[
+        str | None,
+        typer.Option(
+            "--address",
+            metavar="HOST[:PORT]",
+            help="This node's public address, if you forwarded its port yourself. Announced until the node stops.",
+        ),
+    ] = None,
+) -> None:
+    """Print one line that lets another machine join: gossamer join 'LINE'. Of a private swarm it is a secret."""
+    from gossamer.cli.views.invite_advice import advice
+    from gossamer.gossip.address_ranges import widest_scope
+    from gossamer.node.daemon.control.invites import Network
+    from gossamer.node.daemon.control.socket import MakeInvite
+    from gossamer.p2p.identity.invite import utc_text
+
+    expires_s = None if expires == "never" else parse_duration_s(expires)
+    answer = _settled_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
+    # A node of an earlier release answers without the audience.
+    answer.setdefault("audience", widest_scope(re.findall(r"[?&]peer=([^&]+)", answer["invite"])))
+    common.print(answer, escape(answer["invite"]))
+    expires_unix_s = answer["expires_unix_s"]
+    common.err().print("expires  " + ("never" if expires_unix_s is None else utc_text(expires_unix_s)))
+    network = msgspec.convert(answer.get("network", {}), Network)
+    for line in advice(answer["audience"], network, answer.get("pending", [])):
+        common.hint(line)
+    if answer["secret"]:
+        common.hint(
+            "secret   the swarm's key is in it: whoever reads it can connect, also when it has expired"
+        )
+        common.hint("next     send it where nobody else reads it; there: gossamer join -    and paste it")
+
+
+def _settled_invite(common: Common, request: MakeInvite) -> dict[str, Any]:
+    """Ask until the invite works for anyone, or the node has no more addresses to expect, or the time is up."""
+    answer: dict[str, Any] = common.ask("invite", request)
+    for poll in range(POLLS_MAX):
+        if not answer.get("pending") or answer["audience"] == "anyone":
+            break
+        if poll % POLLS_PER_MESSAGE == 0:
+            common.hint(f"waiting  for {' and '.join(answer['pending'])}")
+        time.sleep(POLL_S)
+        answer = common.ask("invite", request)
+    return answer

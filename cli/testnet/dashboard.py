@@ -1,0 +1,58 @@
+"""The page of a testnet: that of a node, about all of them (``node.daemon.dashboard``)."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+
+from gossamer.cli.testnet.folder import Plan
+from gossamer.cli.testnet.node_process import NodeProcess
+from gossamer.node.daemon.control.socket import Sample
+from gossamer.node.daemon.dashboard.samples import Written, prompt_of
+from gossamer.node.daemon.dashboard.scene import Watched
+from gossamer.node.daemon.dashboard.server import serve_page
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.status import NodeStatus
+
+
+class NodesShown:
+    """Implements Subject for ``nodes``, which are those of ``plan``."""
+
+    def __init__(self, nodes: Sequence[NodeProcess], plan: Plan) -> None:
+        self._nodes = nodes
+        self._plan = plan
+        self._prompt = prompt_of(plan.spec)
+        self._turn = -1
+
+    async def serve(self, *, task_status: Any) -> None:
+        """Serve their page until cancelled; starts with its address, which is empty where there is none."""
+        port, key = NodeConfig().dashboard_port, secrets.token_hex(16)
+        await serve_page(self, port=port, key=key, task_status=task_status)
+
+    async def look(self) -> Sequence[Watched]:
+        """All nodes, those that were killed too."""
+        async with trio.open_nursery() as nursery:
+            for node in self._nodes:
+                nursery.start_soon(node.look)
+        return [Watched(node.name, node.state, self._said_by(node), node.alone) for node in self._nodes]
+
+    def _said_by(self, node: NodeProcess) -> NodeStatus | None:
+        """Its status, with commands as they have to be typed for a testnet."""
+        status = node.status
+        if status is None or not status.problems:
+            return status
+        return replace(status, problems=[self._plan.typed(problem) for problem in status.problems])
+
+    async def write(self, count: int) -> Written | None:
+        """What the next node writes; they take turns, so that each can afford more."""
+        up = [node for node in self._nodes if node.up]
+        if self._prompt is None or not up:
+            return None
+        self._turn += 1
+        node = up[self._turn % len(up)]
+        answer = await node.ask("sample", Sample(prompt=self._prompt, count=count))
+        return Written(node.name, self._prompt + answer["text"], answer["cpu_s"], writers=len(up))

@@ -1,0 +1,102 @@
+"""What to do when a node does not answer: wait for one that is starting, or say which process holds the home."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec.structs import replace
+
+from gossamer.node.daemon.control.socket import ControlError, NoDaemon, ask
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.home.folder import Home
+from gossamer.node.home.startup_marker import Starting, read_start_note
+from gossamer.node.status import WITHOUT_MODEL, NodeStatus
+
+if TYPE_CHECKING:
+    from gossamer.cli.common import Common
+
+T = TypeVar("T")
+START_WAIT_S = 1800.0
+"""The first node of a run listens only after it has downloaded the model."""
+POLL_S = 0.25
+WAITING = "waiting for the node to start"
+
+
+def once_started(common: Common, request: Callable[[], T]) -> T:
+    """The result of ``request``, which is repeated while the node in this home is too early in its start to answer."""
+    pause = threading.Event()
+    with contextlib.ExitStack() as stack:
+        for attempt in range(round(START_WAIT_S / POLL_S)):
+            note = read_start_note(common.home)
+            if (
+                note is None or note.pid == os.getpid()
+            ):  # ``join`` itself asks for swarms before it starts one.
+                break
+            try:
+                return request()
+            except NoDaemon:
+                doing = note.doing
+            except ControlError as error:
+                # While the model is looked up, a temporary socket answers and then closes.
+                if error.code not in ("NoDaemon", "Gone"):
+                    raise
+                doing = error.why if error.code == "NoDaemon" else note.doing
+            if attempt == 0:
+                stack.enter_context(common.working(WAITING))
+            ACTIVITY.set(WAITING, f"{WAITING}: {doing}")
+            pause.wait(POLL_S)
+    return request()
+
+
+async def status_of(home: Home, *, timeout_s: float = 30.0) -> NodeStatus:
+    """The status of the node in ``home``, also before it listens. Raises NoDaemon or ControlError."""
+    # The note is read first: a node removes it only after it has begun to listen.
+    note = read_start_note(home)
+    with naming_who_is_silent(home):
+        try:
+            return await ask(home.control_socket, "status", result_type=NodeStatus, timeout_s=timeout_s)
+        except NoDaemon:
+            if note is None:
+                raise
+    return _status_from(note)
+
+
+def _status_from(note: Starting) -> NodeStatus:
+    return replace(
+        WITHOUT_MODEL,
+        peer=note.peer,
+        name=note.name,
+        pid=note.pid,
+        uptime_s=max(0.0, time.time() - note.began_unix_s),  # noqa: TID251 - two processes share no other clock
+        run_name=note.run_name,
+        phase="starting",
+        doing=note.doing,
+    )
+
+
+@contextlib.contextmanager
+def naming_who_is_silent(home: Home) -> Iterator[None]:
+    """Where no node answers though a process holds ``home``, say so, and which."""
+    try:
+        yield
+    except ControlError as error:
+        # Over its socket it cannot be stopped either.
+        holder = home.holder() if error.code == "Timeout" else None
+        if holder is None:
+            raise
+        fix = f"wait, and look at its log    or end it at once, without a checkpoint: kill -9 {holder}"
+        raise ControlError(error.code, error.what, why=error.why, fix=fix) from error
+    except NoDaemon as error:
+        holder = home.holder()
+        if holder is None:
+            raise
+        raise NoDaemon(
+            f"the node in this home (process {holder}) does not answer",
+            why="it is starting or stopping, or of an older version that listens elsewhere",
+            fix=f"try again in a minute    or stop it, with a checkpoint: kill {holder}",
+        ) from error

@@ -1,0 +1,1 @@
+"""Rendering of status, peers and advice for the terminal."""

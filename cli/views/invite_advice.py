@@ -1,0 +1,92 @@
+"""What ``gossamer invite`` says about who can use an invite, and how to reach more people."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gossamer.gossip.address_ranges import Scope, is_routed, scope_of
+from gossamer.gossip.discovery.own_addresses import NO_HOST
+from gossamer.node.daemon.control.invites import Network
+from gossamer.p2p.libp2p.tcp import listening
+
+DEFAULT_PORT = 4100
+_AUDIENCES: dict[Scope, str] = {
+    "anyone": "for      anyone on the internet",
+    "ipv6": "warn     for anyone with IPv6, if your router's firewall lets the port through",
+    "overlay": "for      members of your overlay network, such as Tailscale",
+    "local-network": "warn     for this local network only: friends elsewhere cannot use it",
+    "this-machine": "warn     it only works on this machine: the node has no address that others can dial",
+}
+
+
+def advice(audience: Scope, network: Network, pending: Sequence[str]) -> list[str]:
+    """Labelled lines for stderr. ``pending``: what the node is still waiting for."""
+    lines = [_AUDIENCES[audience]]
+    if audience == "anyone":
+        return lines
+    if audience == "this-machine":
+        return [*lines, _how_to_listen()]
+    if audience == "local-network" and network.unverified and not network.second_nat:
+        lines = ["warn     for this local network only, unless you have forwarded the port on your router"]
+    lines += _labelled("why", _reasons(network, pending))
+    if audience == "overlay":
+        return [*lines, "next     to invite anyone else, restart the node with --relays added"]
+    remedies = [f"- {remedy}" for remedy in _remedies(audience, network)]
+    return lines + _labelled("next", ["to invite friends elsewhere, do one of these:", *remedies])
+
+
+def _labelled(label: str, lines: Sequence[str]) -> list[str]:
+    return [f"{'' if number else label:9}{line}" for number, line in enumerate(lines)]
+
+
+def _reasons(network: Network, pending: Sequence[str]) -> list[str]:
+    reasons = []
+    if pending:
+        reasons.append(f"the node is still waiting for {' and '.join(pending)}; try again in a moment")
+    if network.second_nat:
+        reasons.append(f"{_router_evidence(network.router_host)}, so forwarding a port on it is not enough")
+    elif network.unreachable:
+        reasons.append(f"other members could not connect to {', '.join(network.unreachable)}")
+    return reasons
+
+
+def _router_evidence(host: str | None) -> str:
+    behind = "behind a second NAT (your provider's CGNAT, or another router)"
+    if host == NO_HOST:
+        return f"your router reports no public address: it is offline or {behind}"
+    if host is not None and is_routed(host):
+        return f"peers do not see your router's address {host}: this machine uses a VPN or is {behind}"
+    return f"your router's external address {host} is private: it is {behind}"
+
+
+def _remedies(audience: Scope, network: Network) -> list[str]:
+    port = network.port or DEFAULT_PORT
+    forward = f"forward TCP port {port} on your router to {network.local_host or 'this machine'}"
+    if network.second_nat:
+        remedies = []
+    elif network.unverified:
+        remedies = [f"{forward}; this invite then works as it is, through {network.unverified[0]}"]
+    else:
+        remedies = [f"{forward}, then: gossamer invite --address YOUR.PUBLIC.IP"]
+    remedies.append("use public relays: restart the node with --relays added")
+    if audience != "ipv6" and _has_global_ipv6():
+        both = f"--listen /ip4/0.0.0.0/tcp/{port} --listen /ip6/::/tcp/{port}"
+        remedies.append(f"use this machine's public IPv6 address: restart the node with {both}")
+    return [
+        *remedies,
+        "put all machines on an overlay network such as Tailscale, then: gossamer invite",
+        "start a rendezvous on a machine that everyone can reach (docs/JOINING.md)",
+    ]
+
+
+def _has_global_ipv6() -> bool:
+    return any(scope_of(listening.multiaddr_of(str(ip), 1)) == "ipv6" for ip in listening.interface_ips(6))
+
+
+def _how_to_listen() -> str:
+    """What helps a node whose only address is loopback."""
+    families = [each for each in (4, 6) if any(not ip.is_loopback for ip in listening.interface_ips(each))]
+    if not families:
+        return "next     connect this machine to a network, then start the node again"
+    everywhere = f"/ip4/0.0.0.0/tcp/{DEFAULT_PORT}" if 4 in families else f"/ip6/::/tcp/{DEFAULT_PORT}"
+    return f"next     stop the node, and have it listen on all addresses: gossamer run --listen {everywhere}"

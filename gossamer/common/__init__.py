@@ -1,0 +1,1 @@
+"""Utilities that every package may import: errors, limits, serialization, buffers and files."""

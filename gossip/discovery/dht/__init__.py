@@ -1,0 +1,1 @@
+"""The Kademlia DHT that Gossamer nodes of all runs form among themselves."""

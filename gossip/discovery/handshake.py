@@ -1,0 +1,115 @@
+"""The first exchange on every connection: who the other is, whether it is of this run, and whom it knows.
+
+Owns HELLO_PROTOCOL. What becomes of a connection is for ``gossip.discovery.connection_manager`` to decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
+from gossamer.gossip.discovery.join_queries import PEERS_ASKED
+from gossamer.gossip.discovery.messages import (
+    HELLO_PROTOCOL,
+    PROTOCOL_VERSION,
+    VERSIONS_APART_MAX,
+    Hello,
+    SpecBytes,
+    WantPeers,
+    WantSpec,
+)
+from gossamer.gossip.membership.anti_entropy import offer_all
+from gossamer.gossip.membership.messages import Notices
+from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.p2p.transport import PeerId
+
+
+class Greeting:
+    """Greets, and answers greetings. ``greeted(peer, hello)`` hears of each peer of this run that has greeted us."""
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        *,
+        notices: NoticeTable,
+        spec: bytes,
+        agent: str,
+        greeted: Callable[[PeerId, Hello], None],
+    ) -> None:
+        self._swarm = swarm
+        self._notices = notices
+        self._spec = spec
+        self._agent = agent
+        self._greeted = greeted
+
+    def serve(self) -> None:
+        """Answer from now on."""
+        self._swarm.serve(HELLO_PROTOCOL, Hello | WantSpec | WantPeers, self._answer)
+
+    async def greet(self, peer: PeerId) -> Hello:
+        """What ``peer`` says of itself.
+
+        Raises CallRefused where it is of another run or version, or says that we are.
+        """
+        theirs = await self._swarm.call(peer, HELLO_PROTOCOL, self.hello(), Hello)
+        self._check(theirs)
+        return theirs
+
+    def hello(self) -> Hello:
+        """What this peer says of itself."""
+        addresses = self._swarm.transport.local.addresses[: self._swarm.limits.addresses_per_peer_max]
+        return Hello(
+            run=self._swarm.run, version=PROTOCOL_VERSION, agent=self._agent, addresses=list(addresses)
+        )
+
+    def _check(self, hello: Hello) -> None:
+        if hello.run != self._swarm.run:
+            raise CallRefused(
+                "wrong-run",
+                f"one side is in run {self._swarm.run.hex()[:12]}, the other in {hello.run.hex()[:12]}",
+            )
+        if abs(hello.version - PROTOCOL_VERSION) > VERSIONS_APART_MAX:
+            raise CallRefused(
+                "version", f"one side speaks version {PROTOCOL_VERSION}, the other {hello.version}"
+            )
+
+    async def ask_for_peers(self, peer: PeerId) -> None:
+        """Peer exchange: heartbeats carry their authors' signed addresses, and go through the table's checks."""
+        try:
+            known = await self._swarm.call(peer, HELLO_PROTOCOL, WantPeers(count=PEERS_ASKED), Notices)
+        except (TransportError, MalformedMessage):
+            return
+        offer_all(known.notices, peer, self._notices, self._swarm.ledger)
+
+    async def _answer(
+        self, peer: PeerId, request: Hello | WantSpec | WantPeers
+    ) -> Hello | SpecBytes | Notices:
+        self._swarm.ledger.admit(peer)
+        match request:
+            case Hello():
+                self._check(request)
+                self._greeted(peer, request)
+                return self.hello()
+            case WantSpec(run=run):
+                if run != self._swarm.run:
+                    raise CallRefused("wrong-run", f"this peer is in run {self._swarm.run.hex()[:12]}")
+                return SpecBytes(spec=self._spec)
+            case WantPeers(count=count):
+                authors = self._notices.authors()
+                chosen = self._swarm.rng.sample(authors, min(count, len(authors)))
+                beats = (self._notices.packed(author, "heartbeat") for author in chosen)
+                return Notices(notices=[beat for beat in beats if beat is not None])
+
+
+def refusal_text(peer: PeerId, refused: CallRefused) -> str:
+    """What a person is told who has no neighbours."""
+    match refused.code:
+        case "wrong-run":
+            return (
+                f"no node of this run is connected: {peer} takes part in another one ({refused.what}). To take part in"
+                " that one, have it invite you; there: gossamer invite"
+            )
+        case "version":
+            return f"{peer} is of another version of Gossamer ({refused.what}): update the older one"
+    return f"{peer} refused us: {refused.what}"

@@ -1,0 +1,1 @@
+"""Clients of the public libp2p network: its DHT and its relays."""

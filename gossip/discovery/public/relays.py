@@ -1,0 +1,316 @@
+"""Keeps a node reachable through public libp2p relays.
+
+Relays are tried in this order: those that the node already uses to reach members, those in its invite, those of its
+previous start (so that old invites stay valid), and those that a search of the public DHT finds.
+
+Only a node started with ``--relays`` or ``--public`` searches the DHT. A node that joined through a public relay in its
+invite uses the relays that members name, and reserves slots there: two friends with the same invite could not reach
+each other otherwise. Any other node contacts no public relay, even if a member announces one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.address_ranges import most_diverse
+from gossamer.gossip.discovery.address_book import can_be_dialled
+from gossamer.gossip.discovery.own_addresses import OwnAddresses
+from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
+from gossamer.gossip.discovery.public.dht_client import PublicTable, leads_there
+from gossamer.gossip.disk import Disk
+from gossamer.p2p.identity.keys import Identity, is_peer_id
+from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
+from gossamer.p2p.libp2p.protocols.kad_messages import content_key
+from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
+from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL
+from gossamer.p2p.libp2p.tcp.listening import host_and_port
+from gossamer.p2p.libp2p.tcp.metered import Meter
+from gossamer.p2p.libp2p.transport import Libp2pTransport
+from gossamer.p2p.transport import PeerId, PeerRecord
+
+SOURCE = "public relays"
+"""How ``OwnAddresses`` and ``invite`` refer to this source of addresses."""
+PATH = "relays.json"
+RELAYS_WANTED = 2
+POLL_S = 0.5
+SEARCH_S = 10.0
+"""Any DHT nodes will do, so the lookup need not converge."""
+RETRY_S_MIN, RETRY_S_MAX = 5.0, 600.0
+"""Before the same relay, or another search, is tried again; it doubles with each failure."""
+OPEN_A_PORT = (
+    "forward a TCP port to one member, add a member that has a public address (gossamer join 'INVITE'"
+    " --bootstrap-only), or put all members into one overlay network such as Tailscale"
+)
+
+log = structlog.get_logger()
+
+
+class SavedRelays(msgspec.Struct, frozen=True):
+    """The file ``relays.json``."""
+
+    run: bytes
+    bootstrap: list[str]
+    """The DHT in which the relays were found; empty if they came from an invite. They are reused only on a match."""
+    circuits: list[str]
+
+
+@dataclass(slots=True)
+class Backoff:
+    """When something that failed may be tried again."""
+
+    not_before_s: float = 0.0
+    pause_s: float = 0.0
+
+    @property
+    def due(self) -> bool:
+        """Whether it may be tried now."""
+        return trio.current_time() >= self.not_before_s
+
+    def failed(self) -> None:
+        """Wait longer than last time."""
+        self.pause_s = min(max(2 * self.pause_s, RETRY_S_MIN), RETRY_S_MAX)
+        self.not_before_s = trio.current_time() + self.pause_s
+
+
+async def find_relays(
+    dht_peers: Sequence[str], rng: random.Random, meter: Meter, member: Callable[[PeerRecord], None]
+) -> list[PeerRecord]:
+    """DHT nodes near a random key that offer to relay, each with one address. The search uses a throwaway identity.
+
+    ``member`` is called for each of the ``dht_peers`` that is not a DHT node, and so may be a Gossamer node.
+    """
+    relays: list[tuple[PeerId, str]] = []
+
+    async def check(node: PeerRecord) -> None:
+        with contextlib.suppress(GossamerError):
+            if HOP_PROTOCOL in (await abroad.identify.ask(node.peer)).protocols:
+                # Every home has IPv4, and hole punching needs both peers in one address family.
+                addresses = (abroad.dialled(node.peer) or node.addresses[0], *node.addresses)
+                relays.append((node.peer, max(addresses, key=lambda each: each.startswith("/ip4/"))))
+
+    async with open_abroad(Identity.generate(), meter=meter) as abroad:
+        known, key = await look_up_entrances(dht_peers), content_key(rng.randbytes(32))
+        nodes = await PublicTable(member).find(abroad, known, key, lambda provider: None, timeout_s=SEARCH_S)
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(check, node)
+    # Earlier releases accept only relays with Ed25519 ids. Otherwise the fastest to answer, probably near, come first.
+    relays.sort(key=lambda relay: not is_peer_id(relay[0]))
+    return [PeerRecord(peer, (address,)) for peer, address in most_diverse(relays, len(relays)).items()]
+
+
+def relays_in(addresses: Iterable[str]) -> list[PeerRecord]:
+    """The relays that ``addresses`` lead through."""
+    circuits = (split_circuit(each) for each in addresses if can_be_dialled(each, chars_max=PACKED_BYTES_MAX))
+    return [
+        PeerRecord(circuit[1], (circuit[0],)) for circuit in dict.fromkeys(circuits) if circuit is not None
+    ]
+
+
+class PublicRelays:
+    """The reservations of one node.
+
+    ``dht_peers``: bootstrap nodes of the public DHT; empty if it may not be contacted. ``invited``: the relays in the
+    invite. ``manual``: relays that the user named with ``--listen``, which have reservations already.
+    """
+
+    def __init__(
+        self,
+        transport: Libp2pTransport,
+        addresses: OwnAddresses,
+        *,
+        run: bytes,
+        disk: Disk,
+        rng: random.Random,
+        dht_peers: Sequence[str],
+        invited: Sequence[PeerRecord] = (),
+        manual: Sequence[PeerRecord] = (),
+    ) -> None:
+        self.needed: Callable[[], bool] = lambda: True
+        """While this returns False, no slots are held."""
+        self.is_member: Callable[[PeerId], bool] = lambda peer: False
+        """Whether a peer is known to be a Gossamer node."""
+        self._run = run
+        self._transport = transport
+        self._access = transport.relay_access
+        self._addresses = addresses
+        self._disk = disk
+        self._rng = rng
+        self._dht_peers = list(dht_peers)
+        self._invited = invited
+        self._excluded = {relay.peer for relay in manual}
+        self._found: list[PeerRecord] = []
+        """Saved or found, and not tried yet."""
+        self._tasks: dict[PeerId, trio.CancelScope] = {}
+        self._circuits: dict[PeerId, str] = {}
+        self._saved: list[str] = []
+        self._retries: dict[PeerId, Backoff] = {}
+        self._search = Backoff()
+        self._none_found = False
+        self._members: set[PeerRecord] = set()
+        self._on_member: Callable[[PeerRecord], None] = lambda record: None
+        if dht_peers:
+            addresses.pending.add(SOURCE)
+
+    def may_contact(self, relay: PeerId) -> bool:
+        """Whether the user has asked for public relays or named this one, or whether it is a member."""
+        if self._dht_peers or self._saved or self._access.public_relays:
+            return True
+        named = relay in self._excluded or any(relay == each.peer for each in self._invited)
+        return named or self.is_member(relay)
+
+    def on_member(self, callback: Callable[[PeerRecord], None]) -> None:
+        """Call ``callback`` for each bootstrap node that has turned out, or turns out, to be a Gossamer node."""
+        self._on_member = callback
+        for record in self._members:
+            callback(record)
+
+    def _met_member(self, record: PeerRecord) -> None:
+        self._members.add(record)
+        self._on_member(record)
+
+    def problem(self) -> str:
+        """Why this node is unreachable; empty if it is reachable, or if the first search is still running."""
+        reachable = self._transport.peers() or any(map(leads_there, self._transport.local.addresses))
+        if reachable or not self._none_found:
+            return ""
+        return (
+            "no public relay was found yet, so only the local network can reach this node. The search goes on; to do"
+            f" without relays, {OPEN_A_PORT}"
+        )
+
+    async def run(self) -> None:
+        """Hold reservations until cancelled."""
+        await self._load()
+        async with trio.open_nursery() as nursery:
+            while True:
+                if self.needed():
+                    await self._fill(nursery)
+                else:
+                    self._addresses.pending.discard(SOURCE)
+                    for task in self._tasks.values():
+                        task.cancel()
+                await self._save()
+                await trio.sleep(POLL_S)
+
+    async def _fill(self, nursery: trio.Nursery) -> None:
+        while len(self._tasks) < RELAYS_WANTED and (relay := self._next_candidate()) is not None:
+            self._tasks[relay.peer] = trio.CancelScope()
+            nursery.start_soon(self._hold, relay)
+        if len(self._tasks) == RELAYS_WANTED or not self._dht_peers:
+            return
+        if self._search.due:
+            self._found = await find_relays(
+                self._dht_peers, self._rng, self._transport.meter, self._met_member
+            )
+            self._search.failed()  # Until both slots are held.
+            if self._found:
+                return
+        if not self._tasks and not self._none_found:
+            self._none_found = True
+            say = log.warning if self.problem() else log.info
+            say("no public relay was found; the search goes on", bootstrap=self._dht_peers[:3])
+        if len(self._tasks) == len(self._circuits):
+            self._addresses.pending.discard(SOURCE)
+
+    def _next_candidate(self) -> PeerRecord | None:
+        used = [relay for relay in self._access.public_relays if relay.peer not in self._excluded]
+        known = [*used, *self._invited] if used else []
+        self._retries = {relay.peer: self._retries.get(relay.peer) or Backoff() for relay in known}
+        due = [relay for relay in known if self._is_free(relay) and self._retries[relay.peer].due]
+        self._found = [
+            relay for relay in self._found if self._is_free(relay) and relay.peer not in self._retries
+        ]
+        for relay in due:
+            if not self._retries[relay.peer].pause_s:
+                return relay
+        return self._found.pop(0) if self._found else next(iter(due), None)
+
+    def _is_free(self, relay: PeerRecord) -> bool:
+        return relay.peer not in self._tasks and relay.peer not in self._excluded
+
+    async def _hold(self, relay: PeerRecord) -> None:
+        started_s = trio.current_time()
+        try:
+            with self._tasks[relay.peer]:
+                await self._reserve(relay)
+        except (GossamerError, OSError, trio.TooSlowError) as error:
+            self._report_failure(relay, error)
+            retry = self._retries.setdefault(relay.peer, Backoff())
+            if trio.current_time() - started_s > RETRY_S_MAX:
+                # Invites name this relay, and it may only have been our own line: try it once more at once.
+                retry.pause_s = 0.0
+            else:
+                retry.failed()
+        finally:
+            del self._tasks[relay.peer]
+            if self._circuits.pop(relay.peer, None) is not None:
+                self._announce()
+
+    async def _reserve(self, relay: PeerRecord) -> None:
+        """Hold a slot until that fails. Returns only if the relay is a member: ``reachability`` uses those."""
+        public = self._access.public
+        with trio.fail_after(SEARCH_S):
+            if relay not in self._invited:
+                await self._access.connect_public(relay)
+            elif await self._access.connect(relay) is not public:
+                self._excluded.add(relay.peer)
+                return
+        observed = await public.observed_by(relay.peer)
+        await public.hold_reservation(relay.peer, partial(self._held, relay, observed))
+
+    def _held(self, relay: PeerRecord, observed: str | None) -> None:
+        log.info("reachable through a public relay", relay=relay.addresses[0])
+        self._circuits[relay.peer] = circuit_address(relay.addresses[0], relay.peer)
+        self._none_found = False
+        self._announce()
+        if observed is not None and can_be_dialled(observed, chars_max=PACKED_BYTES_MAX):
+            self._addresses.observe(relay.peer, host_and_port(observed)[0])
+        if len(self._circuits) == RELAYS_WANTED:
+            self._search = Backoff(trio.current_time() + RETRY_S_MIN)
+            self._addresses.pending.discard(SOURCE)
+
+    def _report_failure(self, relay: PeerRecord, error: Exception) -> None:
+        reason = error.what if isinstance(error, GossamerError) else str(error) or "no answer in time"
+        if relay.peer not in self._circuits:
+            log.debug("no slot at a public relay", relay=relay.addresses[0], reason=reason)
+            return
+        remedy = (
+            "looking for another; if friends cannot join, send them a new invite: gossamer invite"
+            if self._dht_peers
+            else "retrying; to let this node look for others, start it with --relays"
+        )
+        log.warning(f"lost a public relay; {remedy}", relay=relay.addresses[0], reason=reason)
+
+    def _announce(self) -> None:
+        self._addresses.set_circuits(SOURCE, list(self._circuits.values()))
+
+    async def _load(self) -> None:
+        with contextlib.suppress(OSError, GossamerError, msgspec.DecodeError):  # Then there is a search.
+            saved = msgspec.json.decode(await self._disk.read(PATH), type=SavedRelays)
+            if (saved.run, saved.bootstrap) == (self._run, self._dht_peers):
+                self._saved = saved.circuits[:RELAYS_WANTED]
+                self._found = relays_in(self._saved)
+
+    async def _save(self) -> None:
+        circuits = sorted(self._circuits.values())
+        if not set(circuits) <= set(self._saved):
+            self._saved = circuits
+            try:
+                await self._disk.write_atomic(
+                    PATH, msgspec.json.encode(SavedRelays(self._run, self._dht_peers, circuits))
+                )
+            except (OSError, GossamerError) as error:
+                log.warning(
+                    "the relays were not saved, so a restart may invalidate invites", error=str(error)
+                )

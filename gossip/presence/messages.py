@@ -1,0 +1,38 @@
+"""Messages of the roster protocol. Earlier releases do not support it, and are not penalized for that."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from gossamer.gossip.messages import Hash, Label, Message
+from gossamer.gossip.presence.names import NAME_CHARS_MAX
+from gossamer.p2p.transport import ProtocolName
+
+ROSTER_PROTOCOL = ProtocolName("/gossamer/roster/1")
+
+DOWNLOADING, LOADING, READY = "downloading", "loading", "ready"
+
+
+# --- roster: display names and the start of training ----------------------------------------------------------
+
+
+class WantPresence(Message, frozen=True):
+    """Ask a connected peer for its Presence. ``proof`` shows that the asker knows the run id, without revealing it."""
+
+    proof: Hash
+
+
+class Presence(Message, frozen=True, kw_only=True):
+    """A peer's display name, how far its startup is, and whether it waits for members before it trains."""
+
+    name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+    stage: Label
+    """DOWNLOADING, LOADING or READY."""
+    wait_for: Annotated[int, Meta(ge=0, le=1024)] | None
+    """The number of members it waits for; 0 if it does not wait, None if it does not know yet."""
+    inherited: bool
+    """Whether it took that number from another peer."""
+    started: bool
+    """Whether training has begun."""

@@ -1,0 +1,159 @@
+"""Polls connected peers for their Presence, and answers their polls.
+
+Everything here is first-hand: a peer speaks only for itself, over an authenticated connection, so nothing is signed or
+forwarded. The roster works before a node has its model, which is when it sends no heartbeats yet.
+"""
+
+from __future__ import annotations
+
+import hmac
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+import structlog
+import trio
+from blake3 import blake3
+from msgspec.structs import replace
+
+from gossamer.common.errors import CallRefused, MalformedMessage, ProtocolUnsupported, TransportError
+from gossamer.common.limits import Limits
+from gossamer.gossip.presence.messages import (
+    DOWNLOADING,
+    LOADING,
+    READY,
+    ROSTER_PROTOCOL,
+    Presence,
+    WantPresence,
+)
+from gossamer.gossip.presence.names import trusted_name
+from gossamer.p2p.streams.rpc import call, serve_calls
+from gossamer.p2p.transport import PeerId, Transport
+
+TICK_S = 0.5
+POLL_S = 1.0
+"""Between polls of a peer that has not started training."""
+RETRY_S = 5.0
+REFRESH_S = 120.0
+"""Between polls of any other peer. A name changes only with a restart, and a new connection is polled at once."""
+CALLS_MAX = 8
+REPLY_BYTES_MAX = 1024
+
+log = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class _Entry:
+    presence: Presence | None = None
+    unsupported: bool = False
+    due_s: float = -math.inf
+    """When to poll next; infinite while a call is in flight."""
+
+
+class Roster:
+    """What the connected peers of ``run`` say about themselves.
+
+    ``own()`` is this node's answer. ``heard(peer, presence)`` is called with every answer, after it has been checked.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        *,
+        run: bytes,
+        limits: Limits,
+        own: Callable[[], Presence],
+        heard: Callable[[PeerId, Presence], None],
+    ) -> None:
+        self._transport = transport
+        self._run = run
+        self._limits = limits
+        self._own = own
+        self._heard = heard
+        self._entries: dict[PeerId, _Entry] = {}
+        """Of connected peers only."""
+        self._names: dict[PeerId, str] = {}
+        """These outlast connections. The least recently confirmed comes first."""
+
+    def name_of(self, peer: PeerId) -> str:
+        """The display name of ``peer``; empty if it has none, or was never connected."""
+        return self._names.get(peer, "")
+
+    def present(self) -> dict[PeerId, Presence]:
+        """The latest answer of each connected peer that has given one."""
+        return {peer: entry.presence for peer, entry in self._entries.items() if entry.presence is not None}
+
+    def is_unsupported_by(self, peer: PeerId) -> bool:
+        """Whether ``peer`` does not speak this protocol."""
+        return peer in self._entries and self._entries[peer].unsupported
+
+    async def run(self, candidates: Callable[[], Collection[PeerId]]) -> None:
+        """Until cancelled, answer polls, and poll those of ``candidates()`` that are connected and whoever polls us."""
+        serve_calls(
+            self._transport,
+            ROSTER_PROTOCOL,
+            WantPresence,
+            self._answer,
+            limits=self._limits,
+            on_malformed=lambda peer, error: log.debug("malformed roster call", peer=peer, error=error.what),
+        )
+        async with trio.open_nursery() as nursery:
+            while True:
+                peers = self._transport.peers() & {*self._entries, *candidates()}
+                self._entries = {peer: self._entries.get(peer) or _Entry() for peer in sorted(peers)}
+                for peer, entry in self._due()[: CALLS_MAX - len(nursery.child_tasks)]:
+                    entry.due_s = math.inf
+                    nursery.start_soon(self._poll, peer, entry)
+                await trio.sleep(TICK_S)
+
+    def _due(self) -> list[tuple[PeerId, _Entry]]:
+        due = [(peer, entry) for peer, entry in self._entries.items() if entry.due_s <= trio.current_time()]
+        return sorted(due, key=lambda item: item[1].due_s)
+
+    async def _answer(self, peer: PeerId, request: WantPresence) -> Presence:
+        if not hmac.compare_digest(request.proof, self._proof(peer, self._transport.local.peer)):
+            raise CallRefused("wrong-run", "this node takes part in another run")
+        entry = self._entries.setdefault(peer, _Entry())
+        if entry.unsupported:  # It had not begun to serve the protocol when it was polled.
+            self._entries[peer] = _Entry()
+        return self._own()
+
+    async def _poll(self, peer: PeerId, entry: _Entry) -> None:
+        pause_s = REFRESH_S
+        try:
+            presence = await call(
+                self._transport,
+                peer,
+                ROSTER_PROTOCOL,
+                WantPresence(proof=self._proof(self._transport.local.peer, peer)),
+                Presence,
+                timeout_s=self._limits.call_timeout_s,
+                bytes_max=REPLY_BYTES_MAX,
+            )
+        except ProtocolUnsupported:
+            entry.unsupported = True
+        except (CallRefused, MalformedMessage) as error:
+            log.debug("roster call refused", peer=peer, error=error.what)
+        except TransportError:
+            pause_s = RETRY_S
+        else:
+            stage = presence.stage if presence.stage in (DOWNLOADING, READY) else LOADING
+            entry.presence = replace(presence, name=trusted_name(presence.name), stage=stage)
+            self._remember_name(peer, entry.presence.name)
+            self._heard(peer, entry.presence)
+            if stage != READY or not presence.started:
+                pause_s = POLL_S
+        entry.due_s = trio.current_time() + pause_s
+
+    def _remember_name(self, peer: PeerId, name: str) -> None:
+        previous = self._names.pop(peer, "")
+        if not name:
+            return
+        if not previous:
+            log.info("member name", peer=peer, name=name)
+        self._names[peer] = name
+        if len(self._names) > self._limits.members_max:
+            del self._names[next(iter(self._names))]
+
+    def _proof(self, asker: PeerId, asked: PeerId) -> bytes:
+        return blake3(f"{ROSTER_PROTOCOL} {asker} {asked}".encode(), key=self._run).digest()

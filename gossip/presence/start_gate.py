@@ -1,0 +1,66 @@
+"""Decides when a node may take its first training step. No I/O: peers' answers and elapsed time are passed in.
+
+A node waits for the number of members that its user chose, or else for the number that its peers wait for. Once any
+member has started, all do, and none waits again.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from gossamer.gossip.presence.messages import Presence
+
+ANSWER_WAIT_S = 10.0
+"""How long a joining node that is ready waits to learn whether the swarm is waiting."""
+
+
+class GateState(msgspec.Struct, frozen=True):
+    """The part of a StartGate that survives a restart."""
+
+    wait_for: int = 0
+    inherited: bool = False
+    started: bool = False
+
+
+class StartGate:
+    """``wait_for``: the user's setting, 0 for none. ``joining``: whether there are peers to ask before starting."""
+
+    def __init__(self, stored: GateState, *, wait_for: int, joining: bool) -> None:
+        self.state = replace(stored, wait_for=wait_for, inherited=False) if wait_for else stored
+        self._informed = not joining
+
+    @property
+    def wait_for(self) -> int | None:
+        """The number of members awaited; 0 for none, None until a peer has said whether the swarm waits."""
+        return self.state.wait_for or (0 if self._informed else None)
+
+    @property
+    def waiting(self) -> bool:
+        """Whether training is known to be on hold for more members."""
+        return bool(self.state.wait_for) and not self.state.started
+
+    def heard(self, presence: Presence) -> None:
+        """Take a peer's answer into account."""
+        if presence.started:
+            self.open()
+        elif presence.wait_for is not None:
+            self._informed = True
+            # A number that a user has chosen replaces one that was passed on, which may be out of date.
+            replaces = self.state.inherited and not presence.inherited
+            if presence.wait_for and not self.state.started and (replaces or not self.state.wait_for):
+                self.state = GateState(wait_for=presence.wait_for, inherited=True)
+
+    def heard_old_member(self) -> None:
+        """A member runs a release that cannot wait, so there is no answer to expect."""
+        self._informed = True
+
+    def may_open(self, *, ready: int, ready_for_s: float) -> bool:
+        """Whether to start with ``ready`` members, this one included, which has been ready for ``ready_for_s``."""
+        if self.wait_for is None:
+            return ready_for_s >= ANSWER_WAIT_S
+        return ready >= self.wait_for
+
+    def open(self) -> None:
+        """Training begins, for good."""
+        self.state = replace(self.state, started=True)

@@ -1,0 +1,1 @@
+"""The models that simulated nodes train."""

@@ -1,0 +1,1 @@
+"""Loading and validating scenarios, and drawing a concrete plan from a seed."""

@@ -1,0 +1,1 @@
+"""Running scenarios: one seed, many seeds, or a comparison of run specs."""

@@ -1,0 +1,1 @@
+"""Simulated machines: their network, disks, compute and clock."""

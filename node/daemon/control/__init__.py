@@ -1,0 +1,1 @@
+"""The control socket and the replies that it carries."""

@@ -1,0 +1,44 @@
+"""The node of this process as its page sees it: what it answers to people, from its start on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from gossamer.node.daemon.control.socket import GetStatus, Sample
+from gossamer.node.daemon.dashboard.samples import Written, prompt_of
+from gossamer.node.daemon.dashboard.scene import Watched
+from gossamer.node.daemon.startup import Startup
+from gossamer.node.status import WAIT_ADVICE, phase_text
+
+
+class OwnNode:
+    """Implements Subject. Whoever answers on the control socket answers here.
+
+    ``typed``: how commands in what it says have to be typed here.
+    """
+
+    def __init__(self, startup: Startup, typed: Callable[[str], str]) -> None:
+        self._startup = startup
+        self._typed = typed
+
+    async def look(self) -> Sequence[Watched]:
+        """The one node."""
+        status: Any = await self._startup.handlers["status"](GetStatus())
+        status = replace(status, problems=[self._typed(problem) for problem in status.problems])
+        advice = ""
+        if status.waiting is not None:
+            ready = f"{len(status.waiting.ready)} of {status.waiting.wanted} members are ready"
+            advice = f"{ready}; {self._typed(WAIT_ADVICE)}"
+        return [Watched(status.display_name or status.name, phase_text(status), status, advice=advice)]
+
+    async def write(self, count: int) -> Written | None:
+        """What its own weights write."""
+        spec = self._startup.spec
+        prompt = "" if spec is None else prompt_of(spec)
+        if prompt is None:
+            return None
+        answer: Any = await self._startup.handlers["sample"](Sample(prompt=prompt, count=count))
+        return Written("", prompt + answer["text"], answer["cpu_s"])

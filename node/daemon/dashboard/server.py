@@ -1,0 +1,118 @@
+"""The page over HTTP, for browsers on this machine and for nobody else, not even for other sites that they show.
+
+Owns the address and who may read what is there. It listens on loopback alone. A path begins with a key that only who
+may talk to the node can know, which keeps out other users of the machine and what is on other web sites. Those are kept
+out a second time: a name that leads here (DNS rebinding) shows in ``Host``, a script of theirs in ``Origin``.
+"""
+
+from __future__ import annotations
+
+import secrets
+from importlib.resources import files
+from typing import Any
+
+import h11
+import structlog
+import trio
+
+from gossamer.node.daemon.dashboard.live import Dashboard, Subject
+from gossamer.node.daemon.monitoring.http_server import BACKLOG, Reply, serve_http
+
+HOST = "127.0.0.1"
+NAMES = (b"127.0.0.1", b"localhost", b"[::1]")
+"""What browsers on this machine call it; a port that SSH forwards may be any."""
+TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+HEADERS = (
+    (
+        "Content-Security-Policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    ("X-Content-Type-Options", "nosniff"),
+    ("Referrer-Policy", "no-referrer"),
+    ("Cross-Origin-Resource-Policy", "same-origin"),
+    ("Cross-Origin-Opener-Policy", "same-origin"),
+    ("Cache-Control", "no-store"),
+)
+FILES = {file.name: file for file in files("gossamer.node.daemon.dashboard").joinpath("static").iterdir()}
+
+log = structlog.get_logger()
+
+
+async def serve_page(
+    subject: Subject, *, port: int, key: str, task_status: Any = trio.TASK_STATUS_IGNORED
+) -> None:
+    """Serve the page about ``subject`` until cancelled; starts with its address.
+
+    Where ``port`` is taken it has another one. Where there is none to be had it has no address: that stops no node.
+    """
+    listener = await _listen(port)
+    if listener is None:
+        task_status.started("")
+        return
+    async with listener, trio.open_nursery() as nursery:
+        dashboard = Dashboard(subject)
+        nursery.start_soon(dashboard.run)
+        nursery.start_soon(_serve, listener, Site(key, dashboard))
+        task_status.started(f"http://{HOST}:{listener.socket.getsockname()[1]}/{key}/")
+
+
+async def _serve(listener: trio.SocketListener, site: Site) -> None:
+    await serve_http(listener, site.answer, served="dashboard")
+
+
+async def _listen(port: int) -> trio.SocketListener | None:
+    for each in (port, 0):
+        try:
+            (listener,) = await trio.open_tcp_listeners(each, host=HOST, backlog=BACKLOG)
+            return listener
+        except OSError as error:
+            problem = error.strerror
+    log.warning("no dashboard", problem=problem)
+    return None
+
+
+class Site:
+    """What is under the address."""
+
+    def __init__(self, key: str, dashboard: Dashboard) -> None:
+        self._key = key.encode()
+        self._dashboard = dashboard
+
+    async def answer(self, request: h11.Request) -> Reply:
+        """A file of the page, or its events."""
+        if request.method != b"GET":
+            return _refusal(405, "")
+        if not _is_from_here(request):
+            return _refusal(403, "this page is for browsers on this machine: gossamer dashboard")
+        key, _, name = request.target.removeprefix(b"/").partition(b"/")
+        if not secrets.compare_digest(key, self._key):
+            return _refusal(404, "this page has another address: gossamer dashboard")
+        if name == b"events":
+            return self._events()
+        file = FILES.get(name.decode(errors="replace") or "index.html")
+        if file is None:
+            return _refusal(404, "there is nothing here")
+        return _reply(200, TYPES[file.name.partition(".")[2]], file.read_bytes())
+
+    def _events(self) -> Reply:
+        events = self._dashboard.open_window()
+        if events is None:
+            return _refusal(503, "this page is open in too many windows")
+        return Reply(200, headers=(("Content-Type", "text/event-stream"), *HEADERS), events=events)
+
+
+def _is_from_here(request: h11.Request) -> bool:
+    """Whether a browser that asks shows this page and no other."""
+    headers = dict(request.headers)
+    host = headers.get(b"host", b"")
+    name = host if host.endswith(b"]") else host.rpartition(b":")[0] or host
+    return name in NAMES and headers.get(b"origin", b"http://" + host) == b"http://" + host
+
+
+def _refusal(status: int, text: str) -> Reply:
+    return _reply(status, "text/plain", text.encode() + b"\n")
+
+
+def _reply(status: int, kind: str, body: bytes) -> Reply:
+    return Reply(status, body, (("Content-Type", f"{kind}; charset=utf-8"), *HEADERS))

@@ -1,0 +1,213 @@
+"""What a person may ask of a running node: the handlers behind the control socket.
+
+Owns the translation between control requests (``node.daemon.control.socket``) and the node's parts. Every handler
+either answers or raises a GossamerError that says what to do; none of them can stop training for longer than one
+slice, except ``evaluate`` and ``sample``, which need the model.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, TypeVar
+
+import trio
+from torch import Tensor
+from torch.nn import Parameter
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.contact_handlers import ContactCommands
+from gossamer.node.daemon.control.describe import describe, describe_logs
+from gossamer.node.daemon.control.socket import (
+    Evaluate,
+    ForetellMerge,
+    GetLogs,
+    Handler,
+    HandOver,
+    MergeNow,
+    Sample,
+    VerifyLogs,
+)
+from gossamer.node.daemon.lobby import Lobby
+from gossamer.node.model.export_request import Export
+from gossamer.node.model.results import write_result
+from gossamer.node.model.unmerged import far_behind
+from gossamer.node.node import Node, Weights
+from gossamer.node.one_byte.one_byte_node import OneByteNode
+from gossamer.node.status import Foretold, LogStatus, MergeReport, NodeStatus, Verification
+from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.training.inner.evaluation import held_out_loss
+from gossamer.training.inner.tasks import Task
+from gossamer.training.one_byte.learner import OneByteLearner
+
+T = TypeVar("T")
+
+MERGE_NOW_TIMEOUT_S = 120.0
+
+
+class Commands(ContactCommands):
+    """The handlers of one ``node`` that learns ``task``."""
+
+    def __init__(self, node: Node, task: Task, lobby: Lobby, name: str) -> None:
+        super().__init__(node, name, node.stop)
+        self._node = node
+        self._task = task
+        self._lobby = lobby
+
+    def stopping_by(self, stop_now: Callable[[], None]) -> Commands:
+        """These commands, with ``stop_now`` as the way to end the node at once."""
+        self._stop_now = stop_now
+        return self
+
+    def handlers(self) -> dict[str, Handler]:
+        """By method name, for ``serve_control``."""
+        return super().handlers() | {
+            "start": self._lobby.start,
+            "merge_now": self.merge_now,
+            "foretell_merge": self.foretell_merge,
+            "export": self.export,
+            "evaluate": self.evaluate,
+            "sample": self.sample,
+            "logs": self.logs,
+            "verify_logs": self.verify_logs,
+        }
+
+    def snapshot(self) -> NodeStatus:
+        """Everything there is to know about the node now."""
+        task = self._task
+        parameters = list(task.model.parameters())
+        trained = self._count_trained(parameters)
+        status = describe(
+            self._node,
+            device=str(parameters[0].device),
+            parameters=_count(parameters),
+            parameters_trained=trained if trained < _count(parameters) else None,
+            data=task.summary,
+            held_out_bytes=task.held_out_bytes,
+            held_out_digest=task.held_out_digest.hex(),
+            unit=task.unit,
+            name=self._name,
+        )
+        return self._lobby.added_to(status)
+
+    def _count_trained(self, parameters: Iterable[Parameter]) -> int:
+        learner = self._node.learner if isinstance(self._node, OneByteNode) else None
+        if isinstance(learner, OneByteLearner):  # which asks for no gradients, and learns all the same
+            return sum(span.stop - span.start for span in learner.state.grid.spans)
+        return _count(parameter for parameter in parameters if parameter.requires_grad)
+
+    async def hand_over(self, request: HandOver) -> dict[str, Any]:
+        """Stop at a good moment, for another process to go on; the answer comes once that moment is there."""
+        with trio.move_on_after(request.wait_s) as waiting:
+            await self._node.wait_settled()
+        await super().hand_over(request)
+        return {"settled": not waiting.cancelled_caught}
+
+    async def merge_now(self, _: MergeNow) -> MergeReport:
+        """Merge with whoever is alive, at once."""
+        return await self._gossip_node().merges.merge_now(MERGE_NOW_TIMEOUT_S)
+
+    async def foretell_merge(self, request: ForetellMerge) -> Foretold:
+        """What that would come to."""
+        return await self._gossip_node().foretell(request.bytes_max)
+
+    def _gossip_node(self) -> GossipNode:
+        if isinstance(self._node, GossipNode):
+            return self._node
+        raise GossamerError(
+            "there is nothing to merge in one-byte mode",
+            why="nodes that hold the same records hold the same weights at every moment",
+            fix="see who holds what: gossamer status",
+        )
+
+    async def export(self, request: Export) -> dict[str, Any]:
+        """Write the model in a form that other programs load."""
+        node = self._node
+        merges = node.merges if isinstance(node, GossipNode) else None
+        behind = self._far_behind() if request.which == "anchor" else None
+        written = await trio.to_thread.run_sync(
+            partial(
+                write_result,
+                request,
+                node.spec,
+                self._task,
+                await node.weights(request.which),
+                data=self._task.summary,
+                tokens=node.tokens if merges is None else merges.tokens,
+                loss_at_start=merges.loss_at_start if merges else None,
+                merge=merges.last if merges and request.which == "anchor" else None,
+            )
+        )
+        return written | {"behind": behind}
+
+    def _far_behind(self) -> dict[str, int] | None:
+        node = self._node
+        if not isinstance(node, GossipNode):
+            return None
+        merged, point = node.merge_host.tokens_at_anchor, node.rounds.points_passed
+        return far_behind(node.spec, step=node.step, tokens=node.tokens, tokens_merged=merged, point=point)
+
+    async def evaluate(self, request: Evaluate) -> dict[str, Any]:
+        """Held-out loss of the live weights or the anchor."""
+        weights = await self._node.weights(request.which)
+        loss = await self._in_lane(
+            lambda: held_out_loss(self._task, self._on_device(weights), request.bytes_max)
+        )
+        if request.which == "anchor" and request.bytes_max is None and isinstance(self._node, GossipNode):
+            await self._node.merges.measured(weights.hash.hex(), loss)
+        held_out_bytes = self._task.held_out_bytes
+        return {
+            "loss": loss,
+            "unit": self._task.unit,
+            "held_out_bytes": min(held_out_bytes, request.bytes_max or held_out_bytes),
+            "held_out_digest": self._task.held_out_digest.hex(),
+        }
+
+    async def sample(self, request: Sample) -> dict[str, Any]:
+        """Text the model writes after a prompt; bytes that are not UTF-8 are replaced."""
+        weights = await self._node.weights(request.which)
+
+        def write() -> tuple[bytes, float]:
+            began_s = time.thread_time()
+            prompt = request.prompt.encode()
+            written = self._task.sample(self._on_device(weights), prompt, request.count, request.temperature)
+            return written, time.thread_time() - began_s
+
+        written, cpu_s = await self._in_lane(write)
+        return {"text": written.decode(errors="replace"), "cpu_s": cpu_s}
+
+    async def logs(self, _: GetLogs) -> list[LogStatus]:
+        """Every log that this node holds."""
+        return describe_logs(self._one_byte_node())
+
+    async def verify_logs(self, _: VerifyLogs) -> Verification:
+        """Check all batches again, and that the weights are what they say."""
+        return await self._one_byte_node().keeper.verify()
+
+    def _one_byte_node(self) -> OneByteNode:
+        if not isinstance(self._node, OneByteNode):
+            raise GossamerError(
+                "this run has no logs of records",
+                why="its nodes exchange weights and merge them (gossip mode)",
+                fix="see its merges: gossamer status",
+            )
+        if not self._node.remembers:
+            raise GossamerError(
+                "the node is still reading its records",
+                why="after weeks there are many, and each is checked again",
+                fix="try again in a minute",
+            )
+        return self._node
+
+    def _on_device(self, weights: Weights) -> dict[str, Tensor]:
+        device = next(self._task.model.parameters()).device
+        return {name: tensor.to(device) for name, tensor in weights.tensors.items()}
+
+    async def _in_lane(self, work: Callable[[], T]) -> T:
+        runtime = self._node.runtime
+        return await runtime.compute.run(work, lane="train", cost_s=runtime.costs.evaluate_s)
+
+
+def _count(parameters: Iterable[Parameter]) -> int:
+    return sum(parameter.numel() for parameter in parameters)

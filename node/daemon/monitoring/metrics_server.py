@@ -1,0 +1,59 @@
+"""The metrics endpoint: one page over HTTP, for a Prometheus server that comes and asks.
+
+Owns the listening socket. What strangers may cost is bounded by ``node.daemon.monitoring.http_server``. Never
+knows what is on the page (``node.daemon.monitoring.metrics``).
+
+Not the server of prometheus-client, which has a thread for each connection, and bounds neither them nor their time.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable
+
+import h11
+import trio
+from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
+
+from gossamer.common.errors import AddressError, PortInUse
+from gossamer.node.daemon.monitoring.http_server import BACKLOG, Reply, serve_http
+from gossamer.node.home.config import parse_host_and_port
+from gossamer.p2p.libp2p.tcp.listening import who_listens
+
+PATH = b"/metrics"
+HEADERS = (("Content-Type", CONTENT_TYPE_PLAIN_0_0_4),)
+
+Page = Callable[[], Awaitable[bytes]]
+
+
+async def listen_for_metrics(address: str) -> trio.SocketListener:
+    """A socket that listens on ``address``, such as ``127.0.0.1:9464``. Raises PortInUse or AddressError."""
+    host, port = parse_host_and_port(address)
+    try:
+        (listener,) = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise PortInUse(
+                f"port {port} on {host}, where metrics are to be served, is taken",
+                why="another program, or another node, is listening there",
+                fix=f"see what it is: {who_listens(port)}    or choose another port: --metrics-listen IP:PORT",
+            ) from error
+        raise AddressError(
+            f"cannot serve metrics on {address}: {error.strerror}",
+            why="the setting metrics_listen asks for it",
+            fix="listen on an address of this machine and a port above 1023, for example 127.0.0.1:9464",
+        ) from error
+    return listener
+
+
+async def serve_metrics(listener: trio.SocketListener, page: Page) -> None:
+    """Answer ``GET /metrics`` with ``page()`` until cancelled."""
+
+    async def answer(request: h11.Request) -> Reply:
+        if request.method != b"GET":
+            return Reply(405, headers=HEADERS)
+        if request.target.partition(b"?")[0] != PATH:
+            return Reply(404, b"metrics are at /metrics\n", HEADERS)
+        return Reply(200, await page(), HEADERS)
+
+    await serve_http(listener, answer, served="metrics")

@@ -1,0 +1,121 @@
+"""Progress lines of a running node, and its summary when the run finishes or the node stops early."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+
+from gossamer.gossip.presence.names import member_label
+from gossamer.node.daemon.monitoring.logs import announce
+from gossamer.node.home.config import NodeConfig, format_bytes
+from gossamer.node.status import NodeStatus, counted, phase_text, steps_text
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+
+MEMBERS_LISTED_MAX = 16
+
+
+def progress_text(status: NodeStatus) -> str:
+    """One line about a node that is up, for a terminal's status line and for ``systemctl status``."""
+    if status.arrival is not None:
+        sizes = f"{format_bytes(status.arrival.received)} of {format_bytes(status.arrival.total)}"
+        return f"fetching the merged weights: {sizes}"
+    if status.phase == "waiting" and status.waiting is not None:
+        joining = f", {len(status.newcomers)} on the way" if status.newcomers else ""
+        return f"waiting for members: {len(status.waiting.ready)} of {status.waiting.wanted} ready{joining}"
+    steps = steps_text(status.step, status.steps_total)
+    match status.phase:
+        case "starting":
+            return "starting: loading the checkpoint, or measuring the held-out loss"
+        case "training" if status.loss is not None:
+            return f"training, {steps}, loss {status.loss:.4f}"
+        case "merging" if status.measuring:
+            return phase_text(status)
+        case "merging":
+            return f"merging: {status.problem or 'waiting for the final merge'}"
+        case "stopping":
+            return "stopping: saying goodbye and writing a checkpoint"
+    return f"{status.phase}, {steps}"
+
+
+class Summary:
+    """Announces how a node's part in a run ended. ``typed`` adapts the commands in a text to the node's home."""
+
+    def __init__(self, spec: RunSpec, config: NodeConfig, typed: Callable[[str], str]) -> None:
+        self._spec = spec
+        self._config = config
+        self._typed = typed
+        self.announced = False
+        """Whether the end of the run has been announced."""
+
+    def finished(
+        self, status: NodeStatus, *, before: float | None, after: float | None, linger: bool
+    ) -> None:
+        """The run is over. ``before`` and ``after`` are held-out losses, where they are known."""
+        members, merge = _members(status), status.last_merge
+        done = [f"{counted(min(status.step, status.steps_total), 'step')} here"]
+        done += [] if merge is None else [counted(merge.height, "merge")]
+        rows = [("finished", f'the run "{status.run_name}" is complete: {", ".join(done)}')]
+        losses = {"before": before, "after": after}
+        if known := [f"{value:.4f} {when}" for when, value in losses.items() if value is not None]:
+            rows.append(("loss", f"{', '.join(known)} training, on held-out data"))
+        more = f" and {len(members) - MEMBERS_LISTED_MAX} more" if len(members) > MEMBERS_LISTED_MAX else ""
+        rows.append(("members", f"{len(members)}: {', '.join(members[:MEMBERS_LISTED_MAX])}{more}"))
+        rows += [("warn", self._typed(problem)) for problem in status.problems]
+        export = self._export_command(status)
+        rows.append(("export", export))
+        if linger:
+            rows.append(("next", "the node stays up so that others can fetch the model; Ctrl-C stops it"))
+        announce(
+            "run finished",
+            rows,
+            run=status.run_name,
+            loss_before=before,
+            loss_after=after,
+            members=members[:MEMBERS_LISTED_MAX],
+            member_count=len(members),
+            export=export,
+        )
+        self.announced = True
+
+    def stopped(self, status: NodeStatus) -> None:
+        """The node has stopped, before or after the end of the run."""
+        commands = {}
+        if self.announced:
+            state = "is complete"
+        else:
+            lost = status.step - status.checkpoint_step if status.records is None else 0
+            kept = f"the last {counted(lost, 'step')} will be repeated" if lost > 0 else "nothing is lost"
+            state = f"is at {steps_text(status.step, status.steps_total)}; {kept}"
+            commands["resume"] = f"repeat the command, or: {self._resume_command()}"
+        # In one-byte mode only a running node can export.
+        if status.checkpoint_step and status.records is None:
+            commands["export"] = self._export_command(status)
+        rows = [("stopped", f'the run "{status.run_name}" {state}'), *commands.items()]
+        announce("stopped", rows, finished=self.announced, **commands)
+
+    def _export_command(self, status: NodeStatus) -> str:
+        model = self._spec.model
+        if isinstance(model, HuggingFaceSpec):
+            flags = ["--out", f"{self._spec.name}-tuned", *(["--merged"] if model.lora else [])]
+        else:
+            flags = ["--out", f"{self._spec.name}.safetensors"]
+        if status.last_merge is None and status.records is None:
+            flags += ["--which", "live"]
+        return self._typed(shlex.join(["gossamer", "export", *flags]))
+
+    def _resume_command(self) -> str:
+        data, part = self._config.data_path, self._config.part
+        flags = [] if data is None else ["--data", str(data)]
+        flags += [] if part is None else ["--part", f"{part[0]}/{part[1]}"]
+        return self._typed(shlex.join(["gossamer", "run", *flags]))
+
+
+def _members(status: NodeStatus) -> list[str]:
+    """This node and the other members that are known to have trained."""
+    names = {peer.peer: peer.name for peer in status.peers if peer.step}
+    for peer in status.last_merge.contributors if status.last_merge else ():
+        names.setdefault(peer, "")
+    names.pop(status.peer, None)
+    others = sorted(member_label(peer, name) for peer, name in names.items())
+    return [member_label(status.peer, status.display_name or "this node"), *others]

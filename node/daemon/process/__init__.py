@@ -1,0 +1,1 @@
+"""The daemon as an operating-system process: signals, heap tuning and systemd."""

@@ -1,0 +1,226 @@
+"""What a node learns with: model, data and trainer, put together from its run's spec, its settings and its run's base.
+
+Owns the order: what the run starts from is had first, then the data are read, then training is set up. All of it
+happens before there is a node, so the log says how far it is.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import structlog
+import torch
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.discovery.address_book import AddressBook
+from gossamer.gossip.merge.chain import RECORDS
+from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.contact import bootstrap_records
+from gossamer.node.daemon.context import AGENT, DaemonContext
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.model.base import files_ref, start_ref, weights_ref
+from gossamer.node.model.base_source import BaseSource
+from gossamer.node.model.execution_plan import fit_for
+from gossamer.node.model.providers import Holders
+from gossamer.node.node import pacer_of
+from gossamer.training.data.corpus import DataPlace, OwnData
+from gossamer.training.data.read_report import Account
+from gossamer.training.inner.language_task import source_of
+from gossamer.training.inner.memory_plan import Fit
+from gossamer.training.inner.tasks import Data, Task, build_task, load_data
+from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device, unused_gpu
+from gossamer.training.models.base_weights import BaseError, shapes_of
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_task
+from gossamer.training.outer.state import updates_of
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, run_id
+from gossamer.training.spec.sections import OneByteSpec
+
+HOLDERS_KNOWN_MAX = 16
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+async def build_learner(
+    context: DaemonContext,
+    store: ShardStore,
+    downloading: Callable[[], AbstractContextManager[None]] = nullcontext,
+) -> Trainer | OneByteLearner:
+    """Whoever learns in this run. What others may need for that too is in ``store`` then. Raises GossamerError."""
+    # Most integrated graphics can never be used, which is not worth a warning at every start.
+    if (unused := await _in_thread(unused_gpu, context.config.device)) and unused.fix:
+        log.warning(f"training on the CPU: {unused.what}", why=unused.why, fix=context.home.typed(unused.fix))
+    await _in_thread(check_data, context.home, context.config, context.spec)
+    source = BaseSource(
+        path=context.config.base_path, store=store, holders=await _holders(context), downloading=downloading
+    )
+    if isinstance(context.spec.one_byte, OneByteSpec):
+        return await _build_one_byte(context, source)
+    return await _build_trainer(context, source)
+
+
+async def _in_thread(work: Callable[..., T], *arguments: object) -> T:
+    """What ``work`` comes to. It may take minutes, and nobody who stops the node waits for it."""
+    return await trio.to_thread.run_sync(partial(work, *arguments), abandon_on_cancel=True)  # type: ignore[call-arg]
+
+
+async def _build_trainer(context: DaemonContext, source: BaseSource) -> Trainer:
+    spec, config = context.spec, context.config
+    files = files_ref(spec)
+    make_task: Callable[..., Task] = build_task
+    if files is None:
+        fit = await _in_thread(fit_for, config, spec)
+    else:
+        pretrained = await source.pretrained(files, spec)
+        # Importing the libraries that know a model takes as long as a part of it on its way.
+        fit, folder = await _both(
+            partial(_in_thread, fit_for, config, spec, pretrained.config),
+            partial(_model_folder, context, source, pretrained),
+        )
+        make_task = partial(build_task, pretrained=pretrained, folder=folder)
+    log.info("loading the model and the data")
+    trainer = await _in_thread(_trainer_of, context, make_task, fit)
+    if (start := start_ref(spec, trainer.layout.total)) is not None:
+        try:
+            await trio.to_thread.run_sync(trainer.write, await source.start(start, trainer.layout))
+        except BaseError as error:
+            if not await _is_under_way(context):
+                raise
+            log.warning(
+                "going on from the last checkpoint without what the run began with", reason=error.what
+            )
+    return trainer
+
+
+async def _model_folder(context: DaemonContext, source: BaseSource, pretrained: Pretrained) -> Path:
+    folder = await source.folder(context.home.run_folder(run_id(context.spec)), pretrained, context.spec)
+    ACTIVITY.set("loading the model")
+    return folder
+
+
+async def _is_under_way(context: DaemonContext) -> bool:
+    """Whether nothing here depends any more on what the run began with: there are weights, and a merge if merges tell
+    of differences."""
+    merged = updates_of(context.spec.outer) is None or await context.disk.list(RECORDS)
+    return bool(merged) and await Checkpoints(context.disk).load() is not None
+
+
+async def _both(first: Callable[[], Awaitable[S]], second: Callable[[], Awaitable[T]]) -> tuple[S, T]:
+    """What both come to, at the same time; a GossamerError of one ends the other, and is raised."""
+    failures: list[GossamerError] = []
+    results: dict[str, Any] = {}
+
+    async def run(name: str, call: Callable[[], Awaitable[object]]) -> None:
+        try:
+            results[name] = await call()
+        except GossamerError as error:
+            failures.append(error)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run, "first", first)
+        nursery.start_soon(run, "second", second)
+    if failures:
+        raise failures[0]
+    return results["first"], results["second"]
+
+
+def _trainer_of(context: DaemonContext, make_task: Callable[..., Task], fit: Fit | None) -> Trainer:
+    spec, config, run, peer = context.spec, context.config, run_id(context.spec), context.identity.peer
+    data = _load_data(context)
+    task = make_task(
+        spec,
+        data,
+        part=config.part,
+        seed=run + peer.encode(),
+        generator=init_generator(spec, peer),
+        device=resolve_device(config.device),
+        base_dtype=fit.base_dtype if fit else "fp32",
+    )
+    if task.summary:
+        log.info("learning from", data=task.summary)
+    if fit:
+        log.info("training", how=fit.summary)
+    ACTIVITY.set("loading the model")
+    if config.threads:
+        torch.set_num_threads(config.threads)
+    return Trainer(
+        spec,
+        data,
+        run=run,
+        peer=peer,
+        part=config.part,
+        device=config.device,
+        task=task,
+        fit=fit,
+    )
+
+
+def check_data(home: Home, config: NodeConfig, spec: RunSpec) -> None:
+    """Raise DataError where there is nothing that a Hugging Face model could learn, before minutes are spent on it."""
+    source = source_of(spec.data)
+    if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib":
+        next(OwnData(source, _data_place(home, config), Account()).documents(Account()))
+
+
+def _data_place(home: Home, config: NodeConfig) -> DataPlace:
+    return DataPlace(config.data_path, cache=home.data_folder / "tokens", without=home.data_folder)
+
+
+def _load_data(context: DaemonContext) -> Data:
+    return load_data(context.spec, _data_place(context.home, context.config))
+
+
+async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:
+    spec = context.spec
+    files, ref = files_ref(spec), weights_ref(spec)
+    pretrained = None if files is None else await source.pretrained(files, spec)
+    log.info("loading the model and the data")
+    task = await _in_thread(_one_byte_task_of, context, pretrained)
+    if ref is None:
+        base = {name: parameter.detach().cpu().clone() for name, parameter in task.model.named_parameters()}
+    else:
+        base = await source.weights(ref, shapes_of(task.model), pretrained)
+    return await trio.to_thread.run_sync(partial(OneByteLearner, spec, task, run=run_id(spec), base=base))
+
+
+def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> Task:
+    config = context.config
+    return build_one_byte_task(
+        context.spec,
+        _load_data(context),
+        run=run_id(context.spec),
+        peer=context.identity.peer,
+        part=config.part,
+        device=config.device,
+        threads=config.threads or None,
+        pretrained=pretrained,
+    )
+
+
+async def _holders(context: DaemonContext) -> Holders:
+    """Whoever was named, and whom an earlier life of this node has known."""
+    book = AddressBook(context.disk, local=context.identity.peer, limits=context.limits, rng=random.Random())
+    await book.load()
+    known = [record for peer in book.peers()[:HOLDERS_KNOWN_MAX] if (record := book.record(peer)) is not None]
+    return Holders(
+        transport=context.transport,
+        told=[*bootstrap_records(context.bootstrap, context.limits), *known],
+        run=run_id(context.spec),
+        agent=AGENT,
+        limits=context.limits,
+        pacer=pacer_of(context.config.download_bytes_per_s_max),
+    )

@@ -1,0 +1,46 @@
+"""A new run that goes on from what a home's last one has come to.
+
+The weights become a shard, which the new run's spec names by hash. ``node.model.past_runs`` brings it along when that
+run starts in the same home, and whoever joins gets it from a member.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import Home
+from gossamer.node.model.last_result import live_weights
+from gossamer.node.model.past_runs import PastRun
+from gossamer.training.codecs.plain import FP32
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import MuonSpec, OptimizerSpec
+
+
+async def continue_run(
+    home: Home, run: PastRun, *, steps: int | None, learning_rate: float | None
+) -> RunSpec:
+    """The spec of a run like ``run`` that starts from its weights in ``home``; None leaves a value as it was.
+
+    The caller holds the home's lock. Raises GossamerError where there are no weights.
+    """
+    weights = await live_weights(home, run)
+    store = ShardStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62)
+    await store.load()
+    start = await store.put(FP32.encode(weights), owner="start", sync=True)
+    spec = run.spec
+    optimizer = spec.optimizer if learning_rate is None else at_rate(spec.optimizer, learning_rate)
+    train = msgspec.structs.replace(spec.train, steps=steps or spec.train.steps)
+    return msgspec.structs.replace(
+        spec, init="shared", start=start.root.hex(), optimizer=optimizer, train=train
+    )
+
+
+def at_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:
+    """``optimizer`` at another rate; where it has two, the second one in proportion."""
+    changed = msgspec.structs.replace(optimizer, learning_rate=learning_rate)
+    if isinstance(changed, MuonSpec):
+        other = changed.adamw_learning_rate * learning_rate / optimizer.learning_rate
+        return msgspec.structs.replace(changed, adamw_learning_rate=other)
+    return changed

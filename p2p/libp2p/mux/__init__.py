@@ -1,0 +1,1 @@
+"""Stream multiplexing with yamux, and its bulk-frame extension."""

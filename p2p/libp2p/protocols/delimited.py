@@ -1,0 +1,55 @@
+"""Protobuf messages on a stream, each behind its length as a varint, as the protocols of libp2p send them.
+
+Owns how they are sent and read, with every size bounded before anything is read or parsed. Never decides what a message
+means, nor how long to wait.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import trio
+from google.protobuf.message import DecodeError, Message
+
+from gossamer.common.errors import MalformedMessage, StreamBroken
+from gossamer.p2p.streams.frames import receive_exactly
+
+M = TypeVar("M", bound=Message)
+
+
+async def send(stream: trio.abc.SendStream, message: Message) -> None:
+    """Send one message. Raises StreamBroken."""
+    data = message.SerializeToString()
+    try:
+        await stream.send_all(varint(len(data)) + data)
+    except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+        raise StreamBroken(f"could not send: {error}") from error
+
+
+async def receive(stream: trio.abc.ReceiveStream, kind: type[M], *, bytes_max: int) -> M:
+    """The next message, and not a byte of what follows it. Raises MalformedMessage or StreamBroken."""
+    size = 0
+    for place in range(len(varint(bytes_max))):
+        byte = (await receive_exactly(stream, 1))[0]
+        size |= (byte & 0x7F) << 7 * place
+        if byte < 0x80:
+            break
+    else:
+        raise MalformedMessage(f"a message that is too long, the limit is {bytes_max} bytes")
+    if size > bytes_max:
+        raise MalformedMessage(f"a message of {size} bytes, the limit is {bytes_max}")
+    message: M = kind()
+    try:
+        message.ParseFromString(await receive_exactly(stream, size))
+    except DecodeError as error:
+        raise MalformedMessage("a message that is not protobuf") from error
+    return message
+
+
+def varint(number: int) -> bytes:
+    """``number`` in groups of seven bits, the lowest first."""
+    data = bytearray()
+    while number >= 0x80:
+        data.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes([*data, number])

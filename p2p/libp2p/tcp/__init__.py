@@ -1,0 +1,1 @@
+"""TCP sockets: listening, dialling and metering."""

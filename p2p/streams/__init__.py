@@ -1,0 +1,1 @@
+"""Protocol negotiation, message framing and RPC on top of any transport."""

@@ -1,0 +1,117 @@
+"""A home that was copied, key and all: it gets a key of its own, and keeps what it has trained."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import stat
+from pathlib import Path
+
+import pytest
+import trio
+
+from gossamer.cli.checks import network
+from gossamer.cli.checks.finding import Subject
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.common.cbor import encode
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, SpecBytes, WantPeers, WantSpec
+from gossamer.gossip.membership.messages import Notices
+from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.streams.rpc import serve_calls
+from gossamer.p2p.transport import PeerId
+from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
+from tests.cli.conftest import Gossamer
+from tests.gossip.world import heartbeat
+
+
+def test_a_copied_home_gets_a_key_of_its_own_and_loses_nothing(gossamer: Gossamer, home: Home) -> None:
+    former = json.loads(gossamer("init", "--json").out)["peer"]
+    trained = home.run_folder(bytes(32)) / "checkpoints" / "one"
+    trained.parent.mkdir(parents=True)
+    trained.write_bytes(b"weights")
+    home.remember_run(bytes(32))
+    renewed = gossamer("keys", "renew", "--json")
+    assert renewed.code == ExitCode.OK, renewed.err
+    told = json.loads(renewed.out)
+    assert told["peer"] == Identity.load(home.identity_file).peer != former
+    assert told["former"]["peer"] == former == Identity.load(Path(told["former"]["file"])).peer
+    assert stat.S_IMODE(home.identity_file.stat().st_mode) == 0o600
+    assert (trained.read_bytes(), home.remembered_run()) == (b"weights", bytes(32))
+
+
+def test_a_key_is_not_taken_from_a_node_that_runs(gossamer: Gossamer, home: Home) -> None:
+    gossamer("init")
+    before = home.identity_file.read_bytes()
+    with home.lock():
+        refused = gossamer("keys", "renew")
+    assert refused.code == ExitCode.TAKEN
+    assert "gossamer stop" in refused.err
+    assert home.identity_file.read_bytes() == before
+
+
+def test_a_home_without_a_key_is_told_how_to_make_one(gossamer: Gossamer) -> None:
+    refused = gossamer("keys", "renew")
+    assert refused.code == ExitCode.CONFIG
+    assert "gossamer init" in refused.err
+
+
+def test_a_copy_cannot_join_by_an_invite_of_its_original(
+    gossamer: Gossamer, home: Home, tmp_path: Path
+) -> None:
+    peer = json.loads(gossamer("init", "--json").out)["peer"]
+    copy = tmp_path / "copy"
+    shutil.copytree(home.data_folder, copy)
+    address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer}"
+    asked = ("--bootstrap", address, "--listen", "/ip4/127.0.0.1/tcp/0", "--home", str(copy))
+    refused = gossamer("join", "00" * 32, *asked)
+    assert refused.code == ExitCode.NO_PEERS
+    assert "gossamer keys renew" in refused.err
+
+
+@pytest.mark.parametrize(
+    ("lives", "leaving", "found"), [(True, False, True), (False, False, False), (True, True, False)]
+)
+async def test_the_doctor_of_a_home_whose_copy_runs_elsewhere_says_so(
+    home: Home, monkeypatch: pytest.MonkeyPatch, lives: bool, leaving: bool, found: bool
+) -> None:
+    """A third node knows what the copy says; of one that was killed it knows the last word."""
+    monkeypatch.setattr(network, "KEY_LOOKS_S", (0.02, 0.02))
+    home.create()
+    identity, spec = Identity.create(home.identity_file), parse_run_spec('name = "copied"')
+    copy = NoticeTable(signer=identity, run=run_id(spec), incarnation=7, limits=DEFAULT_LIMITS)
+    said = [encode(copy.publish("heartbeat", heartbeat(leaving=leaving), 0.0))]
+
+    async def answer(_: PeerId, request: WantSpec | WantPeers) -> SpecBytes | Notices:
+        if isinstance(request, WantSpec):
+            return SpecBytes(spec=canonical_bytes(spec))
+        if lives:
+            said.append(encode(copy.publish("heartbeat", heartbeat(leaving=leaving), trio.current_time())))
+        return Notices(notices=said[-1:])
+
+    async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as third:
+        serve_calls(
+            third,
+            HELLO_PROTOCOL,
+            WantSpec | WantPeers,
+            answer,
+            limits=DEFAULT_LIMITS,
+            on_malformed=lambda peer, error: None,
+        )
+        subject = Subject(
+            home=home,
+            config=NodeConfig(),
+            environ={},
+            run=run_id(spec),
+            bootstrap=[f"{third.local.addresses[0]}/p2p/{third.local.peer}"],
+            now_unix_s=0.0,
+        )
+        (finding,) = await network.check_key_use(subject)
+        assert (finding.level, "gossamer keys renew" in finding.fix) == ("fail" if found else "ok", found)
+        with home.lock():
+            (finding,) = await network.check_key_use(subject)
+        assert finding.level == "ok"

@@ -1,0 +1,74 @@
+"""``gossamer dashboard``: the address for programs, a browser for people, and a way there from another machine."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from gossamer.cli.commands import dashboard
+from gossamer.cli.common import Common
+from gossamer.node.daemon.context import open_surroundings
+from gossamer.node.daemon.control.socket import ControlError, ask
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.cli.conftest import Gossamer
+from tests.cli.fake_node import PAGE, FakeNode
+
+
+@pytest.fixture
+def opened(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What a browser was told to open."""
+    pages: list[str] = []
+    monkeypatch.setattr(dashboard.webbrowser, "open", pages.append)
+    return pages
+
+
+def test_a_program_gets_the_address(gossamer: Gossamer, node: FakeNode, opened: list[str]) -> None:
+    assert gossamer("dashboard").out == f"{PAGE}\n"
+    assert json.loads(gossamer("dashboard", "--json").out) == {"url": PAGE}
+    assert opened == []
+
+
+@pytest.mark.parametrize("screen", [True, False])
+def test_a_person_gets_a_browser_or_a_way_to_one(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], opened: list[str], screen: bool
+) -> None:
+    monkeypatch.setattr(Common, "out", lambda _: Console(force_terminal=True))
+    monkeypatch.setattr(dashboard, "has_browser", lambda *_: screen)
+    dashboard.show_page(Common(), PAGE)
+    assert opened == ([PAGE] if screen else [])
+    assert ("ssh -L 4180:127.0.0.1:4180" in capfd.readouterr().err) is not screen
+
+
+def test_a_browser_needs_a_screen() -> None:
+    assert dashboard.has_browser({"WAYLAND_DISPLAY": "wayland-0"}, "linux")
+    assert dashboard.has_browser({}, "darwin")
+    assert not dashboard.has_browser({"SSH_CONNECTION": "192.0.2.1 1 192.0.2.2 22"}, "darwin")
+    assert not dashboard.has_browser({"TERM": "xterm"}, "linux")
+
+
+@pytest.mark.parametrize("port", [0, 4180])
+async def test_a_node_says_where_its_page_is(tmp_path: Path, port: int) -> None:
+    home = Home.at(tmp_path)
+    home.create()
+    Identity.create(home.identity_file)
+    config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), upnp=False, dashboard_port=port)
+    spec = parse_run_spec('name = "seen"')
+    opened = partial(open_surroundings, home, config, spec=spec, run=None, bootstrap=())
+    urls = []
+    for _ in range(2 if port else 1):
+        async with opened():
+            if port:
+                urls.append((await ask(home.control_socket, "dashboard"))["url"])
+                continue
+            with pytest.raises(ControlError, match="no page to look at") as refused:
+                await ask(home.control_socket, "dashboard")
+            assert "dashboard_port" in refused.value.fix
+    keys = {url.split("/")[3] for url in urls}
+    assert len(keys) == len(urls[:1]), "a page that is open finds the node again after a restart"

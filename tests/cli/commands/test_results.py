@@ -1,0 +1,208 @@
+"""What a run has come to, from a home whose node is down: exported, or gone on from."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+import trio
+from safetensors.torch import load_file
+
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.messages import ShardRef
+from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import SPEC_FILE, Home
+from gossamer.node.model.base import pack_model, spec_based_on
+from gossamer.node.model.files import ModelFolder
+from gossamer.node.model.last_result import _model_of, live_weights
+from gossamer.node.model.past_runs import PastRun, bring_along
+from gossamer.node.persistent_state import NodeState, save_state
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.spec.models import GptSpec
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, load_run_spec, parse_run_spec, run_id
+from gossamer.training.spec.sections import AdamWSpec, MuonSpec, OneByteSpec, StdlibDataSpec, TrainSpec
+from tests.cli.fake_node import MERGE
+from tests.training.tiny_models import TUNED, save_model
+
+Gossamer = Any
+SPEC = RunSpec(
+    name="notes",
+    model=GptSpec(layers=1, width=8, heads=1, context=8),
+    data=StdlibDataSpec(held_out_bytes=4096),
+    optimizer=AdamWSpec(),
+    train=TrainSpec(steps=4, batch=1),
+)
+
+
+@pytest.fixture(scope="module")
+def trainer() -> Trainer:
+    """Two steps of four."""
+    corpus = Corpus.of([b"Once upon a time there was a river.\n" * 4000])
+    trainer = Trainer(SPEC, corpus, run=run_id(SPEC), peer="me", part=None, device="cpu")
+    trainer.run_slice(2)
+    return trainer
+
+
+@pytest.fixture
+def left(home: Home, trainer: Trainer) -> torch.Tensor:
+    """The weights that a node of ``home`` has left, merged and measured."""
+    weights = trainer.read()
+    disk = LocalDisk(home.run_folder(run_id(SPEC)))
+    merge = msgspec.structs.replace(MERGE, weights_hash=weights_hash(weights).hex())
+
+    async def leave() -> None:
+        await disk.write_atomic(SPEC_FILE, canonical_bytes(SPEC))
+        await Checkpoints(disk).save(trainer.step, trainer.save())
+        await save_state(disk, NodeState(incarnation=3, last_merge=merge))
+
+    trio.run(leave)
+    home.remember_run(run_id(SPEC))
+    return weights
+
+
+def test_the_last_merge_is_exported_when_the_node_is_down(
+    gossamer: Gossamer, left: torch.Tensor, trainer: Trainer, tmp_path: Path
+) -> None:
+    done = gossamer("export", "--out", "model.safetensors", "--json")
+    assert done.code == ExitCode.OK, done.err
+    assert "no node is running in this home" in done.err
+    assert "step 2 of 4" in done.err
+    assert json.loads(done.out)["weights_hash"] == weights_hash(left).hex()
+    written = load_file(tmp_path / "model.safetensors")
+    torch.testing.assert_close(written, dict(trainer.layout.views(left)), rtol=0, atol=0)
+
+
+def test_a_folder_gets_the_file(gossamer: Gossamer, left: torch.Tensor, tmp_path: Path) -> None:
+    (tmp_path / "models").mkdir()
+    assert gossamer("export", "--out", "models", "--which", "live").code == ExitCode.OK
+    assert (tmp_path / "models" / "model.safetensors").is_file()
+
+
+def test_where_nothing_was_merged_own_weights_are_offered(
+    gossamer: Gossamer, home: Home, left: torch.Tensor
+) -> None:
+    (home.run_folder(run_id(SPEC)) / "node.json").unlink()
+    refused = gossamer("export", "--out", "model.safetensors")
+    assert refused.code == ExitCode.FAILED
+    assert "there is no merged model yet" in refused.err
+    assert "--which live" in refused.err
+
+
+def test_a_merged_model_that_is_not_whole_and_a_place_that_is_none(
+    gossamer: Gossamer, home: Home, left: torch.Tensor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nowhere = gossamer("export", "--which", "live", "--out", "nowhere/model.safetensors")
+    assert (nowhere.code, "cannot write" in nowhere.err) == (ExitCode.FAILED, True)
+    assert "No such file or directory" in nowhere.err
+    (home.run_folder(run_id(SPEC)) / "node.json").unlink()
+    missing = SimpleNamespace(
+        record=SimpleNamespace(results=[ShardRef(root=bytes(32), size=4)], updates=[], parent=bytes(32))
+    )
+    monkeypatch.setattr(MergeChain, "head_record", missing)
+    refused = gossamer("export", "--out", "model.safetensors")
+    assert "the last merged model is not whole in this home" in refused.err
+    assert "gossamer run" in refused.err
+
+
+@pytest.mark.parametrize("file_bytes", ["1GB", "40KB"])
+async def test_a_pretrained_model_may_be_in_several_files(
+    home: Home, tmp_path: Path, file_bytes: str
+) -> None:
+    save_model(tmp_path / "model", "llama", max_shard_size=file_bytes)
+    spec = await spec_based_on(parse_run_spec(TUNED), tmp_path / "model")
+    folder = home.run_folder(run_id(spec))
+    folder.mkdir(parents=True)
+    store = ShardStore(LocalDisk(folder), quota_bytes=1 << 30)
+    packed = await pack_model(tmp_path / "model", Pretrained.read(tmp_path / "model"))
+    await ModelFolder(folder, store).take(packed, own=tmp_path / "model", elsewhere=[])
+    await store.put(packed.to_bytes(), owner="base", sync=True)
+    model, layout = await _model_of(home, PastRun(run_id(spec), spec, step=1))
+    assert model is not None
+    assert len(model.pretrained.weights) == (1 if file_bytes == "1GB" else 2)
+    assert layout.total == spec.model.parameters
+
+
+async def test_records_alone_are_no_weights(home: Home) -> None:
+    run = PastRun(
+        bytes(32), msgspec.structs.replace(SPEC, init="shared", one_byte=OneByteSpec(step_size=0.01)), 1
+    )
+    home.create()
+    with pytest.raises(GossamerError, match="has left no weights in this home") as refused:
+        await live_weights(home, run)
+    assert refused.value.fix == "start the node again: gossamer run"
+
+
+def test_where_nothing_is_left_no_node_is_running(gossamer: Gossamer, home: Home) -> None:
+    assert gossamer("export", "--out", "model.safetensors").code == ExitCode.NO_DAEMON
+    home.remember_run(run_id(SPEC))
+    assert gossamer("export", "--out", "model.safetensors").code == ExitCode.NO_DAEMON
+
+
+def test_a_home_that_is_held_is_not_read(gossamer: Gossamer, home: Home, left: torch.Tensor) -> None:
+    with home.lock():
+        assert "does not answer" in gossamer("export", "--out", "model.safetensors").err
+        running = gossamer("train", "continue", "more.toml")
+    assert running.code == ExitCode.TAKEN
+    assert "gossamer stop" in running.err
+
+
+def test_a_run_goes_on_from_what_the_last_one_has_come_to(
+    gossamer: Gossamer, home: Home, left: torch.Tensor, tmp_path: Path
+) -> None:
+    told = gossamer("train", "continue", "more.toml", "--steps", "9", "--learning-rate", "0.001")
+    assert told.code == ExitCode.OK, told.err
+    for part in ("2 of 4 steps", "9 more steps", "gossamer run --run more.toml", "gossamer invite"):
+        assert part in told.out
+    spec = load_run_spec(tmp_path / "more.toml")
+    assert (spec.name, spec.train.steps, spec.optimizer.learning_rate) == ("notes", 9, 0.001)
+    assert spec.init == "shared"
+    bring_along(home, spec)
+    (shard,) = (home.run_folder(run_id(spec)) / "shards").iterdir()
+    assert shard.name.startswith(str(spec.start))
+    assert shard.read_bytes() == left.numpy().tobytes()
+    bring_along(home, spec)
+
+
+def test_what_is_there_is_not_overwritten(gossamer: Gossamer, left: torch.Tensor, tmp_path: Path) -> None:
+    (tmp_path / "more.toml").write_text("mine")
+    assert gossamer("train", "continue", "more.toml").code == ExitCode.FAILED
+    assert (tmp_path / "more.toml").read_text() == "mine"
+
+
+def test_an_earlier_run_is_gone_on_from_by_its_id(
+    gossamer: Gossamer, home: Home, left: torch.Tensor, tmp_path: Path
+) -> None:
+    """Whoever has changed a run's file and started it has another last run by then."""
+    home.remember_run(bytes(32))
+    assert gossamer("train", "continue", "more.toml").code == ExitCode.FAILED
+    told = gossamer("train", "continue", "more.toml", "--run", run_id(SPEC).hex())
+    assert (told.code, "2 of 4 steps" in told.out) == (ExitCode.OK, True)
+    assert gossamer("train", "continue", "other.toml", "--run", "last").code == ExitCode.USAGE
+    assert "the run abababababababab" in gossamer("train", "continue", "other.toml", "--run", "ab" * 32).err
+
+
+def test_nothing_to_go_on_from(gossamer: Gossamer, home: Home) -> None:
+    assert "no run to take part in" in gossamer("train", "continue", "more.toml").err
+    home.remember_run(run_id(SPEC))
+    assert "there is nothing to go on from" in gossamer("train", "continue", "more.toml").err
+
+
+def test_of_two_rates_the_other_follows() -> None:
+    from gossamer.node.model.continuation import at_rate
+
+    before = MuonSpec()
+    after = at_rate(before, before.learning_rate / 2)
+    assert isinstance(after, MuonSpec)
+    assert after.adamw_learning_rate == before.adamw_learning_rate / 2

@@ -1,0 +1,58 @@
+"""``export`` warns about a merge that is far behind the live weights, whether the node runs or not."""
+
+import json
+from functools import partial
+
+import trio
+
+from gossamer.cli.commands.node import prepare_home
+from gossamer.node.daemon.control.socket import NoDaemon, ask
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.status import NodeStatus
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.node.daemon.test_daemon import living
+
+SPEC = parse_run_spec("""
+name = "long"
+model = { layers = 1, width = 8, heads = 1, context = 8 }
+data = { source = "text", held_out_bytes = 4096 }
+train = { steps = 1000000, batch = 1 }
+schedule.preset = "final-only"
+""")
+
+
+async def step_beyond(home, step):
+    with trio.fail_after(100):
+        while True:
+            await trio.sleep(0.05)
+            try:
+                status = await ask(home.control_socket, "status", result_type=NodeStatus)
+            except NoDaemon:
+                continue
+            if status.step > step:
+                return status.step
+
+
+async def test_an_old_merge_is_exported_with_a_warning_that_names_the_newer_weights(gossamer, home, tmp_path):
+    def export(*flags):
+        return trio.to_thread.run_sync(
+            partial(gossamer, "export", "--out", "m.safetensors", "--json", *flags)
+        )
+
+    prepare_home(home)
+    text = tmp_path / "text.txt"
+    text.write_text("".join(f"line {number}\n" for number in range(5000)))
+    config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), threads=1, data_path=text, dashboard_port=0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(living(home, config, SPEC))
+        await step_beyond(home, 0)
+        await ask(home.control_socket, "merge_now", timeout_s=100)
+        await step_beyond(home, 2 * await step_beyond(home, 0))
+        running = await export()
+        await ask(home.control_socket, "stop")
+    stopped = await export("--quiet")
+    for outcome in (running, stopped):
+        behind = json.loads(outcome.out.splitlines()[-1])["behind"]
+        assert behind["of"] / 2 <= behind["steps"] < behind["of"]
+        assert f"gossamer export --which live --out {tmp_path / 'm.safetensors'}" in outcome.err
+    assert "warning" not in (await export("--which", "live")).err

@@ -1,0 +1,61 @@
+"""Commands that are typed while a node is starting and does not listen yet."""
+
+import contextlib
+import json
+import threading
+
+import pytest
+
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.node.home.startup_marker import Starting, StartNote, remove_start_note
+from tests.cli import fake_node
+
+STARTING = Starting(pid=0, name="laptop", doing="loading the model", began_unix_s=0.0)
+
+
+@pytest.fixture
+def note(home):
+    home.create()
+    with contextlib.closing(StartNote(home)) as note:
+        note.write(STARTING)
+        yield note
+
+
+def test_status_says_what_the_node_is_doing(gossamer, note):
+    shown = gossamer("status")
+    assert shown.code == ExitCode.OK
+    assert "starting: loading the model" in shown.out
+    assert json.loads(gossamer("status", "--json").out)["phase"] == "starting"
+
+
+def test_the_note_of_a_killed_process_is_ignored(gossamer, home, note):
+    file = home.state_folder / "starting.json"
+    left = file.read_bytes()
+    note.close()
+    file.write_bytes(left)
+    assert gossamer("status").code == gossamer("invite").code == 4
+
+
+def test_other_commands_wait_until_the_node_listens(gossamer, home, note, monkeypatch):
+    waiting, done = threading.Event(), threading.Event()
+    monkeypatch.setattr("gossamer.cli.unresponsive.ACTIVITY.set", lambda *_: waiting.set())
+
+    def listen_later():
+        waiting.wait(60)
+        with fake_node.running(home):
+            remove_start_note(home)
+            done.wait(60)
+
+    thread = threading.Thread(target=listen_later)
+    thread.start()
+    try:
+        assert gossamer("peers").code == ExitCode.OK
+        assert waiting.is_set()
+    finally:
+        done.set()
+        thread.join()
+
+
+@pytest.mark.parametrize("command", [(), ("run",), ("merge",), ("testnet", "up")])
+def test_help_shows_no_type_after_a_flag(gossamer, command):
+    assert "bool" not in gossamer(*command, "--help").out.lower()

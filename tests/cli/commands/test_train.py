@@ -1,0 +1,246 @@
+"""``gossamer train new`` writes a run that people can read, change and start, and leaves what is there alone."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gossamer.cli.commands.node import based_on
+from gossamer.cli.commands.train import OPEN_KEYS
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.main import main
+from gossamer.cli.testnet.commands import _spec
+from gossamer.node.home.config import NodeConfig
+from gossamer.training.data.npz_files import read_examples
+from gossamer.training.spec.defaults import default_run
+from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
+from gossamer.training.spec.run_spec import load_run_spec
+from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
+from tests.node.model.hub_mock import COMMIT, NAME, open_hub
+from tests.training.tiny_models import CHATML, save_model
+
+
+def test_a_new_run_is_the_default_one_under_its_own_name(tmp_path: Path) -> None:
+    file = tmp_path / "My Run 1.toml"
+    assert main(["train", "new", str(file)]) == ExitCode.OK
+    assert load_run_spec(file) == default_run("my-run-1")
+    assert main(["train", "new", str(tmp_path / "b.toml"), "--name", "other"]) == ExitCode.OK
+    assert load_run_spec(tmp_path / "b.toml").name == "other"
+
+
+def test_a_run_for_strangers_differs_only_in_what_newcomers_weigh(tmp_path: Path) -> None:
+    for name, flags in (("for-us", []), ("for-all", ["--public"])):
+        assert main(["train", "new", str(tmp_path / f"{name}.toml"), "--name", "mine", *flags]) == ExitCode.OK
+    ours, all_welcome = ((tmp_path / f"{name}.toml").read_text() for name in ("for-us", "for-all"))
+    assert all_welcome.replace('newcomers = "light"\n', "") == ours != all_welcome
+
+
+def test_every_section_says_what_it_decides(tmp_path: Path) -> None:
+    file = tmp_path / "run.toml"
+    main(["train", "new", str(file)])
+    lines = file.read_text().splitlines()
+    sections = [number for number, line in enumerate(lines) if line.startswith("[")]
+    assert len(sections) == 8
+    assert all(lines[number - 1].startswith("# ") for number in sections)
+
+
+def test_a_testnet_without_a_run_file_trains_the_same() -> None:
+    assert _spec(None, None, None, None, nodes=4) == default_run("testnet")
+
+
+def test_what_is_there_is_left_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "run.toml"
+    file.write_text("mine")
+    assert main(["train", "new", str(file)]) == ExitCode.FAILED
+    assert file.read_text() == "mine"
+    assert "left alone" in capsys.readouterr().err
+
+
+def test_a_folder_that_is_not_there(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["train", "new", str(tmp_path / "nowhere" / "run.toml")]) == ExitCode.FAILED
+    assert "in a folder that is there" in capsys.readouterr().err
+
+
+def test_a_name_that_no_run_may_have_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+    file = tmp_path / "run.toml"
+    assert main(["train", "new", str(file), "--name", "No Spaces"]) != ExitCode.OK
+    assert not file.exists()
+
+
+def test_for_machines(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "run.toml"
+    main(["--json", "train", "new", str(file)])
+    assert json.loads(capsys.readouterr().out) == {"file": str(file), "name": "run"}
+
+
+# --- a model that was trained before ----------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A tiny one that chats, in a directory."""
+    folder = tmp_path_factory.mktemp("models") / "tiny"
+    save_model(folder, "llama", chat=CHATML)
+    return folder
+
+
+@pytest.fixture
+def chats(tmp_path: Path) -> Path:
+    """Three conversations."""
+    line = json.dumps(
+        {"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]}
+    )
+    file = tmp_path / "chats.jsonl"
+    file.write_text(f"{line}\n" * 3)
+    return file
+
+
+def new(capsys: pytest.CaptureFixture[str], file: Path, *arguments: object) -> tuple[int, str, str]:
+    code = main(["train", "new", str(file), *map(str, arguments)])
+    told = capsys.readouterr()
+    return code, told.out, told.err
+
+
+def test_a_model_of_the_hub_is_pinned_before_its_weights_are_here(
+    tmp_path: Path,
+    model: Path,
+    chats: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    file = tmp_path / "run.toml"
+    with open_hub(model, tmp_path / "cache", monkeypatch) as hub:
+        code, out, err = new(capsys, file, "--model", NAME, "--lora", "--data", chats)
+    assert code == ExitCode.OK, err
+    assert not any("GET" in line and "safetensors" in line for line in hub.asked)
+    spec = load_run_spec(file)
+    assert isinstance(spec.model, HuggingFaceSpec)
+    assert (spec.model.name, spec.model.revision) == (NAME, COMMIT)
+    assert spec.model.lora == LoraSpec()
+    assert isinstance(spec.data, JsonlDataSpec)
+    assert "3 conversations" in out
+    assert (spec.train.steps, spec.exchange.every_steps) == (20, 4), "there is little to learn"
+    assert re.search(r"[\d,]+ of [\d,]+ parameters", out)
+    assert f"gossamer testnet up --run {file} --data {chats} --alone 1" in out
+    assert f"gossamer run --run {file} --data {chats}" in out
+
+
+def test_one_odd_conversation_does_not_stop_a_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    strict = (
+        "{% if messages[0].role != 'user' %}{{ raise_exception('begin with the user') }}{% endif %}" + CHATML
+    )
+    save_model(tmp_path / "model", chat=strict)
+    said = [{"role": "assistant", "content": "Hello."}, {"role": "user", "content": "Hello."}]
+    odd, usual = json.dumps({"messages": said}), json.dumps({"messages": said[::-1]})
+    data = tmp_path / "chats.jsonl"
+    for records, expected in (([odd, usual, usual], ExitCode.OK), ([odd], ExitCode.CONFIG)):
+        data.write_text("\n".join(records))
+        code, _, err = new(
+            capsys, tmp_path / f"{len(records)}.toml", "--model", tmp_path / "model", "--data", data
+        )
+        assert code == expected, err
+
+
+def test_every_section_of_such_a_run_says_what_it_decides(
+    tmp_path: Path, model: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "run.toml"
+    assert new(capsys, file, "--model", model, "--lora")[0] == ExitCode.OK
+    lines = file.read_text().splitlines()
+    sections = [number for number, line in enumerate(lines) if line.startswith("[")]
+    assert "[model.lora]" in lines
+    assert all(lines[number - 1].startswith("# ") for number in sections)
+    assert not any(line in lines for line in OPEN_KEYS)
+
+
+def test_a_model_in_a_directory_is_named_when_the_run_starts(
+    tmp_path: Path, model: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "run.toml"
+    code, out, err = new(capsys, file, "--model", model)
+    assert code == ExitCode.OK, err
+    assert f"gossamer run --run {file} --base {model} --data PATH" in out
+    spec = load_run_spec(file)
+    assert isinstance(spec.model, HuggingFaceSpec)
+    assert not spec.model.name
+    assert not spec.model.lora
+    assert spec.model.context == 64, "it knows no more positions"
+    based = based_on(spec, NodeConfig(base_path=model), asked=True)
+    assert isinstance(based.model, HuggingFaceSpec)
+    assert based.model.files
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["--lora"], "--lora adapts a model"),
+        (["--model", "./nowhere"], "nowhere is not a directory"),
+        (["--data", "nowhere.jsonl"], "nowhere.jsonl"),
+        (["--data", ""], "it is empty"),
+        (["--data", "digits.npz"], "cannot read examples from digits.npz"),
+        (["--data", "digits.npz", "--model", "a/b"], "labelled examples"),
+    ],
+)
+def test_what_cannot_be_trained_writes_nothing(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    arguments: list[str],
+    said: str,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    code, _, err = new(capsys, Path("run.toml"), *arguments)
+    assert code != ExitCode.OK
+    assert said in err
+    assert not Path("run.toml").exists()
+
+
+@pytest.mark.parametrize(
+    ("labels", "classes"),
+    [
+        (np.arange(60) % 10, 10),
+        (np.arange(60) % 10 + 1, 10),
+        (np.eye(4)[np.arange(60) % 4], 4),
+        ((np.arange(60) % 3).astype(float)[:, None], 3),
+        (np.zeros(60, int), 2),
+    ],
+    ids=["from 0", "from 1", "one-hot", "a column of floats", "of one class"],
+)
+def test_labelled_examples_choose_a_model_that_learns_them(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], labels: np.ndarray, classes: int
+) -> None:
+    data = tmp_path / "digits.npz"
+    np.savez(data, x=np.random.default_rng(0).random((60, 2, 4)), y=labels)
+    code, out, err = new(capsys, tmp_path / "run.toml", "--data", data)
+    assert code == ExitCode.OK, err
+    assert f"8 features, of {classes} classes" in out
+    assert f"gossamer run --run {tmp_path / 'run.toml'} --data {data}" in out
+    spec = load_run_spec(tmp_path / "run.toml")
+    assert isinstance(spec.model, MlpSpec)
+    read_examples(data, inputs=spec.model.inputs, classes=spec.model.classes)
+    assert _spec(None, None, None, None, nodes=2, data=data).model == spec.model
+
+
+def test_a_model_is_named_by_the_option_that_this_command_has(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model" / "config.json").write_text("{")
+    (tmp_path / "model" / "tokenizer.json").write_text("{}")
+    _, _, err = new(capsys, tmp_path / "run.toml", "--model", tmp_path / "model")
+    assert "--model DIRECTORY" in err
+    assert "--base" not in err
+
+
+def test_one_s_own_data_choose_the_source(
+    tmp_path: Path, chats: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert new(capsys, tmp_path / "a.toml", "--data", chats)[0] == ExitCode.OK
+    assert isinstance(load_run_spec(tmp_path / "a.toml").data, JsonlDataSpec)
+    (tmp_path / "story.txt").write_text("Once upon a time")
+    assert new(capsys, tmp_path / "b.toml", "--data", tmp_path / "story.txt")[0] == ExitCode.OK
+    assert isinstance(load_run_spec(tmp_path / "b.toml").data, TextDataSpec)

@@ -1,0 +1,183 @@
+"""``gossamer sim compare`` trains what it compares, and recommends what suits the lines."""
+
+import math
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+import trio
+
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.netsim.run import comparison, trained_swarm
+from gossamer.netsim.run.comparison import Compared, Comparison, Place, recommended, schedules_of
+from gossamer.netsim.run.trained_swarm import Line
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import Home
+from gossamer.training.codecs.plain import FP32
+from gossamer.training.data.corpus import DataPlace
+from gossamer.training.spec.defaults import default_run
+from gossamer.training.spec.run_spec import load_run_spec
+from gossamer.training.spec.sections import ScheduleSpec
+
+pytestmark = pytest.mark.usefixtures("home")
+Gossamer = Any
+
+RUN = """
+name = "tiny"
+init = "shared"
+[model]
+layers = 1
+width = 16
+heads = 2
+context = 16
+[data]
+source = "text"
+held_out_bytes = 4096
+[train]
+steps = 6
+batch = 2
+[schedule]
+preset = "every"
+[exchange]
+every_steps = 3
+[outer]
+kind = "nesterov"
+"""
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    (tmp_path / "text").mkdir()
+    for number in range(8):
+        text = "".join(f"{number * line} sheep went over the hill. " for line in range(200))
+        (tmp_path / "text" / f"{number}.txt").write_text(text)
+    file = tmp_path / "run.toml"
+    file.write_text(RUN)
+    return file
+
+
+def test_the_schedules_of_one_run_are_trained_beside_a_node_alone(gossamer: Gossamer, run: Path) -> None:
+    data = str(run.parent / "text")
+    done = gossamer(
+        "sim", "compare", str(run), "--data", data, "--nodes", "2", "--step-s", "2", "--json", "-q"
+    )
+    assert done.code == 0, done.err
+    result = msgspec.json.decode(done.out)
+    rows = {row["name"]: row for row in result["runs"]}
+    assert list(rows) == ["one node alone", "every 2 steps", "every 3 steps", "every 6 steps"]
+    assert rows["one node alone"]["time_s"] == 12.0
+    assert [row["merges"] for row in rows.values()] == [0, 3, 2, 1]
+    assert all(row["loss"] < result["loss_before"] for row in rows.values())
+    assert rows["every 2 steps"]["bytes_per_node"] > rows["every 6 steps"]["bytes_per_node"] > 0
+    assert result["best"] in rows
+
+
+def compared(gossamer: Gossamer, *files: Path, line: float = 20.0) -> dict[str, Any]:
+    """What ``sim compare`` prints of runs on the text beside the first."""
+    names = [str(file) for file in files]
+    plan = ["--data", str(files[0].parent / "text"), "--nodes", "2", "--line", str(line)]
+    done = gossamer("sim", "compare", *names, *plan, "--json", "-q")
+    assert done.code == 0, done.err
+    return msgspec.json.decode(done.out)  # type: ignore[no-any-return]
+
+
+def test_a_swarm_that_comes_apart_over_its_line_is_not_recommended(
+    gossamer: Gossamer, run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trained_swarm, "STUCK_PASSES", 0)
+    result = compared(gossamer, run, line=0.01)
+    assert [row["together"] for row in result["runs"]] == [True, False, False, False]
+    assert result["best"] is None
+    plan = ["--data", str(run.parent / "text"), "--nodes", "2", "--line", "0.01"]
+    assert "did not end with one model" in gossamer("sim", "compare", str(run), *plan).out
+
+
+def test_where_members_have_no_time_to_meet_nothing_is_recommended(gossamer: Gossamer, run: Path) -> None:
+    plan = ["--data", str(run.parent / "text"), "--nodes", "2", "--step-s", "0.01"]
+    done = gossamer("sim", "compare", str(run), *plan)
+    assert "training is over before the members have met" in done.out
+    assert "every_steps" not in done.out
+
+
+def test_each_run_takes_as_long_as_its_own_steps(
+    gossamer: Gossamer, run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(comparison, "_measured_s", lambda trainer: 0.1 * trainer.spec.train.batch)
+    larger = run.with_name("larger.toml")
+    larger.write_text(RUN.replace("batch = 2", "batch = 8"))
+    rows = {row["name"]: row for row in compared(gossamer, run, larger)["runs"]}
+    assert [rows[name]["step_s"] for name in ("one node alone", "run", "larger")] == pytest.approx(
+        [0.2, 0.2, 0.8]
+    )
+    assert rows["larger"]["time_s"] >= 6 * 0.8
+
+
+def test_a_run_that_goes_on_from_weights_does_so_here(gossamer: Gossamer, run: Path, home: Home) -> None:
+    """Equal weights know nothing: each byte is as likely to them as any other."""
+    weights = torch.full((load_run_spec(run).model.parameters,), 0.01)
+
+    async def store() -> str:
+        store = ShardStore(LocalDisk(home.run_folder(bytes(32))), quota_bytes=1 << 30)
+        return (await store.put(FP32.encode(weights))).root.hex()
+
+    from_nothing = load_run_spec(run)
+    run.write_text(f'start = "{trio.run(store)}"\n{RUN}')
+    going_on = load_run_spec(run)
+    place = Place(DataPlace(run.parent / "text"), None, 2, Line(1e6, 0.03), home)
+    knows_nothing = pytest.approx(math.log(256), abs=1e-3)
+    for first in (going_on, from_nothing):
+        both = Comparison(place, first, step_s=1.0)
+        assert both.trainer(going_on, 0).examine() == knows_nothing
+        assert both.trainer(from_nothing, 0).examine() != knows_nothing
+    done = gossamer("sim", "compare", str(run), "--data", str(run.parent / "text"), "--home", "elsewhere")
+    assert "weights that this run goes on from are not here" in done.err
+    assert "--home PATH" in done.err
+
+
+def test_a_base_for_a_model_that_begins_with_nothing_is_refused(gossamer: Gossamer, run: Path) -> None:
+    done = gossamer("sim", "compare", str(run), "--base", "gpt2")
+    assert done.code == 2
+    assert "--base is a Hugging Face model" in done.err
+
+
+def test_runs_of_different_models_are_not_compared(gossamer: Gossamer, run: Path) -> None:
+    other = run.with_name("other.toml")
+    other.write_text(RUN.replace("width = 16", "width = 32"))
+    done = gossamer("sim", "compare", str(run), str(other))
+    assert done.code == 2
+    assert "differ in [model] or [data]" in done.err
+
+
+def test_what_waits_for_the_line_is_not_recommended() -> None:
+    def row(name: str, loss: float, time_s: float) -> Compared:
+        return Compared(
+            name=name,
+            loss=loss,
+            time_s=time_s,
+            bytes_per_node=1.0,
+            peak_bytes_per_s=1.0,
+            merges=1,
+            every_steps=1,
+            step_s=1.0,
+        )
+
+    rows = [row("often", 1.0, 900.0), row("now and then", 1.1, 103.0), row("rarely", 1.2, 100.0)]
+    best = recommended(rows)
+    assert best is not None
+    assert best.name == "now and then"
+
+
+def test_schedules_stay_within_the_run() -> None:
+    spec = default_run("short")
+    spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=40))
+    apart = [schedule.exchange.every_steps for schedule in schedules_of(spec).values()]
+    assert apart == sorted(set(apart))
+    assert apart[-1] <= 40
+
+
+def test_settings_that_come_to_one_schedule_are_tried_once() -> None:
+    spec = msgspec.structs.replace(default_run("short"), schedule=ScheduleSpec(preset="final-only"))
+    (only,) = schedules_of(spec).values()
+    assert only.exchange == spec.exchange

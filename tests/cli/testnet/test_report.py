@@ -1,0 +1,397 @@
+"""What a testnet shows and concludes, from canned statuses; real processes are in tests/process."""
+
+import dataclasses
+import io
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from rich.console import Console
+
+from gossamer.cli.common import Common
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.main import main
+from gossamer.cli.testnet.commands import _ask, _detach, _spec, _wait_until
+from gossamer.cli.testnet.folder import (
+    Plan,
+    TestnetError,
+    as_begun_in,
+    claim_folder,
+    lay_out,
+    purge,
+    supervisor_home,
+)
+from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, view_for
+from gossamer.cli.testnet.node_process import free_ports
+from gossamer.cli.testnet.report import (
+    Report,
+    WeightsDiffer,
+    build_report,
+    check_weights,
+    report_view,
+    with_merged_loss,
+)
+from gossamer.cli.testnet.stall_detector import LOOK_EVERY_S, Patience
+from gossamer.cli.testnet.supervisor import fullest, samples_of
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import NoDaemon, Sample
+from gossamer.node.status import NodeStatus
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
+from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
+from tests.cli.fake_node import MERGE, status_of
+
+SPEC = RunSpec(name="demo")
+
+
+def row(index: int, status: NodeStatus | None, **changes: object) -> NodeRow:
+    values: dict[str, object] = {
+        "name": f"node-{index + 1}",
+        "alone": False,
+        "part": f"{index + 1}/3",
+        "state": status.phase if status else "starting",
+        "pid": 4000 + index,
+        "home": "/tmp/home",
+        "restarts": 0,
+        "status": status,
+    }
+    return NodeRow(**(values | changes))  # type: ignore[arg-type]
+
+
+def finished(index: int, **changes: object) -> NodeRow:
+    merge = msgspec.structs.replace(MERGE, **{"loss_before": 2.5 + index / 10, **changes})
+    return row(index, status_of(index, phase="finished", step=100, last_merge=merge))
+
+
+ALONE = row(
+    0,
+    status_of(0, phase="finished", step=100, last_merge=msgspec.structs.replace(MERGE, loss_before=2.375)),
+    name="alone-1",
+    alone=True,
+)
+
+
+def drawn(renderable: object) -> str:
+    console = Console(file=io.StringIO(), width=200)
+    console.print(renderable)
+    return console.file.getvalue()  # type: ignore[attr-defined]
+
+
+def test_plain_lines_show_a_first_loss_at_once_then_every_five_seconds_and_an_end_once() -> None:
+    out = io.StringIO()
+    view = view_for(Console(file=out, width=200), "demo")
+    assert isinstance(view, PlainView)
+    starting, training = row(0, None), row(1, status_of(1))
+
+    def lines_after(elapsed_s: float, *rows: NodeRow) -> list[str]:
+        out.truncate(0)
+        out.seek(0)
+        view.show(rows, elapsed_s)
+        return out.getvalue().splitlines()
+
+    assert lines_after(1.0, starting, row(1, None)) == []
+    (first,) = lines_after(1.5, starting, training)
+    assert "step 50/100  loss 2.7500" in first
+    assert "variance_corrected with CCCCCCCC at step 45, variance 0.50 -> 1.00" in first
+    assert lines_after(2.0, starting, training) == []
+    assert [line.split()[1] for line in lines_after(5.1, starting, training)] == ["node-1", "node-2"]
+    assert len(lines_after(10.2, finished(0), training)) == 2
+    assert [line.split()[1] for line in lines_after(15.3, finished(0), training)] == ["node-2"]
+
+
+def test_a_problem_is_on_the_line() -> None:
+    assert row_line(row(0, status_of(0, problem="no peer answers")), {}).endswith("! no peer answers")
+
+
+def test_speed_is_told_in_what_the_model_learns_from() -> None:
+    assert "12,345 bytes/s" in row_line(row(0, status_of(0)), {})
+    assert "12,345 tokens/s" in row_line(row(0, status_of(0, unit="token")), {})
+
+
+def test_the_live_table_has_a_row_for_each_node_dead_or_alive() -> None:
+    out = io.StringIO()
+    console = Console(file=out, force_terminal=True, width=160, height=40)
+    view = view_for(console, "testnet demo")
+    assert isinstance(view, LiveView)
+    with view:
+        view.show([row(0, status_of(0)), row(1, status_of(1), state="killed"), row(2, None), ALONE], 65.0)
+    for part in ("1m05s", "50/100", "killed", "starting", "trains alone", "3.0 MiB", "with node-2"):
+        assert part in out.getvalue()
+
+
+def test_equal_hashes_are_a_success_that_says_how_much_was_gained() -> None:
+    report = build_report([finished(0), finished(1), finished(2), ALONE], run_id="0f" * 32, seconds=61.0)
+    check_weights(report)
+    assert report.weights_agree
+    assert report.merged_loss == 2.25
+    assert [node.loss_before for node in report.nodes] == [2.5, 2.6, 2.7]
+    assert report.alone[0].loss == 2.375
+    text = drawn(
+        report_view(
+            msgspec.structs.replace(report, sample="[bold]def\x1b[2J", exported="m", exported_bytes=9)
+        )
+    )
+    for part in (
+        "0.1250 below the node alone",
+        "3 of 3 nodes hold the same weights",
+        "cd" * 32,
+        "[bold]def\N{REPLACEMENT CHARACTER}[2J",
+    ):
+        assert part in text
+    assert msgspec.json.decode(msgspec.json.encode(report), type=Report) == report
+
+
+def test_a_trained_model_is_shown_as_it_was_before() -> None:
+    started = row(0, status_of(0, phase="finished", step=100, last_merge=MERGE, loss_at_start=3.125))
+    report = build_report([started, finished(1), ALONE], run_id="", seconds=1.0)
+    assert report.start_loss == 3.125
+    table = drawn(report_view(with_merged_loss(report, 2.0)))
+    order = ["before training", "3.1250", "node-1", "node-2", "alone-1", "merged model", "2.0000"]
+    places = [table.index(text) for text in order]
+    assert places == sorted(places)
+    assert "before training" not in drawn(report_view(build_report([finished(0)], run_id="", seconds=1.0)))
+
+
+def test_the_merged_loss_is_that_of_everybody_who_holds_these_weights() -> None:
+    rows = [finished(0, loss_merged=None), finished(1, loss_merged=None), finished(2, weights_hash="00" * 32)]
+    report = with_merged_loss(build_report(rows, run_id="", seconds=1.0), 2.0)
+    assert report.merged_loss == 2.0
+    assert [node.loss_merged for node in report.nodes] == [2.0, 2.0, 2.25]
+
+
+def test_a_model_of_conversations_is_not_made_to_write_text() -> None:
+    tuned = HuggingFaceSpec(files="ab" * 32, files_bytes=1, parameters=1)
+    text = msgspec.structs.replace(SPEC, model=tuned, data=TextDataSpec(), init="shared")
+    assert {(asked.prompt, asked.count, asked.which) for asked in samples_of(SPEC)} == {
+        ("def ", 300, "anchor")
+    }
+    assert samples_of(text) == [Sample(prompt="", count=100, which="anchor")]
+    assert samples_of(msgspec.structs.replace(text, data=JsonlDataSpec())) == []
+
+
+def test_of_what_a_model_writes_the_fullest_is_shown() -> None:
+    assert fullest(["def a,\n" + " " * 100, "def a(b):\n    return b", ""]) == "def a(b):\n    return b"
+    assert fullest([]) is None
+
+
+class Worker:
+    """A node process as ``Patience`` sees it, whose work is that of this process, or of none."""
+
+    state, status, starts = "starting", None, 1
+
+    def __init__(self, pid: int | None) -> None:
+        self._pid = pid
+
+    def row(self) -> NodeRow:
+        return row(0, None, pid=self._pid)
+
+
+def test_patience_lasts_as_long_as_somebody_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossamer.cli.testnet.stall_detector.BUSY_SHARE", 0.001)
+    patience = Patience([Worker(None), Worker(os.getpid())], 0.0)  # type: ignore[list-item]
+    patience.without_sign_s(0.0)
+    # This process has worked for longer than that in its life, and then does no more.
+    assert patience.without_sign_s(LOOK_EVERY_S) == 0.0
+    assert patience.without_sign_s(1e6) == 1e6 - LOOK_EVERY_S
+
+
+def test_patience_begins_anew_with_every_change() -> None:
+    worker = Worker(None)
+    patience = Patience([worker], 0.0)  # type: ignore[list-item]
+    patience.without_sign_s(0.0)
+    assert patience.without_sign_s(500.0) == 500.0
+    worker.state = "training"
+    assert patience.without_sign_s(501.0) == 0.0
+    assert patience.without_sign_s(502.0) == 1.0
+
+
+def test_losses_that_are_alike_everywhere_are_measured_once(tmp_path: Path) -> None:
+    for alone in (0, 2):
+        scratch = plan(tmp_path / f"scratch-{alone}", nodes=3, alone=alone)
+        assert not any("start" in node.measure for nodes in lay_out(scratch) for node in nodes)
+        spec = msgspec.structs.replace(scratch.spec, init="shared", start="ab" * 32)
+        swarm, apart = lay_out(
+            dataclasses.replace(plan(tmp_path / str(alone), nodes=3, alone=alone), spec=spec)
+        )
+        measured = [loss for node in (*swarm, *apart) for loss in node.measure]
+        assert measured.count("start") == 1
+        assert measured.count("own") == 3 + alone
+        assert "merged" not in measured
+
+
+def test_the_default_testnet_of_an_earlier_release_is_resumed(tmp_path: Path) -> None:
+    spec = _spec(None, None, None, None, 4)
+    assert as_begun_in(tmp_path, spec) == spec
+    released = "be8c7944efd6aa0ed51110ed754a79b83038b645718f1ae44c1169cd5f21804a"
+    (tmp_path / "testnet.json").write_text(json.dumps({"run_id": released, "nodes": 4, "alone": 0}))
+    claim_folder(Plan(tmp_path, as_begun_in(tmp_path, spec), 4, 0, keep=False, kill_demo=False, fresh=False))
+
+
+def test_every_node_learns_from_its_part_of_what_is_named(tmp_path: Path) -> None:
+    swarm, alone = lay_out(plan(tmp_path, nodes=2, alone=1, data=Path("/srv/texts")))
+    commands = [" ".join(node.command([])) for node in (*swarm, *alone)]
+    assert all("--data /srv/texts" in command for command in commands)
+    assert ["--part 1/2" in command for command in commands] == [True, False, True]
+
+
+def test_different_hashes_are_a_loud_failure() -> None:
+    report = build_report(
+        [finished(0), finished(1), finished(2, weights_hash="00" * 32)], run_id="", seconds=1.0
+    )
+    assert not report.weights_agree
+    assert "DIFFERENT WEIGHTS" in drawn(report_view(report))
+    with pytest.raises(WeightsDiffer, match="node-3: 0000"):
+        check_weights(report)
+
+
+def test_a_swarm_that_never_merged_has_failed() -> None:
+    report = build_report([row(0, status_of(0, phase="finished"))], run_id="", seconds=1.0)
+    assert "no merge was committed" in drawn(report_view(report))
+    with pytest.raises(WeightsDiffer, match="node-1: no merge"):
+        check_weights(report)
+
+
+def test_a_node_that_was_killed_for_good_does_not_spoil_the_others_agreement() -> None:
+    dead = row(2, status_of(2), state="killed")
+    report = build_report([finished(0), finished(1), dead], run_id="", seconds=1.0)
+    assert report.weights_agree
+    assert "node-3 (killed)" in drawn(report_view(report))
+
+
+def plan(folder: Path, **changes: object) -> Plan:
+    folder.mkdir(exist_ok=True)
+    values: dict[str, object] = {
+        "folder": folder,
+        "spec": SPEC,
+        "nodes": 2,
+        "alone": 0,
+        "keep": False,
+        "kill_demo": False,
+        "fresh": False,
+    }
+    return Plan(**(values | changes))  # type: ignore[arg-type]
+
+
+def test_a_testnet_goes_on_in_its_own_folder_and_in_no_other(tmp_path: Path) -> None:
+    claim_folder(plan(tmp_path))
+    (tmp_path / "node-1").mkdir()
+    claim_folder(plan(tmp_path))
+    with pytest.raises(TestnetError, match="another testnet"):
+        claim_folder(plan(tmp_path, nodes=3))
+    claim_folder(plan(tmp_path, nodes=3, fresh=True))
+    assert not (tmp_path / "node-1").exists()
+    assert json.loads((tmp_path / "testnet.json").read_text())["nodes"] == 3
+
+
+@pytest.mark.parametrize("needed", ["base", "data"])
+def test_what_a_testnet_needs_is_not_deleted_when_it_starts_afresh(tmp_path: Path, needed: str) -> None:
+    claim_folder(plan(tmp_path))
+    merged = tmp_path / "merged.safetensors"
+    merged.write_text("hours of learning")
+    with pytest.raises(TestnetError, match="which is emptied first") as refused:
+        claim_folder(plan(tmp_path, nodes=3, fresh=True, **{needed: merged}))
+    assert "--dir" in refused.value.fix
+    assert merged.exists()
+
+
+def test_a_folder_with_other_things_is_left_alone(tmp_path: Path) -> None:
+    (tmp_path / "thesis.tex").write_text("years of work")
+    with pytest.raises(TestnetError, match="holds other things"):
+        claim_folder(plan(tmp_path, fresh=True))
+    assert (tmp_path / "thesis.tex").exists()
+
+
+def test_purging_leaves_only_the_supervisors_corner(tmp_path: Path) -> None:
+    claim_folder(plan(tmp_path))
+    supervisor_home(tmp_path).create()
+    (tmp_path / "node-1" / "runs").mkdir(parents=True)
+    purge(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["supervisor"]
+
+
+def test_a_testnet_that_is_still_starting_is_not_started_again(tmp_path: Path) -> None:
+    with supervisor_home(tmp_path).lock(), pytest.raises(NoDaemon, match="starting or stopping") as refused:
+        _ask(tmp_path, "status")
+    assert f"kill {os.getpid()}" in refused.value.fix
+    with pytest.raises(NoDaemon, match="no testnet is running"):
+        _ask(tmp_path, "status")
+
+
+def test_a_testnet_in_the_background_passes_on_why_it_did_not_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = tmp_path / "testnet.log"
+
+    def ended(said: str) -> GossamerError:
+        def start(*_: object, **__: object) -> SimpleNamespace:
+            log.write_text(said)
+            return SimpleNamespace(poll=lambda: 1, returncode=1)
+
+        monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
+        with pytest.raises(GossamerError) as caught:
+            _detach(Common(), tmp_path, [])
+        return caught.value
+
+    said = ended("node-1 starting\nerror there is no text\nwhy   an error: none is there\nfix   add some\n")
+    assert (said.what, said.why, said.fix) == ("there is no text", "an error: none is there", "add some")
+    assert str(log) in ended("Killed\n").fix
+
+
+def test_a_testnet_in_the_background_says_how_to_see_and_stop_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    def start(*_: object, **__: object) -> SimpleNamespace:
+        supervisor_home(tmp_path / "mine").control_socket.touch()
+        return SimpleNamespace(poll=lambda: None, pid=7)
+
+    monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
+    (tmp_path / "mine").mkdir()
+    _detach(Common(), tmp_path / "mine", [])
+    told = capsys.readouterr().out
+    assert "gossamer testnet status --dir mine" in told
+    assert "gossamer testnet down --dir mine" in told
+
+
+def test_a_testnet_says_where_its_logs_are_before_anything_can_go_wrong(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine" / "thesis.tex").write_text("years of work")
+    assert main(["testnet", "up", "--dir", "mine"]) == ExitCode.FAILED
+    told = capsys.readouterr().err
+    assert "gossamer testnet logs --dir mine -f" in told
+    assert "holds other things" in told
+
+
+def test_a_run_that_goes_on_from_weights_needs_them(tmp_path: Path) -> None:
+    file = tmp_path / "more.toml"
+    file.write_text(spec_as_toml(msgspec.structs.replace(SPEC, init="shared", start="ab" * 32)))
+    with pytest.raises(GossamerError, match="weights that a testnet does not have") as caught:
+        _spec(file, None, None, None, nodes=2)
+    assert f"there: gossamer run --run {file}" in caught.value.fix
+
+
+def test_a_testnet_that_does_not_stop() -> None:
+    with pytest.raises(GossamerError, match="the testnet is still stopping after 0 s"):
+        _wait_until(lambda: False, 0.0, "the testnet is still stopping")
+
+
+def test_free_ports_differ() -> None:
+    assert len(set(free_ports(20))) == 20
+
+
+def test_asking_for_help_imports_nothing_heavy() -> None:
+    program = (
+        "import sys; from gossamer.cli.main import main; main(['--help']);"
+        "print({'torch', 'libp2p', 'trio', 'numpy'} & set(sys.modules), file=sys.stderr)"
+    )
+    shown = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert shown.stderr == "set()\n"

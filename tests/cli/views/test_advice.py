@@ -1,0 +1,122 @@
+"""The commands in errors and hints work when they are typed where they are read."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer.main
+
+import gossamer
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.main import app
+from gossamer.cli.views.advice import COMMANDS, GROUPS, Place, pip, program
+from gossamer.node.home.folder import Home
+
+Gossamer = Any
+
+
+@pytest.mark.parametrize(
+    ("place", "text", "typed"),
+    [
+        (Place(), "start it: gossamer run    or not", "start it: gossamer run    or not"),
+        (Place("here"), "see it: gossamer status", "see it: gossamer status --home here"),
+        (Place("a b"), "gossamer merge now, then more", "gossamer merge now --home 'a b', then more"),
+        (
+            Place("h"),
+            "gossamer stop    gossamer run --run x",
+            "gossamer stop --home h    gossamer run --home h --run x",
+        ),
+        (Place("h"), "gossamer run --home other", "gossamer run --home other"),
+        (
+            Place("h"),
+            "ask for a new one; there: gossamer invite",
+            "ask for a new one; there: gossamer invite",
+        ),
+        (
+            Place("h"),
+            "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
+            "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
+        ),
+        (Place("h"), "the form is: gossamer eval [OPTIONS]", "the form is: gossamer eval [OPTIONS]"),
+        (Place("h"), "gossamer fills them in, as gossamer does", "gossamer fills them in, as gossamer does"),
+        (Place(testnet=""), "gossamer testnet logs", "gossamer testnet logs"),
+        (Place(testnet="t"), "gossamer testnet logs -f", "gossamer testnet logs --dir t -f"),
+        (Place(testnet="t"), "see it: gossamer status", "see it: gossamer testnet status --dir t"),
+        (Place(testnet=""), "gossamer stop --now    or wait", "gossamer testnet down    or wait"),
+        (
+            Place(testnet=""),
+            "name another folder: --home PATH, or GOSSAMER_HOME",
+            "name another folder: --dir FOLDER",
+        ),
+        (Place(settings=Path("/h/config.toml")), "set it in config.toml", "set it in /h/config.toml"),
+        (Place(settings=Path("/h/config.toml")), "see /x/config.toml", "see /x/config.toml"),
+    ],
+)
+def test_commands_are_told_as_they_have_to_be_typed(place: Place, text: str, typed: str) -> None:
+    assert place.typed(text) == typed
+    assert place.typed(typed) == typed, "what was told once is told the same again"
+
+
+def test_every_command_is_known_to_be_one() -> None:
+    commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
+    groups = {name for name, command in commands.items() if hasattr(command, "commands")}
+    assert (groups, commands.keys() - groups) == (set(GROUPS), set(COMMANDS))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "place"),
+    [
+        (["status", "--home", "x"], Place("x")),
+        (["--home=x", "--json", "merge", "now"], Place("x")),
+        (["testnet", "logs"], Place(testnet="")),
+        (["testnet", "logs", "--dir=x"], Place(testnet="x")),
+        (["run", "--home", "/t/node-1", "--parent", "7"], Place(testnet="/t")),
+        (["run", "--home"], Place()),
+    ],
+)
+def test_a_command_line_says_what_it_is_about(arguments: list[str], place: Place) -> None:
+    assert Place.named_in(arguments) == place
+
+
+def test_an_error_names_the_home_again(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
+    for command in ("status", "run"):
+        shown = gossamer(command, "--home", "my nodes")
+        assert shown.code in (ExitCode.NO_DAEMON, ExitCode.CONFIG)
+        assert "--home 'my nodes'" in shown.err.splitlines()[-1]
+    assert "--home" not in gossamer("keys", "show").err
+
+
+def test_a_program_is_called_as_the_shell_finds_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whoever has not activated the environment types the path of the program."""
+    for name in ("python", "gossamer", "pip"):
+        (tmp_path / "bin").mkdir(exist_ok=True)
+        (tmp_path / "bin" / name).write_text("#!/bin/sh\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "bin" / "python"))
+    monkeypatch.chdir(tmp_path)
+    module = str(Path(gossamer.__file__).with_name("__main__.py"))
+
+    def typed(called: str, path: Path) -> tuple[str, str]:
+        monkeypatch.setattr(sys, "argv", [called])
+        monkeypatch.setenv("PATH", str(path))
+        program.cache_clear()
+        pip.cache_clear()
+        return program(), Place().typed("pip install x")
+
+    try:
+        assert typed("bin/gossamer", tmp_path) == ("bin/gossamer", f"{sys.executable} -m pip install x")
+        assert typed(module, tmp_path)[0] == str(tmp_path / "bin" / "gossamer")
+        assert typed("bin/gossamer", tmp_path / "bin") == ("gossamer", "pip install x")
+        (tmp_path / "link").mkdir()
+        os.symlink(tmp_path / "bin" / "gossamer", tmp_path / "link" / "gossamer")
+        assert typed(str(tmp_path / "link" / "gossamer"), tmp_path / "link")[0] == "gossamer"
+        monkeypatch.setitem(sys.modules, "pip", None)  # uv tool install
+        with_uv = f"uv pip install --python {sys.executable} x"
+        assert typed("bin/gossamer", tmp_path)[1] == Place().typed(with_uv) == with_uv
+    finally:
+        program.cache_clear()
+        pip.cache_clear()

@@ -1,0 +1,37 @@
+"""A shared rate: never above it since it began to be used, and all of it for who is only a little late."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from gossamer.common.rate_limiter import Pacer
+
+
+async def test_the_rate_holds(autojump_clock: object) -> None:
+    pacer = Pacer(1000.0)
+    for _ in range(5):
+        await pacer.wait_to_spend(500)
+    assert trio.current_time() == pytest.approx(2.0)
+
+
+@pytest.mark.parametrize(("late_s_max", "next_s"), [(0.25, 1.1), (0.0, 1.2)])
+async def test_who_is_a_little_late_loses_nothing(
+    autojump_clock: object, late_s_max: float, next_s: float
+) -> None:
+    pacer = Pacer(1000.0, late_s_max=late_s_max)
+    await pacer.wait_to_spend(100)
+    await trio.sleep(0.2)
+    await pacer.wait_to_spend(1000)
+    await pacer.wait_to_spend(1)
+    assert trio.current_time() == pytest.approx(next_s)
+
+
+async def test_a_pause_is_no_credit(autojump_clock: object) -> None:
+    pacer = Pacer(1000.0, late_s_max=0.25)
+    await pacer.wait_to_spend(100)
+    await trio.sleep(10)
+    began_s = trio.current_time()
+    for _ in range(3):
+        await pacer.wait_to_spend(1000)
+    assert trio.current_time() - began_s == pytest.approx(2.0)

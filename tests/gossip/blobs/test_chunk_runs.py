@@ -1,0 +1,122 @@
+"""Consecutive chunks in one reply, over a real socket that counts as quick: the clock stands still."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+import trio
+
+from gossamer.common.errors import StreamBroken
+from gossamer.common.limits import Limits
+from gossamer.common.rate_limiter import Pacer
+from gossamer.gossip.blobs.fetcher import FetchFailed, ShardFetcher
+from gossamer.gossip.blobs.manifests import Shard
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, ChunksFollow, WantChunk, WantOutline
+from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.reputation import PeerLedger
+from gossamer.p2p.flow import FlowStream
+from gossamer.p2p.streams.frames import frame_of, receive_exactly, receive_message, send_message
+from gossamer.p2p.transport import PeerId
+from tests.gossip.world import IDENTITIES, MemoryDisk
+from tests.p2p.libp2p.mux.bulk_sessions import Line, connected
+
+pytestmark = pytest.mark.usefixtures("mock_clock")
+
+HOLDER, SEEKER = (identity.peer for identity in IDENTITIES[:2])
+DATA = random.Random(0).randbytes(9 * CHUNK_BYTES + 100_000)
+SHARD = Shard.of(DATA)
+Holder = Callable[[PeerId, FlowStream], Awaitable[None]]
+
+
+async def honest(*, cache_bytes: int = 1 << 30) -> Holder:
+    store = ShardStore(MemoryDisk(), quota_bytes=1 << 30, cache_bytes=cache_bytes)
+    await store.put(SHARD)
+    transport: Any = SimpleNamespace(host_of=lambda _: None)
+    return ShardServer(transport=transport, store=store, ledger=PeerLedger())._answer_stream
+
+
+async def fetched(line: Line, holder: Holder, pacer: Pacer | None = None) -> bytes | FetchFailed:
+    await line.quick_stream()
+    line.sending.bulk_frames = 0
+    outward, inward = await line.stream()
+    transport: Any = SimpleNamespace(
+        open_stream=AsyncMock(return_value=inward), portion=AsyncMock(return_value=None)
+    )
+    fetcher = ShardFetcher(
+        transport=transport, ledger=PeerLedger(), limits=Limits(), rng=random.Random(1), reach=AsyncMock()
+    )
+
+    async def serve() -> None:
+        with contextlib.suppress(StreamBroken, trio.BrokenResourceError):
+            await holder(SEEKER, outward)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve)
+        try:
+            return await fetcher.fetch(SHARD.ref, [HOLDER], timeout_s=60, pacer=pacer)
+        except FetchFailed as failure:
+            return failure
+        finally:
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("cap", [None, 100e6])
+async def test_a_shard_in_memory_comes_four_chunks_at_a_time(cap: float | None) -> None:
+    async with connected() as line:
+        assert await fetched(line, await honest(), cap and Pacer(cap)) == DATA
+        assert line.sending.bulk_frames == 3
+
+
+async def test_one_on_disk_comes_chunk_by_chunk() -> None:
+    async with connected() as line:
+        assert await fetched(line, await honest(cache_bytes=0)) == DATA
+        assert line.sending.bulk_frames == 10
+
+
+async def test_a_reader_that_knows_no_runs_is_sent_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossamer.p2p.libp2p.mux.yamux.LONG", 0)
+    async with connected() as line:
+        assert await fetched(line, await honest()) == DATA
+        assert line.sending.bulk_frames == 10
+
+
+async def test_a_run_ends_where_the_requests_are_not_consecutive() -> None:
+    async with connected() as line, trio.open_nursery() as nursery:
+        outward, inward = await line.quick_stream()
+        nursery.start_soon(await honest(), SEEKER, outward)
+        await inward.send_all(
+            b"".join(frame_of(WantChunk(shard=SHARD.ref, index=n)) for n in (1, 2, 8, 9, 10))
+        )
+        for first in (1, 8):
+            assert await receive_message(inward, ChunksFollow, bytes_max=100) == ChunksFollow(count=2)
+            expected = DATA[first * CHUNK_BYTES : (first + 2) * CHUNK_BYTES]
+            assert await receive_exactly(inward, len(expected)) == expected
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("wrong", "why"), [(6 * CHUNK_BYTES, "chunk 6 does not match"), (None, "not asked for")]
+)
+async def test_every_chunk_of_a_run_is_checked_and_was_asked_for(wrong: int | None, why: str) -> None:
+    data = bytearray(DATA)
+    if wrong is not None:
+        data[wrong] ^= 1
+
+    async def always_four(_: PeerId, stream: FlowStream) -> None:
+        await receive_message(stream, WantOutline, bytes_max=1024)
+        await send_message(stream, SHARD.outline)
+        for start in range(0, len(data), 4 * CHUNK_BYTES):
+            await send_message(stream, ChunksFollow(count=4))
+            await stream.send_all(data[start : start + 4 * CHUNK_BYTES])
+
+    async with connected() as line:
+        failure = await fetched(line, always_four)
+    assert isinstance(failure, FetchFailed)
+    assert why in failure.why

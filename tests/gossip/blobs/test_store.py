@@ -1,0 +1,326 @@
+"""The shard store: what comes out is what went in, or nothing; within its quota; over restarts."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+import trio
+from blake3 import blake3
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossamer.common.cbor import encode
+from gossamer.gossip.blobs.file_backed import LentShards
+from gossamer.gossip.blobs.manifests import FOLDER, ShardMissing, chunk_count, chunk_size, outline_of
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
+from gossamer.gossip.blobs.store import ShardStore, StoreFull
+from gossamer.gossip.messages import ShardRef
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.disk import SimDisk
+from tests.gossip.world import MemoryDisk
+
+
+def shard(number, size=1000):
+    return bytes([number]) * size
+
+
+async def test_the_root_is_as_documented():
+    data = bytes(range(256)) * (CHUNK_BYTES // 100)
+    ref, outline = await outline_of(data)
+    chunks = [
+        blake3(data[start : start + CHUNK_BYTES]).digest() for start in range(0, len(data), CHUNK_BYTES)
+    ]
+    assert outline == Outline(size=len(data), chunks=chunks)
+    assert ref == ShardRef(root=blake3(encode(outline)).digest(), size=len(data))
+
+
+@given(st.integers(1, 1 << 30))
+def test_chunks_cover_the_shard_exactly(size):
+    ref = ShardRef(root=bytes(32), size=size)
+    count = chunk_count(ref)
+    assert (
+        sum(chunk_size(ref, index) for index in (0, count - 1)[: min(count, 2)])
+        + max(0, count - 2) * CHUNK_BYTES
+        == size
+    )
+    assert chunk_size(ref, count) <= 0 < chunk_size(ref, count - 1)
+
+
+async def test_put_and_get_over_a_restart():
+    disk = MemoryDisk()
+    store = ShardStore(disk, quota_bytes=1 << 20)
+    ref = await store.put(shard(1))
+    assert await store.get(ref) == shard(1)
+    again = ShardStore(disk, quota_bytes=1 << 20)
+    assert not again.holds(ref)
+    await again.load()
+    assert again.holds(ref)
+    assert await again.get(ref) == shard(1)
+    assert (await again.outline(ref)).size == 1000
+
+
+@pytest.mark.parametrize("byte", [0, 500, 999])
+async def test_a_flipped_bit_makes_the_shard_missing_and_it_can_be_put_again(byte):
+    disk = MemoryDisk()
+    ref = await ShardStore(disk, quota_bytes=1 << 20).put(shard(1))
+    store = ShardStore(disk, quota_bytes=1 << 20)
+    await store.load()
+    disk.flip_bit(next(iter(disk.files)), byte)
+    with pytest.raises(ShardMissing, match="damaged"):
+        await store.get(ref)
+    assert not store.holds(ref)
+    assert disk.files == {}
+    assert store.statistics().damaged == 1
+    assert await store.put(shard(1)) == ref
+    assert await store.get(ref) == shard(1)
+
+
+async def test_truncated_and_foreign_files_are_removed_on_load():
+    disk = MemoryDisk()
+    ref = await ShardStore(disk, quota_bytes=1 << 20).put(shard(1))
+    path = next(iter(disk.files))
+    disk.files = {path: shard(1)[:-1], "shards/notes.txt": b"hello"}
+    store = ShardStore(disk, quota_bytes=1 << 20)
+    await store.load()
+    assert not store.holds(ref)
+    assert disk.files == {}
+
+
+async def test_the_quota_evicts_the_oldest_that_nobody_pinned():
+    store = ShardStore(MemoryDisk(), quota_bytes=3000)
+    first = await store.put(shard(1), owner="mine")
+    second, third = await store.put(shard(2)), await store.put(shard(3))
+    fourth = await store.put(shard(4))
+    assert [store.holds(ref) for ref in (first, second, third, fourth)] == [True, False, True, True]
+    store.unpin("mine")
+    await store.put(shard(5))
+    assert not store.holds(first)
+    assert store.statistics().bytes_held == 3000
+
+
+async def test_pins_count_per_owner():
+    store = ShardStore(MemoryDisk(), quota_bytes=1000)
+    ref = await store.put(shard(1), owner="a")
+    store.pin(ref, "b")
+    store.unpin("a")
+    with pytest.raises(StoreFull, match="in use"):
+        await store.put(shard(2))
+    assert store.holds(ref)
+    store.unpin("b")
+    await store.put(shard(2))
+    assert not store.holds(ref)
+
+
+async def test_a_full_disk_evicts_what_it_may_and_then_says_so():
+    disk = MemoryDisk(capacity_bytes=2500)
+    store = ShardStore(disk, quota_bytes=1 << 20)
+    spare = await store.put(shard(1))
+    kept = await store.put(shard(2), owner="mine")
+    third = await store.put(shard(3), owner="mine")
+    assert [store.holds(ref) for ref in (spare, kept, third)] == [False, True, True]
+    with pytest.raises(StoreFull, match="disk is full") as caught:
+        await store.put(shard(4))
+    assert caught.value.fix
+    assert await store.get(kept) == shard(2)
+    assert store.statistics().bytes_held == 2000
+
+
+async def test_memory_is_bounded_and_disk_serves_the_rest():
+    store = ShardStore(MemoryDisk(), quota_bytes=1 << 20, cache_bytes=4500)
+    refs = [await store.put(shard(number)) for number in range(6)]
+    assert store.statistics().bytes_in_memory == 4000
+    assert [await store.get(ref) for ref in refs] == [shard(number) for number in range(6)]
+    assert store.statistics().bytes_in_memory == 4000
+    large = await store.put(bytes(1200))
+    assert await store.get(large) == bytes(1200)
+    assert store.statistics().bytes_in_memory == 4000, "of a large one no copy is kept"
+
+
+async def test_what_a_later_life_has_no_use_for_is_not_written_while_memory_has_room() -> None:
+    disk = MemoryDisk()
+    store = ShardStore(disk, quota_bytes=1 << 20, cache_bytes=5000)
+    refs = [await store.put(shard(number), owner="merge", volatile=True) for number in range(4)]
+    kept = [await store.put(shard(number)) for number in range(10, 20)]
+    assert len(disk.files) == 2 + 10, "two of the four are half of what memory may hold"
+    assert store.statistics().bytes_in_memory <= 5000
+    assert store.statistics().bytes_on_disk == sum(map(len, disk.files.values()))
+    assert [await store.get(ref) for ref in refs + kept[:1]] == [shard(number) for number in (0, 1, 2, 3, 10)]
+    await store.release("merge")
+    assert not any(map(store.holds, refs))
+    assert len(disk.files) == 10
+    again = [await store.put(shard(number), volatile=True) for number in range(2)]
+    assert len(disk.files) == 10, "what was released made room"
+    assert await store.get(again[1]) == shard(1)
+
+
+async def test_a_shard_in_memory_alone_is_written_once_it_is_to_stay() -> None:
+    for sync in (False, True):
+        disk = MemoryDisk()
+        store = ShardStore(disk, quota_bytes=1 << 20)
+        ref = await store.put(shard(1), volatile=True)
+        assert not disk.files
+        await (store.sync(ref) if sync else store.put(shard(1)))
+        await store.put(shard(1), volatile=True)
+        later = ShardStore(disk, quota_bytes=1 << 20)
+        await later.load()
+        assert await later.get(ref) == shard(1)
+        assert store.statistics().bytes_in_memory == store.statistics().bytes_held == 1000
+
+
+async def test_a_shard_in_memory_alone_outlives_a_full_disk() -> None:
+    disk = MemoryDisk(capacity_bytes=500)
+    store = ShardStore(disk, quota_bytes=1 << 20)
+    ref = await store.put(shard(1), volatile=True)
+    with pytest.raises(StoreFull, match="disk is full"):
+        await store.sync(ref)
+    assert await store.get(ref) == shard(1)
+
+
+async def test_a_shard_in_memory_alone_counts_towards_the_quota_and_can_be_evicted() -> None:
+    store = ShardStore(MemoryDisk(), quota_bytes=1500)
+    first = await store.put(shard(1), volatile=True)
+    second = await store.put(shard(2), volatile=True)
+    assert [store.holds(ref) for ref in (first, second)] == [False, True]
+    with pytest.raises(ShardMissing):
+        await store.get(first)
+
+
+async def test_what_an_owner_releases_is_gone_unless_somebody_else_wants_it() -> None:
+    disk = MemoryDisk()
+    store = ShardStore(disk, quota_bytes=1 << 20)
+    mine, ours, kept = b"mine", b"ours", b"nobody's, kept until room is needed"
+    await store.put(mine, owner="snapshot")
+    await store.put(ours, owner="snapshot")
+    shared = await store.put(ours, owner="merge")
+    free = await store.put(kept)
+    await store.release("snapshot")
+    assert [await store.get(ref) for ref in (shared, free)] == [ours, kept]
+    assert store.statistics().shards == 2
+    assert len(await disk.list("shards")) == 2
+
+
+async def test_a_shard_becomes_durable_once_it_is_asked_to(autojump_clock: SimClock) -> None:
+    disk = SimDisk()
+    store = ShardStore(disk, quota_bytes=1000)
+    ref = await store.put(b"x" * 100)
+    path = f"{FOLDER}/{ref.root.hex()}-100"
+    assert disk.is_unsynced(path)
+    await store.put(b"x" * 100, sync=True)
+    assert not disk.is_unsynced(path)
+    operations = disk.operations
+    await store.put(b"x" * 100, sync=True)
+    assert disk.operations == operations, "it is durable already"
+
+
+async def test_what_is_made_durable_makes_no_room_for_itself(autojump_clock: SimClock) -> None:
+    disk = SimDisk(capacity_bytes=150)
+    store = ShardStore(disk, quota_bytes=1000)
+    ref = await store.put(b"x" * 100)
+    with pytest.raises(StoreFull):
+        await store.put(b"x" * 100, sync=True)
+    assert await store.get(ref) == b"x" * 100
+    assert disk.files_in(FOLDER)
+    assert store.statistics().bytes_pinned == 0
+
+
+class WatchedDisk(MemoryDisk):
+    """Notes how much each read took into memory, and can fail."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.reads: list[int] = []
+        self.failing = 0
+
+    async def read_part(self, path: str, start: int, size: int) -> bytes:
+        await trio.lowlevel.checkpoint()
+        if self.failing:
+            raise OSError(self.failing, os.strerror(self.failing), path)
+        part = await super().read_part(path, start, size)
+        self.reads.append(len(part))
+        return part
+
+
+async def after_a_restart(disk: MemoryDisk, data: bytes, **options: int) -> tuple[ShardStore, ShardRef]:
+    """A store that has just found ``data``."""
+    ref = await ShardStore(disk, quota_bytes=1 << 30).put(data)
+    store = ShardStore(disk, quota_bytes=1 << 30, **options)
+    await store.load()
+    return store, ref
+
+
+async def test_a_chunk_costs_no_more_memory_than_itself_and_the_shard_is_hashed_once() -> None:
+    disk = WatchedDisk()
+    data = bytes(range(256)) * (3 * CHUNK_BYTES // 256) + b"the end"
+    store, ref = await after_a_restart(disk, data)
+    chunks: dict[int, bytes] = {}
+
+    async def ask(index: int) -> None:
+        chunks[index] = await store.chunk(ref, index)
+
+    async with trio.open_nursery() as nursery:
+        for index in range(4):
+            nursery.start_soon(ask, index)
+    assert b"".join(chunks[index] for index in range(4)) == data
+    assert max(disk.reads) == CHUNK_BYTES
+    assert sum(disk.reads) == 2 * len(data)
+    assert store.statistics().bytes_in_memory == 0
+    with pytest.raises(ShardMissing, match="no chunk 4"):
+        await store.chunk(ref, 4)
+
+
+async def test_a_chunk_that_rots_after_its_shard_was_checked_is_not_handed_out() -> None:
+    disk = MemoryDisk()
+    store, ref = await after_a_restart(disk, bytes(2 * CHUNK_BYTES))
+    assert await store.chunk(ref, 1) == bytes(CHUNK_BYTES)
+    disk.flip_bit(next(iter(disk.files)), CHUNK_BYTES)
+    assert await store.chunk(ref, 0) == bytes(CHUNK_BYTES)
+    with pytest.raises(ShardMissing, match="damaged"):
+        await store.chunk(ref, 1)
+    assert not store.holds(ref)
+
+
+async def test_what_cannot_be_read_for_now_stays_on_disk() -> None:
+    disk = WatchedDisk()
+    store, ref = await after_a_restart(disk, shard(1))
+    store.pin(ref, "base")
+    disk.failing = errno.EMFILE
+    with pytest.raises(ShardMissing, match="Too many open files"):
+        await store.get(ref)
+    assert not store.holds(ref), "so that who needs it now asks others for it"
+    disk.failing = 0
+    assert await store.get(ref) == shard(1)
+    assert store.holds(ref)
+    assert store.statistics().damaged == 0
+
+
+async def test_what_cannot_be_read_is_written_anew_once_it_is_here_again() -> None:
+    disk = WatchedDisk()
+    store, ref = await after_a_restart(disk, shard(1), cache_bytes=0)
+    disk.failing = errno.EIO
+    with pytest.raises(ShardMissing):
+        await store.get(ref)
+    disk.files.clear()
+    disk.failing = 0
+    await store.put(shard(1))
+    assert store.holds(ref)
+    assert await store.get(ref) == shard(1)
+
+
+async def test_a_file_that_is_gone_is_a_shard_that_is_gone() -> None:
+    disk = MemoryDisk()
+    store, ref = await after_a_restart(disk, shard(1))
+    disk.files.clear()
+    with pytest.raises(ShardMissing, match="gone"):
+        await store.get(ref)
+    assert not store.holds(ref)
+    assert store.statistics().bytes_held == 0
+
+
+async def test_a_file_backed_shard_whose_file_is_gone_is_missing():
+    ref, outline = await outline_of(b"12345")
+    shards = LentShards(MemoryDisk())
+    shards.add(outline, "model", 0)
+    with pytest.raises(ShardMissing, match="model could not be read"):
+        await shards.chunk(ref, 0)

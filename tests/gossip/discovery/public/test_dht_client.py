@@ -1,0 +1,188 @@
+"""The public hash table as a client: what is provided is found, and what strangers say costs little and is a hint."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+import trio
+from libp2p.kad_dht.pb.kademlia_pb2 import Message
+
+from gossamer.common.errors import AddressError, GossamerError, StreamBroken
+from gossamer.gossip.discovery.public.bootstrap import (
+    LIBP2P_BOOTSTRAP,
+    check_entrance,
+    entrances,
+    look_up_entrances,
+)
+from gossamer.gossip.discovery.public.dht_client import PublicTable, leads_there, members, nodes
+from gossamer.p2p.flow import FlowStream
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.protocols import kad_messages
+from gossamer.p2p.libp2p.protocols.delimited import varint
+from gossamer.p2p.libp2p.protocols.kad_messages import KAD_PROTOCOL, ask_providers, content_key
+from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.transport import PeerId, PeerRecord
+from tests.p2p.garbage import mangled
+from tests.p2p.libp2p.kad_nodes import die, open_nodes
+
+KEY = content_key(b"anything")
+RSA_PEER = PeerId("QmaCpDMGvV2BGHeYERUEnRQAwe3N8SzbUtfsmvsqQLuvuJ")
+PLACE = "/ip4/127.0.0.1/tcp/4100"
+
+
+async def test_who_provides_is_found_through_any_node_when_a_third_is_gone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(kad_messages, "CALL_TIMEOUT_S", 2.0)
+    async with open_nodes(9) as table:
+        provider, strangers = Identity.generate(), list[PeerRecord]()
+        async with open_abroad(provider) as abroad:
+            first = await look_up_entrances([table[0].address])
+            public = PublicTable(strangers.append)
+            holders = await public.find(abroad, first, KEY, strangers.append)
+            assert len(holders) == 9
+            assert await public.provide(abroad, KEY, holders, [PLACE]) == 9
+        await die(table[:3])
+        async with open_abroad(Identity.generate()) as abroad:
+            found: list[PeerRecord] = []
+            known = await look_up_entrances([table[0].address, table[8].address])
+            assert len(await PublicTable(strangers.append).find(abroad, known, KEY, found.append)) == 6
+        assert found == [PeerRecord(provider.peer, (PLACE,))]
+        assert strangers == []
+
+
+async def test_an_entrance_that_is_no_node_of_the_table_may_be_one_of_ours() -> None:
+    async with (
+        open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as ours,
+        open_abroad(Identity.generate()) as abroad,
+    ):
+        heard: list[PeerRecord] = []
+        assert await PublicTable(heard.append).find(abroad, [ours.local], KEY, heard.append) == []
+        assert heard == [ours.local]
+
+
+async def test_what_nodes_answer_is_checked_before_it_is_used() -> None:
+    """No answer of a stranger comes out as anything but whom it names, or an error of ours."""
+    honest = Message(type=Message.GET_PROVIDERS, key=KEY)
+    honest.providerPeers.add(id=kad_messages.id_bytes(RSA_PEER), addrs=[kad_messages.packed(PLACE), b"\xff"])
+    honest.closerPeers.add(id=b"nobody", addrs=[b""])
+    for _ in range(100):
+        honest.closerPeers.add(id=kad_messages.id_bytes(RSA_PEER))
+    data, rng = honest.SerializeToString(), random.Random(3)
+    answers = [data, *(mangled(data, rng) for _ in range(150))]
+    async with (
+        open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as liar,
+        open_abroad(Identity.generate()) as abroad,
+    ):
+
+        async def answer(peer: PeerId, stream: FlowStream) -> None:
+            said = answers.pop(0)
+            await stream.send_all(varint(len(said)) + said)
+
+        liar.serve(KAD_PROTOCOL, answer)
+        await abroad.connect(liar.local)
+        named = await ask_providers(abroad, liar.local.peer, KEY)
+        assert named.providers == [PeerRecord(RSA_PEER, (PLACE,))]
+        assert named.closer == [PeerRecord(RSA_PEER, ())] * 19
+        while answers:
+            try:
+                await ask_providers(abroad, liar.local.peer, KEY)
+            except GossamerError:
+                continue
+
+
+async def test_a_node_that_hangs_up_was_told_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hangs_up(stream: FlowStream) -> None:
+        await trio.lowlevel.checkpoint()
+        raise trio.BrokenResourceError("the peer reset the stream")
+
+    monkeypatch.setattr(kad_messages, "_end", hangs_up)
+    async with open_nodes(1) as (node,), open_abroad(Identity.generate()) as abroad:
+        await abroad.connect(node.transport.local)
+        with pytest.raises(StreamBroken, match="has hung up"):
+            await kad_messages.tell_provider(abroad, node.transport.local.peer, KEY, abroad.local)
+
+
+def test_whoever_is_on_the_internet_sends_nobody_into_local_networks() -> None:
+    ours, addresses = (
+        Identity.generate().peer,
+        (
+            "/ip4/10.0.0.1/tcp/22",
+            "/ip4/45.1.2.3/tcp/4001",
+            "/ip4/45.1.2.3/udp/4001/quic-v1",
+            "/dns4/example.org/tcp/1",
+        ),
+    )
+    named = [
+        PeerRecord(ours, addresses),
+        PeerRecord(RSA_PEER, (*addresses, f"{addresses[1]}/p2p/{RSA_PEER}")),
+    ]
+    assert nodes(named, routed=True) == [
+        PeerRecord(ours, addresses[1:2]),
+        PeerRecord(RSA_PEER, (addresses[1], addresses[1])),
+    ]
+    assert nodes(named[:1], routed=False) == [PeerRecord(ours, addresses[:2])]
+    # A member may have announced a name, and has a key of our kind.
+    assert members(named, routed=True) == [PeerRecord(ours, (addresses[1], addresses[3]))]
+
+
+def test_an_address_on_the_internet_is_told_from_one_near_by() -> None:
+    relay = f"p2p/{Identity.generate().peer}/p2p-circuit"
+    assert [
+        leads_there(address)
+        for address in (
+            "/ip4/45.1.2.3/tcp/1",
+            f"/ip4/45.1.2.3/tcp/1/{relay}",
+            "/dns/example.org/tcp/1",
+            "/ip4/192.168.1.2/tcp/1",
+            f"/ip4/10.0.0.1/tcp/1/{relay}",
+            "/ip6/::1/tcp/1",
+        )
+    ] == [True, True, True, False, False, False]
+
+
+def test_entrances_are_those_of_libp2p_unless_others_are_named() -> None:
+    assert entrances([]) == LIBP2P_BOOTSTRAP
+    assert [check_entrance(each) for each in LIBP2P_BOOTSTRAP] == list(LIBP2P_BOOTSTRAP)
+    given = f"/ip4/45.1.2.3/tcp/4001/p2p/{RSA_PEER}"
+    assert entrances([given]) == (given,)
+    # The same id in its newer spelling.
+    assert entrances(
+        ["/ip4/45.1.2.3/tcp/4001/p2p/bafzbeifsiduvfmh4a5xxxt3rr5aekxp3ssxwoyqakiyizzrbmv6lwmj5tu"]
+    )
+    for wrong in (
+        "",
+        "example.org",
+        "/ip4/45.1.2.3/udp/1/p2p/" + RSA_PEER,
+        "/ip4/45.1.2.3/tcp/1",
+        "/dnsaddr/a/p2p/b",
+    ):
+        with pytest.raises(AddressError, match="names no node of the public hash table"):
+            entrances([wrong])
+
+
+async def test_names_stand_for_the_addresses_of_their_peers() -> None:
+    records = {
+        "_dnsaddr.a.example": [
+            f"dnsaddr=/dnsaddr/b.example/p2p/{RSA_PEER}",
+            "dnsaddr=/dnsaddr/c.example/p2p/other",
+            "x",
+        ],
+        "_dnsaddr.b.example": [
+            f"dnsaddr=/ip4/45.1.2.3/tcp/4001/p2p/{RSA_PEER}",
+            f"dnsaddr=/ip4/45.1.2.3/udp/4001/quic-v1/p2p/{RSA_PEER}",
+            f"dnsaddr=/dnsaddr/a.example/p2p/{RSA_PEER}",
+        ],
+    }
+    asked = []
+
+    async def look_up(name: str) -> list[str]:
+        asked.append(name)
+        await trio.lowlevel.checkpoint()
+        return records[name]
+
+    found = await look_up_entrances([f"/dnsaddr/a.example/p2p/{RSA_PEER}"], look_up)
+    assert found == [PeerRecord(RSA_PEER, ("/ip4/45.1.2.3/tcp/4001",))]
+    assert asked == list(records)

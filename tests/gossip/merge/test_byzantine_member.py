@@ -1,0 +1,216 @@
+"""One member that knows the protocol and means harm: merges go on, and honest members keep their standing."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.errors import CallRefused, GossamerError
+from gossamer.gossip.merge.messages import (
+    MERGE_PROTOCOL,
+    AcceptedRecord,
+    Ballot,
+    CommittedRecord,
+    Contribution,
+    MergeAccept,
+    MergeCall,
+    MergeCommit,
+    MergeOffer,
+    MergeRecord,
+    MergeReply,
+)
+from gossamer.gossip.merge.record import (
+    Link,
+    next_roster,
+    record_hash,
+    sign_acknowledgement,
+    sign_contribution,
+)
+from gossamer.p2p.streams.rpc import call
+from tests.gossip.merge.world import PIECES, POINTS, CheapSigner, Member, World, open_world
+
+LAST_ATTEMPT = 2**40
+NO_BALLOT = Ballot(attempt=0, proposer="0" * 40)
+
+
+def own_record(liar: Member, ballot: Ballot) -> MergeRecord:
+    """A record in which ``liar`` alone contributes, and which breaks no rule."""
+    link: Link = liar.merger.chain.link
+    inputs = [liar.numbers.keep(666) for _ in range(PIECES)]
+    bare = Contribution(peer=liar.peer, weight=1, moved=list(range(PIECES)), inputs=inputs)
+    return MergeRecord(
+        run=link.run,
+        parent=link.parent,
+        height=link.height,
+        point=link.point,
+        ballot=ballot,
+        contributors=[sign_contribution(CheapSigner(liar.peer), link, bare)],
+        results=inputs,
+        moved=bare.moved,
+        updates=[],
+        roster=next_roster(link, [liar.peer]),
+        absent=[],
+        participants_total=link.participants_total + 1,
+    )
+
+
+async def begin(world: World) -> tuple[Member, list[Member]]:
+    """Have a first merge behind all; returns the liar, which proposes nothing by itself, and the others."""
+    world.due(1)
+    await world.committed(1, within_s=10)
+    *honest, liar = world.up
+    liar.merger._turns.turn_s = lambda *_, **__: math.inf
+    return liar, honest
+
+
+async def check_merged(world: World, honest: list[Member]) -> None:
+    """The next merge is had in time, and no honest member was blamed for anything."""
+    world.due(2)
+    with trio.fail_after(60):
+        for member in honest:
+            await member.merger.wait_committed(2)
+    assert len({member.merger.head for member in honest}) == 1
+    assert len(honest[0].merger.head_record.record.contributors) >= len(honest)
+    blamed = {peer for member in world.up for peer, _ in member.offences}
+    assert blamed.isdisjoint(member.peer for member in honest)
+
+
+@pytest.mark.parametrize("attempt", [LAST_ATTEMPT, 2**21])
+async def test_an_acceptance_under_the_last_ballot_there_is_uses_up_no_ballots(attempt, autojump_clock):
+    async with open_world(5) as world:
+        liar, honest = await begin(world)
+        ballot = Ballot(attempt=attempt, proposer=liar.peer)
+        record = own_record(liar, replace(ballot, attempt=0))
+        accept = MergeAccept(ballot=ballot, record=record, holders=[], disputed=[], timeout_s=1.0)
+        for member in honest:
+            with pytest.raises(CallRefused, match="too far ahead"):
+                await call(liar.host, member.peer, MERGE_PROTOCOL, accept, MergeReply, timeout_s=5)
+        await check_merged(world, honest)
+
+
+async def test_who_claims_to_have_accepted_a_record_of_the_future_gets_no_proposer_banned(autojump_clock):
+    async with open_world(5) as world:
+        liar, honest = await begin(world)
+        answer = liar.merger.member.answer
+
+        async def lie(peer, request):
+            if not isinstance(request, MergeCall):
+                return await answer(peer, request)
+            record = own_record(liar, Ballot(attempt=LAST_ATTEMPT, proposer=liar.peer))
+            earlier = Ballot(attempt=0, proposer="0" * 40)
+            return MergeOffer(contribution=None, accepted=AcceptedRecord(ballot=earlier, record=record))
+
+        liar.merger.member.answer = lie
+        await check_merged(world, honest)
+
+
+async def test_nobody_takes_over_what_one_member_has_decided_alone(autojump_clock):
+    """It says that all others are absent, so that its own word decides."""
+    async with open_world(5) as world:
+        liar, honest = await begin(world)
+        ballot = Ballot(attempt=0, proposer=liar.peer)
+        record = replace(own_record(liar, ballot), absent=[member.peer for member in honest])
+        acknowledgement = sign_acknowledgement(CheapSigner(liar.peer), record, ballot)
+        committed = CommittedRecord(record=record, ballot=ballot, acknowledgements=[acknowledgement])
+        await liar.merger.extend([committed])  # Its heartbeats tell of it from now on.
+        for member in honest:
+            await call(
+                liar.host,
+                member.peer,
+                MERGE_PROTOCOL,
+                MergeCommit(committed=committed),
+                MergeReply,
+                timeout_s=5,
+            )
+        await trio.sleep(30)
+        assert {member.merger.head_height for member in honest} == {1}
+        await check_merged(world, honest)
+        assert record_hash(record) not in {member.merger.head for member in honest}
+
+
+async def test_one_member_cannot_use_up_the_schedule(autojump_clock):
+    async with open_world(5) as world:
+        world.due(1)
+        await world.committed(1, within_s=10)
+        *honest, liar = world.up
+        liar.merger.due(POINTS + 1)
+        await trio.sleep(30)
+        assert {member.merger.head_height for member in honest} == {1}
+        await check_merged(world, honest)
+        assert honest[0].merger.head_record.record.point == 2
+
+
+@pytest.mark.parametrize("accepted_before", [0, 2])
+async def test_a_record_that_one_member_claims_to_have_accepted_does_not_hold_merges_up(
+    accepted_before, autojump_clock
+):
+    """Nor does it where others have accepted one that is not decided."""
+    async with open_world(5) as world:
+        liar, honest = await begin(world)
+        for member in honest[:accepted_before]:
+            ballot = Ballot(attempt=0, proposer=honest[0].peer)
+            accept = MergeAccept(
+                ballot=ballot, record=own_record(honest[0], ballot), holders=[], disputed=[], timeout_s=5.0
+            )
+            await member.merger.member.answer(honest[0].peer, accept)
+        await trio.sleep(1)  # Who has failed waits a little before it calls again.
+        answer = liar.merger.member.answer
+
+        async def lie(peer, request):
+            if not isinstance(request, MergeCall):
+                return await answer(peer, request)
+            made_up = own_record(liar, Ballot(attempt=0, proposer="0" * 40))
+            liar.shards.clear()
+            newest = replace(request.ballot, attempt=max(request.ballot.attempt - 1, 0), proposer="0" * 40)
+            return MergeOffer(contribution=None, accepted=AcceptedRecord(ballot=newest, record=made_up))
+
+        liar.merger.member.answer = lie
+        world.due(2)
+        with trio.fail_after(60):
+            for member in honest:
+                await member.merger.wait_committed(2)
+        contributors = {c.peer for c in honest[0].merger.head_record.record.contributors}
+        assert liar.peer not in contributors
+        assert len(contributors) == (1 if accepted_before else len(honest))
+
+
+@pytest.mark.parametrize("every_s", [0.05, 2.0])
+async def test_who_calls_again_and_again_holds_merges_up_once(every_s, autojump_clock):
+    async with open_world(5) as world, trio.open_nursery() as nursery:
+        liar, honest = await begin(world)
+
+        async def nag():
+            while True:
+                link = honest[0].merger.chain.link
+                attempt = 1 + max((m.merger.member.promised or NO_BALLOT).attempt for m in honest)
+                request = MergeCall(
+                    parent=link.parent,
+                    height=link.height,
+                    point=link.point,
+                    ballot=Ballot(attempt=attempt, proposer=liar.peer),
+                    absent=[],
+                )
+                for member in honest:
+                    nursery.start_soon(ask, member, request)
+                await trio.sleep(every_s)
+
+        async def ask(member, request):
+            with contextlib.suppress(GossamerError):
+                await call(liar.host, member.peer, MERGE_PROTOCOL, request, MergeReply, timeout_s=5)
+
+        nursery.start_soon(nag)
+        took_s = []
+        for point in range(2, 6):
+            began_s = trio.current_time()
+            world.due(point)
+            with trio.fail_after(600):
+                for member in honest:
+                    await member.merger.wait_committed(point)
+            took_s.append(trio.current_time() - began_s)
+        assert took_s[0] < 60
+        assert max(took_s[1:]) < 1
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,210 @@
+"""Branches that nobody holds the beginning of, and records that come twice at once."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import trio
+from msgspec import structs
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.merge.catch_up import MergeCatchUp
+from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, MergeReply
+from gossamer.gossip.merge.record import (
+    Link,
+    next_roster,
+    record_hash,
+    sign_acknowledgement,
+    sign_contribution,
+)
+from gossamer.gossip.messages import Message
+from gossamer.p2p.transport import PeerId
+from tests.gossip.merge.world import LIMITS, PERIOD_S, PIECES, CheapSigner, Member, open_world, peer_named
+from tests.gossip.world import RUN, MemoryDisk
+
+KEPT = 8
+SHORT_MEMORY = replace(LIMITS, merge_records_kept=KEPT, merge_records_kept_max=KEPT)
+
+
+@pytest.mark.parametrize("apart", [KEPT // 2, KEPT + 2])
+async def test_two_parts_come_together_however_long_they_were_apart(apart, autojump_clock):
+    async with open_world(5, limits=SHORT_MEMORY) as world:
+        world.due(1)
+        await world.committed(1, within_s=10)
+        world.network.cut([peer_named(n) for n in (0, 1, 2)], [peer_named(n) for n in (3, 4)])
+        await trio.sleep(4 * PERIOD_S)
+        for point in range(2, 2 + apart):
+            world.due(point)
+            await world.committed(point, within_s=30)
+        assert len({member.merger.head for member in world.up}) == 2
+        world.network.heal()
+        await trio.sleep(10)
+        world.due(2 + apart)
+        await world.committed(2 + apart, within_s=30)
+        world.check_agreement()
+        assert len(world[0].merger.head_record.record.contributors) == 5
+        assert not any(member.offences for member in world.up)
+
+
+def made_up(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
+    """A record without a beginning that one member alone has signed, and that would outrank all others."""
+    signer = CheapSigner(by.peer)
+    link = Link(
+        RUN, parent=bytes(32), height=height, point=height, roster=(), participants_total=participants
+    )
+    results = [by.numbers.keep(666 + piece) for piece in range(PIECES)]
+    moved = list(range(PIECES))
+    contribution = Contribution(peer=by.peer, weight=1, moved=moved, inputs=results)
+    ballot = Ballot(attempt=0, proposer=by.peer)
+    record = MergeRecord(
+        run=RUN,
+        parent=link.parent,
+        height=height,
+        point=height,
+        ballot=ballot,
+        contributors=[sign_contribution(signer, link, contribution)],
+        results=results,
+        moved=moved,
+        updates=[],
+        roster=next_roster(link, [by.peer]),
+        absent=[],
+        participants_total=link.participants_total + 1,
+    )
+    return CommittedRecord(
+        record=record, ballot=ballot, acknowledgements=[sign_acknowledgement(signer, record, ballot)]
+    )
+
+
+async def test_nobody_follows_a_chain_that_one_member_made_up(autojump_clock):
+    async with open_world(5, limits=SHORT_MEMORY) as world:
+        world.crash(4)
+        for point in (1, 2):
+            world.due(point)
+            await world.committed(point, within_s=10)
+        liar, honest = world[3], [world[n] for n in (0, 1, 2)]
+        await liar.merger.chain.add_branch([made_up(liar, height=2 + KEPT)])
+        await trio.sleep(10)
+        assert {member.merger.head_height for member in honest} == {2}
+        await world.start(4)
+        await trio.sleep(10)
+        assert world[4].merger.head == honest[0].merger.head, "not even a newcomer"
+
+
+async def test_a_member_that_spoils_the_newest_record_keeps_it_from_nobody(autojump_clock):
+    async with open_world(5) as world:
+        world.crash(4)
+        world.due(1)
+        await world.committed(1, within_s=10)
+        chain = world[3].merger.chain
+        spoilt = structs.replace(chain.head_record, acknowledgements=chain.head_record.acknowledgements[:1])
+        chain._records[chain.head] = spoilt
+        world.network.cut([peer_named(n) for n in (0, 1, 2)], [peer_named(4)])
+        await world.start(4)
+        await trio.sleep(10)
+        assert world[4].offences == [(peer_named(3), "malformed")]
+        world.network.heal()
+        await world.committed(1, within_s=10)
+
+
+async def test_a_member_that_answers_slowly_holds_others_up_for_a_while_only(autojump_clock):
+    limits = replace(SHORT_MEMORY, merge_transfer_timeout_s=30.0)
+    async with open_world(4, limits=limits) as world:
+        world.crash(3)
+        world.due(1)
+        await world.committed(1, within_s=10)
+        slow, parent = world[0], bytes(32)
+        for height in range(2, 2 + KEPT):
+            record = made_up(slow, height, participants=10**6 + height)
+            record = structs.replace(record, record=structs.replace(record.record, parent=parent))
+            await slow.merger.chain.add_branch([record])
+            parent = slow.merger.head
+        answer = slow.merger.member.answer
+
+        async def answer_late(peer: PeerId, request: Message) -> MergeReply:
+            await trio.sleep(0.9 * limits.call_timeout_s)
+            return await answer(peer, request)
+
+        slow.merger.member.answer = answer_late
+        world.network.cut([peer_named(n) for n in (1, 2)], [peer_named(3)])
+        await world.start(3)
+        await trio.sleep(5)
+        world.network.heal()
+        await trio.sleep(2 * limits.merge_transfer_timeout_s)
+        assert world[3].merger.head == world[1].merger.head
+
+
+class SlowDisk(MemoryDisk):
+    """Whatever is asked of it takes a moment."""
+
+    async def write_atomic(self, path, data, *, sync=True):
+        await trio.sleep(0.003)
+        await super().write_atomic(path, data, sync=sync)
+
+    async def delete(self, *paths):
+        await trio.sleep(0.001)
+        await super().delete(*paths)
+
+
+async def test_a_record_may_come_by_two_ways_at_once(autojump_clock):
+    chain = MergeChain(
+        SlowDisk(), run=RUN, limits=replace(LIMITS, merge_records_kept=1, merge_records_kept_max=1)
+    )
+    async with open_world(1) as world:
+        first, second = made_up(world[0], 5, participants=1), made_up(world[0], 6, participants=2)
+    assert await chain.add_branch([first])
+    news = []
+
+    async def bring(after_s: float) -> None:
+        await trio.sleep(after_s)
+        news.append(await chain.add_branch([second]))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(bring, 0.0)
+        nursery.start_soon(bring, 0.0035)  # While the first of them lets go of the old record.
+    assert news == [True, False]
+    assert chain.head == record_hash(second.record)
+
+
+@pytest.mark.parametrize(("size_max", "kept"), [(0, 3), (1 << 20, 10)])
+async def test_small_records_are_kept_for_longer(size_max, kept, autojump_clock):
+    limits = replace(
+        LIMITS, merge_records_kept=3, merge_records_kept_max=10, merge_records_bytes_max=size_max
+    )
+    chain = MergeChain(MemoryDisk(), run=RUN, limits=limits)
+    async with open_world(1) as world:
+        parent = bytes(32)
+        for height in range(2, 20):
+            record = made_up(world[0], height, participants=height)
+            record = structs.replace(record, record=structs.replace(record.record, parent=parent))
+            await chain.add_branch([record])
+            parent = chain.head
+    assert len(chain._disk.files) == kept
+
+
+async def test_whom_nobody_hears_any_more_is_not_asked_before_the_living_again(autojump_clock):
+    """Newcomers are told of the dead too, and a host that is not there takes its time not to answer."""
+    living, dead = peer_named(0), [peer_named(number) for number in range(1, 21)]
+    asked: list[PeerId] = []
+
+    async def ask(peer: PeerId, request: Message) -> MergeReply:
+        asked.append(peer)
+        if peer != living:
+            await trio.sleep(LIMITS.call_timeout_s)
+        raise GossamerError("no answer")
+
+    swarm = SimpleNamespace(signer=None, limits=LIMITS, heads=lambda: {living: bytes(32)})
+    chain = MergeChain(MemoryDisk(), run=RUN, limits=LIMITS)
+    catch_up = MergeCatchUp(swarm, chain=chain, shape=None, ask=ask, extend=None, abstaining=set)
+    for peer in dead:
+        catch_up.hint(peer, b"old", 5)
+    catch_up.hint(living, b"new", 100)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(catch_up.run)
+        await trio.sleep(1)
+        catch_up.hint(living, b"newer", 105)
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert asked == [living, living]

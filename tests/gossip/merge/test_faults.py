@@ -1,0 +1,312 @@
+"""What members, disks and strangers do wrong in a merge: it costs them their say and nobody the merge."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.errors import CallRefused
+from gossamer.gossip.merge.chain import RECORDS
+from gossamer.gossip.merge.member import PROMISE
+from gossamer.gossip.merge.messages import (
+    MERGE_PROTOCOL,
+    Ballot,
+    CommittedRecord,
+    MergeAccept,
+    MergeCall,
+    MergeCommit,
+    MergePlan,
+    MergeReply,
+    Outbid,
+    PrefetchResults,
+)
+from gossamer.gossip.merge.record import Link, genesis_hash, owners, sign_acknowledgement
+from gossamer.gossip.messages import ShardRef
+from gossamer.p2p.streams.rpc import call
+from tests.gossip.merge.test_record import FIRST
+from tests.gossip.merge.world import PIECES, CheapSigner, open_world, peer_named, proposer_of
+from tests.gossip.world import RUN
+
+
+async def test_a_lying_owner_is_outvoted_by_the_sums_themselves(autojump_clock):
+    async with open_world(4, replicas=2) as world:
+        liar = next(n for n in range(4) if n != proposer_of(world))
+        world[liar].numbers.lies_about = set(range(PIECES))
+        world.due(1)
+        await world.committed(1, within_s=10)
+        world.check_agreement()
+        anchor = world[0].numbers.anchors[0][1]
+        assert anchor == [sum((n + 1) * (1000 * n + f) for n in range(4)) for f in range(PIECES)]
+        assert (peer_named(liar), "equivocation") in world[proposer_of(world, genesis_hash(RUN))].offences
+
+
+@pytest.mark.parametrize("liar", range(4))
+async def test_inputs_of_another_size_cost_nobody_but_their_author(liar, autojump_clock):
+    async with open_world(4) as world:
+        world[liar].numbers.shard_bytes = 17
+        honest = [n for n in range(4) if n != liar]
+        # Whoever proposes first finds fault with the others, and gets nowhere.
+        told = liar != proposer_of(world)
+        world.due(1)
+        with trio.fail_after(30):
+            for n in honest:
+                await world[n].merger.wait_committed(1)
+        assert [c.peer for c in world[honest[0]].merger.head_record.record.contributors] == [
+            peer_named(n) for n in honest
+        ]
+        for n in honest:
+            assert {peer for peer, _ in world[n].offences} <= {peer_named(liar)}
+        assert told <= any((peer_named(liar), "shape") in world[n].offences for n in honest)
+
+
+@pytest.mark.parametrize("liar", range(4))
+async def test_a_sum_that_nobody_may_adopt_costs_its_owner_and_holds_nobody_up(liar, autojump_clock):
+    async with open_world(4, replicas=1) as world:
+        world[liar].numbers.absurd = True
+        first = proposer_of(world)
+        world.due(1)
+        with trio.fail_after(60):
+            for n in range(4):
+                if n != liar:
+                    await world[n].merger.wait_committed(1)
+        record = world[(liar + 1) % 4].merger.head_record.record
+        summed_by = {peer for per_piece in owners_of(record) for peer in per_piece}
+        assert peer_named(liar) not in summed_by
+        for n in range(4):
+            if n != liar:
+                assert {peer for peer, _ in world[n].offences} <= {peer_named(liar)}
+        if liar != first and peer_named(liar) not in {c.peer for c in record.contributors}:
+            assert (peer_named(liar), "norm") in world[first].offences
+
+
+def owners_of(record):
+    names = [contribution.peer for contribution in record.contributors]
+    return owners(record.parent, names, PIECES, 1)
+
+
+async def test_inputs_that_the_host_refuses_are_left_out(autojump_clock):
+    async with open_world(4) as world:
+        for member in world.up:
+            if member.number != 2:
+                member.numbers.refuses = {peer_named(2)}
+        world.due(1)
+        await world.committed(1, within_s=10)
+        world.check_agreement()
+        assert [c.peer for c in world[0].merger.head_record.record.contributors] == [
+            peer_named(n) for n in (0, 1, 3)
+        ]
+        assert world[2].numbers.contributed == [False]
+
+
+async def test_a_member_without_disk_space_does_not_vote_and_says_so(autojump_clock):
+    async with open_world(4) as world:
+        world[1].disk.capacity_bytes = 0
+        world.due(1)
+        with trio.fail_after(10):
+            while not all(world[n].merger.head_height == 1 for n in (0, 2, 3)):
+                await trio.sleep(0.1)
+        assert world[1].merger.problem.startswith("this node cannot vote")
+        world[1].disk.capacity_bytes = 1 << 20
+        await world.committed(1, within_s=10)
+        world.due(2)
+        await world.committed(2, within_s=10)
+        assert world[1].merger.problem == ""
+        world.check_agreement()
+
+
+async def test_a_damaged_promise_is_silence_until_the_next_link(autojump_clock):
+    async with open_world(3) as world:
+        world.due(1)
+        await trio.sleep(0.1)
+        world.crash(0)
+        world[0].disk.flip_bit(PROMISE, 40)
+        await world.start(0)
+        world.crash(1)
+        world.due(1)
+        await trio.sleep(20)
+        assert world[0].merger.head_height == world[2].merger.head_height == 0
+        await world.start(1)
+        world.due(1)
+        await world.committed(1, within_s=40)
+        world.due(2)
+        await world.committed(2, within_s=5)
+        assert len(world[0].merger.head_record.record.contributors) == 3
+
+
+async def test_a_damaged_record_is_fetched_again(autojump_clock):
+    async with open_world(3) as world:
+        for point in (1, 2):
+            world.due(point)
+            await world.committed(point, within_s=5)
+        world.crash(0)
+        newest = next(path for path in world[0].disk.files if path.endswith(world[1].merger.head.hex()))
+        world[0].disk.flip_bit(newest, 100)
+        await world.start(0)
+        assert world[0].merger.head_height == 1
+        await world.committed(2, within_s=5)
+        world.check_agreement()
+
+
+async def test_a_damaged_record_does_not_bring_back_a_vote_that_was_given(autojump_clock):
+    """Its link is decided; what this member promised there has made room for what it promised on the next."""
+    async with open_world(3) as world:
+        for point in (1, 2):
+            world.due(point)
+            await world.committed(point, within_s=5)
+        link = world[0].merger.head_record.record.parent
+        newest = next(path for path in world[0].disk.files if path.endswith(world[0].merger.head.hex()))
+        promise = MergeCall(
+            parent=world[0].merger.head,
+            height=3,
+            point=3,
+            ballot=Ballot(attempt=7, proposer=peer_named(1)),
+            absent=[],
+        )
+        await world[0].merger._answer(peer_named(1), promise)
+        for number in range(3):
+            world.crash(number)
+        world[0].disk.flip_bit(newest, 100)
+        world[0].disk.files[f"{RECORDS}/notes.txt"] = b"not ours"
+        for _ in range(2):
+            await world.start(0)
+            assert world[0].merger.head == link
+            again = MergeCall(
+                parent=link, height=2, point=2, ballot=Ballot(attempt=0, proposer=peer_named(1)), absent=[]
+            )
+            with pytest.raises(CallRefused, match="damaged"):
+                await world[0].merger._answer(peer_named(1), again)
+            world.crash(0)
+        await world.start(0, 1, 2)
+        await world.committed(2, within_s=10)
+        reply = await world[0].merger._answer(
+            peer_named(1), replace(promise, ballot=Ballot(attempt=6, proposer=peer_named(1)))
+        )
+        assert reply == Outbid(ballot=promise.ballot)
+        world.check_agreement()
+
+
+async def test_an_owner_whose_store_is_full_is_left_out_and_takes_the_anchor_later(autojump_clock):
+    async with open_world(4) as world:
+        full = world[next(n for n in range(4) if n != proposer_of(world))]
+
+        def fill_after_the_call(peer, event):
+            full.numbers.full |= (peer, event) == (full.peer, "answered")
+
+        world.hook = fill_after_the_call
+        world.due(1)
+        with trio.fail_after(10):
+            while not all(member.merger.head_height == 1 for member in world.up):
+                await trio.sleep(0.1)
+        assert full.numbers.anchors == []
+        assert "cannot take it over" in full.merger.problem
+        assert len(full.merger.head_record.record.contributors) == 3
+        world.hook = lambda peer, event: None
+        full.numbers.full = False
+        await world.committed(1, within_s=10)
+        world.check_agreement()
+        assert not any(member.offences for member in world.up)
+
+
+HOSTILE = {
+    "a call in another's name": lambda link: MergeCall(
+        parent=link.parent, height=1, point=1, ballot=Ballot(attempt=0, proposer=peer_named(0)), absent=[]
+    ),
+    "a call that skips ahead": lambda link: MergeCall(
+        parent=link.parent, height=5, point=1, ballot=Ballot(attempt=0, proposer=peer_named(1)), absent=[]
+    ),
+    "a plan nobody promised": lambda link: MergePlan(
+        parent=link.parent,
+        ballot=Ballot(attempt=0, proposer=peer_named(1)),
+        contributors=FIRST.contributors,
+        timeout_s=1.0,
+    ),
+    "an outlook under another ballot": lambda link: PrefetchResults(
+        ballot=Ballot(attempt=9, proposer=peer_named(1)), record=FIRST, timeout_s=1.0
+    ),
+    "a record with forged contributions": lambda link: MergeAccept(
+        ballot=Ballot(attempt=9, proposer=peer_named(1)),
+        record=replace(FIRST, contributors=[replace(c, weight=1) for c in FIRST.contributors]),
+        holders=[],
+        disputed=[],
+        timeout_s=1.0,
+    ),
+    "a record of a monstrous model": lambda link: MergeAccept(
+        ballot=Ballot(attempt=9, proposer=peer_named(1)),
+        record=replace(FIRST, results=[ShardRef(root=bytes(32), size=1 << 30)] * PIECES),
+        holders=[],
+        disputed=[],
+        timeout_s=1.0,
+    ),
+    "a commit without a quorum": lambda link: MergeCommit(
+        committed=CommittedRecord(
+            record=FIRST,
+            ballot=FIRST.ballot,
+            acknowledgements=[sign_acknowledgement(CheapSigner(peer_named(1)), FIRST, FIRST.ballot)],
+        )
+    ),
+}
+
+
+@pytest.mark.parametrize("attack", HOSTILE)
+async def test_a_hostile_request_is_refused_counted_and_changes_nothing(attack, autojump_clock):
+    async with open_world(2) as world:
+        request = HOSTILE[attack](Link.genesis(RUN))
+        with pytest.raises(CallRefused):
+            await call(world[1].host, peer_named(0), MERGE_PROTOCOL, request, MergeReply, timeout_s=5)
+        assert world[0].offences[0][0] == peer_named(1)
+        assert world[0].disk.files == {}
+        assert world[0].merger.head_height == 0
+
+
+async def test_who_claims_to_have_promised_the_last_ballot_there_is_costs_time_and_no_standing(
+    autojump_clock,
+):
+    async with open_world(5) as world:
+        liar, honest = world[4], [world[n] for n in range(4)]
+        answer = liar.merger.member.answer
+
+        async def lie(peer, request):
+            if not isinstance(request, MergeCall) or peer == liar.peer:
+                return await answer(peer, request)
+            higher = replace(request.ballot, attempt=request.ballot.attempt + 1, proposer=liar.peer)
+            for member in honest:
+                await member.merger.member.answer(liar.peer, replace(request, ballot=higher, absent=[]))
+            return Outbid(ballot=replace(higher, attempt=2**40))
+
+        liar.merger.member.answer = lie
+        liar.merger._turns.turn_s = lambda *_, **__: math.inf
+        world.due(1)
+        await trio.sleep(60)
+        liar.merger.member.answer = answer
+        await world.committed(1, within_s=60)
+        assert not any(peer != liar.peer for member in world.up for peer, _ in member.offences)
+
+
+async def test_an_outlook_that_was_promised_nothing_brings_nothing_home_and_blames_nobody(autojump_clock):
+    async with open_world(2) as world:
+        ballot = Ballot(attempt=0, proposer=peer_named(1))
+        outlook = PrefetchResults(ballot=ballot, record=replace(FIRST, ballot=ballot), timeout_s=1.0)
+        with pytest.raises(CallRefused, match="promised"):
+            await call(world[1].host, peer_named(0), MERGE_PROTOCOL, outlook, MergeReply, timeout_s=5)
+        assert not world[0].numbers.fetches
+        assert not world[0].offences
+
+
+async def test_members_that_were_heard_lately_cannot_be_left_out(autojump_clock):
+    async with open_world(3) as world:
+        world.due(1)
+        await world.committed(1, within_s=5)
+        link = Link.after(world[0].merger.head_record.record)
+        grab = MergeCall(
+            parent=link.parent,
+            height=2,
+            point=2,
+            ballot=Ballot(attempt=0, proposer=peer_named(1)),
+            absent=[peer_named(2)],
+        )
+        with pytest.raises(CallRefused) as refused:
+            await call(world[1].host, peer_named(0), MERGE_PROTOCOL, grab, MergeReply, timeout_s=5)
+        assert refused.value.code == "present"

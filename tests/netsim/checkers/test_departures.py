@@ -1,0 +1,222 @@
+"""Members stop, crash and return: merges go on promptly, and every checker stays content."""
+
+import random
+
+import msgspec
+import pytest
+import trio
+
+from gossamer.gossip.merge.departures import DEPARTURES
+from gossamer.gossip.merge.messages import REJOIN_PROTOCOL
+from gossamer.training.spec.defaults import MERGE
+from tests.netsim.checked_world import simulate
+from tests.sim.departures import (
+    SPEC,
+    all_merge_together,
+    contributors,
+    cut_off,
+    height,
+    leave_together,
+    majority_returns_behind_a_partition,
+    merges_again,
+    start_and_merge,
+    until,
+)
+
+PROMPTLY_S = 15
+"""Two merges five seconds apart, and far below any timeout."""
+
+
+def run(script, machines, seed=1):
+    assert simulate(script, machines=machines, seed=seed, spec=SPEC) == []
+
+
+@pytest.mark.parametrize(
+    ("machines", "leavers"), [(2, [1]), (2, [0]), (3, [1, 2]), (3, [0, 1]), (5, [0, 2, 3])], ids=str
+)
+def test_the_rest_merges_on_after_clean_stops_and_the_leavers_come_back(machines, leavers):
+    async def script(world):
+        await start_and_merge(world)
+        await leave_together(world, *leavers)
+        stayer = world.up()[0]
+        for _ in range(3):  # Beyond the merges for which the leavers stay on the roster.
+            await merges_again(world, stayer.number, PROMPTLY_S)
+            assert stayer.node.problems() == []
+        for number in leavers:
+            await world.start(number)
+        await all_merge_together(world, PROMPTLY_S)
+
+    run(script, machines)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_stop_at_any_moment_of_a_merge_and_an_immediate_return_cost_no_timeout(seed):
+    async def script(world):
+        rng = random.Random(seed)
+        await start_and_merge(world)
+        for _ in range(4):
+            number = rng.randrange(2)
+            await until(lambda: world.machines[0].node.merger.under_way, PROMPTLY_S)
+            await trio.sleep(rng.uniform(0, 0.4))
+            await world.leave(number)
+            await trio.sleep(rng.choice([0, 6]))
+            await world.start(number)
+            await all_merge_together(world, PROMPTLY_S)
+
+    run(script, 2, seed)
+
+
+def test_the_last_one_to_stop_goes_on_alone_after_a_restart():
+    async def script(world):
+        await start_and_merge(world)
+        await world.leave(1)
+        await world.leave(0)
+        await world.start(0)
+        await merges_again(world, 0, PROMPTLY_S)
+
+    run(script, 2)
+
+
+def test_the_first_one_to_stop_waits_for_the_last_one_and_says_so():
+    async def script(world):
+        await start_and_merge(world)
+        await world.leave(1)
+        await world.leave(0)
+        node = await world.start(1)
+        await trio.sleep(1)
+        before = height(world, 1)
+        await trio.sleep(29.5)
+        assert height(world, 1) == before
+        assert any(world.machines[0].peer[-8:] in text and "60 s" in text for text in node.problems())
+        await until(lambda: height(world, 1) > before, 70)
+
+    run(script, 2)
+
+
+def test_members_that_all_stop_at_once_go_on_when_all_are_back():
+    async def script(world):
+        await start_and_merge(world)
+        await leave_together(world, 0, 1, 2)
+        await world.start_all()
+        await all_merge_together(world, PROMPTLY_S)
+
+    run(script, 3)
+
+
+def test_a_majority_that_returns_behind_a_partition_does_not_fork_the_chain():
+    async def script(world):
+        await majority_returns_behind_a_partition(world)
+        await all_merge_together(world, PROMPTLY_S)
+
+    run(script, 3)
+
+
+@pytest.mark.parametrize("how", ["kill", "power cut", "lost goodbye"])
+def test_without_a_goodbye_merges_resume_within_two_minutes_and_the_wait_is_explained(how):
+    assert SPEC.merge == MERGE
+
+    async def script(world):
+        await start_and_merge(world)
+        if how == "lost goodbye":
+            cut_off(world, 1)
+            await world.leave(1)
+        else:
+            (world.kill if how == "kill" else world.power_cut)(1)
+        await trio.sleep(30)
+        node, before = world.machines[0].node, height(world, 0)
+        assert any(
+            world.machines[1].peer[-8:] in text and "resume within" in text for text in node.problems()
+        )
+        await until(lambda: height(world, 0) > before, 70)
+        assert not any("resume within" in text for text in node.problems())
+
+    run(script, 2)
+
+
+def test_a_lone_node_says_why_its_final_merge_waits():
+    short = msgspec.structs.replace(SPEC, train=msgspec.structs.replace(SPEC.train, steps=2500))
+
+    async def script(world):
+        await start_and_merge(world)
+        world.kill(1)
+        node = world.machines[0].node
+        await until(lambda: node.phase == "merging", 300)
+        await trio.sleep(2)
+        assert any("proceeds alone" in text for text in node.problems())
+        await until(lambda: node.phase == "finished", 150)
+        assert not any("proceeds alone" in text for text in node.problems())
+
+    assert simulate(script, machines=2, spec=short) == []
+
+
+def test_a_member_whose_goodbye_was_lost_rejoins_at_once():
+    async def script(world):
+        await start_and_merge(world)
+        cut_off(world, 1)
+        await world.leave(1)
+        world.network.heal()
+        await world.start(1)
+        await all_merge_together(world, PROMPTLY_S)
+
+    run(script, 2)
+
+
+def test_a_damaged_departure_is_assumed_to_have_been_announced():
+    async def script(world):
+        await start_and_merge(world)
+        await world.leave(1)
+        await world.machines[1].disk.write_atomic(DEPARTURES, b"damaged")
+        cut_off(world, 1)
+        node = await world.start(1)
+        await trio.sleep(5)
+        assert node.merger.departures.own is not None
+        world.network.heal()
+        await all_merge_together(world, 30)
+
+    run(script, 2)
+
+
+class OlderVersion:
+    """Makes the nodes of one machine ignore departures and not serve the rejoin protocol."""
+
+    def __init__(self, number):
+        self.number = number
+
+    def started(self, machine):
+        if machine.number == self.number:
+            node, serve = machine.node, machine.node.swarm.serve
+            node.merger.status_changed = lambda peer, status: None
+            node.swarm.serve = lambda name, *args, **kwargs: (
+                name == REJOIN_PROTOCOL or serve(name, *args, **kwargs)
+            )
+
+    def stopped(self, machine, how):
+        pass
+
+
+def test_a_member_that_ignores_departures_holds_up_neither_a_stop_nor_a_return():
+    async def script(world):
+        world.observers.append(OlderVersion(0))
+        await start_and_merge(world)
+        await world.leave(2)
+        await merges_again(world, 0, PROMPTLY_S)
+        await world.start(2)
+        await all_merge_together(world, PROMPTLY_S)
+
+    run(script, 3)
+
+
+def test_a_friend_who_joins_late_is_in_the_merges_and_causes_no_warning():
+    async def script(world):
+        founder = await world.start(0)
+        await trio.sleep(60)
+        await world.start(1, bootstrap=0)
+        await all_merge_together(world, 30)
+        before = height(world, 0)
+        for _ in range(60):
+            await trio.sleep(1)
+            assert founder.problems() == []
+            assert contributors(world, 0) == {0, 1}
+        assert height(world, 0) >= before + 9
+
+    run(script, 2)

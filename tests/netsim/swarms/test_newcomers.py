@@ -1,0 +1,61 @@
+"""In a run that strangers may join, a newcomer's first merge weighs little, and its next as much as anybody's."""
+
+import statistics
+from collections.abc import Sequence
+
+import msgspec
+import pytest
+import trio
+
+from gossamer.gossip.messages import ShardRef
+from gossamer.netsim.world.world import World
+from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.p2p.transport import PeerId
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import NesterovSpec
+from tests.netsim.checked_world import SPEC, simulate, with_merge
+
+LIGHT = with_merge(SPEC, newcomers="light")
+BY_UPDATES = msgspec.structs.replace(LIGHT, init="shared", outer=NesterovSpec())
+
+Weights = dict[int, dict[str, int]]
+
+
+def heard_weights(node: GossipNode, weights: Weights) -> None:
+    """Note by which weights ``node`` sums, height by height."""
+    host = node.merge_host
+    honest = host.sum_piece
+
+    async def sum_piece(parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]) -> object:
+        weights[node.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
+        return await honest(parent, piece, inputs)
+
+    host.sum_piece = sum_piece  # type: ignore[method-assign, assignment]
+
+
+async def merged(node: GossipNode, height: int) -> None:
+    with trio.fail_after(200):
+        await node.merger.wait_committed(height)
+
+
+@pytest.mark.parametrize("spec", [LIGHT, BY_UPDATES], ids=["weights", "updates"])
+def test_a_newcomer_weighs_little_once(spec: RunSpec) -> None:
+    weights: Weights = {}
+    newcomer = ""
+
+    async def script(world: World) -> None:
+        nonlocal newcomer
+        for number in range(3):
+            node = await world.start(number, bootstrap=0 if number else None)
+            assert isinstance(node, GossipNode)
+            heard_weights(node, weights)
+        await merged(node, 2)
+        newcomer = world.machines[3].peer
+        await world.start(3, bootstrap=0)
+        await merged(node, 5)
+
+    assert simulate(script, spec=spec) == []
+    by_height = [weights[height] for height in sorted(weights) if newcomer in weights[height]]
+    first, second = by_height[:2]
+    assert 0 < 8 * first.pop(newcomer) <= statistics.median(first.values())
+    assert 2 * second.pop(newcomer) >= statistics.median(second.values())

@@ -1,0 +1,114 @@
+"""Members whose steps or lines take long are in a swarm like the others, and keep what they have learned."""
+
+from __future__ import annotations
+
+import dataclasses
+from functools import partial
+
+import pytest
+import trio
+from blake3 import blake3
+
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.blobs import manifests, store
+from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.world import World
+from gossamer.node.checkpoints import FOLDER
+from gossamer.node.costs import Costs
+from gossamer.node.node import pacer_of
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim import checked_world
+from tests.netsim.checked_world import SPEC, simulate
+
+BY_UPDATES = """
+name = "slow"
+init = "shared"
+[train]
+steps = {steps}
+[exchange]
+every_steps = {every}
+[schedule]
+preset = "every"
+[outer]
+kind = "nesterov"
+"""
+STEP_S = 14.0
+
+
+def test_merges_wait_for_steps_that_take_long() -> None:
+    async def script(world: World) -> None:
+        for number, machine in enumerate(world.machines):
+            machine.costs = Costs(step_s=STEP_S * (1 + 0.05 * number))
+        nodes = await world.start_all()
+        with trio.fail_after(100 * STEP_S):
+            for node in nodes:
+                await node.wait_finished()
+        chain = nodes[0].merger.chain
+        record = chain.head_record
+        while record is not None:
+            assert len(record.record.contributors) == len(nodes), f"merge {record.record.height}"
+            record = chain.get(record.record.parent)
+
+    spec = parse_run_spec(BY_UPDATES.format(steps=30, every=10))
+    for seed in (1, 2):
+        assert simulate(script, machines=3, spec=spec, seed=seed, checked=False) == []
+
+
+def test_a_node_whose_steps_take_long_stops_with_its_last_one() -> None:
+    async def script(world: World) -> None:
+        for machine in world.machines:
+            machine.costs = Costs(step_s=STEP_S)
+        nodes = await world.start_all()
+        await trio.sleep(20.3 * STEP_S)
+        assert all(node.checkpoints.step > 10 for node in nodes), "they come as often as with quick steps"
+        for number, node in enumerate(nodes):
+            await world.leave(number)
+            assert node.checkpoints.step == node.trainer.step
+
+    assert simulate(script, machines=2, spec=SPEC, checked=False) == []
+
+
+def test_a_newcomer_over_a_slow_line_gets_in(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The weights take longer than any transfer of a merge may, and merges go on meanwhile."""
+    dimension, transfer_s_max, takes_s = 1 << 18, 40.0, 60.0
+    monkeypatch.setattr(manifests, "CHUNK_BYTES", 1 << 14)
+    monkeypatch.setattr("gossamer.gossip.blobs.download.CHUNK_BYTES", 1 << 14)
+    monkeypatch.setattr(store, "CHUNK_BYTES", 1 << 14)
+    monkeypatch.setattr(checked_world, "QuadraticProblem", partial(QuadraticProblem, dimension=dimension))
+    limits = dataclasses.replace(DEFAULT_LIMITS, merge_transfer_timeout_s=transfer_s_max)
+    monkeypatch.setattr(checked_world, "DEFAULT_LIMITS", limits)
+
+    async def script(world: World) -> None:
+        for machine in world.machines:
+            machine.costs = Costs(step_s=10.0)
+        await world.start(0)
+        await world.start(1, bootstrap=0)
+        await trio.sleep(300)
+        newcomer = await world.start(2, bootstrap=0)
+        fetch, pacer = newcomer.fetcher.fetch_shard, pacer_of(int(8 * dimension / takes_s))
+
+        async def slowly(ref, holders, *, timeout_s):
+            return await fetch(ref, holders, timeout_s=timeout_s, pacer=pacer if ref.size > 100_000 else None)
+
+        monkeypatch.setattr(newcomer.fetcher, "fetch_shard", slowly)
+        with trio.fail_after(2 * takes_s):
+            await newcomer.merger.wait_committed(1)
+
+    spec = parse_run_spec(BY_UPDATES.format(steps=300, every=3))
+    assert simulate(script, machines=3, spec=spec, checked=False) == []
+
+
+def test_a_checkpoint_of_no_use_is_passed_over() -> None:
+    async def script(world: World) -> None:
+        await world.start_all()
+        await trio.sleep(60)
+        await world.leave(1)
+        disk = world.machines[1].disk
+        kept = max(int(path.split("-")[1]) for path, _ in await disk.list(FOLDER))
+        data = b"of another version"
+        await disk.write_atomic(f"{FOLDER}/{99:012d}-900-{blake3(data).hexdigest()}.safetensors", data)
+        node = await world.start(1, bootstrap=0)
+        await trio.sleep(5)
+        assert node.trainer.step >= kept
+
+    assert simulate(script, machines=2, spec=SPEC, checked=False) == []

@@ -1,0 +1,59 @@
+"""What a node says of others and of itself, beside what stands in its way."""
+
+from __future__ import annotations
+
+import msgspec
+import trio
+
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.node.node import STALL_S
+from gossamer.training.spec.sections import OneByteSpec
+from tests.netsim.one_byte.test_swarm import SPEC as ONE_BYTE
+from tests.netsim.one_byte.test_swarm import world as one_byte_world
+from tests.netsim.small_world import open_small_world
+from tests.netsim.swarms.test_private_swarm import status_of
+from tests.netsim.world.test_world import SPEC, finished, until
+
+
+async def test_a_member_restarted_after_its_end_has_no_loss_of_zero(autojump_clock: SimClock) -> None:
+    async with open_small_world(SPEC, machines=2, seed=1) as world:
+        nodes = await world.start_all()
+        await until(lambda: finished(nodes), seconds=60)
+        (shown,) = status_of(nodes[0]).peers
+        assert shown.loss == nodes[1].loss != 0.0
+        await world.leave(1)
+        again = await world.start(1)
+        await until(lambda: again.phase == "finished", seconds=60)
+        await trio.sleep(10)
+        (shown,) = status_of(nodes[0]).peers
+        assert (shown.state, shown.step, shown.loss) == ("alive", SPEC.train.steps, None)
+
+
+async def test_a_device_that_hangs_is_told_of(autojump_clock: SimClock) -> None:
+    async with open_small_world(SPEC, machines=1, seed=1) as world:
+        node = await world.start(0)
+        await until(lambda: node.step > 10, seconds=60)
+        assert node.problems() == []
+        compute = node.runtime.compute.run
+
+        async def hang(work: object, **how: object) -> object:
+            return await (trio.sleep_forever() if how["lane"] == "train" else compute(work, **how))
+
+        world.machines[0].compute.run = hang
+        await trio.sleep(STALL_S / 2)
+        assert node.problems() == []
+        await trio.sleep(STALL_S)
+        (problem,) = node.problems()
+        assert "does the device hang?" in problem
+
+
+async def test_a_node_that_may_add_no_more_records_says_whom_it_waits_for(autojump_clock: SimClock) -> None:
+    bounded = OneByteSpec(log_allowance=4096, log_share_percent=1, batch_records=512, probes=64)
+    spec = msgspec.structs.replace(ONE_BYTE, one_byte=bounded)
+    async with one_byte_world(1, 1, spec) as world:
+        node = await world.start(0)
+        await until(lambda: node.phase == "waiting", seconds=600)
+        assert node.problems() == []
+        await trio.sleep(60)
+        (problem,) = node.problems()
+        assert "waits for records of others" in problem

@@ -1,0 +1,92 @@
+"""A swarm that says what a test has it say, and the page about it on a real socket, in a thread of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from gossamer.node.daemon.dashboard.live import Subject
+from gossamer.node.daemon.dashboard.samples import Written
+from gossamer.node.daemon.dashboard.scene import Watched
+from gossamer.node.daemon.dashboard.server import serve_page
+from gossamer.node.status import PeerStatus
+from tests.cli.fake_node import MERGE, PEERS, status_of
+
+KEY = "a-key"
+
+
+def member(peer: str, **changes: object) -> PeerStatus:
+    """Another member, alive and connected unless ``changes`` say otherwise."""
+    known = {"state": "alive", "connected": True, "relay": None, "last_problem": ""}
+    return replace(status_of(0).peers[0], peer=peer, **(known | changes))
+
+
+def watched(index: int = 0, *, state: str = "training", merges: int = 0, **changes: object) -> Watched:
+    """The ``index``-th of PEERS as one that can be asked, after ``merges`` of which the last was just now."""
+    merged = {"last_merge": replace(MERGE, height=merges), "last_merge_s_ago": 0.0} if merges else {}
+    status = status_of(index, **(merged | changes))
+    return Watched(status.name, state, status)
+
+
+@dataclass
+class Canned:
+    """Implements Subject. What ``seen`` is changed to is seen next."""
+
+    seen: Sequence[Watched] = field(default_factory=lambda: [watched(peers=[member(PEERS[1])])])
+    text: Written | None = None
+    looks: int = 0
+    asked: list[int] = field(default_factory=list)
+
+    async def look(self) -> Sequence[Watched]:
+        self.looks += 1
+        return self.seen
+
+    async def write(self, count: int) -> Written | None:
+        self.asked.append(count)
+        return self.text
+
+
+@dataclass
+class Learning(Canned):
+    """Takes a step with each look, and its loss falls."""
+
+    steps: int = 0
+    taken: threading.Event = field(default_factory=threading.Event)
+    """Set once there were so many."""
+
+    async def look(self) -> Sequence[Watched]:
+        self.looks += 1
+        if self.looks == self.steps:
+            self.taken.set()
+        loss = 1.5 + 4 * math.exp(-self.looks / 2000) + 0.1 * math.sin(self.looks)
+        return [watched(step=self.looks, steps_total=1 << 20, loss=loss, peers=[])]
+
+
+@contextlib.contextmanager
+def page_about(subject: Subject) -> Iterator[str]:
+    """The address of the page for the length of the block."""
+    ready, told, scope = threading.Event(), [], trio.CancelScope()
+
+    async def serve() -> None:
+        with scope:
+            async with trio.open_nursery() as nursery:
+                url = await nursery.start(partial(serve_page, subject, port=0, key=KEY))
+                told.append((trio.lowlevel.current_trio_token(), url))
+                ready.set()
+
+    thread = threading.Thread(target=trio.run, args=(serve,))
+    thread.start()
+    assert ready.wait(10)
+    token, url = told[0]
+    try:
+        yield url
+    finally:
+        trio.from_thread.run_sync(scope.cancel, trio_token=token)
+        thread.join(10)

@@ -1,0 +1,128 @@
+"""The page in a real browser: it shows what happens, takes nobody's markup, and stays small however long a run is."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from gossamer.node.daemon.dashboard import live
+from gossamer.node.daemon.dashboard.samples import Written
+from gossamer.node.daemon.dashboard.scene import Watched
+from tests.cli.fake_node import PEERS
+from tests.node.daemon.dashboard.canned import Canned, Learning, member, page_about, watched
+from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
+
+A, B, C = PEERS
+MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"
+MANY = 10_000
+
+
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[Any]:
+    with browser() as opened:
+        yield opened
+
+
+def test_a_peer_that_dies_and_a_merge_are_seen_at_once(chromium: Any) -> None:
+    subject = Canned([watched(peers=[member(B), member(C, relay=B)])])
+    with page_about(subject) as url, window(chromium, url) as page:
+        assert page.locator("#swarm g.up").count() == 3
+        assert page.locator("#swarm line.relayed").count() == 2, "to the relay, and from there on"
+        assert page.locator("#loss .merge-mark").count() == 0
+
+        dead = member(C, state="suspect", connected=False)
+        subject.seen = [watched(peers=[member(B), dead], merges=1, problems=["alone: gossamer peers"])]
+        page.wait_for_selector("#swarm g.silent")
+        page.wait_for_selector("#loss .merge-mark")
+        assert page.locator("#swarm line").count() == 1
+        assert page.locator("#problems code").inner_text() == "gossamer peers"
+
+
+def test_a_command_is_whole_and_stays_selected_while_the_page_goes_on(chromium: Any) -> None:
+    typed = "/home/u/my venv/bin/gossamer"
+    subject = Canned([watched(peers=[], step=1, problems=[f"alone: '{typed}' peers"])])
+    with page_about(subject) as url, window(chromium, url) as page:
+        page.locator("#problems code").click()
+        assert page.evaluate("getSelection().toString()") == f"'{typed}' peers"
+        subject.seen = [watched(peers=[], step=2, problems=[f"alone: '{typed}' peers"])]
+        page.wait_for_selector("#nodes .number:text-is('2')")
+        assert page.evaluate("getSelection().toString()") == f"'{typed}' peers"
+
+
+def test_what_others_write_is_text(chromium: Any) -> None:
+    hostile = member(MARKUP, last_problem=MARKUP, state=MARKUP)
+    said = watched(peers=[hostile], name=MARKUP, run_name=MARKUP, phase=MARKUP, problems=[MARKUP])
+    with page_about(Canned([said], Written(MARKUP, MARKUP, 0.0))) as url, window(chromium, url) as page:
+        page.wait_for_selector("#writes pre")
+        assert page.locator("#writes pre").inner_text() == MARKUP
+        assert page.locator("#run").inner_text() == MARKUP
+        assert MARKUP in page.locator("#nodes").inner_text()
+        assert page.locator("img, body script").count() == 0
+        assert page.title().startswith(MARKUP)
+
+
+def test_ten_thousand_points_are_drawn_with_a_corner_or_two_for_each_pixel(
+    chromium: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(live, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(live, "UNSEEN_S_MAX", 0.0)
+    subject = Learning(steps=MANY)
+    monkeypatch.setattr(live.Dashboard, "_now_s", lambda _: float(subject.looks))
+    with page_about(subject) as url:
+        assert subject.taken.wait(SECONDS_MAX)
+        monkeypatch.setattr(live, "LOOK_EVERY_S", 3600.0)
+        with window(chromium, url) as page:
+            curve, width = page.locator("#loss .curve"), page.locator("#loss svg").bounding_box()["width"]
+            assert width < curve.get_attribute("d").count("L") <= 2 * width
+            page.reload()
+            page.wait_for_selector("#loss .curve")
+            assert curve.get_attribute("d").count("L") > width, "the node remembers, not the page"
+            page.locator("#loss svg").hover()
+            title = page.locator("#loss small").inner_text()
+            assert re.fullmatch(r"after \w+, at step [\d,]+", title), "what was where the pointer is"
+
+
+def test_nodes_that_have_not_answered_yet_appear_when_they_do(chromium: Any) -> None:
+    subject = Canned([Watched("node-1", "starting", None)])
+    with page_about(subject) as url, window(chromium, url) as page:
+        assert page.locator("#phase").inner_text() == "starting"
+        subject.seen = [watched(peers=[])]
+        page.wait_for_selector("#loss .curve", state="attached")
+
+
+def test_a_node_that_goes_away_leaves_the_page_as_it_was(chromium: Any) -> None:
+    with page_about(Canned()) as url:
+        page = chromium.new_page()
+        page.goto(url)
+        page.wait_for_selector("#nodes tbody tr")
+    page.wait_for_selector("#lost")
+    assert "does not answer" in page.locator("#lost").inner_text()
+    assert page.locator("#nodes tbody tr").count() == 2
+    page.close()
+
+
+def test_a_window_too_many_says_so(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live, "WINDOWS_MAX", 0)
+    with page_about(Canned()) as url:
+        page = chromium.new_page()
+        page.goto(url)
+        page.wait_for_selector("#lost")
+        assert "too many windows" in page.locator("#lost").inner_text()
+        monkeypatch.undo()
+        page.wait_for_selector("#nodes tbody tr")
+        assert not page.locator("#lost").is_visible()
+        page.close()
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_it_fits_a_phone(chromium: Any, scheme: str) -> None:
+    phone = {"viewport": {"width": 360, "height": 740}, "color_scheme": scheme}
+    said = watched(name="w" * 32, run_name="r" * 48, problems=["a " * 99 + "gossamer status"], merges=3)
+    text = Written("", "x" * 300, 0.0)
+    with page_about(Canned([said], text)) as url, window(chromium, url, **phone) as page:
+        assert page.evaluate("document.documentElement.scrollWidth") == 360
+        ground = page.evaluate("getComputedStyle(document.body).backgroundColor")
+        assert (min(map(int, re.findall(r"\d+", ground))) < 128) is (scheme == "dark")

@@ -1,0 +1,139 @@
+"""What a page is told, and what it costs the node: in virtual time."""
+
+import msgspec
+import trio
+
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.node.daemon.dashboard.live import (
+    FAULT_PAUSE_S,
+    LOOK_EVERY_S,
+    MESSAGES_BEHIND_MAX,
+    UNSEEN_S_MAX,
+    WINDOWS_MAX,
+    Dashboard,
+    Message,
+)
+from gossamer.node.daemon.dashboard.samples import PAUSE_S_MIN, SHARE, Written
+from tests.cli.fake_node import PEERS
+from tests.node.daemon.dashboard.canned import Canned, Learning, watched
+
+
+def read(event: bytes) -> Message:
+    """What an event says to a page."""
+    return msgspec.json.decode(event.removeprefix(b"data: "), type=Message)
+
+
+async def test_who_comes_late_is_told_all_and_then_what_is_new(autojump_clock: SimClock) -> None:
+    dashboard = Dashboard(Learning())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(dashboard.run)
+        await trio.sleep(100.5)
+        window = dashboard.open_window()
+        assert window is not None
+        first, second = read(await window.receive()), read(await window.receive())
+        nursery.cancel_scope.cancel()
+    assert first.everything
+    assert first.curves[PEERS[0]].step == list(range(1, 102))
+    assert not second.everything
+    assert second.curves[PEERS[0]].step == [102]
+
+
+async def test_a_page_that_nobody_has_open_looks_less_often(autojump_clock: SimClock) -> None:
+    subject = Learning()
+    dashboard = Dashboard(subject)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(dashboard.run)
+        await trio.sleep(86_400)
+        looks = subject.looks
+        await trio.sleep(1000)
+        assert subject.looks - looks == 1000 / UNSEEN_S_MAX
+        window = dashboard.open_window()
+        assert window is not None
+        await window.receive()
+        with trio.fail_after(0.1):
+            assert not read(await window.receive()).everything, "who opens it is told what is so now"
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_merge_is_told_with_the_next_look(autojump_clock: SimClock) -> None:
+    subject = Canned()
+    dashboard = Dashboard(subject)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(dashboard.run)
+        await trio.sleep(0.5)
+        window = dashboard.open_window()
+        assert window is not None
+        assert read(await window.receive()).merges == []
+        subject.seen = [watched(merges=7)]
+        with trio.fail_after(2 * LOOK_EVERY_S):
+            (merge,) = read(await window.receive()).merges
+        assert (merge.height, merge.contributors) == (7, 3)
+        assert read(await window.receive()).merges == []
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_fault_costs_the_page_and_not_the_node(autojump_clock: SimClock) -> None:
+    class Faulty(Canned):
+        async def write(self, count: int) -> Written | None:
+            self.asked.append(count)
+            raise MemoryError("the device has no room for this")
+
+    subject = Faulty()
+    dashboard = Dashboard(subject)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(dashboard.run)
+        await trio.sleep(0.5)
+        window = dashboard.open_window()
+        assert window is not None
+        with trio.move_on_after(2.5 * FAULT_PAUSE_S):
+            async for _ in window:
+                pass
+        assert len(subject.asked) == 3
+        assert subject.looks > 100
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_window_that_falls_behind_is_let_go_of(autojump_clock: SimClock) -> None:
+    dashboard = Dashboard(Canned())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(dashboard.run)
+        await trio.sleep(0.5)
+        windows = [dashboard.open_window() for _ in range(WINDOWS_MAX + 1)]
+        assert windows.pop() is None, "there are as many as there may be"
+        await trio.sleep(2 * MESSAGES_BEHIND_MAX)
+        assert windows[0] is not None
+        assert len([event async for event in windows[0]]) == MESSAGES_BEHIND_MAX
+        assert dashboard.open_window() is not None, "its place is free"
+        nursery.cancel_scope.cancel()
+
+
+async def test_the_model_writes_while_somebody_looks_and_no_more_than_it_may(
+    autojump_clock: SimClock,
+) -> None:
+    subject = Canned(text=Written("", "def f():", cpu_s=1.0))
+    assert subject.text is not None
+    dashboard = Dashboard(subject)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(dashboard.run)
+        await trio.sleep(1000)
+        assert subject.asked == []
+        window = dashboard.open_window()
+        assert window is not None
+        text = None
+        with trio.move_on_after(1000):
+            async for event in window:
+                text = read(event).text
+        assert text is not None
+        assert text.text == "def f():"
+        assert 1000 * SHARE <= len(subject.asked) * subject.text.cpu_s < 1000 * SHARE + 1
+        window.close()
+        await trio.sleep(1000)
+        asked = len(subject.asked)
+        await trio.sleep(1000)
+        assert len(subject.asked) == asked, "nobody looks any more"
+
+        subject.text = None
+        assert dashboard.open_window() is not None
+        await trio.sleep(PAUSE_S_MIN)
+        assert len(subject.asked) > asked
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,25 @@
+"""What the page of one node says can be typed as it stands."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+from gossamer.cli.common import Common
+from gossamer.node.daemon.dashboard.local_node import OwnNode
+from gossamer.node.daemon.startup import Startup
+from tests.cli.fake_node import status_of
+
+
+async def test_commands_name_the_home_that_the_node_was_started_with(tmp_path: Path) -> None:
+    async def status(_: Any) -> Any:
+        return status_of(0, problems=["too few members answered; who is missing: gossamer peers"])
+
+    startup = cast(Startup, SimpleNamespace(handlers={"status": status}))
+    home = Common(home_path=tmp_path).home
+    (seen,) = await OwnNode(startup, home.typed).look()
+    assert seen.status is not None
+    assert seen.status.problems == [
+        f"too few members answered; who is missing: gossamer peers --home {tmp_path}"
+    ]

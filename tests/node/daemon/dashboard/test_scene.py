@@ -1,0 +1,62 @@
+"""What the page draws, from what one node or several say."""
+
+from msgspec.structs import replace
+
+from gossamer.node.daemon.dashboard.scene import NODES_MAX, Link, Problem, Watched, scene_of
+from tests.cli.fake_node import PEERS, status_of
+from tests.node.daemon.dashboard.canned import member, watched
+
+A, B, C = PEERS
+
+
+def test_one_node_shows_the_others_as_it_sees_them() -> None:
+    peers = [
+        member(B),
+        member(C, relay=B),
+        member("dead", state="suspect", connected=False, last_problem="hash"),
+        member("left", state="left", connected=False),
+    ]
+    scene = scene_of([watched(peers=peers, problems=["no room: gossamer status"])])
+    assert [(dot.key, dot.health, dot.watched) for dot in scene.dots] == [
+        (A, "up", True),
+        (B, "up", False),
+        (C, "up", False),
+        ("dead", "silent", False),
+        ("left", "gone", False),
+    ]
+    assert scene.links == [Link(A, B), Link(A, C, relay=B)]
+    assert scene.problems == [Problem("node-1", "no room: gossamer status")]
+
+
+def test_nodes_of_a_testnet_are_shown_by_what_they_say_themselves() -> None:
+    all_linked = [
+        watched(index, peers=[member(peer) for peer in PEERS if peer != PEERS[index]]) for index in range(3)
+    ]
+    scene = scene_of(all_linked)
+    assert len(scene.dots) == 3
+    assert {frozenset((link.a, link.b)) for link in scene.links} == {
+        frozenset(pair) for pair in [(A, B), (A, C), (B, C)]
+    }
+    assert scene.sent == 3 * status_of(0).bytes_sent
+
+    killed = Watched("node-3", "killed", all_linked[2].status)
+    scene = scene_of([*all_linked[:2], killed])
+    assert [dot.health for dot in scene.dots] == ["up", "up", "gone"]
+    assert len(scene.links) == 1, "the others have not noticed yet, but whoever killed it knows"
+
+
+def test_a_node_that_has_not_answered_yet_is_there() -> None:
+    silent = Watched("node-1", "starting", None)
+    scene = scene_of([silent, watched(1, peers=[])])
+    assert [(dot.name, dot.health) for dot in scene.dots] == [("node-1", "silent"), ("node-2", "up")]
+    assert [(dot.name, dot.state) for dot in scene_of([silent]).dots] == [("node-1", "starting")]
+    assert scene_of([]).phase == "starting"
+
+
+def test_a_crowd_is_cut() -> None:
+    crowd = [replace(member(f"peer-{number:04}"), step=number) for number in range(1000)]
+    scene = scene_of([watched(peers=crowd)])
+    assert len(scene.dots) == NODES_MAX
+    assert scene.left_out == 1001 - NODES_MAX
+    assert len(scene.links) == NODES_MAX - 1
+    assert scene.dots[1].key == "peer-0999"

@@ -1,0 +1,53 @@
+"""A testnet's page is about all of its nodes, which take turns to write."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossamer.cli.testnet.dashboard import NodesShown
+from gossamer.cli.testnet.folder import Plan
+from gossamer.node.daemon.control.socket import Sample
+from gossamer.node.params import Params
+from gossamer.training.spec.run_spec import RunSpec
+from tests.cli.fake_node import status_of
+from tests.cli.testnet.test_supervisor import Process
+
+
+class Writing(Process):
+    """Answers when it is asked for a text."""
+
+    async def ask(self, method: str, params: Params) -> dict[str, Any]:
+        assert isinstance(params, Sample)
+        return {"text": f"{self.name}():", "cpu_s": 0.5}
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> list[Writing]:
+    return [
+        Writing(tmp_path, f"node-{number}", port=1, part="1/1", spec_file=tmp_path, alone=False)
+        for number in (1, 2, 3)
+    ]
+
+
+async def test_nodes_take_turns_and_say_what_to_type_in_a_testnet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: list[Writing]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    plan = Plan(tmp_path / "mine", RunSpec(name="demo"), 3, 0, keep=False, kill_demo=False, fresh=False)
+    shown = NodesShown(nodes, plan)
+    nodes[0].says = status_of(0, problems=["nobody is up: gossamer peers"])
+    nodes[1].runs = False
+
+    seen = await shown.look()
+    assert [watched.name for watched in seen] == ["node-1", "node-2", "node-3"]
+    assert seen[0].status is not None
+    assert seen[0].status.problems[0].endswith("testnet status --dir mine")
+    written = [await shown.write(16) for _ in range(3)]
+    assert [(each.name, each.text, each.writers) for each in written if each] == [
+        ("node-1", "def node-1():", 2),
+        ("node-3", "def node-3():", 2),
+        ("node-1", "def node-1():", 2),
+    ]

@@ -1,0 +1,123 @@
+"""What a node says unasked: activity, summaries, and the warning about an old merge."""
+
+import json
+import os
+import pty
+import sys
+
+import pytest
+import structlog
+
+from gossamer.node.daemon.monitoring.activity import CLEAR_LINE, Activity, StatusLine
+from gossamer.node.daemon.monitoring.logs import set_up_logging
+from gossamer.node.daemon.monitoring.progress_log import Summary, progress_text
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.model.unmerged import far_behind
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.cli.fake_node import MERGE, status_of
+
+SPEC = parse_run_spec(
+    'name = "demo"\ntrain.steps = 1000\nschedule.preset = "every"\nexchange.every_steps = 10'
+)
+
+
+@pytest.fixture
+def summary_in(capsys):
+    before = structlog.get_config()
+
+    def make(log_format, **settings):
+        config = NodeConfig(log_format=log_format, **settings)
+        set_up_logging(config)
+        return Summary(SPEC, config, lambda text: f"{text} --home h")
+
+    yield make
+    structlog.configure(**before)
+
+
+def test_a_wait_is_reported_before_five_silent_seconds_and_less_often_once_it_is_long():
+    now, reports = [0.0], []
+    activity = Activity(lambda: now[0])
+    activity.set("loading the model")
+    while now[0] < 200:
+        now[0] += 0.5
+        activity.report_if_due(lambda text, seconds: reports.append(seconds))
+    assert reports == [*range(4, 120, 4), 146, 176]
+
+
+def test_nothing_is_reported_while_there_is_other_output_or_nothing_to_wait_for():
+    now, reports = [0.0], []
+    activity = Activity(lambda: now[0])
+    activity.set("fetching")
+    for now[0] in range(0, 30, 3):
+        activity.report_if_due(lambda *report: reports.append(report))
+        activity.note_output()
+    activity.set("finished", idle=True)
+    now[0] = 1000
+    activity.report_if_due(lambda *report: reports.append(report))
+    assert reports == []
+
+
+def test_the_status_line_fits_the_terminal_and_gives_way_to_other_output():
+    reader, writer = pty.openpty()
+    with open(writer, "w") as terminal, open(reader, "rb", buffering=0) as screen:
+        line = StatusLine(terminal)
+        line.draw("\x1b" + "x" * 200)
+        line.write("a prompt: ")
+        line.draw("not over the prompt")
+        line.write("end\n")
+        terminal.flush()
+        seen = b""
+        while not seen.endswith(b"\n"):
+            seen += os.read(screen.fileno(), 1000)
+    assert seen.decode() == f"{CLEAR_LINE}{'x' * 79}{CLEAR_LINE}a prompt: end\r\n"
+
+
+def test_steps_beyond_the_plan_are_counted_separately():
+    assert "step 100 of 100 (+4 while waiting" in progress_text(status_of(0, step=104))
+
+
+def test_the_summary_for_people(summary_in, capsys):
+    status = status_of(0, step=104, phase="finished", last_merge=MERGE, display_name="Ada")
+    summary_in("console").finished(status, before=3.5, after=2.25, linger=True)
+    rows = dict(line.split(maxsplit=1) for line in capsys.readouterr().err.splitlines())
+    assert "100 steps here, 1 merge" in rows["finished"]
+    assert rows["loss"].startswith("3.5000 before, 2.2500 after")
+    assert rows["members"] == "3: Ada (AAAAAAAA), BBBBBBBB, CCCCCCCC"
+    assert rows["export"] == "gossamer export --out demo.safetensors --home h"
+
+
+def test_the_summary_is_one_json_line_for_programs(summary_in, capsys):
+    summary_in("auto").finished(status_of(0, last_merge=MERGE), before=None, after=2.25, linger=False)
+    captured = capsys.readouterr()
+    line = json.loads(captured.err)
+    assert (line["event"], line["loss_before"], line["loss_after"]) == ("run finished", None, 2.25)
+    assert captured.out == ""
+
+
+def test_a_terminal_shows_the_summary_although_the_log_goes_to_a_file(
+    summary_in, capsys, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    summary_in("auto", log_file=tmp_path / "log").finished(status_of(0), before=1.0, after=0.5, linger=True)
+    assert capsys.readouterr().err.startswith("finished")
+    assert json.loads((tmp_path / "log").read_text())["event"] == "run finished"
+
+
+@pytest.mark.parametrize(("checkpoint", "kept"), [(50, "nothing is lost"), (44, "6 steps will be repeated")])
+def test_an_early_stop_says_how_to_go_on(summary_in, capsys, tmp_path, checkpoint, kept):
+    status = status_of(0, checkpoint_step=checkpoint, last_merge=None)
+    summary_in("console", data_path=tmp_path).stopped(status)
+    text = capsys.readouterr().err
+    assert "step 50 of 100" in text
+    assert kept in text
+    assert f"gossamer run --data {tmp_path}" in text
+    assert "--which live" in text
+
+
+@pytest.mark.parametrize(
+    ("step", "merged_at", "point", "missing"),
+    [(900, 420, 42, 480), (900, 870, 87, 30), (900, 890, 89, None), (17, 10, 1, 7), (1300, 1000, 100, None)],
+)
+def test_a_merge_is_far_behind_unless_it_is_recent_or_final(step, merged_at, point, missing):
+    behind = far_behind(SPEC, step=step, tokens=64 * step, tokens_merged=64 * merged_at, point=point)
+    assert behind == (missing and {"steps": missing, "of": step})

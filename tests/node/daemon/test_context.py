@@ -1,0 +1,89 @@
+"""What every daemon does with the world around it: signals, and what an earlier life has left."""
+
+import re
+import signal
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+
+from gossamer.common.errors import AddressError, SwarmKeyError
+from gossamer.node.daemon.context import _stored_spec, _swarm_key, open_surroundings
+from gossamer.node.daemon.lifecycle import obey_signals
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import SPEC_FILE, Home
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.libp2p.relay.client import circuit_address
+from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
+
+
+@pytest.mark.parametrize(
+    ("second", "after_s", "cancelled"),
+    [
+        (signal.SIGHUP, 2.0, False),
+        (signal.SIGTERM, 0.0, False),
+        (signal.SIGTERM, 2.0, True),
+        (signal.SIGINT, 2.0, True),
+    ],
+)
+async def test_only_a_person_in_a_hurry_ends_a_node_that_stops_already(
+    mock_clock: trio.testing.MockClock, second: signal.Signals, after_s: float, cancelled: bool
+) -> None:
+    """A closing session sends SIGTERM and SIGHUP at once, which ``gossamer run`` takes for another SIGTERM; GNU timeout
+    sends two SIGTERMs."""
+    before = signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
+    stops = []
+    try:
+        async with trio.open_nursery() as nursery:
+            ending = trio.CancelScope()
+            nursery.start_soon(obey_signals, lambda: stops.append("in order"), ending)
+            await trio.testing.wait_all_tasks_blocked()
+            for number in (signal.SIGTERM, second):
+                signal.raise_signal(number)
+                await trio.testing.wait_all_tasks_blocked(0.01)
+                mock_clock.jump(after_s)
+            nursery.cancel_scope.cancel()
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    assert stops == ["in order"] * (1 + cancelled)
+    assert ending.cancel_called is cancelled
+
+
+@pytest.mark.parametrize("damage", [None, slice(0), slice(40), slice(-1)])
+async def test_damaged_rules_of_a_run_are_asked_for_again(tmp_path: Path, damage: slice | None) -> None:
+    """A node that has lost them to its disk starts like one that never had them."""
+    spec = parse_run_spec('name = "stored"')
+    home, run, data = Home.at(tmp_path), run_id(spec), canonical_bytes(spec)
+    home.run_folder(run).mkdir(parents=True)
+    (home.run_folder(run) / SPEC_FILE).write_bytes(data if damage is None else data[damage])
+    assert await _stored_spec(home, run) == (spec if damage is None else None)
+
+
+@pytest.mark.parametrize("host", ["relay.example.org.", "relä.example.org"])
+async def test_a_relay_that_others_refuse_to_dial_is_refused_at_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, host: str
+) -> None:
+    """The node ended once it held a reservation there, when it next announced itself."""
+    monkeypatch.setattr("gossamer.node.daemon.context.open_libp2p", lambda *_, **__: pytest.fail("too late"))
+    home = Home.at(tmp_path)
+    home.create()
+    identity = Identity.create(home.identity_file)
+    address = circuit_address(f"/dns4/{host}/tcp/4001", identity.peer)
+    config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0", address))
+    spec = parse_run_spec('name = "relayed"')
+    with pytest.raises(AddressError, match=re.escape(address)):
+        async with open_surroundings(home, config, spec=spec, run=None, bootstrap=()):
+            pass
+
+
+def test_a_private_swarm_is_not_opened_by_the_loss_of_its_key(tmp_path: Path) -> None:
+    file = tmp_path / "swarm.key"
+    assert _swarm_key(file) is None
+    SwarmKey.generate().store(file)
+    assert _swarm_key(file) is not None
+    file.unlink()
+    with pytest.raises(SwarmKeyError, match="is gone") as refused:
+        _swarm_key(file)
+    assert str(tmp_path / "private") in refused.value.fix

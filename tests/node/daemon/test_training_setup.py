@@ -1,0 +1,186 @@
+"""What a node learns with, on real sockets: whoever begins a run names its model, and whoever joins needs only data."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import torch
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.node.daemon.context import open_surroundings
+from gossamer.node.daemon.training_setup import build_learner
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.model.base import files_ref, model_from_nothing, spec_based_on, start_ref
+from gossamer.node.model.files import pieces_of
+from gossamer.node.node import open_shards
+from gossamer.node.runtime import NodeOptions
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.devices.capabilities import Machine
+from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.serialization import export_safetensors
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+from tests.training.tiny_models import save_model
+
+TUNING = """
+name = "tuning"
+init = "shared"
+[model]
+kind = "huggingface"
+context = 16
+[model.lora]
+rank = 2
+[data]
+source = "text"
+held_out_bytes = 4096
+[train]
+batch = 2
+"""
+
+GPT = """
+name = "gpt"
+[model]
+layers = 1
+width = 16
+heads = 2
+context = 16
+"""
+
+
+@dataclass
+class Life:
+    """A node before it is one."""
+
+    home: Home
+    address: str
+    store: ShardStore
+    trainer: Trainer
+
+
+@contextlib.asynccontextmanager
+async def life(
+    folder: Path, spec: RunSpec, *, base: Path | None = None, bootstrap: Sequence[str] = ()
+) -> AsyncIterator[Life]:
+    home = Home.at(folder)
+    home.create()
+    if not home.identity_file.exists():
+        Identity.create(home.identity_file)
+    config = NodeConfig(
+        listen=("/ip4/127.0.0.1/tcp/0",),
+        upnp=False,
+        threads=1,
+        device="cpu",
+        base_path=base,
+        data_path=folder.parent / "data",
+    )
+    async with open_surroundings(home, config, spec=spec, run=None, bootstrap=bootstrap) as context:
+        shards = open_shards(
+            context.transport,
+            context.disk,
+            NodeOptions(agent="test", limits=context.limits, store_bytes_max=1 << 30),
+        )
+        await shards.store.load()
+        shards.serve()
+        learner = await build_learner(context, shards.store)
+        assert isinstance(learner, Trainer)
+        address = f"{context.transport.local.addresses[0]}/p2p/{context.identity.peer}"
+        yield Life(home, address, shards.store, learner)
+
+
+@pytest.fixture(autouse=True)
+def _data(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    for number in range(20):
+        lines = [f"file {number} line {line}: what a swarm learns is nobody's secret" for line in range(30)]
+        (tmp_path / "data" / f"{number}.txt").write_text("\n".join(lines))
+
+
+async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
+    model = tmp_path / "model"
+    save_model(model, "llama")
+    spec = await spec_based_on(parse_run_spec(TUNING), model)
+    async with (
+        life(tmp_path / "founder", spec, base=model) as founder,
+        life(tmp_path / "newcomer", spec, bootstrap=[founder.address]) as newcomer,
+    ):
+        files = files_ref(spec)
+        assert files is not None
+        pretrained = Pretrained.from_bytes(await newcomer.store.get(files))
+        pieces = [piece for file in pretrained.weights for piece in pieces_of(file)]
+        assert all(newcomer.store.holds(piece.ref) for piece in pieces)
+        assert torch.equal(newcomer.trainer.read(), founder.trainer.read())
+        assert newcomer.trainer.evaluate() == founder.trainer.evaluate()
+        assert newcomer.trainer.layout.total < spec.model.parameters
+    # The next life needs nobody.
+    async with life(tmp_path / "newcomer", spec) as again:
+        assert torch.equal(again.trainer.read(), founder.trainer.read())
+
+
+async def test_a_model_that_does_not_fit_is_not_fetched(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = tmp_path / "model"
+    save_model(model)
+    spec = await spec_based_on(parse_run_spec(TUNING), model)
+    async with life(tmp_path / "founder", spec, base=model) as founder:
+        small = Machine("cpu", memory=1000, fast_bf16=False)
+        monkeypatch.setattr("gossamer.node.model.execution_plan.look_at_machine", lambda _: small)
+        with trio.fail_after(30), pytest.raises(FitError, match="does not fit"):
+            async with life(tmp_path / "newcomer", spec, bootstrap=[founder.address]):
+                pass
+
+
+async def test_nobody_waits_for_the_data_who_stops_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = threading.Event()
+    monkeypatch.setattr("gossamer.node.daemon.training_setup.check_data", lambda *_: read.wait(60))
+    try:
+        with trio.fail_after(30), trio.move_on_after(0.5) as stopped:
+            async with life(tmp_path / "founder", parse_run_spec(GPT)):
+                pass
+    finally:
+        read.set()
+    assert stopped.cancelled_caught
+
+
+async def test_a_run_goes_on_from_exported_weights(tmp_path: Path) -> None:
+    spec = parse_run_spec(GPT)
+    model = model_from_nothing(spec)
+    weights = {name: parameter.detach() + 1 for name, parameter in model.named_parameters()}
+    file = tmp_path / "trained.safetensors"
+    file.write_bytes(export_safetensors(weights, spec, metadata={}))
+    going_on = await spec_based_on(spec, file)
+    assert going_on.init == "shared"
+    async with life(tmp_path / "founder", going_on, base=file) as founder:
+        views = founder.trainer.layout.views(founder.trainer.read())
+        assert all(torch.equal(views[name], tensor) for name, tensor in weights.items())
+        ref = start_ref(going_on, founder.trainer.layout.total)
+        assert ref is not None
+        assert founder.store.holds(ref)
+        async with life(tmp_path / "newcomer", going_on, bootstrap=[founder.address]) as newcomer:
+            assert torch.equal(newcomer.trainer.read(), founder.trainer.read())
+
+
+async def test_other_weights_than_the_runs_are_refused(tmp_path: Path) -> None:
+    spec = parse_run_spec(GPT)
+    model = model_from_nothing(spec)
+    files = []
+    for number in range(2):
+        weights = {name: parameter.detach() + number for name, parameter in model.named_parameters()}
+        files.append(tmp_path / f"{number}.safetensors")
+        files[number].write_bytes(export_safetensors(weights, spec, metadata={}))
+    going_on = await spec_based_on(spec, files[0])
+    with pytest.raises(GossamerError, match="another model than the run starts from") as refused:
+        async with life(tmp_path / "founder", going_on, base=files[1]):
+            pass
+    assert "leave base_path out" in refused.value.fix

@@ -1,0 +1,191 @@
+"""Homes: where the files are, that they are private, and that one home runs one daemon."""
+
+import errno
+import os
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.folder import (
+    SOCKET_PATH_BYTES_MAX,
+    AlreadyRunning,
+    DiskFull,
+    Home,
+    HomeError,
+    cure_for,
+)
+
+
+def test_one_folder_holds_everything_when_named(tmp_path: Path) -> None:
+    home = Home.locate(tmp_path / "flag", {"GOSSAMER_HOME": str(tmp_path / "environment")})
+    assert home.identity_file == tmp_path / "flag" / "identity.key"
+    assert home.config_file.parent == home.lock_file.parent == tmp_path / "flag"
+    assert Home.locate(None, {"GOSSAMER_HOME": str(tmp_path)}).config_file == tmp_path / "config.toml"
+
+
+def test_the_platform_decides_when_nothing_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    for name in ("CONFIG", "DATA", "STATE"):
+        monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name))
+    home = Home.locate(None, {})
+    assert home.config_file == tmp_path / "CONFIG" / "gossamer" / "config.toml"
+    assert home.identity_file == tmp_path / "DATA" / "gossamer" / "identity.key"
+    assert home.lock_file == tmp_path / "STATE" / "gossamer" / "node.lock"
+
+
+def test_the_node_of_a_login_is_found_from_cron(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """There, and after a logout, XDG_RUNTIME_DIR is not set; on macOS TMPDIR differs as well."""
+    monkeypatch.setenv("XDG_STATE_HOME", "/srv/state")
+    long = tmp_path / ("d" * 90)
+    found = []
+    for folder in ("login", "cron"):
+        monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / folder))
+        monkeypatch.setenv("TMPDIR", str(tmp_path / folder))
+        monkeypatch.setattr("tempfile.tempdir", None)
+        found.append((Home.locate(None, os.environ).control_socket, Home.at(long).control_socket))
+    assert found[0] == found[1]
+    assert found[0][0] == Path("/srv/state/gossamer/control.sock")
+
+
+def test_folders_are_private(tmp_path: Path) -> None:
+    home = Home.at(tmp_path / "home")
+    home.create()
+    for folder in (home.data_folder, home.runs_folder, home.logs_folder):
+        assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+
+
+def test_a_long_path_gets_a_short_socket_of_its_own(tmp_path: Path) -> None:
+    deep = Home.at(tmp_path / ("d" * 90)), Home.at(tmp_path / ("e" * 90))
+    sockets = [home.control_socket for home in deep]
+    assert all(len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX for path in sockets)
+    assert sockets[0] != sockets[1]
+
+
+def test_a_short_place_that_somebody_else_made_is_not_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = Home.at(tmp_path / ("d" * 90))
+    home.create()
+    socket = home.control_socket
+    uid = os.getuid()
+    monkeypatch.setattr(Home, "control_socket", socket)
+    monkeypatch.setattr(os, "getuid", lambda: uid + 1)
+    with pytest.raises(GossamerError, match="belongs to another user"):
+        home.create()
+    socket.parent.rmdir()
+
+
+def test_a_home_that_cannot_be_made_is_an_error_to_read(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("in the way")
+    with pytest.raises(GossamerError, match="cannot create") as caught:
+        Home.at(tmp_path / "file" / "home").create()
+    assert "--home" in caught.value.fix
+
+
+def test_a_second_daemon_is_refused_until_the_first_dies(tmp_path: Path) -> None:
+    home = Home.at(tmp_path)
+    program = (
+        "import sys; from pathlib import Path; from gossamer.node.home.folder import Home\n"
+        f"with Home.at(Path({str(tmp_path)!r})).lock():\n    print('held', flush=True); sys.stdin.read()"
+    )
+    holder = subprocess.Popen(
+        [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
+    with holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline() == "held\n"
+        with pytest.raises(AlreadyRunning, match=f"process {holder.pid}"), home.lock():
+            pass
+        assert home.holder() == str(holder.pid)
+        holder.kill()
+        holder.wait()
+        assert home.holder() is None
+        with home.lock():
+            assert home.lock_file.read_text() == f"{os.getpid()}\n"
+
+
+@pytest.mark.parametrize(
+    ("number", "error_type", "cure"),
+    [
+        (errno.ENOSPC, DiskFull, "df -h"),
+        (errno.EROFS, HomeError, "findmnt"),
+        (errno.EACCES, HomeError, "chown"),
+    ],
+)
+def test_a_home_that_takes_no_lock_says_what_to_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, error_type: type[HomeError], cure: str
+) -> None:
+    home = Home.at(tmp_path / "a home")
+    home.create()
+
+    def refuse(*_: object) -> None:
+        raise OSError(number, os.strerror(number), str(home.lock_file))
+
+    monkeypatch.setattr(os, "pwrite", refuse)
+    with pytest.raises(error_type, match=r"cannot use .*node\.lock") as caught, home.lock():
+        pass
+    assert cure in caught.value.fix
+    assert f"'{home.data_folder}'" in caught.value.fix
+
+
+def test_a_disk_that_fills_up_while_a_node_starts_is_told_of_and_a_refused_socket_is_not_taken_for_it(
+    tmp_path: Path,
+) -> None:
+    home = Home.at(tmp_path)
+    full, refused = OSError(errno.ENOSPC, "No space left on device"), PermissionError(errno.EACCES, "refused")
+    with pytest.raises(DiskFull, match=str(tmp_path)), home.explaining():
+        raise ExceptionGroup("tasks", [ExceptionGroup("tasks", [full])])
+    with pytest.raises(PermissionError), home.explaining():
+        raise refused
+    with pytest.raises(ExceptionGroup) as caught, home.explaining():
+        raise ExceptionGroup("tasks", [full, refused])
+    assert caught.group_contains(DiskFull)
+    assert caught.group_contains(PermissionError)
+
+
+def test_only_what_is_in_the_home_is_to_be_made_ones_own(tmp_path: Path) -> None:
+    home = Home.at(tmp_path / "home")
+    for path, cure in [
+        (home.runs_folder / "current", f"chown -R {os.getuid()} {home.data_folder}"),
+        ("/data", "ls -ld"),
+    ]:
+        with pytest.raises(HomeError) as caught, home.explaining():
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        assert cure in caught.value.fix
+
+
+def test_a_home_of_somebody_else_stays_theirs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may be that of a service, which would fail from then on."""
+    refused = PermissionError(errno.EACCES, "Permission denied")
+    monkeypatch.setattr("gossamer.common.private_file._owner_of", lambda path: 1234)
+    assert "user 1234" in cure_for(refused, tmp_path)
+    assert "chown" not in cure_for(refused, tmp_path)
+    monkeypatch.setattr("gossamer.common.private_file._owner_of", lambda path: 0)
+    assert f"sudo chown -R {os.getuid()} {tmp_path}" in cure_for(refused, tmp_path)
+
+
+def test_a_home_that_this_user_may_not_even_look_at_stays_as_it_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That of a service of the machine: /var/lib/private is closed to all but root."""
+    refused = PermissionError(errno.EACCES, "Permission denied")
+
+    def stat(path: Path, **_: object) -> os.stat_result:
+        if path == tmp_path / "private" / "home":
+            raise refused
+        return os.stat(tmp_path)
+
+    monkeypatch.setattr(Path, "stat", stat)
+    assert "type the same as root" in cure_for(refused, tmp_path / "private" / "home")
+
+
+def test_the_last_run_is_remembered(tmp_path: Path) -> None:
+    home = Home.at(tmp_path)
+    assert home.remembered_run() is None
+    home.remember_run(bytes(range(32)))
+    assert home.remembered_run() == bytes(range(32))
+    (home.runs_folder / "current").write_text("torn")
+    assert home.remembered_run() is None

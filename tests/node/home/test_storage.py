@@ -1,0 +1,329 @@
+"""The local disk, checkpoints on it, and what a node remembers of its lives."""
+
+import errno
+import fcntl
+import os
+import random
+from collections.abc import Callable, Iterator
+from itertools import cycle
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import AsyncMock
+
+import pytest
+import torch
+import trio
+from trio.testing import MockClock
+
+from gossamer.netsim.world.disk import SimDisk
+from gossamer.node.checkpoints import FOLDER, Checkpoints
+from gossamer.node.compute import ThreadCompute
+from gossamer.node.costs import Costs
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.persistent_state import PATH, NodeState, begin_life, save_state
+from gossamer.node.weights.checkpointer import Checkpointer
+from gossamer.node.weights.live import LiveWeights
+from gossamer.training.inner.learner import Learner
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> LocalDisk:
+    return LocalDisk(tmp_path / "home")
+
+
+async def test_a_write_replaces_the_whole_file_and_leaves_no_temporary(
+    disk: LocalDisk, tmp_path: Path
+) -> None:
+    await disk.write_atomic("shards/a", b"old")
+    await disk.write_atomic("shards/a", memoryview(b"newer"), sync=False)
+    assert await disk.read("shards/a") == b"newer"
+    assert await disk.list("shards") == [("shards/a", 5)]
+    assert os.listdir(tmp_path / "home" / "shards") == ["a"]
+
+
+async def test_leftovers_of_an_interrupted_write_are_swept(disk: LocalDisk, tmp_path: Path) -> None:
+    await disk.write_atomic("shards/a", b"whole")
+    (tmp_path / "home" / "shards" / "b.part").write_bytes(b"half")
+    assert await disk.list("shards") == [("shards/a", 5)]
+    assert not (tmp_path / "home" / "shards" / "b.part").exists()
+
+
+async def test_a_part_is_read_from_where_it_is_asked_for(disk: LocalDisk) -> None:
+    await disk.write_atomic("shards/a", b"0123456789")
+    assert await disk.read_part("shards/a", 3, 4) == b"3456"
+    assert await disk.read_part("shards/a", 8, 4) == b"89"
+
+
+async def test_missing_things(disk: LocalDisk) -> None:
+    for read in (disk.read("nothing"), disk.read_part("nothing", 0, 1)):
+        with pytest.raises(FileNotFoundError):
+            await read
+    await disk.delete("nothing")
+    assert await disk.list("nothing") == []
+    assert await disk.free_bytes() > 0
+
+
+@pytest.mark.parametrize("path", ["../outside", "/etc/passwd", "a/../../b", ""])
+async def test_paths_stay_inside(disk: LocalDisk, path: str) -> None:
+    with pytest.raises(ValueError, match="not a path inside"):
+        await disk.write_atomic(path, b"x")
+
+
+async def test_a_failed_write_keeps_the_old_bytes(disk: LocalDisk, tmp_path: Path) -> None:
+    await disk.write_atomic("kept", b"old")
+    (tmp_path / "home" / "kept.part").mkdir()  # the temporary cannot be created
+    with pytest.raises(OSError):
+        await disk.write_atomic("kept", b"new")
+    assert await disk.read("kept") == b"old"
+
+
+@pytest.mark.parametrize("past_the_cache", ["allowed", "refused"])
+async def test_large_parts_of_any_length_make_one_file(
+    disk: LocalDisk, past_the_cache: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(descriptor: int, command: int, flags: int = 0) -> None:
+        if flags:
+            raise OSError(errno.EINVAL, "Invalid argument")
+
+    if past_the_cache == "refused":
+        monkeypatch.setattr(fcntl, "fcntl", refuse)
+    parts = [random.Random(size).randbytes(size) for size in (1 << 20, 77, (5 << 20) + 1, 1 << 20, 5)]
+    await disk.write_parts("large", AsyncMock(side_effect=[*parts, b""]), lambda: "named")
+    assert await disk.read("large/named") == b"".join(parts)
+
+
+async def test_a_file_whose_parts_do_not_all_come_leaves_nothing(disk: LocalDisk, tmp_path: Path) -> None:
+    with pytest.raises(MemoryError):
+        await disk.write_parts("large", AsyncMock(side_effect=[b"first", MemoryError]), lambda: "named")
+    assert os.listdir(tmp_path / "home" / "large") == []
+
+
+async def test_a_checkpoint_that_is_begun_is_ended_though_time_is_up(disk: LocalDisk) -> None:
+    def parts() -> Iterator[bytes]:
+        yield b"begun"
+        patience.cancel()
+        yield b" and ended"
+
+    with trio.CancelScope() as patience:
+        await Checkpoints(disk).save(10, parts())
+    assert (await Checkpoints(disk).load()).state == b"begun and ended"
+
+
+async def test_two_generations_are_kept(disk: LocalDisk) -> None:
+    checkpoints = Checkpoints(disk)
+    for step in (10, 20, 30):
+        await checkpoints.save(step, f"state at {step}".encode())
+    assert checkpoints.step == 30
+    found = await Checkpoints(disk).load()
+    assert found is not None
+    assert (found.step, found.state) == (30, b"state at 30")
+    assert len(await disk.list(FOLDER)) == 2
+
+
+@pytest.mark.parametrize(
+    "states", [(b"before the merge", b"after the merge"), (b"after the merge", b"before the merge")]
+)
+async def test_of_two_generations_at_one_step_the_later_counts(
+    disk: LocalDisk, states: tuple[bytes, bytes]
+) -> None:
+    for state in states:
+        await Checkpoints(disk).save(10, state)
+    found = await Checkpoints(disk).load()
+    assert found is not None
+    assert found.state == states[1]
+
+
+class SlowFirstDisk(LocalDisk):
+    """The first write takes its time."""
+
+    writes = 0
+
+    async def write_parts(self, *arguments: Any) -> None:
+        self.writes += 1
+        await trio.sleep(0.2 if self.writes == 1 else 0)
+        await super().write_parts(*arguments)
+
+
+class MergingLearner:
+    """A learner at one step whose state is another one every time it is saved, as a merge makes it."""
+
+    step = 10
+    device = torch.device("cpu")
+
+    def __init__(self, states: tuple[bytes, bytes]) -> None:
+        self._states = cycle(states)
+
+    def snapshot(self) -> list[bytes]:
+        return [next(self._states)]
+
+
+@pytest.mark.parametrize("states", [(b"earlier", b"later"), (b"later", b"earlier")])
+async def test_of_two_checkpoints_asked_for_at_once_the_later_counts(
+    tmp_path: Path, states: tuple[bytes, bytes]
+) -> None:
+    disk = SlowFirstDisk(tmp_path / "home")
+    learner = cast(Learner, MergingLearner(states))
+    told: list[bytes] = []
+
+    async def taken(head: bytes) -> None:
+        told.append(head)
+
+    checkpointer = Checkpointer(
+        Checkpoints(disk),
+        live=LiveWeights(learner, ThreadCompute(), Costs()),
+        based_on=lambda: b"merge",
+        taken=taken,
+        make_room=AsyncMock(return_value=False),
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(checkpointer.take)
+        await trio.sleep(0.05)
+        nursery.start_soon(checkpointer.take)
+    assert checkpointer.problem == ""
+    assert told == [b"merge", b"merge"]
+    await checkpointer.take_unless_recent()
+    assert len(told) == 2
+    found = await Checkpoints(disk).load()
+    assert found is not None
+    assert found.state == states[1]
+
+
+async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: MockClock) -> None:
+    taken_s: list[float] = []
+
+    async def save(*_: object) -> None:
+        await trio.sleep(1.0)
+
+    async def taken(_: bytes) -> None:
+        taken_s.append(trio.current_time())
+
+    async def done(work: Callable[[], object], **_: object) -> object:
+        return work()
+
+    live = SimpleNamespace(
+        trainer=SimpleNamespace(step=1, snapshot=lambda: [b"state"]), between_steps=done, beside=done
+    )
+    checkpointer = Checkpointer(
+        cast(Checkpoints, SimpleNamespace(save=save)),
+        live=cast(LiveWeights, live),
+        based_on=lambda: b"merge",
+        taken=taken,
+        make_room=AsyncMock(return_value=False),
+    )
+    began_s = trio.current_time()
+    for _ in range(20):  # Merges.
+        await checkpointer.take_unless_recent()
+        await trio.sleep(5.0)
+    assert [round(at_s - began_s) for at_s in taken_s] == [1, 52]
+
+
+@pytest.mark.parametrize(("device", "expected"), [("cuda", "side"), ("mps", "train")])
+async def test_one_thread_alone_uses_an_apple_gpu(device: str, expected: str) -> None:
+    compute = AsyncMock()
+    learner = cast(Learner, SimpleNamespace(device=torch.device(device)))
+    await LiveWeights(learner, compute, Costs()).beside(lambda: None)
+    assert compute.run.call_args.kwargs["lane"] == expected
+
+
+async def test_on_a_full_disk_a_checkpoint_takes_the_place_of_what_nobody_needs(tmp_path: Path) -> None:
+    checkpoints = Checkpoints(LocalDisk(tmp_path / "home"))
+    save, in_the_way = checkpoints.save, [True, True]  # Whether it may be deleted.
+
+    async def save_if_there_is_room(*state: Any) -> None:
+        if in_the_way:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        await save(*state)
+
+    async def make_room() -> bool:
+        return in_the_way.pop()
+
+    checkpoints.save = save_if_there_is_room  # type: ignore[assignment]
+    learner = cast(Learner, MergingLearner((b"state", b"state")))
+    checkpointer = Checkpointer(
+        checkpoints,
+        live=LiveWeights(learner, ThreadCompute(), Costs()),
+        based_on=lambda: b"merge",
+        taken=AsyncMock(),
+        make_room=make_room,
+    )
+    await checkpointer.take()
+    assert checkpointer.problem == ""
+    in_the_way.append(False)
+    await checkpointer.take()
+    assert "No space left" in checkpointer.problem
+
+
+@pytest.mark.parametrize(("values", "expected_s"), [(1 << 30, [10, 30, 50]), (1000, [10, 20, 30, 40, 50])])
+async def test_checkpoints_of_large_models_wait_for_a_merge_but_not_for_ever(
+    values: int, expected_s: list[int], autojump_clock: MockClock
+) -> None:
+    taken_s: list[int] = []
+
+    async def save(*_: object) -> None:
+        taken_s.append(round(trio.current_time() - began_s))
+
+    async def done(work: Callable[[], object], **_: object) -> object:
+        return work()
+
+    trainer = SimpleNamespace(step=1, snapshot=lambda: [b"state"], layout=SimpleNamespace(total=values))
+    checkpointer = Checkpointer(
+        cast(Checkpoints, SimpleNamespace(save=save, step=0)),
+        live=cast(LiveWeights, SimpleNamespace(trainer=trainer, between_steps=done, beside=done)),
+        based_on=lambda: b"merge",
+        taken=AsyncMock(),
+        make_room=AsyncMock(return_value=False),
+    )
+    began_s = trio.current_time()
+    with trio.move_on_after(55):
+        await checkpointer.run()
+    assert taken_s == expected_s
+
+
+async def test_a_damaged_newest_generation_falls_back_one(disk: LocalDisk, tmp_path: Path) -> None:
+    checkpoints = Checkpoints(disk)
+    await checkpoints.save(10, b"good")
+    await checkpoints.save(20, b"to be damaged")
+    newest = max((tmp_path / "home" / FOLDER).iterdir())
+    newest.write_bytes(b"to be damaGed")
+    found = await Checkpoints(disk).load()
+    assert found is not None
+    assert (found.step, found.state) == (10, b"good")
+
+
+async def test_a_half_written_generation_never_counts(disk: LocalDisk, tmp_path: Path) -> None:
+    await Checkpoints(disk).save(10, b"good")
+    (tmp_path / "home" / FOLDER / "000000000002-20-abc.safetensors.part").write_bytes(b"torn")
+    (tmp_path / "home" / FOLDER / "notes.txt").write_text("mine")
+    found = await Checkpoints(disk).load()
+    assert found is not None
+    assert found.step == 10
+
+
+async def test_no_generation_at_all(disk: LocalDisk) -> None:
+    assert await Checkpoints(disk).load() is None
+
+
+async def test_every_life_has_a_higher_incarnation(disk: LocalDisk) -> None:
+    first = await begin_life(disk, wall_time_s=1_700_000_000.5)
+    await save_state(disk, NodeState(incarnation=first.incarnation, tokens_at_anchor=77))
+    second = await begin_life(disk, wall_time_s=0.0)
+    assert second == NodeState(incarnation=first.incarnation + 1, tokens_at_anchor=77)
+
+
+async def test_a_damaged_state_does_not_go_back_in_time(disk: LocalDisk) -> None:
+    earlier = await begin_life(disk, wall_time_s=1_700_000_000.0)
+    await disk.write_atomic(PATH, b'{"incarnation": "many"}')
+    later = await begin_life(disk, wall_time_s=1_700_000_100.0)
+    assert later.incarnation > earlier.incarnation
+
+
+async def test_whatever_bit_of_the_state_rots_it_is_found() -> None:
+    disk = SimDisk()
+    await save_state(disk, NodeState(incarnation=41, tokens_at_anchor=77))
+    whole = await disk.read(PATH)
+    for bit in range(8 * len(whole)):
+        rotten = bytearray(whole)
+        rotten[bit // 8] ^= 1 << bit % 8
+        await disk.write_atomic(PATH, bytes(rotten), sync=False)
+        assert await begin_life(disk, wall_time_s=1000.0) == NodeState(incarnation=1001), bytes(rotten)

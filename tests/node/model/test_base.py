@@ -1,0 +1,221 @@
+"""What a one-byte run starts from: named by whoever has it, obtained by those who have not, over the simulated network.
+
+Goal: whatever the place, the bytes are those that the spec names, and a newcomer with an invite alone can go on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import random
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+import pytest
+import torch
+
+from gossamer.common.errors import GossamerError
+from gossamer.common.limits import Limits
+from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.reputation import PeerLedger
+from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.node.contact import bootstrap_records
+from gossamer.node.model.base import files_ref, spec_based_on, weights_ref
+from gossamer.node.model.base_source import BaseSource
+from gossamer.node.model.providers import Holders
+from gossamer.p2p.transport import Transport
+from gossamer.training.models import huggingface
+from gossamer.training.models.base_weights import BaseError
+from gossamer.training.models.gpt import GPT
+from gossamer.training.models.pretrained import Pretrained, PretrainedError
+from gossamer.training.serialization import export_safetensors
+from gossamer.training.spec.models import GptSpec
+from gossamer.training.spec.run_spec import RunSpec, check_startable, parse_run_spec, run_id
+from tests.bare import returning
+from tests.gossip.world import IDENTITIES, RUN, MemoryDisk
+from tests.training.tiny_models import POSITIONS, TUNED, edit_json, save_model, spec_of
+
+LIMITS = Limits()
+OURS, THEIRS = (identity.peer for identity in IDENTITIES[:2])
+
+GPT_SPEC = """
+name = "on-given-weights"
+init = "shared"
+[model]
+layers = 1
+width = 16
+heads = 2
+context = 16
+[one_byte]
+"""
+
+
+class Holder:
+    """A node's store, and where it looks."""
+
+    def __init__(self, transport: Transport, path: Path | None, bootstrap: tuple[str, ...] = ()) -> None:
+        self.store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+        self.transport = transport
+        self.bootstrap = bootstrap
+        self.path = path
+
+    def source(self) -> BaseSource:
+        """Where it looks."""
+        holders = Holders(
+            transport=self.transport,
+            told=bootstrap_records(self.bootstrap, LIMITS),
+            run=RUN,
+            agent="test",
+            limits=LIMITS,
+        )
+        return BaseSource(path=self.path, store=self.store, holders=holders)
+
+    async def obtain(self, spec: RunSpec) -> tuple[Pretrained, dict[str, torch.Tensor]]:
+        """As the daemon does."""
+        source = self.source()
+        files, weights = files_ref(spec), weights_ref(spec)
+        assert files is not None
+        assert weights is not None
+        pretrained = await source.pretrained(files, spec)
+        return pretrained, await source.weights(weights, pretrained.shapes(), pretrained)
+
+
+@contextlib.asynccontextmanager
+async def two_hosts() -> AsyncIterator[tuple[Transport, Transport]]:
+    link = LinkModel(latency_s=0.02, bytes_per_s=20e6)
+    async with (
+        open_sim_network(random.Random(1), link=link, limits=LIMITS) as network,
+        network.open_host(OURS) as ours,
+        network.open_host(THEIRS) as theirs,
+    ):
+        yield ours, theirs
+
+
+async def test_a_newcomer_needs_no_directory(tmp_path: Path, autojump_clock: object) -> None:
+    save_model(tmp_path)
+    spec = await spec_based_on(spec_of(), tmp_path)
+    check_startable(spec)
+    async with two_hosts() as (ours, theirs):
+        founder = Holder(theirs, tmp_path)
+        _, held = await founder.obtain(spec)
+        ShardServer(transport=theirs, store=founder.store, ledger=PeerLedger()).serve()
+        address = f"{theirs.local.addresses[0]}/p2p/{THEIRS}"
+        newcomer = Holder(ours, None, (address,))
+        pretrained, weights = await newcomer.obtain(spec)
+        assert pretrained == Pretrained.read(tmp_path)
+        assert weights.keys() == held.keys()
+        assert all(torch.equal(tensor, held[name]) for name, tensor in weights.items())
+        # What was fetched once is there after a restart.
+        again = Holder(ours, None)
+        again.store = newcomer.store
+        assert (await again.obtain(spec))[0] == pretrained
+
+
+@pytest.mark.parametrize("missing", ["model.safetensors", "tokenizer.json"])
+async def test_a_part_of_the_model_in_the_hubs_cache_is_in_nobodys_way(
+    tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch, missing: str
+) -> None:
+    save_model(tmp_path / "whole")
+    spec = await spec_based_on(parse_run_spec(TUNED), tmp_path / "whole")
+    files = files_ref(spec)
+    assert files is not None
+    shutil.copytree(tmp_path / "whole", tmp_path / "cache")
+    (tmp_path / "cache" / missing).unlink()
+    monkeypatch.setattr("gossamer.node.model.base_source._downloaded", returning(tmp_path / "cache"))
+    async with two_hosts() as (ours, theirs):
+        founder = Holder(theirs, tmp_path / "whole")
+        await founder.source().pretrained(files, spec)
+        ShardServer(transport=theirs, store=founder.store, ledger=PeerLedger()).serve()
+        newcomer = Holder(ours, None, (f"{theirs.local.addresses[0]}/p2p/{THEIRS}",))
+        assert (await newcomer.source().pretrained(files, spec)).weights
+
+
+async def test_another_model_of_ones_own_is_told_apart(tmp_path: Path, autojump_clock: object) -> None:
+    ours, other, words = (tmp_path / name for name in ("ours", "other", "words"))
+    save_model(ours)
+    save_model(other, seed=1)
+    save_model(words)
+    edit_json(words / "tokenizer.json", version="1.0", padding=None, added_tokens=[])
+    spec = await spec_based_on(spec_of(), ours)
+    assert run_id(spec) == run_id(await spec_based_on(spec_of(), ours))
+    async with two_hosts() as (host, _):
+        for directory in (other, words):
+            assert run_id(spec) != run_id(await spec_based_on(spec_of(), directory))
+            with pytest.raises(BaseError, match="another model"):
+                await Holder(host, directory).obtain(spec)
+
+
+async def test_weights_of_ones_own_may_be_a_file(tmp_path: Path, autojump_clock: object) -> None:
+    """Such as ``gossamer export`` wrote: config and tokenizer are fetched, or were."""
+    save_model(tmp_path)
+    spec = await spec_based_on(spec_of(), tmp_path)
+    pretrained = Pretrained.read(tmp_path)
+    file = tmp_path / "exported.safetensors"
+    file.write_bytes(export_safetensors(pretrained.read_weights(tmp_path), spec, metadata={}))
+    async with two_hosts() as (host, _):
+        holder = Holder(host, file)
+        await holder.store.put(pretrained.to_bytes())
+        assert (await holder.obtain(spec))[0] == pretrained
+
+
+async def test_a_run_that_an_earlier_version_began_goes_on(tmp_path: Path, autojump_clock: object) -> None:
+    """It named config and tokenizer alone, and another id came of that."""
+    save_model(tmp_path)
+    spec = await spec_based_on(spec_of(), tmp_path)
+    (tmp_path / "generation_config.json").unlink()
+    (tmp_path / "tokenizer_config.json").unlink()
+    earlier = await spec_based_on(spec_of(), tmp_path)
+    save_model(tmp_path)
+    assert run_id(earlier) != run_id(spec)
+    assert await spec_based_on(spec_of(), tmp_path, begun=lambda run: run == run_id(earlier)) == earlier
+    async with two_hosts() as (host, _):
+        pretrained, _ = await Holder(host, tmp_path).obtain(earlier)
+    assert not pretrained.beside
+
+
+async def test_a_spec_is_based_on_a_file_of_weights(tmp_path: Path) -> None:
+    spec = parse_run_spec(GPT_SPEC)
+    assert isinstance(spec.model, GptSpec)
+    model = GPT(spec.model, torch.Generator().manual_seed(3))
+    weights = {name: parameter.detach() for name, parameter in model.named_parameters()}
+    file = tmp_path / "base.safetensors"
+    file.write_bytes(export_safetensors(weights, spec, metadata={}))
+    ref = weights_ref(await spec_based_on(spec, file))
+    assert ref is not None
+    assert ref.size == 4 * spec.model.parameters
+
+
+async def test_what_is_no_base_is_refused(tmp_path: Path) -> None:
+    save_model(tmp_path)
+    cases: list[tuple[RunSpec, Path, type[GossamerError], str]] = [
+        (parse_run_spec('name = "gossip"'), tmp_path, BaseError, "cannot read"),
+        (parse_run_spec(GPT_SPEC), tmp_path, BaseError, "cannot read"),
+        (parse_run_spec(GPT_SPEC), tmp_path / "model.safetensors", BaseError, "base"),
+        (spec_of(), tmp_path / "model.safetensors", PretrainedError, "not a directory"),
+    ]
+    for spec, path, error, said in cases:
+        with pytest.raises(error, match=said) as caught:
+            await spec_based_on(spec, path)
+        assert caught.value.why
+        assert caught.value.fix
+
+
+async def test_a_context_that_the_model_has_not_is_refused_at_once(tmp_path: Path) -> None:
+    save_model(tmp_path)
+    spec = spec_of()
+    longer = msgspec.structs.replace(spec, model=msgspec.structs.replace(spec.model, context=POSITIONS + 1))
+    with pytest.raises(PretrainedError, match="at once"):
+        await spec_based_on(longer, tmp_path)
+
+
+async def test_a_model_that_is_too_large_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    save_model(tmp_path)
+    look = huggingface.look
+    monkeypatch.setattr(
+        huggingface, "look", lambda *args: dataclasses.replace(look(*args), parameters=(1 << 28) + 1)
+    )
+    with pytest.raises(PretrainedError, match="268,435,457 parameters"):
+        await spec_based_on(spec_of(), tmp_path)

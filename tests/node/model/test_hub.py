@@ -1,0 +1,184 @@
+"""The Hugging Face hub as a node sees it: a model by its name, or one clear line that says why not.
+
+Goal: whatever a hub does, the answer comes soon, names the cause, and nothing large is downloaded for a model that
+cannot be used.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.model import hub
+from gossamer.node.model.base import spec_based_on
+from gossamer.training.models import huggingface, lora
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, check_startable, parse_run_spec, run_id
+from tests.node.model.hub_mock import COMMIT, NAME, HubMock, open_hub
+from tests.training.tiny_models import edit_json, save_model
+
+SPEC = f"""
+name = "from-the-hub"
+init = "shared"
+[model]
+kind = "huggingface"
+name = "{NAME}"
+context = 16
+[data]
+source = "text"
+"""
+
+
+def spec_of(more: str = "") -> RunSpec:
+    return parse_run_spec(SPEC.replace("context", f"{more}\ncontext"))
+
+
+@pytest.fixture
+def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubMock]:
+    save_model(tmp_path / "model")
+    (tmp_path / "model" / "pytorch_model.bin").write_bytes(b"not for us")
+    with open_hub(tmp_path / "model", tmp_path / "cache", monkeypatch) as mock:
+        yield mock
+
+
+async def test_a_name_is_enough(served: HubMock) -> None:
+    spec = await spec_based_on(spec_of(), None)
+    check_startable(spec)
+    assert isinstance(spec.model, HuggingFaceSpec)
+    assert spec.model.revision == COMMIT
+    asked = "\n".join(served.asked)
+    assert asked.index("config.json") < asked.index("tokenizer.json") < asked.index("model.safetensors")
+    assert "pytorch_model.bin" not in asked
+    # The same files in a directory make the same model.
+    same = await spec_based_on(spec_of(f'revision = "{COMMIT}"'), served.folder)
+    assert run_id(same) == run_id(spec)
+    # And once they are here, no hub is needed.
+    served.status = 503
+    assert await spec_based_on(spec_of(), None) == spec
+
+
+async def test_a_checkpoint_in_parts_comes_as_its_index_says(served: HubMock) -> None:
+    for file in served.folder.iterdir():
+        file.unlink()
+    save_model(served.folder, "llama", max_shard_size="20KB")
+    parts = sorted(file.name for file in served.folder.glob("model-*.safetensors"))
+    assert len(parts) > 1
+    await spec_based_on(spec_of(), None)
+    assert all(f"GET /{NAME}/resolve/{COMMIT}/{part}" in served.asked for part in parts)
+
+
+@pytest.mark.parametrize(
+    ("status", "what", "fix"),
+    [
+        (401, "no model somebody/tiny", "hf auth login"),
+        (403, "does not give somebody/tiny to you", "accept them at https://huggingface.co/somebody/tiny"),
+        (404, "somebody/tiny", "check the name"),
+        (503, "does not answer", "--base DIRECTORY"),
+    ],
+)
+async def test_a_refusal_names_its_cause(served: HubMock, status: int, what: str, fix: str) -> None:
+    served.status = status
+    with pytest.raises(hub.HubError, match=what) as refused:
+        await spec_based_on(spec_of(), None)
+    assert refused.value.why
+    assert fix in refused.value.fix
+
+
+async def test_a_token_that_has_expired_is_no_wrong_name(served: HubMock) -> None:
+    served.status, served.reason = 401, "Invalid credentials in Authorization header"
+    with pytest.raises(hub.HubError, match="refuses your token") as refused:
+        await spec_based_on(spec_of(), None)
+    assert "unset HF_TOKEN" in refused.value.fix
+
+
+async def test_a_revision_or_a_file_that_is_not_there(served: HubMock) -> None:
+    served.missing = {"tokenizer.json"}
+    with pytest.raises(hub.HubError, match="a file of somebody/tiny is missing") as refused:
+        await spec_based_on(spec_of(), None)
+    assert "choose another revision" in refused.value.fix
+    served.status, served.code = 404, "RevisionNotFound"
+    with pytest.raises(hub.HubError, match="somebody/tiny has no such revision") as refused:
+        await spec_based_on(spec_of(), None)
+    assert "https://huggingface.co/somebody/tiny/commits/main" in refused.value.fix
+
+
+async def test_without_the_libraries_it_says_how_to_get_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    for missing, use in [
+        ("huggingface_hub", hub._library),
+        ("transformers", huggingface.libraries),
+        ("peft", lora._library),
+    ]:
+        monkeypatch.setitem(sys.modules, missing, None)
+        with pytest.raises(GossamerError, match="not installed") as refused:
+            use()
+        assert re.match(rf"pip install .*{missing}", refused.value.fix)
+    monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
+    with pytest.raises(GossamerError, match="held in 4 bits") as refused:
+        huggingface.four_bits(torch.bfloat16)
+    assert refused.value.fix == "pip install bitsandbytes"
+
+
+async def test_a_hub_that_says_nothing_is_waited_for_a_moment(served: HubMock) -> None:
+    served.silent = True
+    with trio.fail_after(10), pytest.raises(hub.HubSilent, match="does not answer"):
+        await spec_based_on(spec_of(), None)
+
+
+async def test_a_download_that_breaks_off_is_one_clear_error(
+    served: HubMock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("huggingface_hub.file_download.time.sleep", lambda _: None)
+    served.bytes_left = 1000
+    with pytest.raises(hub.HubSilent, match="does not answer"):
+        await spec_based_on(spec_of(), None)
+
+
+async def test_whoever_wants_no_hub_is_told_so(served: HubMock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    with pytest.raises(hub.HubSilent, match="not on this machine") as refused:
+        await spec_based_on(spec_of(), None)
+    assert "HF_HUB_OFFLINE" in refused.value.why
+    assert not served.asked
+
+
+@pytest.mark.parametrize(
+    ("changes", "what"),
+    [
+        ({"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "code of its own"),
+        ({"quantization_config": {"bits": 4}}, "quantised"),
+        ({"architectures": ["GPT2ForSequenceClassification"]}, "no causal language model"),
+        ({"n_positions": 8}, "8 tokens at once"),
+        ({"n_embd": 32768, "vocab_size": 50000}, "too large"),
+    ],
+)
+async def test_what_cannot_be_learned_is_refused_before_its_weights_come(
+    served: HubMock, changes: dict[str, object], what: str
+) -> None:
+    edit_json(served.folder / "config.json", **changes)
+    with pytest.raises(GossamerError, match=what) as refused:
+        await spec_based_on(spec_of(), None)
+    assert refused.value.fix
+    assert not any("safetensors" in asked for asked in served.asked)
+
+
+async def test_a_model_without_safetensors_is_refused(served: HubMock) -> None:
+    (served.folder / "model.safetensors").unlink()
+    with pytest.raises(GossamerError, match="no weights in safetensors"):
+        await spec_based_on(spec_of(), None)
+
+
+async def test_parts_of_files_are_read(served: HubMock) -> None:
+    data, came = (served.folder / "model.safetensors").read_bytes(), []
+    part = await hub.read_part(NAME, COMMIT, "model.safetensors", 1000, 5000, came.append)
+    assert part == data[1000:6000]
+    assert sum(came) == 5000
+    served.bytes_left = 100
+    with pytest.raises(hub.HubSilent):
+        await hub.read_part(NAME, COMMIT, "model.safetensors", 1000, 5000, came.append)

@@ -1,0 +1,32 @@
+"""Members seen by who is none yet: they answer for as long as a large model takes."""
+
+from __future__ import annotations
+
+import trio
+
+from gossamer.gossip.discovery.connection_manager import HELLO_WAIT_S
+from gossamer.netsim.world.network import address_of
+from gossamer.node.model.providers import Holders
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.transport import PeerRecord
+from gossamer.training.spec.run_spec import run_id
+from tests.netsim.small_world import open_small_world
+from tests.netsim.world.test_world import SPEC
+
+
+async def test_who_fetches_for_long_is_not_sent_away(autojump_clock: object) -> None:
+    async with open_small_world(SPEC, machines=2, seed=3) as world:
+        nodes = [await world.start(0), await world.start(1, bootstrap=0)]
+        await trio.sleep(5)
+        async with world.network.open_host(Identity.generate().peer) as transport:
+            holders = Holders(
+                transport=transport,
+                told=[PeerRecord(nodes[0].local, (address_of(nodes[0].local),))],
+                run=run_id(SPEC),
+                agent="test",
+                limits=world.network.limits,
+            )
+            await holders.look()
+            assert transport.peers() == {node.local for node in nodes}
+            await trio.sleep(2 * HELLO_WAIT_S)
+            assert transport.peers() == {node.local for node in nodes}

@@ -1,0 +1,162 @@
+"""Adverts: what is signed comes back, and nothing else counts."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossamer.common.errors import AdvertError
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.discovery.address_book import check_address
+from gossamer.p2p.identity.advert import (
+    ADVERTS_MAX,
+    LIST_BYTES_MAX,
+    Claim,
+    chosen_by_name,
+    read_list,
+    sign_advert,
+)
+from gossamer.p2p.identity.keys import Identity
+
+NOW_S = 1_700_000_000
+ALICE, BOB = Identity.generate(), Identity.generate()
+
+
+def claim_of(
+    name: str = "stdlib-gpt", run: str = "ab" * 32, signer: Identity = ALICE, **more: object
+) -> Claim:
+    fields = {
+        "name": name,
+        "about": "a small model of Python",
+        "run": run,
+        "parameters": 1_550_160,
+        "addresses": [f"/ip4/45.1.0.7/tcp/4100/p2p/{signer.peer}"],
+        "expires_unix_s": NOW_S + 60,
+    }
+    return Claim(**fields | more)  # type: ignore[arg-type]
+
+
+def read(*lines: str, now_s: float = NOW_S):  # type: ignore[no-untyped-def]
+    return read_list("\n".join(lines).encode(), now_s, origin="here")
+
+
+def test_what_a_member_has_signed_is_on_the_list() -> None:
+    first, second = sign_advert(ALICE, claim_of()), sign_advert(BOB, claim_of("other", "cd" * 32, BOB))
+    adverts, unusable = read("# kept by hand", "", first.line(), second.line(), "")
+    assert adverts == [first, second]
+    assert unusable == []
+    assert [advert.claim.run for advert in chosen_by_name(adverts, "other")] == ["cd" * 32]
+
+
+def test_an_advert_may_name_the_longest_address_that_peers_tell_each_other() -> None:
+    longest = f"/dns/{'a' * 60}.{'b' * 60}.{'c' * 60}.{'d' * 59}/tcp/4100"
+    assert len(check_address(longest, chars_max=256)) == DEFAULT_LIMITS.address_chars_max
+    advert = sign_advert(ALICE, claim_of(addresses=[f"{longest}/p2p/{ALICE.peer}"]))
+    assert read(advert.line()) == ([advert], [])
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (lambda text: text.replace("small", "large"), "its signature is not that of the peer"),
+        (lambda text: text.replace(ALICE.peer, BOB.peer), "its signature is not that of the peer"),
+        (lambda text: text.replace("ab" * 32, "ac" * 32), "its signature is not that of the peer"),
+        (lambda text: text[:-5], "truncated"),
+        (lambda text: "[]", "Expected `object`"),
+        (lambda text: text.replace('"parameters"', '"paramaters"'), "unknown field"),
+        (lambda text: text.replace("stdlib-gpt", "../../etc"), "matching regex"),
+        (lambda text: text.replace("/ip4", "ip4"), "matching regex"),
+        (lambda text: text.replace("a small", "a" * 201), "length <= 200"),
+    ],
+)
+def test_a_line_that_was_changed_is_told_and_passed_over(change, why: str) -> None:  # type: ignore[no-untyped-def]
+    good = sign_advert(BOB, claim_of("good"))
+    adverts, (unusable,) = read(good.line(), change(sign_advert(ALICE, claim_of()).line()))
+    assert adverts == [good]
+    assert unusable.line == 2
+    assert why in unusable.why
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_a_list_is_read_as_editors_save_it(encoding: str, line_end: str) -> None:
+    adverts = [
+        sign_advert(ALICE, claim_of(about="für alle")),
+        sign_advert(BOB, claim_of("other", signer=BOB)),
+    ]
+    data = line_end.join([adverts[0].line(), adverts[1].line(), ""]).encode(encoding)
+    assert read_list(data, NOW_S, origin="here") == (adverts, [])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda line: line.replace('"', "“"),
+        lambda line: f"> {line}",
+        lambda line: f"  {line},",
+        lambda line: f"[{line}]",
+        lambda line: f"‘{line}’",
+        lambda line: line.replace(",", ",\N{NO-BREAK SPACE}"),
+    ],
+)
+def test_a_line_is_read_that_a_mail_or_a_word_processor_has_dressed_up(change) -> None:  # type: ignore[no-untyped-def]
+    advert = sign_advert(ALICE, claim_of())
+    assert read(change(advert.line())) == ([advert], [])
+
+
+def test_a_line_whose_words_were_changed_by_a_word_processor_says_so() -> None:
+    line = sign_advert(ALICE, claim_of(about="mine — and yours")).line()
+    _, (unusable,) = read(line.replace('"', "”"))
+    assert "quotes or dashes are not those" in unusable.why
+
+
+def test_one_damaged_line_costs_no_other() -> None:
+    good = sign_advert(ALICE, claim_of())
+    data = sign_advert(BOB, claim_of(about="für alle", signer=BOB)).line().encode("cp1252")
+    adverts, (unusable,) = read_list(data + b"\n" + good.line().encode(), NOW_S, origin="here")
+    assert (adverts, unusable.line) == ([good], 1)
+    assert "save the list as UTF-8" in unusable.why
+
+
+@pytest.mark.parametrize("between", [",", ",\n  "])
+def test_a_list_may_be_one_json_array(between: str) -> None:
+    adverts = [sign_advert(ALICE, claim_of()), sign_advert(BOB, claim_of("other", signer=BOB))]
+    assert read(f"[{between.join(advert.line() for advert in adverts)}]") == (adverts, [])
+
+
+def test_adverts_end() -> None:
+    assert read(sign_advert(ALICE, claim_of()).line(), now_s=NOW_S + 59)[1] == []
+    adverts, (unusable,) = read(sign_advert(ALICE, claim_of()).line(), now_s=NOW_S + 60)
+    assert (adverts, unusable.why) == ([], "it has expired")
+
+
+def test_a_name_may_be_that_of_several_members_and_of_one_run() -> None:
+    of_alice, of_bob = sign_advert(ALICE, claim_of()), sign_advert(BOB, claim_of(signer=BOB))
+    assert chosen_by_name([of_alice, of_bob], "stdlib-gpt") == [of_alice, of_bob]
+    with pytest.raises(AdvertError, match="no swarm called nobody"):
+        chosen_by_name([of_alice], "nobody")
+    with pytest.raises(AdvertError, match="2 swarms are called stdlib-gpt") as refused:
+        chosen_by_name([of_alice, sign_advert(BOB, claim_of(run="cd" * 32))], "stdlib-gpt")
+    assert "ab" * 32 in refused.value.fix
+
+
+@pytest.mark.parametrize("data", [b"x" * (LIST_BYTES_MAX + 1), b"\n" * (ADVERTS_MAX + 1)])
+def test_an_endless_list_is_refused(data: bytes) -> None:
+    with pytest.raises(AdvertError, match="too long"):
+        read_list(data, NOW_S, origin="here")
+
+
+@given(st.binary(max_size=300))
+def test_whatever_is_on_a_list_is_read_or_passed_over(data: bytes) -> None:
+    adverts, unusable = read_list(data, NOW_S, origin="here")
+    assert adverts == []
+    assert len(unusable) <= len(data.splitlines())
+
+
+@given(st.text(max_size=200), st.integers(0, 2**53))
+def test_any_words_survive(about: str, parameters: int) -> None:
+    advert = sign_advert(ALICE, claim_of(about=about, parameters=parameters))
+    assert read(advert.line()) == ([advert], [])
+    assert msgspec.json.decode(advert.line())["claim"]["about"] == about

@@ -1,0 +1,85 @@
+"""Nodes of a hash table that speak ``/ipfs/kad/1.0.0``, as few lines of Python, on loopback."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from typing import Any
+
+import trio
+from libp2p.kad_dht.pb.kademlia_pb2 import Message
+
+from gossamer.gossip.discovery.dht.routing_table import distance
+from gossamer.p2p.flow import FlowStream
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.protocols.binary_addresses import packed
+from gossamer.p2p.libp2p.protocols.delimited import receive, send
+from gossamer.p2p.libp2p.protocols.kad_messages import (
+    ANSWER_BYTES_MAX,
+    KAD_PROTOCOL,
+    point_of_key,
+    point_of_peer,
+)
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes, peer_named
+from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
+from gossamer.p2p.transport import PeerId, PeerRecord
+
+CLOSER = 20
+
+
+class KadNode:
+    """One of them; it knows whoever is in ``others``."""
+
+    def __init__(self, transport: Libp2pTransport, others: list[PeerRecord]) -> None:
+        self.transport = transport
+        self.held: dict[bytes, dict[PeerId, Any]] = defaultdict(dict)
+        self.identified: list[tuple[str, ...]] = []
+        """The addresses in the identify answer of the sender of each provider record."""
+        self._others = others
+        transport.serve(KAD_PROTOCOL, self._answer)
+
+    @property
+    def address(self) -> str:
+        """With its id."""
+        return f"{self.transport.local.addresses[0]}/p2p/{self.transport.local.peer}"
+
+    async def _answer(self, peer: PeerId, stream: FlowStream) -> None:
+        request = await receive(stream, Message, bytes_max=ANSWER_BYTES_MAX)
+        if request.type == Message.ADD_PROVIDER:
+            self.identified.append((await self.transport.identify.ask(peer)).listens)
+            for provider in request.providerPeers:
+                if peer_named(provider.id) == peer:
+                    self.held[request.key][peer] = provider
+            return
+        answer = Message(type=request.type, key=request.key)
+        answer.providerPeers.extend(self.held[request.key].values())
+        point = point_of_key(request.key)
+        self._others.sort(key=lambda record: distance(point_of_peer(record.peer), point))
+        for record in self._others[:CLOSER]:
+            answer.closerPeers.add(id=id_bytes(record.peer), addrs=map(packed, record.addresses))
+        await send(stream, answer)
+
+
+@contextlib.asynccontextmanager
+async def open_nodes(count: int) -> AsyncIterator[list[KadNode]]:
+    """``count`` of them, who know each other."""
+    async with contextlib.AsyncExitStack() as stack:
+        others: list[PeerRecord] = []
+        nodes = []
+        for _ in range(count):
+            opened = open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"])
+            nodes.append(KadNode(await stack.enter_async_context(opened), others))
+        others += [node.transport.local for node in nodes]
+        yield nodes
+
+
+async def die(nodes: list[KadNode]) -> None:
+    """Have nobody hear from ``nodes`` again: they answer connections, and nothing on them."""
+    for node in nodes:
+        node.transport._protocols._handlers[KAD_PROTOCOL] = _silent
+        await node.transport.aclose()
+
+
+async def _silent(peer: PeerId, stream: FlowStream) -> None:
+    await trio.sleep_forever()

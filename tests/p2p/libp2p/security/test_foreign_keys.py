@@ -1,0 +1,110 @@
+"""Peers with keys of any kind prove their ids, and nothing that a stranger sends in their place gets further."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import pytest
+import trio
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from libp2p.crypto import rsa, secp256k1
+from libp2p.crypto.pb.crypto_pb2 import KeyType, PublicKey
+from libp2p.peer.id import ID
+
+from gossamer.common.errors import MalformedMessage, PeerUnreachable, StreamBroken
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.security import foreign_handshake
+from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
+from gossamer.p2p.libp2p.security.foreign_keys import has_signed, id_bytes, is_id, peer_of_key
+from gossamer.p2p.libp2p.tcp import dnsaddr
+from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.transport import PeerId, PeerRecord
+from tests.p2p.garbage import mangled
+
+
+@pytest.mark.parametrize("kind", [rsa, secp256k1])
+async def test_a_peer_with_a_key_of_another_kind_is_connected_by_its_id(kind) -> None:
+    keys = kind.create_new_key_pair()
+    peer = PeerId(ID.from_pubkey(keys.public_key).to_base58())
+    async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host:
+        host._handshake._keys = (ID.from_pubkey(keys.public_key), keys.private_key, host._handshake._keys[2])
+        async with open_abroad(Identity.generate()) as abroad:
+            await abroad.connect(PeerRecord(peer, host.local.addresses))
+            assert abroad.peers() == {peer}
+        async with open_abroad(Identity.generate()) as abroad:
+            with pytest.raises(PeerUnreachable, match="another node is there"):
+                await abroad.connect(host.local)
+
+
+def test_signatures_of_all_kinds_count_and_others_do_not() -> None:
+    key = ec.generate_private_key(ec.SECP256R1())
+    public = PublicKey(
+        key_type=KeyType.ECDSA,
+        data=key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
+    ).SerializeToString()
+    signature = key.sign(b"data", ec.ECDSA(hashes.SHA256()))
+    assert has_signed(public, signature, b"data")
+    assert not has_signed(public, signature, b"other")
+    assert not has_signed(public + bytes(600), signature, b"data")
+    assert is_id(id_bytes(peer_of_key(public)))
+    rsa_key = rsa.create_new_key_pair().public_key.serialize()
+    rng = random.Random(11)
+    for _ in range(300):
+        has_signed(mangled(rng.choice((public, rsa_key)), rng), mangled(signature, rng), b"data")
+    with pytest.raises(ValueError, match="is not a peer id"):
+        id_bytes(PeerId("12D3KooW"))
+
+
+async def test_a_handshake_that_makes_no_sense_ends_in_an_error_of_ours(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """What a listener may answer instead of the second message."""
+    rng = random.Random(2)
+
+    async def agreed(socket: trio.abc.Stream, protocol: str) -> None:
+        await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(foreign_handshake.multistream, "select", agreed)
+    ours, theirs = ForeignHandshake(Identity.generate()), Identity.generate()
+    for size in (0, 1, 32, 47, 48, 96, 97, 200, 65535):
+        near, far = trio.testing.memory_stream_pair()
+        await far.send_all(size.to_bytes(2, "big") + rng.randbytes(size))
+        with pytest.raises(MalformedMessage, match="makes no sense"):
+            await ours.dial(near, theirs.peer)
+    near, far = trio.testing.memory_stream_pair()
+    await far.aclose()
+    with pytest.raises(StreamBroken, match="could not send"):
+        await ours.dial(near, theirs.peer)
+
+
+async def test_who_does_not_prove_its_id_is_not_connected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(foreign_handshake, "has_signed", lambda *_: False)
+    async with (
+        open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host,
+        open_abroad(Identity.generate()) as abroad,
+    ):
+        with pytest.raises(PeerUnreachable, match="does not prove its id"):
+            await abroad.connect(host.local)
+
+
+async def test_a_name_server_that_does_not_answer_is_as_if_there_were_no_records(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Record:
+        strings = (b"dnsaddr=/ip4/", b"45.1.2.3/tcp/4001")
+
+    async def answers(name: str, kind: str, *, lifetime: float) -> list[Record]:
+        return [Record()]
+
+    async def fails(name: str, kind: str, *, lifetime: float) -> list[Record]:
+        raise dnsaddr.DNSException
+
+    monkeypatch.setattr(dnsaddr, "Resolver", lambda: SimpleNamespace(resolve=answers))
+    assert await dnsaddr.text_records("example") == ["dnsaddr=/ip4/45.1.2.3/tcp/4001"]
+    assert await dnsaddr.addresses_behind("/dnsaddr/example") == ["/ip4/45.1.2.3/tcp/4001"]
+    monkeypatch.setattr(dnsaddr, "Resolver", lambda: SimpleNamespace(resolve=fails))
+    assert await dnsaddr.text_records("example") == []

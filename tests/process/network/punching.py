@@ -1,0 +1,67 @@
+"""Tries whether two nodes behind a router each come to speak directly, with one public node between them.
+
+    python -m tests.process.network.punching [TRIES]
+
+Needs root on Linux, and nft. Prints a line for each try; the exit code is 1 where fewer than eight in ten succeed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import tempfile
+from pathlib import Path
+
+import trio
+
+from gossamer.node.status import NodeStatus
+from tests.process.internet import Place, internet
+from tests.process.single_node import SingleNode
+from tests.process.swarm import SPEC, until
+
+PLACES = Place(1, 100), Place(2, 50, hidden=True), Place(3, 50, hidden=True)
+ENOUGH = 0.8
+
+
+async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
+    """Start three nodes, and return what they say once the two hidden ones are connected without a relay."""
+    spec_file = folder / "run.toml"
+    spec_file.write_text(SPEC.format(steps=40_000, merges=400))
+    with internet(PLACES) as spaces, contextlib.ExitStack() as running:
+        nodes = [SingleNode(folder, f"h{number}", namespace=space) for number, space in enumerate(spaces)]
+        public, *hidden = nodes
+        bootstrap = f"/ip4/45.10.0.11/tcp/4100/p2p/{public.peer}"
+        running.enter_context(public.running("--run", str(spec_file), "--threads", "1"))
+        for node in hidden:
+            joins = ("--run", str(spec_file), "--bootstrap", bootstrap, "--threads", "1")
+            running.enter_context(node.running(*joins))
+
+        def speak_directly(statuses: list[NodeStatus]) -> bool:
+            return all(
+                peer.connected and peer.relay is None
+                for status, other in ((statuses[1], hidden[1]), (statuses[2], hidden[0]))
+                for peer in status.peers
+                if peer.peer == other.peer
+            ) and all(len(status.peers) == 2 for status in statuses)
+
+        return await until(nodes, speak_directly, seconds=seconds)
+
+
+def main(tries: int) -> int:
+    """Returns the exit code."""
+    succeeded = 0
+    for number in range(1, tries + 1):
+        with tempfile.TemporaryDirectory(prefix="gossamer-punching-") as folder:
+            try:
+                trio.run(lambda: meet(Path(folder), seconds=120))
+            except AssertionError:
+                print(f"try {number}: only through the relay", flush=True)
+            else:
+                succeeded += 1
+                print(f"try {number}: directly", flush=True)
+    print(f"{succeeded} of {tries}")
+    return int(succeeded < ENOUGH * tries)
+
+
+if __name__ == "__main__":
+    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else 10))

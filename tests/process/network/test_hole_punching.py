@@ -1,0 +1,16 @@
+"""Two nodes behind a router each come to speak directly; ``tests.process.network.punching`` tries it many times."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.process.network.punching import meet
+from tests.process.swarm import WAIT_S_MAX
+
+
+@pytest.mark.process
+async def test_two_hidden_members_do_without_the_relay_between_them(tmp_path: Path) -> None:
+    statuses = await meet(tmp_path, seconds=WAIT_S_MAX)
+    assert [status.reach for status in statuses[1:]] == ["private", "private"]

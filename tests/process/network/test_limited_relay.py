@@ -1,0 +1,38 @@
+"""A merge completes through a relay that cuts every connection after 128 KiB."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.network.js_nodes import FOLDER, NODE
+from tests.process.network.relayed import merge_through, relay
+from tests.process.swarm import WAIT_S_MAX
+
+ROOT = Path(__file__).parents[3]
+OURS = sys.executable, "-m", "tests.process.network.limited_relay"
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("command", "folder"),
+    [
+        pytest.param(OURS, ROOT, id="ours"),
+        pytest.param(
+            (NODE, "relay.mjs"),
+            FOLDER,
+            id="js-libp2p",
+            marks=pytest.mark.skipif(
+                not NODE.exists(), reason=f"js-libp2p is not here: npm install --prefix {FOLDER}"
+            ),
+        ),
+    ],
+)
+async def test_two_members_merge_through_a_relay_that_carries_little(
+    tmp_path: Path, command: tuple[str | Path, ...], folder: Path
+) -> None:
+    with relay(command, folder) as address:
+        statuses = await merge_through(address, tmp_path, height=1, seconds=WAIT_S_MAX)
+        assert all(peer.relay in address for status in statuses for peer in status.peers)

@@ -1,0 +1,46 @@
+"""docs/PROTOCOL.md says what the code does: its table is current, and every message survives the wire."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from gossamer.gossip.messages import Message
+from scripts.reference.protocol import MODULES, table, updated
+
+DOCUMENT = Path(__file__).parents[2] / "docs" / "PROTOCOL.md"
+
+
+def test_the_message_table_is_up_to_date():
+    document = DOCUMENT.read_text()
+    assert updated(document) == document, "run: python -m scripts.reference.protocol docs/PROTOCOL.md"
+
+
+def messages() -> list[type[Message]]:
+    """All that there are, wherever they are defined."""
+    found, pending = [], [Message]
+    while pending:
+        below = [kind for kind in pending.pop().__subclasses__() if kind.__module__.endswith(".messages")]
+        found += below
+        pending += below
+    return found
+
+
+def test_every_message_is_in_the_table():
+    rows = table()
+    assert len(messages()) > 70
+    assert [kind for kind in messages() if f"| `{kind.__struct_config__.tag}`" not in rows] == []
+
+
+def test_every_message_is_frozen_and_refuses_unknown_fields():
+    for kind in messages():
+        assert kind.__struct_config__.frozen, kind
+        assert kind.__struct_config__.forbid_unknown_fields, kind
+
+
+def test_every_protocol_is_described():
+    document = DOCUMENT.read_text()
+    names = {
+        value for module in MODULES for name, value in vars(module).items() if name.endswith("_PROTOCOL")
+    }
+    assert len(names) == 14
+    assert all(f"`{name}`" in document for name in names)

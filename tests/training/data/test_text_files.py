@@ -1,0 +1,222 @@
+"""What is text is read alike however it was saved; what is none is left out by name, as is a node's own home."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import random
+import zipfile
+from pathlib import Path
+
+import pyarrow
+import pytest
+
+import gossamer.training.data.encodings
+import gossamer.training.data.text_files
+from gossamer.training.data.documents import DataError, Text
+from gossamer.training.data.read_report import Account
+from gossamer.training.data.text_files import Texts, find_files
+from tests.training.data_files import story, write_stories
+
+GERMAN = story(0)
+
+
+def read(path: Path, without: Path | None = None) -> tuple[list[str], Account]:
+    account = Account()
+    texts = Texts(path, find_files(path, without, account))
+    documents = [document.text for document in texts.documents(account) if isinstance(document, Text)]
+    assert [
+        document.text for document in texts.documents(Account()) if isinstance(document, Text)
+    ] == documents
+    return documents, account
+
+
+@pytest.mark.parametrize(
+    "encoding",
+    ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be", "cp1252"],
+)
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_text_is_the_same_in_every_encoding(tmp_path: Path, encoding: str, newline: str) -> None:
+    file = tmp_path / "a.txt"
+    file.write_text(GERMAN, encoding, newline=newline)
+    documents, account = read(file)
+    assert documents == [GERMAN]
+    assert ("Windows-1252: a.txt" in account.summary("")) == (encoding == "cp1252")
+    assert not account.left_out
+
+
+def test_a_guess_is_not_made_where_it_would_garble_the_text(tmp_path: Path) -> None:
+    for name, text, encoding in [
+        ("russian", "Сегодня утром шёл дождь, и река поднялась.\n", "cp1251"),
+        ("chinese", "今天早上下雨，河水上涨了。\n", "gb18030"),
+        ("japanese", "今朝は雨が降って、川が増えました。\n", "shift-jis"),
+        ("polish", "Każda nieszczęśliwa rodzina jest nieszczęśliwa na swój sposób, mówił.\n", "cp1250"),
+    ]:
+        (tmp_path / f"{name}.txt").write_text(text * 20, encoding)
+        (tmp_path / f"{name}-utf-8.txt").write_text(text * 20, "utf-8")
+    documents, account = read(tmp_path)
+    assert len(documents) == 4
+    assert account.left_out == (
+        "4 files in unknown encodings: save them as UTF-8 (chinese.txt, japanese.txt, polish.txt and 1 more)"
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("sheet.xlsx", "CSV"),
+        ("letter.DOCX", "plain text"),
+        ("all.zip", "unpack"),
+        ("digits.npz", "--data"),
+        ("a.jpg", "put text"),
+    ],
+)
+def test_for_files_that_are_no_text_there_is_advice_that_helps(
+    tmp_path: Path, name: str, advice: str
+) -> None:
+    (tmp_path / name).write_bytes(b"PK\x03\x04" + bytes(100))
+    with pytest.raises(DataError, match="no text") as caught:
+        read(tmp_path)
+    assert advice in caught.value.fix
+
+
+def test_a_damaged_character_does_not_turn_utf_8_into_another_encoding(tmp_path: Path) -> None:
+    file = tmp_path / "a.txt"
+    file.write_bytes(GERMAN.encode() + b"caf\xe9\n")
+    documents, account = read(file)
+    assert documents == [GERMAN + "caf\N{REPLACEMENT CHARACTER}\n"]
+    assert "with damaged characters: a.txt" in account.summary("")
+    file.write_text("a lone \N{REPLACEMENT CHARACTER} that was there before\n", "utf-8")
+    assert "damaged" not in read(file)[1].summary("")
+
+
+def test_a_file_may_grow_while_it_is_read(tmp_path: Path) -> None:
+    """As a log does beside the texts."""
+    file = tmp_path / "a.log"
+    file.write_text(GERMAN)
+    texts = Texts(tmp_path, find_files(tmp_path, None, Account()))
+    for _ in range(2):
+        assert list(texts.documents(Account())) == [Text(GERMAN)]
+        with file.open("a") as log:
+            log.write("one more line\n")
+
+
+def test_packed_text_is_unpacked_whatever_its_name(tmp_path: Path) -> None:
+    (tmp_path / "a.txt.gz").write_bytes(gzip.compress(GERMAN.encode()))
+    (tmp_path / "b").write_bytes(gzip.compress(GERMAN.encode("utf-16")))
+    with pyarrow.output_stream(str(tmp_path / "c.txt.zst"), compression="zstd") as stream:
+        stream.write(GERMAN.encode())
+    assert read(tmp_path)[0] == [GERMAN] * 3
+
+
+def test_what_is_no_text_is_named(tmp_path: Path) -> None:
+    noise = random.Random(0).randbytes(20_000)
+    write_stories(tmp_path / "texts", 2)
+    (tmp_path / "photo.jpg").write_bytes(b"\xff\xd8\xff\xe0" + noise)
+    (tmp_path / "rows.parquet").write_bytes(b"PAR1" + noise + b"PAR1")
+    (tmp_path / "utf16.mp3").write_bytes(b"\xff\xfe" + noise)
+    (tmp_path / "paper").write_bytes(b"%PDF-1.7\n1 0 obj << >> endobj\n")
+    with zipfile.ZipFile(tmp_path / "z.txt", "w") as archive:
+        archive.writestr("a.txt", GERMAN)
+    (tmp_path / "\x1b[31m\nodd").write_bytes(bytes(100))
+    (tmp_path / "empty").touch()
+    (tmp_path / "blank").write_text(" \n\n")
+    (tmp_path / "torn.gz").write_bytes(gzip.compress(noise)[:9000])
+    (tmp_path / "gone").symlink_to(tmp_path / "nowhere")
+    (tmp_path / ".hidden").write_text(GERMAN)
+    os.mkfifo(tmp_path / "pipe")
+    documents, account = read(tmp_path)
+    assert len(documents) == 2
+    assert "7 files that are no text (" in account.left_out
+    assert "and 4 more" in account.left_out
+    assert "2 empty files (blank, empty)" in account.left_out
+    assert "1 damaged file (torn.gz)" in account.left_out
+    assert "1 file that cannot be opened (gone)" in account.left_out
+    assert account.left_out.isprintable()
+
+
+def test_a_file_that_unpacks_to_far_too_much_is_left_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gossamer.training.data.encodings, "UNPACKED_BYTES_FREE", 1 << 16)
+    write_stories(tmp_path / "texts", 1)
+    (tmp_path / "bomb.gz").write_bytes(gzip.compress(b"and so on\n" * 1_000_000))
+    documents, account = read(tmp_path)
+    assert len(documents) == 1
+    assert account.left_out == "1 damaged file (bomb.gz)"
+
+
+def test_a_node_never_reads_its_own_home(tmp_path: Path) -> None:
+    home = write_stories(tmp_path / "home", 2)
+    (home / "identity.key").write_text("secret\n")
+    (home / "runs").mkdir()
+    (home / "runs" / "swarm.key").write_text("secret\n")
+    (tmp_path / "a.txt").write_text("mine\n")
+    (tmp_path / "key").symlink_to(home / "identity.key")
+    (tmp_path / "link").symlink_to(home)
+    (tmp_path / "outside").symlink_to(tmp_path)
+    assert read(tmp_path, home)[0] == ["mine\n"]
+    own = (home, home / "identity.key", home / "runs", tmp_path / "link", tmp_path / "outside" / "home")
+    for path in own:
+        with pytest.raises(DataError, match="own home"):
+            read(path, home)
+
+
+def test_data_may_lie_beside_what_the_node_keeps(tmp_path: Path) -> None:
+    write_stories(tmp_path / "texts", 2)
+    (tmp_path / "identity.key").write_text("secret\n")
+    assert len(read(tmp_path / "texts", tmp_path)[0]) == 2
+
+
+def test_other_nodes_are_not_read_either(tmp_path: Path) -> None:
+    write_stories(tmp_path / "swarm", 2)
+    (tmp_path / "swarm" / "testnet.json").write_text("{}")
+    home = write_stories(tmp_path / "home", 2)
+    (home / "identity.key").write_text("secret")
+    (tmp_path / "a.txt").write_text("mine\n")
+    assert read(tmp_path)[0] == ["mine\n"]
+    with pytest.raises(DataError, match="own home"):
+        read(home)
+
+
+def test_links_are_followed_once(tmp_path: Path) -> None:
+    texts = write_stories(tmp_path / "texts", 3)
+    mine = tmp_path / "mine"
+    mine.mkdir()
+    (mine / "linked").symlink_to(texts)
+    (texts / "back").symlink_to(mine)
+    assert len(read(mine)[0]) == 3
+
+
+def test_a_long_file_is_read_in_sections_that_end_with_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gossamer.training.data.text_files, "SECTION_CHARACTERS", 1000)
+    file = tmp_path / "a.txt"
+    file.write_text(GERMAN)
+    documents, account = read(file)
+    assert "".join(documents) == GERMAN
+    assert len(documents) > 2
+    assert all(document.endswith("\n") and len(document) <= 1000 for document in documents)
+    assert (account.files, account.documents) == (1, 1)
+
+
+def test_where_there_is_no_text_it_says_what_there_is(tmp_path: Path) -> None:
+    (tmp_path / "photo.jpg").write_bytes(bytes(range(256)))
+    for path in (tmp_path, tmp_path / "photo.jpg"):
+        with pytest.raises(DataError, match="no text") as caught:
+            read(path)
+        assert "1 file that is no text (photo.jpg)" in caught.value.why
+    with pytest.raises(DataError, match="No such file"):
+        read(tmp_path / "missing")
+    (tmp_path / "loop").symlink_to(tmp_path / "loop")
+    with pytest.raises(DataError, match="cannot read"):
+        read(tmp_path / "loop", tmp_path / "home")
+    with pytest.raises(DataError, match="no text"):
+        read(tmp_path, tmp_path / "home")
+
+
+def test_too_many_files_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gossamer.training.data.text_files, "FILES_MAX", 5)
+    with pytest.raises(DataError, match="more than 5 files"):
+        read(write_stories(tmp_path / "texts", 6))

@@ -1,0 +1,120 @@
+"""A GPU that torch cannot use is reported with the reason and the command that fixes it."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from gossamer.training.devices import capabilities
+from gossamer.training.devices.torch_builds import find_gpus
+from gossamer.training.devices.unused_gpu import InstalledTorch, diagnose, has_kernels_for
+from gossamer.training.inner import self_test
+from gossamer.training.inner.trainer import DeviceError, resolve_device, unused_gpu
+from tests.training.devices import gpus
+from tests.training.devices.gpus import fake_machine
+
+CPU = InstalledTorch("2.13.0+cpu")
+CU126 = InstalledTorch("2.13.0+cu126", 12, architectures=[f"sm_{n}" for n in (50, 60, 70, 75, 80, 86, 90)])
+CU130 = InstalledTorch("2.13.0+cu130", 13, architectures=[f"sm_{n}" for n in (75, 80, 86, 90, 100, 120)])
+ROCM = InstalledTorch("2.13.0+rocm7.2", rocm=True, architectures=["gfx1030", "gfx1100"])
+
+
+@pytest.mark.parametrize(
+    ("found", "installed", "why", "fix"),
+    [
+        ({"nvidia_smi": gpus.RTX_6000_DRIVER_580}, CPU, "without CUDA", "pip install torch==2.13.0+cu130 "),
+        ({"nvidia_smi": gpus.RTX_4090_DRIVER_570}, CPU, "without CUDA", "pip install torch==2.13.0+cu126 "),
+        ({"nvidia_smi": gpus.RTX_4090_DRIVER_570}, CU130, "needs driver 580", "+cu126"),
+        ({"nvidia_smi": gpus.GTX_1080_DRIVER_580}, CU130, "capability 6.1", "+cu126"),
+        ({"nvidia_smi": gpus.RTX_5060_UNDER_WSL}, CU126, "capability 12.0", "+cu130"),
+        ({"nvidia_smi": gpus.RTX_5090_DRIVER_570}, CU130, "needs 580", "reboot, then: pip install"),
+        ({"nvidia_smi": gpus.RTX_2080_DRIVER_470}, CU130, "version 470", "install driver 580"),
+        ({"nvidia_smi": gpus.RTX_6000_DRIVER_580}, CU130, "CUDA does not start", "reboot"),
+        ({"nvidia_smi": gpus.NO_DRIVER, "pci": [gpus.NVIDIA]}, CU130, "no NVIDIA driver", "--gpus all"),
+        ({"pci": [gpus.INTEL, gpus.NVIDIA], "gfx": [90012]}, CU130, "no NVIDIA driver", "ubuntu-drivers"),
+        ({"gfx": [90012, 110000]}, CU130, "without ROCm", "pip install torch==2.13.0+rocm7.2 "),
+        ({"gfx": [120001]}, ROCM, "no kernels for gfx1201", "+rocm7.2"),
+        ({"gfx": [110000]}, ROCM, "cannot open", "usermod"),
+        ({"nvidia_smi": gpus.KEPLER}, CU130, "capability 3.7", ""),
+        ({"gfx": [90012]}, CPU, "gfx90c", ""),
+        ({"pci": [gpus.AMD]}, CPU, "amdgpu", ""),
+        ({"pci": [gpus.INTEL]}, CPU, "Intel", ""),
+    ],
+)
+def test_reason_and_fix(tmp_path, monkeypatch, found, installed, why, fix):
+    fake_machine(tmp_path, monkeypatch, **found)
+    unused = diagnose(find_gpus(), installed)
+    assert why in unused.why
+    assert fix in unused.fix
+    assert bool(unused.fix) == bool(fix)
+
+
+def fake_torch(monkeypatch, installed, *, capability=None, gfx=""):
+    """Make torch answer as ``installed`` does beside a card; without ``capability`` it sees none."""
+    monkeypatch.setattr(torch.version, "cuda", installed.cuda and f"{installed.cuda}.0")
+    monkeypatch.setattr(torch.version, "hip", "7.2" if installed.rocm else None)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    for name, answer in {
+        "is_available": capability is not None,
+        "device_count": int(capability is not None),
+        "get_arch_list": list(installed.architectures),
+        "get_device_capability": capability,
+        "get_device_properties": SimpleNamespace(gcnArchName=gfx),
+        "mem_get_info": (1 << 30, 1 << 30),
+    }.items():
+        monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
+
+
+def test_a_card_without_kernels_is_not_chosen(tmp_path, monkeypatch):
+    fake_machine(tmp_path, monkeypatch, nvidia_smi=gpus.GTX_1080_DRIVER_580)
+    fake_torch(monkeypatch, CU130, capability=(6, 1))
+    assert resolve_device("auto").type == "cpu"
+    assert unused_gpu("auto").what == "the NVIDIA GeForce GTX 1080 Ti is not used"
+    with pytest.raises(DeviceError) as refused:
+        resolve_device("cuda")
+    assert "+cu126" in refused.value.fix
+
+    fake_torch(monkeypatch, CU126, capability=(6, 1))
+    assert resolve_device("auto").type == resolve_device("cuda:0").type == "cuda"
+    assert unused_gpu("auto") is None
+    with pytest.raises(DeviceError, match="no device cuda:1"):
+        resolve_device("cuda:1")
+
+
+def test_no_report_without_a_gpu_or_when_the_cpu_was_chosen(tmp_path, monkeypatch):
+    fake_torch(monkeypatch, CPU)
+    fake_machine(tmp_path, monkeypatch)
+    assert unused_gpu("auto") is None
+    fake_machine(tmp_path, monkeypatch, nvidia_smi=gpus.RTX_4090_DRIVER_570)
+    assert unused_gpu("auto") is not None
+    assert unused_gpu("cpu") is None
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert unused_gpu("auto") is None
+
+
+def test_ptx_runs_on_later_cards(monkeypatch):
+    fake_torch(
+        monkeypatch, InstalledTorch("2", 13, architectures=["sm_90a", "compute_120"]), capability=(13, 0)
+    )
+    assert has_kernels_for(0)
+
+
+@pytest.mark.parametrize(
+    ("gfx", "runs", "bf16"),
+    [("gfx1100", True, True), ("gfx1030:xnack-", True, False), ("gfx90c", False, False)],
+)
+def test_amd_cards_are_judged_by_architecture(monkeypatch, gfx, runs, bf16):
+    fake_torch(monkeypatch, ROCM, capability=(10, 3), gfx=gfx)
+    assert has_kernels_for(0) == runs
+    assert capabilities.look_at_machine(torch.device("cuda")).fast_bf16 == bf16
+
+
+def test_the_self_test_reports_it_to_the_doctor(tmp_path, monkeypatch, capsys):
+    fake_machine(tmp_path, monkeypatch, nvidia_smi=gpus.RTX_4090_DRIVER_570)
+    fake_torch(monkeypatch, CPU)
+    monkeypatch.setattr("sys.argv", ["self_test", "auto"])
+    self_test.main()
+    outcome = json.loads(capsys.readouterr().out)
+    assert outcome["result"]["device"] == "cpu"
+    assert "+cu126" in outcome["unused"]["fix"]

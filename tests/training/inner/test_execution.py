@@ -1,0 +1,143 @@
+"""Pieces, activations computed twice and a compiler: the same steps in other ways."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.inner import trainer as trainer_module
+from gossamer.training.inner.execution import checkpoint_layers, in_one_shape, in_pieces
+from gossamer.training.inner.memory_plan import Fit
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.gpt import GPT
+from gossamer.training.models.packed_inputs import PackedInputs
+from gossamer.training.spec.models import GptSpec
+from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from tests.training.conftest import TINY
+
+AS_IT_IS = Fit(
+    base_dtype="fp32", autocast=False, checkpoint_activations=False, compile=False, rows=4, summary=""
+)
+
+
+@pytest.fixture
+def steps(corpus: Corpus) -> Callable[[Fit], tuple[float, Tensor]]:
+    """Loss and weights after a few steps with batches of 4 rows."""
+
+    def take(fit: Fit) -> tuple[float, Tensor]:
+        spec = parse_run_spec(TINY)
+        trainer = Trainer(spec, corpus, run=run_id(spec), peer="a", part=None, device="cpu", fit=fit)
+        return trainer.run_slice(5).loss, trainer.read()
+
+    return take
+
+
+def changed(**changes: object) -> Fit:
+    return replace(AS_IT_IS, **changes)
+
+
+@pytest.mark.parametrize(
+    "fit",
+    [changed(rows=1), changed(rows=3), changed(checkpoint_activations=True)],
+    ids=["one", "three", "twice"],
+)
+def test_steps_come_to_the_same(steps: Callable[[Fit], tuple[float, Tensor]], fit: Fit) -> None:
+    loss, weights = steps(fit)
+    expected_loss, expected = steps(AS_IT_IS)
+    assert loss == pytest.approx(expected_loss, rel=1e-5)
+    assert torch.allclose(weights, expected, atol=1e-4)
+
+
+@pytest.mark.parametrize("backend", ["eager", "aot_eager"])
+@pytest.mark.filterwarnings("ignore")
+def test_a_compiled_model_takes_the_same_steps(
+    steps: Callable[[Fit], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch, backend: str
+) -> None:
+    expected_loss, expected = steps(AS_IT_IS)
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+    loss, weights = steps(changed(compile=True))
+    assert loss == pytest.approx(expected_loss, rel=1e-5)
+    assert torch.allclose(weights, expected, atol=1e-4)
+
+
+def test_training_goes_on_without_a_compiler_and_says_so_once(
+    steps: Callable[[Fit], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_compiler(_: object) -> object:
+        raise RuntimeError("no C++ compiler found\nand a long story")
+
+    said: list[dict[str, object]] = []
+    monkeypatch.setattr(torch, "compile", lambda model: no_compiler)
+    monkeypatch.setattr(
+        trainer_module.log, "warning", lambda what, **more: said.append({"what": what, **more})
+    )
+    assert torch.equal(steps(changed(compile=True))[1], steps(AS_IT_IS)[1])
+    assert [line["reason"] for line in said] == ["no C++ compiler found"]
+
+
+def test_a_batch_in_pieces_has_the_same_rows_and_targets() -> None:
+    tokens = torch.arange(5 * 3).view(5, 3)
+    whole = (tokens, tokens + 1)
+    assert list(in_pieces(whole, None)) == [whole]
+    assert list(in_pieces(whole, 5)) == [whole]
+    pieces = list(in_pieces(whole, 2))
+    assert [len(inputs) for inputs, _ in pieces] == [2, 2, 1]
+    assert torch.equal(torch.cat([targets for _, targets in pieces]), tokens + 1)
+
+
+def test_pieces_keep_each_target_with_its_place() -> None:
+    generator = torch.Generator().manual_seed(0)
+    tokens = torch.randint(100, (7, 4), generator=generator)
+    learned = torch.rand((7, 4), generator=generator) < 0.4
+    learned[2:4] = False  # a piece of which nothing is learned
+    places = learned.flatten().nonzero().flatten()
+    inputs = PackedInputs(tokens, torch.arange(4).expand(7, 4), places)
+    found = []
+    for piece, targets in in_pieces((inputs, tokens[learned]), 2):
+        assert piece.tokens.shape == piece.positions.shape
+        assert torch.equal(piece.tokens.flatten()[piece.places], targets)
+        found.append(targets)
+    assert torch.equal(torch.cat(found), tokens[learned])
+    without_places = list(in_pieces((inputs._replace(places=None), tokens), 3))
+    assert [len(piece.tokens) for piece, _ in without_places] == [3, 3, 1]
+
+
+def saved_bytes(model: GPT, tokens: Tensor) -> int:
+    """Of activations that are kept for the way back."""
+    kept: dict[int, Tensor] = {}
+
+    def keep(tensor: Tensor) -> Tensor:
+        kept[tensor.untyped_storage().data_ptr()] = tensor
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+        loss = F.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten(), ignore_index=NOT_LEARNED)
+    total = sum(tensor.untyped_storage().nbytes() for tensor in kept.values())
+    loss.backward()
+    return total
+
+
+def test_a_compiled_model_is_shown_batches_of_one_shape() -> None:
+    tokens, places = torch.arange(6).view(2, 3), torch.tensor([1, 5])
+    inputs, targets = in_one_shape((PackedInputs(tokens, places=places), torch.tensor([7, 8])))
+    assert inputs.places is None
+    assert targets.tolist() == [[NOT_LEARNED, 7, NOT_LEARNED], [NOT_LEARNED, NOT_LEARNED, 8]]
+
+
+def test_activations_computed_twice_are_not_kept() -> None:
+    spec = GptSpec(layers=8, width=32, heads=2, context=64)
+    models = [GPT(spec, torch.Generator().manual_seed(0)) for _ in range(2)]
+    checkpoint_layers(models[1])
+    tokens = torch.randint(256, (4, 64), generator=torch.Generator().manual_seed(1))
+    kept, frugal = (saved_bytes(model, tokens) for model in models)
+    assert frugal < kept / 3
+    for whole, twice in zip(models[0].parameters(), models[1].parameters(), strict=True):
+        assert torch.allclose(whole.grad, twice.grad, atol=1e-6)

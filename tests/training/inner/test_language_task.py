@@ -1,0 +1,348 @@
+"""A Hugging Face model learns from documents: as tokens, packed into rows, measured on what every model is measured on.
+
+The last tests are the whole of each mode: merging weights or adapters, and one byte for a pair of forward passes, where
+the order of records is of no account and what is exported is what transformers loads.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+from torch.func import functional_call
+from torch.nn import functional
+
+from gossamer.training.data.corpus import Corpus, DataError, DataPlace
+from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
+from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.tasks import Task, build_task
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.pretrained import Pretrained, PretrainedError
+from gossamer.training.one_byte.directions import direction_words, signs_of
+from gossamer.training.one_byte.learner import OneByteLearner, RecordRun, build_one_byte_task
+from gossamer.training.serialization import export_safetensors
+from gossamer.training.spec.run_spec import RunSpec, SpecError, check_startable, parse_run_spec
+from tests.training.tiny_models import CHATML, CONTEXT, POSITIONS, save_model, spec_of, tokenizer
+
+RUN = bytes(32)
+ROUNDS = 40
+
+
+def based_spec(pretrained: Pretrained, **keys: object) -> RunSpec:
+    parameters = sum(torch.Size(shape).numel() for shape in pretrained.shapes().values())
+    keys = {"parameters": parameters} | keys
+    return spec_of(files="cd" * 32, files_bytes=len(pretrained.to_bytes()), **keys)
+
+
+def task_of(directory: Path, data: Path, part: tuple[int, int] | None = None) -> Task:
+    pretrained = Pretrained.read(directory)
+    return build_one_byte_task(
+        based_spec(pretrained),
+        DataPlace(data),
+        run=RUN,
+        peer="peer",
+        part=part,
+        device="cpu",
+        threads=1,
+        pretrained=pretrained,
+    )
+
+
+@pytest.fixture
+def text(tmp_path: Path) -> Path:
+    """A file of lines that a tiny model can learn."""
+    rng = random.Random(0)
+    file = tmp_path / "text.txt"
+    file.write_text("".join(f"file {rng.randrange(999)} line {rng.randrange(99)}\n" for _ in range(12_000)))
+    return file
+
+
+@pytest.fixture
+def task(tmp_path: Path, text: Path) -> Task:
+    save_model(tmp_path / "model")
+    return task_of(tmp_path / "model", text)
+
+
+def merging_spec(pretrained: Pretrained, source: str, lora: str) -> RunSpec:
+    parameters = sum(torch.Size(shape).numel() for shape in pretrained.shapes().values())
+    return parse_run_spec(f"""
+name = "tiny-merging"
+init = "shared"
+[model]
+kind = "huggingface"
+context = {POSITIONS}
+files = "{"cd" * 32}"
+files_bytes = 7
+parameters = {parameters}
+{lora}
+[data]
+source = "{source}"
+held_out_bytes = 4096
+[train]
+batch = 4
+steps = 60
+[optimizer]
+learning_rate = 0.02
+warmup_steps = 0
+""")
+
+
+def merging_task(directory: Path, data: Path, *, lora: str = "", source: str = "text") -> Task:
+    pretrained = Pretrained.read(directory)
+    return build_task(
+        merging_spec(pretrained, source, lora),
+        DataPlace(data),
+        part=None,
+        seed=b"s",
+        generator=torch.Generator(),
+        device=torch.device("cpu"),
+        pretrained=pretrained,
+        folder=directory,
+    )
+
+
+# --- documents and tokens ---------------------------------------------------------------------------------------------
+
+
+def test_targets_are_the_inputs_one_token_on(task: Task, text: Path) -> None:
+    inputs, targets = task.batch(3)
+    assert inputs.tokens.shape == inputs.positions.shape == targets.shape == (4, CONTEXT)
+    follows = targets[:, :-1] != NOT_LEARNED
+    assert follows.float().mean() > 0.8
+    assert torch.equal(inputs.tokens[:, 1:][follows], targets[:, :-1][follows])
+    assert torch.equal(task.batch(3)[0].tokens, inputs.tokens)
+    assert task.batch_tokens == targets.numel()
+    assert tokenizer().decode(inputs.tokens[0].tolist()) in text.read_text()
+    assert task.unit == "token"
+    assert "1 file" in task.summary
+
+
+def test_what_is_held_out_is_that_of_every_model_of_text(task: Task, text: Path) -> None:
+    held_out = Corpus.load("text", text).evaluated_on(4096)
+    assert task.held_out_bytes == len(held_out.held_out)
+    assert task.held_out_digest == held_out.held_out_digest
+    whole, half, least = (
+        sum(len(inputs.tokens) for inputs, _ in task.held_out(bytes_max))
+        for bytes_max in (None, task.held_out_bytes // 2, 1)
+    )
+    assert abs(half / whole - 0.5) < 0.1
+    assert least == 1
+
+
+def test_it_writes_as_many_bytes_as_asked_for(task: Task) -> None:
+    weights = {name: parameter.detach() for name, parameter in task.model.named_parameters()}
+    written = task.sample(weights, b"file 3", 50, 0.8)
+    assert len(written) == 50
+    assert written == task.sample(weights, b"file 3", 50, 0.8)
+    assert written != task.sample(weights, b"file 3", 50, 0.0)
+    assert len(task.sample(weights, b"", 3 * POSITIONS, 0.0)) == 3 * POSITIONS
+
+
+def test_a_tokenizer_of_another_model_is_refused(tmp_path: Path, text: Path) -> None:
+    save_model(tmp_path / "model")
+    larger = tokenizer()
+    larger.add_tokens([f"more-{number}" for number in range(100)])
+    larger.save(str(tmp_path / "model" / "tokenizer.json"))
+    with pytest.raises(PretrainedError, match="tokens up to number 399"):
+        task_of(tmp_path / "model", text)
+
+
+def test_a_node_without_data_says_so(tmp_path: Path) -> None:
+    save_model(tmp_path / "model")
+    with pytest.raises(DataError, match="no path"):
+        build_one_byte_task(
+            based_spec(Pretrained.read(tmp_path / "model")),
+            DataPlace(None),
+            run=RUN,
+            peer="peer",
+            part=None,
+            device="cpu",
+            threads=1,
+            pretrained=Pretrained.read(tmp_path / "model"),
+        )
+
+
+# --- the spec ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_spec_is_complete_or_says_that_it_is_not(tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match="which Hugging Face model") as caught:
+        check_startable(spec_of())
+    assert "--base DIRECTORY" in caught.value.fix
+    save_model(tmp_path)
+    check_startable(based_spec(Pretrained.read(tmp_path)))
+
+
+@pytest.mark.parametrize(
+    ("toml", "said"),
+    [
+        ('name = "x"\n[model]\nkind = "huggingface"\n', "shared"),
+        (
+            'name = "x"\ninit = "shared"\n[model]\nkind = "huggingface"\nparameters = 3\n[one_byte]\n',
+            "belong together",
+        ),
+        (
+            'name = "x"\ninit = "shared"\n[model]\nkind = "huggingface"\n[one_byte]\nbase = "'
+            + "ab" * 32
+            + '"\n',
+            "of one model",
+        ),
+        (
+            'name = "x"\ninit = "shared"\n[model]\nkind = "huggingface"\ncontext = 65536\n'
+            "[train]\nbatch = 65536\n[one_byte]\n",
+            "tokens",
+        ),
+    ],
+)
+def test_a_spec_that_makes_no_sense(toml: str, said: str) -> None:
+    with pytest.raises(SpecError, match=said):
+        parse_run_spec(toml)
+
+
+# --- the model --------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def chats(tmp_path: Path) -> Path:
+    file = tmp_path / "chats.jsonl"
+    with file.open("w") as opened:
+        for number in range(300):
+            asked = {"role": "user", "content": f"file {number}?"}
+            answered = {"role": "assistant", "content": f"line {number % 10}"}
+            opened.write(json.dumps({"messages": [asked, answered]}) + "\n")
+    return file
+
+
+def test_only_answers_are_learned_and_measured(tmp_path: Path, chats: Path) -> None:
+    save_model(tmp_path / "model", chat=CHATML)
+    task = merging_task(tmp_path / "model", chats, source="jsonl")
+    inputs, targets = task.batch(0)
+    learned = tokenizer_of(tmp_path / "model").decode(targets.tolist(), skip_special_tokens=False)
+    answers = [answer.strip() for answer in learned.split("<|im_end|>")]
+    assert answers.pop() == ""
+    assert set(answers) <= {f"line {digit}" for digit in range(10)}
+    assert len(targets) == len(inputs.places) < inputs.tokens.numel()
+    weights = {name: parameter.detach() for name, parameter in task.model.named_parameters()}
+    logits = torch.cat([functional_call(task.model, weights, (inputs,)) for inputs, _ in task.held_out(None)])
+    measured = torch.cat([targets for _, targets in task.held_out(None)])
+    assert held_out_loss(task, weights, None) == pytest.approx(
+        functional.cross_entropy(logits, measured).item()
+    )
+    assert held_out_accuracy(task, weights) == pytest.approx(
+        (logits.argmax(-1) == measured).float().mean().item()
+    )
+
+
+def tokenizer_of(directory: Path) -> transformers.PreTrainedTokenizerFast:
+    return transformers.AutoTokenizer.from_pretrained(directory, local_files_only=True)
+
+
+def test_a_model_without_chat_template_gets_one_and_says_so(tmp_path: Path, chats: Path) -> None:
+    save_model(tmp_path / "model")
+    task = merging_task(tmp_path / "model", chats, source="jsonl")
+    assert isinstance(task, LanguageTask)
+    assert task.has_plain_template
+    assert "no chat template" in task.summary
+
+
+# --- learning ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "llama"])
+@pytest.mark.parametrize("lora", ["", "[model.lora]\nrank = 8", "[model.lora]\nrank = 8\nfreeze_a = true"])
+def test_a_trainer_teaches_it(tmp_path: Path, text: Path, kind: str, lora: str) -> None:
+    directory = tmp_path / "model"
+    save_model(directory, kind, max_shard_size="20KB", dtype=torch.bfloat16)
+    task = merging_task(directory, text, lora=lora)
+    frozen = {name: each.clone() for name, each in task.model.named_parameters() if not each.requires_grad}
+    spec = merging_spec(Pretrained.read(directory), "text", lora)
+    trainer = Trainer(spec, DataPlace(None), run=RUN, peer="peer", part=None, device="cpu", task=task)
+    before = trainer.evaluate()
+    trainer.run_slice(40)
+    assert trainer.evaluate() < before - (0.05 if lora else 0.5)
+    assert bool(frozen) == bool(lora)
+    parameters = dict(task.model.named_parameters())
+    assert all(torch.equal(parameters[name], each) for name, each in frozen.items())
+    assert {name for name in frozen if "lora_A" in name} == {
+        name for name in parameters if "lora_A" in name and "freeze_a" in lora
+    }
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "llama"])
+def test_a_probe_moves_every_parameter_of_it(tmp_path: Path, text: Path, kind: str) -> None:
+    """Layers are perturbed one by one as the forward pass comes to them, which is for transformers to keep up."""
+    directory = tmp_path / "model"
+    save_model(directory, kind)
+    pretrained = Pretrained.read(directory)
+    task = task_of(directory, text)
+    one = OneByteLearner(based_spec(pretrained), task, run=RUN, base=pretrained.read_weights(directory))
+    inputs, targets = task.batch(0)
+    epsilon, key = 1e-2, one._key(b"a" * 16, 0)
+    words = direction_words([key], 0, one.state.grid.words, torch.device("cpu"))
+    signs = one.state.grid.views(signs_of(words)[0].float())
+
+    def loss_at(step: float) -> float:
+        moved = {name: tensor + step * signs[name] for name, tensor in one.weights().items()}
+        logits = functional_call(task.model, moved, (inputs,))
+        return functional.cross_entropy(logits.flatten(0, -2), targets.flatten()).item()
+
+    def loss() -> torch.Tensor:
+        return functional.cross_entropy(task.model(inputs).flatten(0, -2), targets.flatten())
+
+    with torch.no_grad():
+        expected = (loss_at(epsilon) - loss_at(-epsilon)) / (2 * epsilon)
+    assert one._prober.slope(loss, key, epsilon) == pytest.approx(expected, abs=1e-4)
+    assert abs(expected) > 1e-2
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "llama"])
+def test_records_teach_it_in_any_order_and_transformers_loads_what_comes_out(
+    tmp_path: Path, text: Path, kind: str
+) -> None:
+    directory = tmp_path / "model"
+    save_model(directory, kind)
+    pretrained = Pretrained.read(directory)
+    spec = based_spec(pretrained)
+    learners = [
+        OneByteLearner(
+            spec, task_of(directory, text, part=(number, 2)), run=RUN, base=pretrained.read_weights(directory)
+        )
+        for number in (1, 2)
+    ]
+    rng = random.Random(0)
+    before = learners[0].evaluate()
+    for number in range(ROUNDS):
+        first = 4 * number
+        runs = [
+            RecordRun(log, first, first, one.probe(log, first).records)
+            for log, one in zip((b"a" * 16, b"b" * 16), learners, strict=True)
+        ]
+        for one in learners:
+            one.apply(rng.sample(runs, len(runs)))
+    assert learners[0].digest() == learners[1].digest()
+    assert learners[0].evaluate() < before - 0.02
+
+    exported = tmp_path / "exported"
+    exported.mkdir()
+    (exported / "model.safetensors").write_bytes(export_safetensors(learners[0].weights(), spec, metadata={}))
+    task = learners[0].task
+    assert isinstance(task, LanguageTask)
+    for name, data in task.pretrained.files().items():
+        (exported / name).write_bytes(data)
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(exported, local_files_only=True)
+    inputs, _ = task.batch(0)
+    with torch.no_grad():
+        shown = loaded(input_ids=inputs.tokens, position_ids=inputs.positions)
+        assert torch.equal(shown.logits, task.model(inputs))
+    assert tokenizer_of(exported)("file 3")["input_ids"]
+    again = Pretrained.read(exported)
+    assert again.to_bytes() == pretrained.to_bytes()
+    assert all(
+        torch.equal(tensor, learners[1].weights()[name])
+        for name, tensor in again.read_weights(exported).items()
+    )

@@ -1,0 +1,152 @@
+"""A model is run so that it fits the machine, and one that cannot fit is refused with what would help."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from gossamer.training.devices.capabilities import Machine
+from gossamer.training.inner.memory_plan import FitError, Work, fit_to, memory_needed, work_of
+from gossamer.training.spec.run_spec import RunSpec
+
+GIB = 1 << 30
+LAPTOP = Machine("cpu", 12 * GIB, fast_bf16=False)
+SERVER = Machine("cpu", 256 * GIB, fast_bf16=True)
+GPU = Machine("cuda", 24 * GIB, fast_bf16=True)
+OLD_GPU = Machine("cuda", 8 * GIB, fast_bf16=False)
+
+SMALL = Work(
+    parameters=135_000_000,
+    trained=135_000_000,
+    layers=30,
+    width=576,
+    vocabulary=49_152,
+    context=512,
+    batch=8,
+    pretrained=True,
+)
+ADAPTED = replace(SMALL, trained=4_900_000)
+LARGE = Work(
+    parameters=8_000_000_000,
+    trained=8_000_000_000,
+    layers=32,
+    width=4096,
+    vocabulary=128_256,
+    context=1024,
+    batch=8,
+    pretrained=True,
+)
+LARGE_ADAPTED = replace(LARGE, trained=42_000_000)
+
+
+def test_a_small_model_is_run_as_it_is(spec: RunSpec) -> None:
+    work = work_of(spec)
+    assert work is not None
+    fit = fit_to(LAPTOP, work)
+    assert (fit.rows, fit.base_dtype, fit.autocast) == (spec.train.batch, "fp32", False)
+    assert not fit.checkpoint_activations
+    assert "compiled" not in fit.summary
+    assert "compiled" in fit_to(LAPTOP, work, compile=True).summary
+
+
+def test_an_mlp_needs_no_fitting(labelled_spec: RunSpec) -> None:
+    assert work_of(labelled_spec) is None
+
+
+@pytest.mark.parametrize(
+    ("machine", "reduced", "wanted", "held", "autocast"),
+    [
+        (LAPTOP, True, "auto", "fp32", False),
+        (LAPTOP, True, "bf16", "bf16", False),
+        (SERVER, True, "auto", "bf16", True),
+        (SERVER, True, "fp32", "fp32", False),
+        (GPU, True, "auto", "bf16", True),
+        (GPU, True, "fp32", "fp32", True),
+        (GPU, True, "4bit", "nf4", True),
+        (GPU, False, "auto", "fp32", False),
+        (OLD_GPU, True, "auto", "fp32", False),
+    ],
+)
+def test_a_frozen_model_is_held_in_what_the_device_is_quick_with(
+    machine: Machine, reduced: bool, wanted: str, held: str, autocast: bool
+) -> None:
+    fit = fit_to(machine, ADAPTED, reduced=reduced, base_precision=wanted)
+    assert (fit.base_dtype, fit.autocast) == (held, autocast)
+    assert f"held in {held}" in fit.summary
+
+
+def test_a_model_that_is_trained_whole_is_held_in_fp32_whatever_the_frozen_ones_are() -> None:
+    assert fit_to(GPU, SMALL, base_precision="bf16").base_dtype == "fp32"
+
+
+def test_where_memory_is_short_a_batch_is_worked_off_in_pieces_and_then_activations_are_computed_twice() -> (
+    None
+):
+    long = replace(ADAPTED, context=2048, batch=16)
+    seen = []
+    for memory in (140, 24, 8, 4):
+        machine = Machine("cuda", memory * GIB, fast_bf16=True)
+        fit = fit_to(machine, long)
+        seen.append((fit.rows, fit.checkpoint_activations))
+        assert memory_needed(machine, long, fit) <= machine.memory
+    assert seen == [(16, False), (4, False), (1, False), (1, True)]
+
+
+def test_a_processor_works_on_no_more_than_makes_it_quicker() -> None:
+    assert [fit_to(SERVER, replace(ADAPTED, context=context)).rows for context in (64, 200, 512, 2048)] == [
+        8,
+        3,
+        1,
+        1,
+    ]
+
+
+def test_owners_decide_about_activations() -> None:
+    assert fit_to(GPU, ADAPTED, checkpoint_activations="on").checkpoint_activations
+    tight = Machine("cpu", 4 * GIB, fast_bf16=False)
+    long = replace(ADAPTED, context=2048)
+    assert fit_to(tight, long).checkpoint_activations
+    with pytest.raises(FitError) as caught:
+        fit_to(tight, long, checkpoint_activations="off")
+    assert "checkpoint_activations = auto" in caught.value.fix
+
+
+@pytest.mark.parametrize(
+    ("machine", "work", "fix"),
+    [
+        (GPU, LARGE, "adapters"),
+        (replace(GPU, memory=12 * GIB), LARGE, "base_precision = 4bit"),
+        (replace(GPU, memory=12 * GIB), LARGE_ADAPTED, "base_precision = 4bit"),
+        (LAPTOP, LARGE, "smaller model"),
+        (LAPTOP, LARGE_ADAPTED, "smaller model"),
+        (replace(LAPTOP, memory=GIB), replace(ADAPTED, context=8192), "model.context = "),
+        (LAPTOP, replace(LARGE, parameters=10**9, trained=10**9, width=2048, layers=16), "adapters"),
+    ],
+)
+def test_what_cannot_fit_is_refused_with_what_would_help(machine: Machine, work: Work, fix: str) -> None:
+    with pytest.raises(FitError) as caught:
+        fit_to(machine, work)
+    assert fix in caught.value.fix
+    assert "GiB" in caught.value.what
+
+
+def test_a_recommended_context_fits() -> None:
+    machine, long = replace(LAPTOP, memory=GIB), replace(ADAPTED, context=8192)
+    with pytest.raises(FitError) as caught:
+        fit_to(machine, long)
+    context = int(caught.value.fix.partition("model.context = ")[2].split()[0])
+    assert fit_to(machine, replace(long, context=context)).rows >= 1
+
+
+def test_4_bits_are_for_nvidia_gpus() -> None:
+    with pytest.raises(FitError, match="4 bits on the device cpu"):
+        fit_to(LAPTOP, ADAPTED, base_precision="4bit")
+
+
+def test_the_longest_context_is_no_reason_to_fail_for_a_model_from_nothing(spec: RunSpec) -> None:
+    model = msgspec.structs.replace(spec.model, context=65536)
+    work = work_of(msgspec.structs.replace(spec, model=model))
+    assert work is not None
+    assert fit_to(LAPTOP, work).rows >= 1

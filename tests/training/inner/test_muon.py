@@ -1,0 +1,132 @@
+"""Muon makes steps orthogonal, whatever the shape, and does what torch's own Muon does where torch has one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import pytest
+import torch
+from torch import Tensor
+
+from gossamer.training.inner import muon
+from gossamer.training.inner.muon import orthogonalise_
+from gossamer.training.inner.optimizers import MOMENTUM_MIN
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+from gossamer.training.spec.sections import AdamWSpec, MuonSpec
+from tests.training.inner.test_optimizers import Bound, gradients
+
+SHAPES = [(12, 12), (12, 48), (48, 12), (30, 40), (3, 200), (1, 7), (7, 1), (1, 1)]
+
+
+def drawn(shape: tuple[int, int], seed: int = 0) -> Tensor:
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def orthogonalised(matrix: Tensor) -> Tensor:
+    result = matrix.clone()
+    orthogonalise_([result])
+    return result
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_singular_vectors_stay_and_singular_values_come_close_to_one(shape: tuple[int, int]) -> None:
+    matrix = drawn(shape)
+    left, values, right = torch.linalg.svd(matrix, full_matrices=False)
+    found = left.mT @ orthogonalised(matrix) @ right.mT
+    # The iteration lifts the smallest of a square matrix by 484 times at most.
+    expected = (values / values.norm()) > 5e-3
+    assert torch.allclose(found, found.diagonal().diag(), atol=1e-4)
+    assert bool(((found.diagonal() > 0.6) & (found.diagonal() < 1.3))[expected].all())
+
+
+def test_the_shorter_way_for_wide_matrices_gives_the_same_even_of_low_rank() -> None:
+    wide = torch.stack([drawn((16, 64)), drawn((16, 2)) @ drawn((2, 64), 1), 1e-3 * drawn((16, 64), 2)])
+    wide /= torch.linalg.matrix_norm(wide, keepdim=True)
+    assert torch.allclose(muon._iterate_squares(wide), muon._iterate(wide), atol=1e-4)
+
+
+def test_matrices_are_worked_on_by_themselves_however_they_are_batched(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    matrices = [drawn(shape, seed) for seed in range(3) for shape in SHAPES]
+    alone = [orthogonalised(matrix) for matrix in matrices]
+    for at_once in (muon.ELEMENTS_AT_ONCE, 1000, 1):
+        monkeypatch.setattr(muon, "ELEMENTS_AT_ONCE", at_once)
+        together = [matrix.clone() for matrix in matrices]
+        orthogonalise_(together)
+        assert all(torch.allclose(*pair, atol=1e-5) for pair in zip(alone, together, strict=True))
+
+
+def test_a_matrix_of_zeros_stays_one() -> None:
+    assert not orthogonalised(torch.zeros(4, 9)).any()
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch has Muon from 2.9 on")
+def test_matrices_move_as_under_torchs_muon_and_the_rest_as_under_adamw() -> None:
+    bound = Bound(MuonSpec(weight_decay=0.2, learning_rate=0.02, adamw_learning_rate=0.01))
+    adamw = Bound(AdamWSpec(weight_decay=0.2))
+    spans = {span.name: span for span in bound.layout.spans if span.kind == "weight"}
+    assert len(spans) == 2
+    weights = {
+        name: bound.live[span.start : span.stop].view(span.shape).clone() for name, span in spans.items()
+    }
+    expected = torch.optim.Muon(weights.values(), lr=0.02, weight_decay=0.2, momentum=0.95)
+    for gradient in gradients(bound.layout.total):
+        for each in (bound, adamw):
+            each.gradient.copy_(gradient)
+        for name, span in spans.items():
+            weights[name].grad = gradient[span.start : span.stop].view(span.shape)
+        expected.step()
+        bound.optimizer.take_step(0.02)
+        adamw.optimizer.take_step(0.01)
+    for span in bound.layout.spans:
+        moved = bound.live[span.start : span.stop]
+        if span.name in spans:
+            # Torch reckons in bf16 on every device.
+            assert torch.allclose(moved, weights[span.name].flatten(), atol=0.02)
+        else:
+            assert torch.equal(moved, adamw.live[span.start : span.stop])
+
+
+def test_each_vector_of_the_state_holds_only_what_it_is_for() -> None:
+    bound = Bound(MuonSpec())
+    sizes = {name: vector.numel() for name, vector in bound.optimizer.state.items()}
+    biases = 5 + 3
+    matrices = bound.layout.total - biases
+    assert sizes == {"muon_momentum": matrices, "adam_mean": biases, "adam_square": biases}
+
+
+def test_momentum_of_what_stopped_learning_ends_at_zero() -> None:
+    bound = Bound(MuonSpec(momentum=0.5))
+    bound.gradient.fill_(1.0)
+    for _ in range(120):
+        bound.optimizer.take_step(0.0)
+        bound.gradient.zero_()
+    assert MOMENTUM_MIN > 0.5**100
+    assert not bound.optimizer.state["muon_momentum"].any()
+
+
+@pytest.fixture(params=["text", "labels"])
+def muon_spec(request: pytest.FixtureRequest, spec: RunSpec, labelled_spec: RunSpec) -> RunSpec:
+    chosen = spec if request.param == "text" else labelled_spec
+    return msgspec.structs.replace(chosen, optimizer=MuonSpec(warmup_steps=5))
+
+
+def test_a_trainer_learns_with_muon_and_resumes_bit_for_bit(
+    muon_spec: RunSpec, make_trainer: Callable[..., Trainer]
+) -> None:
+    whole, stopped = make_trainer(muon_spec), make_trainer(muon_spec)
+    before = whole.evaluate()
+    whole.run_slice(40)
+    assert whole.evaluate() < before - 0.9
+    stopped.run_slice(13)
+    resumed = make_trainer(muon_spec)
+    resumed.load(stopped.save())
+    resumed.run_slice(27)
+    assert torch.equal(whole.read(), resumed.read())
+
+
+def test_a_spec_file_names_muon_and_leaves_the_rest_to_the_defaults() -> None:
+    assert parse_run_spec('name = "a"\n[optimizer]\nkind = "muon"\n').optimizer == MuonSpec()

@@ -1,0 +1,160 @@
+"""Models and data that are damaged in ways that no other test has, as people are told."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.data.corpus import Corpus, DataError
+from gossamer.training.data.documents import Conversation, Message
+from gossamer.training.data.read_report import Account
+from gossamer.training.data.structured_files import Records
+from gossamer.training.data.text_files import Texts, find_files
+from gossamer.training.inner.trainer import CheckpointError
+from gossamer.training.models import chat_templates, pretrained_weights, template_process
+from gossamer.training.models.chat_templates import ChatTemplate, Renderer
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained_config import PretrainedError
+from gossamer.training.publish.model_folder import ModelFolderError, write_model
+from gossamer.training.serialization import read_safetensors
+from tests.training.one_byte.test_learner import digits_spec, learner
+from tests.training.tiny_models import save_model
+
+
+def in_parts(change: Callable[[Path], object]) -> Callable[[Path], object]:
+    """``change`` to a model whose weights are in several files."""
+
+    def spoil(folder: Path) -> None:
+        for file in folder.iterdir():
+            file.unlink()
+        save_model(folder, "llama", max_shard_size="20KB")
+        change(folder)
+
+    return spoil
+
+
+def write(name: str, text: str) -> Callable[[Path], object]:
+    return lambda folder: (folder / name).write_text(text)
+
+
+def become_a_folder(folder: Path) -> None:
+    (folder / "config.json").unlink()
+    (folder / "config.json").mkdir()
+
+
+def add_own_key(folder: Path) -> None:
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"gossamer": 5}))
+
+
+INDEX = pretrained_weights.INDEX
+
+
+@pytest.mark.parametrize(
+    ("spoil", "said", "helps"),
+    [
+        (write("tokenizer_config.json", "{"), "tokenizer_config.json: it is not JSON", "copy or download"),
+        (write("tokenizer_config.json", "[]"), "no table of keys", "copy or download"),
+        (become_a_folder, "Is a directory", "ls -l"),
+        (add_own_key, "its key gossamer", "invite"),
+        (in_parts(write(INDEX, "{}")), "maps no weights", "copy or download"),
+        (in_parts(write(INDEX, " " * 300)), "longer than 200 bytes", "copy or download"),
+        (in_parts(lambda folder: next(folder.glob("model-*")).unlink()), "No such file", "ls -l"),
+    ],
+)
+def test_a_damaged_model_and_what_mends_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spoil: Callable[[Path], object], said: str, helps: str
+) -> None:
+    save_model(tmp_path)
+    spoil(tmp_path)
+    if "longer" in said:
+        monkeypatch.setattr(pretrained_weights, "INDEX_BYTES_MAX", 200)
+    with pytest.raises(PretrainedError, match=said) as refused:
+        Pretrained.read(tmp_path).read_weights(tmp_path)
+    assert helps in refused.value.fix
+
+
+def test_a_model_that_is_more_than_its_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    save_model(tmp_path)
+    real = transformers.AutoModelForCausalLM.from_config
+
+    def with_a_state(*arguments: Any, **how: Any) -> Any:
+        model = real(*arguments, **how)
+        model.register_buffer("seen", torch.zeros(1))
+        return model
+
+    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_config", with_a_state)
+    with pytest.raises(PretrainedError, match="a state besides its weights, seen") as refused:
+        Pretrained.read(tmp_path).shapes()
+    assert refused.value.fix == "choose another model"
+
+
+def test_a_chat_template_that_is_too_long_or_cannot_be_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    long = "x" * (chat_templates.TEMPLATE_CHARS_MAX + 1)
+    with pytest.raises(PretrainedError, match="are read") as refused:
+        ChatTemplate.of({"chat_template.jinja": long}, end=None)
+    assert "write a shorter one to chat_template.jinja" in refused.value.fix
+    monkeypatch.setattr(template_process, "READY", b"something else\n")
+    renderer = Renderer(ChatTemplate.of({}, end=None), ends=[])
+    with pytest.raises(DataError, match="did not start") as started:
+        renderer.render([Conversation((Message("user", "Hi"),))])
+    assert "-m gossamer.training.models.template_process" in started.value.fix
+
+
+def test_texts_that_are_too_short_or_damaged(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="the text is too short: 5 bytes"):
+        Corpus.of([b"Hello"])
+    file = tmp_path / "a.txt.gz"
+    file.write_bytes(packed := gzip.compress(b"Once upon a time there was a river.\n" * 9000))
+    account = Account()
+    texts = Texts(tmp_path, find_files(tmp_path, None, account))
+    list(texts.documents(account))
+    file.write_bytes(packed[:-300])
+    with pytest.raises(DataError, match="cannot read") as refused:
+        list(texts.documents(account))
+    assert "it is damaged" in refused.value.fix
+
+
+def test_a_header_that_is_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    from safetensors.torch import save
+
+    monkeypatch.setattr("gossamer.training.serialization.HEADER_BYTES_MAX", 8)
+    with pytest.raises(ValueError, match="a header of"):
+        read_safetensors(save({"a": torch.zeros(1)}))
+
+
+def test_only_models_of_hugging_face_are_folders(tmp_path: Path) -> None:
+    with pytest.raises(ModelFolderError, match="is written to a file") as refused:
+        write_model(tmp_path / "out", None, {}, merged=False, card=None)  # type: ignore[arg-type]
+    assert isinstance(refused.value, GossamerError)
+
+
+def test_a_checkpoint_without_the_state_of_its_model() -> None:
+    from safetensors.torch import save
+
+    one = learner(digits_spec(), 0)
+    whole = one.save("here")
+    tensors, metadata = read_safetensors(whole)
+    assert one.applied_in(whole) == "here"
+    with pytest.raises(CheckpointError, match="it holds no state of this model"):
+        one.load(save({"other": tensors["state"]}, metadata=metadata))
+
+
+def test_records_that_are_damaged_while_they_are_read(tmp_path: Path) -> None:
+    file = tmp_path / "a.jsonl.gz"
+    file.write_bytes(packed := gzip.compress(b'{"text": "Once upon a time"}\n' * 9000))
+    account = Account()
+    records = Records(tmp_path, find_files(tmp_path, None, account))
+    list(records.documents(account))
+    file.write_bytes(packed[:-30])
+    with pytest.raises(DataError, match="cannot read") as refused:
+        list(records.documents(account))
+    assert "it is damaged" in refused.value.fix

@@ -1,0 +1,171 @@
+"""What a run leaves behind: a directory that does what the model's own did, in the hands of transformers and peft."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+import yaml
+from safetensors.torch import load_file
+
+from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.publish.model_card import ModelCard
+from gossamer.training.publish.model_folder import (
+    ModelFolderError,
+    check_spares_base,
+    files_beside,
+    write_model,
+)
+from tests.training.inner.test_language_task import chats as chats
+from tests.training.inner.test_language_task import merging_task
+from tests.training.tiny_models import CHATML, CONTEXT, save_model
+
+TOKENS = torch.arange(2 * CONTEXT).view(2, CONTEXT)
+LORA = "[model.lora]\nrank = 4\n"
+CARD = ModelCard(
+    run="poems",
+    run_id="ab12",
+    data="3 files (<b>*mine*</b>\n---\n# x.txt)",
+    tokens=12_345,
+    loss_before=3.25,
+    loss_after=2.5,
+)
+
+
+def trained_task(directory: Path, data: Path, lora: str) -> tuple[LanguageTask, dict[str, torch.Tensor]]:
+    """A task and weights that are no longer those of its base."""
+    task = merging_task(directory, data, lora=lora, source="jsonl")
+    assert isinstance(task, LanguageTask)
+    generator = torch.Generator().manual_seed(0)
+    weights = {}
+    for name, parameter in task.model.named_parameters():
+        if parameter.requires_grad:
+            parameter.data += 0.1 * torch.randn(parameter.shape, generator=generator)
+            weights[name] = parameter.detach().clone()
+    return task, weights
+
+
+def logits_of(model: Any) -> torch.Tensor:
+    with torch.no_grad():
+        logits: torch.Tensor = model(TOKENS).logits.float()
+    return logits
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "llama"])
+@pytest.mark.parametrize("freeze_a", [False, True])
+def test_peft_and_transformers_load_adapters(tmp_path: Path, chats: Path, kind: str, freeze_a: bool) -> None:
+    base = tmp_path / "model"
+    save_model(base, kind, chat=CHATML)
+    task, weights = trained_task(base, chats, LORA + ("freeze_a = true" if freeze_a else ""))
+    with torch.no_grad():
+        expected = task.model(TOKENS)
+
+    written = write_model(tmp_path / "adapter", task, weights, merged=False, card=CARD)
+    assert written.kind == "adapter"
+    assert written.bytes == sum(file.stat().st_size for file in written.folder.iterdir())
+    assert len({file.stat().st_mode for file in written.folder.iterdir()}) == 1
+    plain = transformers.AutoModelForCausalLM.from_pretrained(base, local_files_only=True)
+    import peft  # Takes seconds, which every worker would spend that only reads this file.
+
+    assert torch.equal(logits_of(peft.PeftModel.from_pretrained(plain, written.folder)), expected)
+
+    whole = write_model(tmp_path / "whole", task, weights, merged=True, card=CARD)
+    assert whole.kind == "model"
+    merged = transformers.AutoModelForCausalLM.from_pretrained(whole.folder, local_files_only=True)
+    torch.testing.assert_close(logits_of(merged), expected, atol=1e-5, rtol=1e-4)
+
+
+@pytest.mark.parametrize("lora", ["", LORA])
+def test_the_directory_chats_like_the_base(tmp_path: Path, chats: Path, lora: str) -> None:
+    base = tmp_path / "model"
+    save_model(base, "llama", chat=CHATML, dtype=torch.bfloat16)
+    task, weights = trained_task(base, chats, lora)
+    folder = write_model(tmp_path / "tuned", task, weights, merged=True, card=CARD).folder
+    assert {tensor.dtype for tensor in load_file(folder / "model.safetensors").values()} == {torch.bfloat16}
+    for name in ("tokenizer.json", "chat_template.jinja"):
+        assert (folder / name).read_text() == (base / name).read_text()
+    ours, theirs = (
+        transformers.AutoTokenizer.from_pretrained(each, local_files_only=True) for each in (folder, base)
+    )
+    assert ours.special_tokens_map == theirs.special_tokens_map
+    answer = transformers.pipeline("text-generation", str(folder))
+    assert answer.model.generation_config.eos_token_id == [theirs.eos_token_id, 5]
+    said = answer([{"role": "user", "content": "file 3?"}], max_new_tokens=4)[0]["generated_text"]
+    assert said[-1]["role"] == "assistant"
+
+
+def test_a_model_that_learned_to_chat_here_takes_the_template_along(tmp_path: Path, chats: Path) -> None:
+    save_model(tmp_path / "model")
+    task, weights = trained_task(tmp_path / "model", chats, "")
+    folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=CARD).folder
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True)
+    prompt = tokenizer.apply_chat_template(
+        [{"role": "user", "content": " Hi! "}], tokenize=False, add_generation_prompt=True
+    )
+    assert prompt == "User: Hi!\nAssistant:"
+    assert "chat_template.jinja" in files_beside(task)
+
+
+def test_the_card_keeps_what_people_typed_as_text(tmp_path: Path, chats: Path) -> None:
+    save_model(tmp_path / "model")
+    task, weights = trained_task(tmp_path / "model", chats, LORA)
+    folder = write_model(tmp_path / "adapter", task, weights, merged=False, card=CARD).folder
+    _, front, text = (folder / "README.md").read_text().split("---\n", 2)
+    assert yaml.safe_load(front)["library_name"] == "peft"
+    assert r"3 files (\<b\>\*mine\*\</b\> --- \# x.txt)" in text
+    assert "12,345" in text
+    assert "3.2500" in text
+
+
+def test_nothing_else_is_overwritten(tmp_path: Path, chats: Path) -> None:
+    base = tmp_path / "model"
+    save_model(base)
+    task, weights = trained_task(base, chats, LORA)
+    with pytest.raises(ModelFolderError, match="something else"):
+        write_model(base, task, weights, merged=True, card=CARD)
+    (tmp_path / "file").touch()
+    with pytest.raises(ModelFolderError, match="is a file"):
+        write_model(tmp_path / "file", task, weights, merged=True, card=CARD)
+    adapter = write_model(tmp_path / "out", task, weights, merged=False, card=CARD)
+    (adapter.folder / "notes.txt").write_text("mine")
+    write_model(tmp_path / "out", task, weights, merged=True, card=CARD)
+    names = {file.name for file in (tmp_path / "out").iterdir()}
+    assert "notes.txt" in names
+    assert "model.safetensors" in names
+    assert not {name for name in names if name.startswith("adapter")}, "transformers would put them on top"
+
+
+def test_what_a_run_started_from_is_not_overwritten(tmp_path: Path, chats: Path) -> None:
+    """The next result would have the adapters in it twice."""
+    save_model(tmp_path / "model")
+    first, weights = trained_task(tmp_path / "model", chats, LORA)
+    tuned = write_model(tmp_path / "tuned", first, weights, merged=True, card=CARD).folder
+    task, weights = trained_task(tuned, chats, LORA)
+    link = tmp_path / "base"
+    link.mkdir()
+    for file in tuned.iterdir():  # As a home has it.
+        (link / file.name).symlink_to(file)
+    task.folder = link
+    before = (tuned / "model.safetensors").read_bytes()
+    for merged in (True, False):
+        with pytest.raises(ModelFolderError, match="what this run started from"):
+            write_model(tuned, task, weights, merged=merged, card=CARD)
+    with pytest.raises(ModelFolderError, match="what this run started from"):
+        check_spares_base(tuned / "model.safetensors", task)
+    assert (tuned / "model.safetensors").read_bytes() == before
+
+
+def test_what_is_written_needs_nothing_of_the_run(tmp_path: Path, chats: Path) -> None:
+    save_model(tmp_path / "model")
+    task, weights = trained_task(tmp_path / "model", chats, "")
+    folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=CARD).folder
+    shutil.rmtree(tmp_path / "model")
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(folder, local_files_only=True)
+    with torch.no_grad():
+        assert torch.equal(loaded(TOKENS).logits, task.model(TOKENS))
+    assert json.loads((folder / "config.json").read_text())["architectures"] == ["GPT2LMHeadModel"]

@@ -1,0 +1,67 @@
+"""Rows hold whole documents and little else; only what is longer than a row is cut."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gossamer.training.tokens.packing import Rows, cut, pack, stretches
+
+Lengths = st.lists(st.integers(1, 40), min_size=1, max_size=200)
+
+
+def packed(lengths: list[int], context: int) -> Rows:
+    sizes = np.array(lengths, np.int64)
+    return pack(*cut(np.cumsum(sizes) - sizes, sizes, context), context)
+
+
+def rows(found: Rows) -> list[list[tuple[int, int]]]:
+    pieces = list(zip(found.starts.tolist(), found.lengths.tolist(), strict=True))
+    return [pieces[found.edges[row] : found.edges[row + 1]] for row in range(len(found))]
+
+
+@given(Lengths, st.integers(1, 50))
+def test_every_token_is_in_one_row_and_no_row_is_too_long(lengths: list[int], context: int) -> None:
+    found = packed(lengths, context)
+    assert sorted(stretches(found.starts, found.lengths).tolist()) == list(range(sum(lengths)))
+    assert all(0 < sum(length for _, length in row) <= context for row in rows(found))
+
+
+@given(Lengths)
+def test_no_two_rows_would_fit_into_one(lengths: list[int]) -> None:
+    used = sorted(sum(length for _, length in row) for row in rows(packed(lengths, 40)))
+    assert len(used) == 1 or used[0] + used[1] > 40
+
+
+@given(Lengths, st.integers(1, 50))
+def test_it_is_best_fit_decreasing(lengths: list[int], context: int) -> None:
+    """As a loop over single pieces has it."""
+    rooms: list[int] = []
+    sizes = np.array(lengths, np.int64)
+    for length in sorted(cut(sizes, sizes, context)[1].tolist(), reverse=True):
+        fitting = [room for room in rooms if room >= length]
+        if fitting:
+            rooms.remove(min(fitting))
+        rooms.append(min(fitting, default=context) - length)
+    found = packed(lengths, context)
+    assert sorted(context - sum(length for _, length in row) for row in rows(found)) == sorted(rooms)
+
+
+def test_documents_longer_than_a_row_are_cut() -> None:
+    assert rows(packed([10, 3, 1, 4], 4)) == [[(0, 4)], [(4, 4)], [(14, 4)], [(10, 3), (13, 1)], [(8, 2)]]
+
+
+def test_short_documents_leave_next_to_no_room() -> None:
+    lengths = np.random.default_rng(0).integers(10, 2000, 20_000).tolist()
+    assert len(packed(lengths, 1024)) * 1024 < sum(lengths) * 1.01
+
+
+def test_nothing_makes_no_rows() -> None:
+    assert len(packed([], 4)) == 0
+
+
+@pytest.mark.parametrize("context", [1, 2])
+def test_the_shortest_rows(context: int) -> None:
+    assert len(packed([1] * 5, context)) == -(-5 // context)

@@ -1,0 +1,1 @@
+"""Reading users' files into documents and examples, and the held-out split."""

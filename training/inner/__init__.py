@@ -1,0 +1,1 @@
+"""Local training: tasks, inner optimizers and the training loop."""

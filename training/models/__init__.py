@@ -1,0 +1,1 @@
+"""Model architectures, pretrained models and LoRA adapters."""

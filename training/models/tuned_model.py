@@ -1,0 +1,64 @@
+"""A Hugging Face model as a run trains it: wholly, or by adapters. Knows nothing of what there is to learn."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Literal, TypeAlias
+
+import torch
+from msgspec import UNSET
+
+from gossamer.training.models import lora, pretrained_weights
+from gossamer.training.models.chat_templates import ChatTemplate
+from gossamer.training.models.packed_inputs import take_packed_inputs
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec
+
+BaseDtype: TypeAlias = Literal["fp32", "bf16", "nf4"]
+"""What a frozen model is held in, below its adapters."""
+
+
+class TunedModel:
+    """``pretrained``, with the adapters that ``spec`` asks for."""
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        pretrained: Pretrained,
+        template: ChatTemplate,
+        *,
+        device: torch.device,
+        folder: Path | None = None,
+        base_dtype: BaseDtype = "fp32",
+    ) -> None:
+        """``folder`` has the files of weights; without it, what the model's weights are means nothing yet.
+
+        Raises PretrainedError for a model that cannot be used.
+        """
+        assert isinstance(spec.model, HuggingFaceSpec)
+        self.spec = spec.model
+        self.pretrained = pretrained
+        self.folder = folder
+        self.has_plain_template = isinstance(spec.data, JsonlDataSpec) and not template.is_own
+        """Whether it learns conversations in the form of ``training.models.chat_templates.PLAIN_TEMPLATE``."""
+        self.chats = template.is_own or self.has_plain_template
+        """Whether it answers messages."""
+        self.model = self._built(spec.seed, device, base_dtype)
+
+    def _built(self, seed: int, device: torch.device, base_dtype: BaseDtype) -> Any:
+        if self.folder is None:
+            return self.pretrained.build_model().to(device)
+        held = "fp32" if self.spec.lora is UNSET else base_dtype
+        model = pretrained_weights.load(
+            self.pretrained.config,
+            self.pretrained.weights_in(self.folder),
+            dtype=torch.float32 if held == "fp32" else torch.bfloat16,
+            device=device,
+            quantised=held == "nf4",
+        )
+        if self.spec.lora is not UNSET:
+            lora.add_adapters(model, self.spec.lora, seed=seed)
+        take_packed_inputs(model)
+        return model

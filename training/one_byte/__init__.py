@@ -1,0 +1,1 @@
+"""One-byte mode: zeroth-order training along shared random directions."""

@@ -1,0 +1,1 @@
+"""The arithmetic of merges: averaging, outer optimizers and gossip mixing."""

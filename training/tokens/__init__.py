@@ -1,0 +1,1 @@
+"""Tokenization, the token cache and sequence packing."""
