@@ -18,6 +18,7 @@ from __future__ import annotations
 import operator
 from collections import deque
 from collections.abc import Callable
+from typing import Protocol, TypeVar
 
 import trio
 
@@ -25,7 +26,6 @@ from gossamer.common.buffers import Data
 from gossamer.common.errors import MalformedMessage, ProtocolUnsupported
 from gossamer.common.idle_timeout import renew
 from gossamer.p2p.exclusive import Exclusive
-from gossamer.p2p.frame_sink import FrameSink
 
 FRAME_PAYLOAD_BYTES = 65_507
 """Payload bytes of a full frame: with the 12-byte yamux header it fills one Noise message exactly (65,519)."""
@@ -37,6 +37,38 @@ bytes at a time would take twenty windows of memory."""
 GRANTS_PER_WINDOW = 16
 """Credit comes back in steps of this part of a window, 64 KiB: a line that carries as little as a reader may take is
 heard of every few seconds, and what fits into one step costs no frame."""
+
+
+Stream_contra = TypeVar("Stream_contra", contravariant=True)
+
+DATA_FRAMES_QUEUED = 8
+"""Data frames that wait in a sink; a stream that wants to send more waits its turn."""
+
+
+class FrameSink(Protocol[Stream_contra]):
+    """Where a stream's frames go. All but ``wait_sendable`` return at once and keep the order of calls."""
+
+    @property
+    def sendable(self) -> bool:
+        """Whether one more data frame may be queued now."""
+
+    async def wait_sendable(self) -> None:
+        """Wait until one more data frame may be queued; it is queued before the next checkpoint, or never."""
+
+    def send_data(self, stream: Stream_contra, payload: memoryview) -> None:
+        """Queue one data frame, after ``wait_sendable``. ``payload`` is the caller's: copy it."""
+
+    def send_credit(self, stream: Stream_contra, count: int) -> None:
+        """Allow the other side ``count`` more bytes."""
+
+    def send_eof(self, stream: Stream_contra) -> None:
+        """Tell the other side that no more bytes follow."""
+
+    def send_reset(self, stream: Stream_contra) -> None:
+        """Tell the other side that the stream is dead in both directions."""
+
+    def forget(self, stream: Stream_contra) -> None:
+        """Drop the stream: nothing is delivered to it any more."""
 
 
 class FlowStream(trio.abc.HalfCloseableStream):

@@ -37,7 +37,6 @@ from gossamer.gossip.blobs.manifests import (
     ref_of,
 )
 from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
-from gossamer.gossip.blobs.statistics import StoreStatistics
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.messages import ShardRef
 
@@ -48,6 +47,22 @@ _WRITING = "being written"
 """Pins a shard that is written although it is held."""
 
 log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class StoreStatistics:
+    """A snapshot for status and metrics."""
+
+    shards: int
+    bytes_held: int
+    """What the quota bounds, in memory alone or not."""
+    quota_bytes: int
+    bytes_on_disk: int
+    bytes_pinned: int
+    bytes_in_memory: int
+    damaged: int
+    """Files that failed their hash since the start."""
+    evicted: int
 
 
 class StoreFull(GossamerError):

@@ -18,12 +18,13 @@ import ipaddress
 import random
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 import msgspec
 import structlog
+import trio
 from msgspec import Meta
 
 from gossamer.common.errors import AddressError
@@ -423,3 +424,19 @@ class AddressBook:
         if data != self._saved:
             await self._disk.write_atomic(PATH, msgspec.json.format(data), sync=False)
             self._saved = data
+
+
+SAVE_S = 10.0
+SAVED_AT_ONCE = 100
+"""Larger books are written less often."""
+
+
+async def keep_saved(book: AddressBook, lasting: Callable[[], Iterable[tuple[PeerId, str]]]) -> None:
+    """Save ``book`` until cancelled. ``lasting()``: peers that were good for long, and where."""
+    while True:
+        await trio.sleep(SAVE_S * max(1.0, len(book) / SAVED_AT_ONCE))
+        book.name_anchors(lasting())
+        try:
+            await book.save()
+        except OSError as error:
+            log.warning("address book not saved", error=error.strerror)

@@ -34,8 +34,7 @@ from gossamer.common.errors import (
     TransportError,
 )
 from gossamer.gossip.address_ranges import most_diverse, range_of
-from gossamer.gossip.discovery.address_book import AddressBook, AddressSource, parse_peer_address
-from gossamer.gossip.discovery.book_saving import keep_saved
+from gossamer.gossip.discovery.address_book import AddressBook, AddressSource, keep_saved, parse_peer_address
 from gossamer.gossip.discovery.handshake import Greeting, refusal_text
 from gossamer.gossip.discovery.messages import Hello
 from gossamer.gossip.discovery.transient_connections import Visits

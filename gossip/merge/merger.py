@@ -56,7 +56,6 @@ from gossamer.gossip.merge.proposer import Proposal
 from gossamer.gossip.merge.proposer_rotation import MergeTurns
 from gossamer.gossip.merge.record import can_decide, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
-from gossamer.gossip.merge.statistics import MergeStatistics
 from gossamer.gossip.merge.timeouts import MergePace
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
 from gossamer.gossip.messages import Message, ShardRef
@@ -71,6 +70,27 @@ NOT_READY = frozenset({"early", "turn", "departed", "present"})
 """Refusal codes of healthy members that are behind, or see a departure differently for a moment."""
 
 Events = trio.MemorySendChannel[Callable[[], list[Effect]]]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MergeStatistics:
+    """Where the chain stands here, and counters of this node's part in it."""
+
+    head: bytes
+    height: int
+    adopted_height: int
+    """Height of the last record whose anchor the host has taken."""
+    participants: int
+    attempts: int
+    commits: int
+    """Links this node concluded as their proposer."""
+    records: int
+    """Committed ones that are held."""
+    links_offered: int
+    """To which this node has offered contributions that it remembers."""
+    heads_hinted: int
+    """That are still to be looked at."""
+    problem: str
 
 
 class Merger:

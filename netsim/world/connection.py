@@ -19,8 +19,7 @@ import trio
 from gossamer.common.limits import Limits
 from gossamer.netsim.world.determinism import SimClock, sim_clock
 from gossamer.netsim.world.links import FRAME_OVERHEAD_BYTES, Cuts, Lines, LinkModel
-from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.frame_sink import DATA_FRAMES_QUEUED
+from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FlowStream
 from gossamer.p2p.libp2p.tcp.metered import Meter
 from gossamer.p2p.streams.protocols import Protocols
 from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName

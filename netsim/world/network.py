@@ -19,11 +19,10 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Seque
 import trio
 
 from gossamer.common.background import open_service_nursery
-from gossamer.common.errors import NotAllowed, PeerUnreachable, SwarmKeyMismatch
+from gossamer.common.errors import NotAllowed, PeerUnreachable, ProtocolUnsupported, SwarmKeyMismatch
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.netsim.world.connection import Medium, Side
 from gossamer.netsim.world.links import Cut, Line, Lines, LinkModel, PartOf, address_of, silence
-from gossamer.netsim.world.unrelayed import Unrelayed
 from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -223,7 +222,7 @@ class SimNetwork(Medium):
         return self._lines[peer]
 
 
-class SimHost(Unrelayed):
+class SimHost:
     """One peer's Transport in the simulated network; its tasks run in ``nursery``."""
 
     def __init__(
@@ -388,3 +387,23 @@ class SimHost(Unrelayed):
             side.close("this node is stopping", broken=broken)
         self._events.close()
         self.nursery.cancel_scope.cancel()
+
+    # Every simulated connection is direct, so the relay methods of Transport do nothing.
+
+    def relay_of(self, peer: PeerId) -> PeerId | None:
+        """Nobody."""
+
+    def relays(self) -> frozenset[PeerId]:
+        """Nobody."""
+        return frozenset()
+
+    async def portion(self, peer: PeerId) -> int | None:
+        """Any: no connection is cut because of what it has carried."""
+
+    async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
+        """Raises ProtocolUnsupported."""
+        await trio.lowlevel.checkpoint()
+        raise ProtocolUnsupported(f"{relay} carries no connections")
+
+    def offer_relay(self, offered: bool) -> None:
+        """Whatever is offered, nobody asks for it."""

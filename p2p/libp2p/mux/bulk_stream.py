@@ -16,8 +16,7 @@ import trio
 from cryptography.exceptions import InvalidTag
 
 from gossamer.common.buffers import Data, buffer_of
-from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.frame_sink import FrameSink
+from gossamer.p2p.flow import FlowStream, FrameSink
 from gossamer.p2p.libp2p.security.bulk_cipher import Sealed
 
 BULK_FRAME_BYTES = 1 << 20

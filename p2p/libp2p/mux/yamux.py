@@ -22,8 +22,7 @@ from typing import Final
 import trio
 
 from gossamer.common.limits import Limits
-from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, FlowStream
-from gossamer.p2p.frame_sink import DATA_FRAMES_QUEUED
+from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FRAME_PAYLOAD_BYTES, FlowStream
 from gossamer.p2p.libp2p.mux.bulk_stream import LONG_FRAME_BYTES, BulkStream
 from gossamer.p2p.libp2p.security.noise_stream import BulkCarrier
 

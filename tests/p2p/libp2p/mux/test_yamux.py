@@ -11,8 +11,7 @@ import trio.testing
 
 from gossamer.common.cbor import WireMessage
 from gossamer.common.limits import Limits
-from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, GRANTS_PER_WINDOW
-from gossamer.p2p.frame_sink import DATA_FRAMES_QUEUED
+from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FRAME_PAYLOAD_BYTES, GRANTS_PER_WINDOW
 from gossamer.p2p.libp2p.mux.yamux import (
     ACK,
     CONTROL_FRAMES_MAX,
