@@ -1,7 +1,8 @@
-"""Node configuration: what is mine (ports, disk, device, bandwidth), never part of a run and never shared.
+"""Node settings (ports, disk, device, bandwidth) and their defaults.
 
-Owns the settings, their defaults, and where each value came from: flag over ``GOSSAMER_*`` environment over
-``config.toml`` over default. What a swarm must agree on is in the run spec (``training.spec.run_spec``) instead.
+Settings are local to one node and are not part of a run. A flag overrides a ``GOSSAMER_*`` environment
+variable, which overrides ``config.toml``. Everything that a swarm must agree on is in the run spec
+(``training.spec.run_spec``).
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ from __future__ import annotations
 import ipaddress
 import platform
 import re
+import textwrap
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_type_hints
 
 import msgspec
+import tomli_w
 from msgspec import Meta
 
 from gossamer.common.errors import GossamerError
@@ -21,11 +24,11 @@ from gossamer.gossip.presence.names import check_display_name
 
 
 class ConfigError(GossamerError):
-    """A setting is unknown, misspelt or out of range; says where it was written."""
+    """A setting is unknown or invalid. The message says where it was set."""
 
 
 def _about(text: str, example: str = "", **bounds: Any) -> Meta:
-    """Bounds of a setting, and what the default file says about it; ``example`` stands in for no default."""
+    """Return a setting's bounds and user documentation. ``example`` is shown for settings without a default."""
     return Meta(description=text, examples=[example] if example else None, **bounds)
 
 
@@ -33,23 +36,29 @@ Measured = Literal["start", "own", "merged"]
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings of one node. Byte counts are also accepted as text with a unit: ``20 GiB``.
+    """The settings of one node. Byte counts can also be written with a unit, such as ``20 GiB``.
 
-    Settings with a common first word may be gathered in a table of the file: ``[metrics]`` with ``listen``.
+    Settings with a common prefix can be grouped in a TOML table: ``listen`` under ``[metrics]`` sets
+    ``metrics_listen``.
     """
 
     name: Annotated[
         str,
-        _about("This node's label in its own status and metrics; other members never see it.", max_length=32),
+        _about(
+            "Label for this node in its own status output and metrics. Defaults to the host name."
+            " Other members never see it.",
+            max_length=32,
+        ),
     ] = msgspec.field(default_factory=lambda: platform.node()[:32])
     display_name: Annotated[
         str,
-        _about("The name that other members see next to this node's peer id; empty: they see only the id."),
+        _about("Name that other members see next to this node's peer id. If empty, they see only the id."),
     ] = ""
     wait_for: Annotated[
         int,
         _about(
-            "Hold training until this many members are ready, this one included; 0: wait only if the swarm does.",
+            "Delay training until this many members, including this node, are ready. Set it to start a run"
+            " together. With 0, the node waits only if the swarm that it joins is waiting.",
             ge=0,
             le=1024,
         ),
@@ -57,27 +66,33 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     listen: Annotated[
         tuple[str, ...],
         _about(
-            "Addresses to listen on. Port 0 takes any free port; .../p2p/RELAY/p2p-circuit is a way through a relay.",
+            "Multiaddrs to listen on. Change the port to run several nodes on one machine; port 0 picks a free"
+            " one. An address that ends in /p2p/RELAY/p2p-circuit accepts connections through that relay.",
             min_length=1,
             max_length=8,
         ),
     ] = ("/ip4/0.0.0.0/tcp/4100",)
     announce: Annotated[
         tuple[str, ...],
-        _about("Addresses to tell others instead of these, for a forwarded port.", max_length=8),
+        _about(
+            "Multiaddrs to announce to peers instead of the listen addresses. Set it if you forward a port"
+            " yourself, on a router or to a container. Turns off automatic port mapping.",
+            max_length=8,
+        ),
     ] = ()
     metrics_listen: Annotated[
         str | None,
         _about(
-            "Serve metrics to Prometheus here, unencrypted, to whoever can reach it; off unless set.",
+            "IP address and port on which to serve Prometheus metrics. Off unless set. The endpoint has no"
+            " encryption or authentication.",
             "127.0.0.1:9464",
         ),
     ] = None
     dashboard_port: Annotated[
         int,
         _about(
-            "Port of the page that gossamer dashboard opens, on this machine alone; another one where it is taken,"
-            " none for 0.",
+            "Port of the web dashboard, which is reachable only from this machine. If the port is in use, the"
+            " node picks a free one. 0 turns the dashboard off.",
             ge=0,
             le=65535,
         ),
@@ -85,131 +100,186 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     lan: Annotated[
         bool,
         _about(
-            "Find members on the local network, and tell it that this node is there and what it listens on."
+            "Discover members on the local network with mDNS. This also announces the node's peer id and"
+            " addresses to that network."
         ),
     ] = False
     upnp: Annotated[
         bool,
         _about(
-            "Ask the router (UPnP, PCP or NAT-PMP) to forward the port, so that others can dial this node."
+            "Ask the router to forward the listen port (UPnP, PCP or NAT-PMP), so that peers on the internet can"
+            " connect. Turn it off if the node must not open ports on your router."
         ),
     ] = True
     allow: Annotated[
         tuple[str, ...],
-        _about("Connect with these peer ids and nobody else; all, when none is named.", max_length=1024),
+        _about("Allow-list of peer ids to connect with. If empty, any peer is allowed.", max_length=1024),
     ] = ()
     dht: Annotated[
         bool,
         _about(
-            "Be found by who knows the run's id, and find others, through nodes of any run; needs one to begin with."
+            "Join the DHT that Gossamer nodes of all runs share, to find members by run id and be found by them."
+            " Needs the address of at least one node of any run. Private swarms never use it."
         ),
     ] = True
     swarms: Annotated[
         tuple[str, ...],
         _about(
-            "Lists of swarms, files or URLs, and addresses of peers, where gossamer swarms and join look.",
+            "Places where gossamer swarms and gossamer join look for swarms: swarm lists (files or URLs) and"
+            " peer addresses.",
             max_length=16,
         ),
     ] = ()
     advertise: Annotated[
         str,
         _about(
-            "What the swarm is for, in a sentence: tells whoever looks for swarms of it; empty tells nobody.",
+            "One-sentence description of the swarm. Setting it advertises the swarm to anyone who searches for"
+            " swarms. Not allowed in a private swarm.",
             max_length=200,
         ),
     ] = ""
     public: Annotated[
         bool,
         _about(
-            "Let anybody find the run through libp2p's public network, which is told this node's id and addresses;"
-            " and look for swarms there."
+            "List the run in libp2p's public DHT so that anyone can find and join it, and search there for other"
+            " swarms. The public network learns this node's peer id and addresses."
         ),
     ] = False
     relays: Annotated[
         bool,
         _about(
-            "Be reachable through relays of libp2p's public network, without listing the swarm. Implied by public."
+            "Accept connections through relays of libp2p's public network, without listing the swarm. Turn it"
+            " on if you cannot forward a port. Implied by public."
         ),
     ] = False
-    device: Annotated[str, _about("Where to train: auto, cpu, cuda, cuda:1 or mps.")] = "auto"
+    device: Annotated[
+        str,
+        _about(
+            "Device to train on: auto, cpu, cuda, cuda:N (GPU number N) or mps (Apple GPU). auto uses a GPU if"
+            " one is available."
+        ),
+    ] = "auto"
     threads: Annotated[
-        int, _about("Processor threads for training; 0 leaves the choice to torch.", ge=0, le=1024)
+        int,
+        _about(
+            "Number of CPU threads for training; 0 lets torch choose. Lower it to leave cores free for other work.",
+            ge=0,
+            le=1024,
+        ),
     ] = 0
     disk_bytes_max: Annotated[
-        int, _about("Disk space for what a run exchanges; its checkpoints come on top.", ge=64 << 20)
+        int,
+        _about(
+            "Disk quota, in bytes, for the weights and model files that a run exchanges. Checkpoints need"
+            " additional space. Raise it for large models.",
+            ge=64 << 20,
+        ),
     ] = 20 << 30
     upload_bytes_per_s_max: Annotated[
-        int, _about("Upload limit, per second; 0: none. Full speed on a LAN can halve training.", ge=0)
+        int,
+        _about(
+            "Upload rate limit in bytes per second; 0 means unlimited. Lower it to share a slow uplink."
+            " Unlimited transfers on a LAN can halve the training speed.",
+            ge=0,
+        ),
     ] = 12_500_000
-    download_bytes_per_s_max: Annotated[int, _about("Download limit, per second; 0: none.", ge=0)] = (
-        12_500_000
-    )
+    download_bytes_per_s_max: Annotated[
+        int, _about("Download rate limit in bytes per second; 0 means unlimited.", ge=0)
+    ] = 12_500_000
     upload_bytes_per_day_max: Annotated[
         int,
         _about(
-            "Daily upload limit. When it is reached, the node disconnects until 00:00 UTC. 0: none.", ge=0
+            "Upload limit in bytes per day, for metered connections; 0 means unlimited. When it is reached, the"
+            " node disconnects until 00:00 UTC.",
+            ge=0,
         ),
     ] = 0
     download_bytes_per_day_max: Annotated[
-        int, _about("Daily download limit, which does the same. 0: none.", ge=0)
+        int,
+        _about(
+            "Download limit in bytes per day, for metered connections; 0 means unlimited. When it is reached, the"
+            " node disconnects until 00:00 UTC.",
+            ge=0,
+        ),
     ] = 0
     relay_bytes_per_s_max: Annotated[
         int,
         _about(
-            "Carry connections for members that nobody can dial, at this rate at most; 0 carries none.", ge=0
+            "Rate limit, in bytes per second, for relaying the traffic of members that cannot accept"
+            " connections. 0 turns relaying off.",
+            ge=0,
         ),
     ] = 2_500_000
     data_path: Annotated[
         Path | None,
         _about(
-            "Your own data: a file or a folder, of the kind that the run learns from (text, records, or .npz).",
+            "File or folder with your training data, in the format that the run expects (text, structured"
+            " examples such as JSONL, or .npz).",
             "~/texts",
         ),
     ] = None
     base_path: Annotated[
         Path | None,
         _about(
-            "Where what the run starts from lies, if it is here: a Hugging Face model's directory, or exported weights."
-            " Otherwise it is downloaded, or fetched from members.",
+            "Local copy of the run's base model: a Hugging Face model folder or exported weights. If unset, the"
+            " node downloads the model or fetches it from other members.",
             "~/models/smol",
         ),
     ] = None
     base_precision: Annotated[
         Literal["auto", "fp32", "bf16", "4bit"],
         _about(
-            "How the model is held whose adapters are trained (LoRA): auto takes bf16 where this machine computes in it"
-            " quickly; 4bit needs an NVIDIA GPU and bitsandbytes."
+            "Precision of the frozen base model in LoRA runs. Lower precision saves memory. auto uses bf16 if"
+            " this machine supports it efficiently. 4bit needs an NVIDIA GPU and bitsandbytes."
         ),
     ] = "auto"
     checkpoint_activations: Annotated[
         Literal["auto", "on", "off"],
         _about(
-            "Compute activations twice and keep fewer: less memory, a third more time. auto does so where memory is"
-            " short."
+            "Activation checkpointing: recompute activations in the backward pass, which saves memory and takes"
+            " about a third more time. auto turns it on if memory is short."
         ),
     ] = "auto"
     compile: Annotated[
-        bool, _about("Compile the model with torch.compile: minutes at the start, quicker steps after it.")
+        bool,
+        _about(
+            "Compile the model with torch.compile. Startup takes minutes longer and steps get faster, so it"
+            " pays off in long runs."
+        ),
     ] = False
     measure: Annotated[
         tuple[Measured, ...],
         _about(
-            "Held-out losses to work out: of a trained model before the run, and at its end of this node's own"
-            " and of the merged one.",
+            "Held-out losses to measure: start (the model before the run), own (this node's weights at the end)"
+            " and merged (the final merged model). Remove entries to save time with large models.",
             max_length=3,
         ),
     ] = ("start", "own", "merged")
     part: Annotated[
-        tuple[int, int] | None, _about("Train on the k-th of n equal parts of the data, written k/n.", "1/2")
+        tuple[int, int] | None,
+        _about(
+            "Train only on part k of n equal parts of the data, written k/n. Use it if several nodes have the"
+            " same data.",
+            "1/2",
+        ),
     ] = None
     log_level: Annotated[
-        Literal["debug", "info", "warning", "error"], _about("The least serious events worth a line.")
+        Literal["debug", "info", "warning", "error"],
+        _about("Lowest severity that is logged. Use debug to diagnose a problem."),
     ] = "info"
     log_format: Annotated[
-        Literal["auto", "console", "json"], _about("auto is console on a terminal and json elsewhere.")
+        Literal["auto", "console", "json"],
+        _about(
+            "Log format: console for readable lines, json for one object per line. auto uses console on a"
+            " terminal and json otherwise."
+        ),
     ] = "auto"
     log_file: Annotated[
-        Path | None, _about("Log to this file, opened anew on SIGHUP, not to standard error.", "~/node.log")
+        Path | None,
+        _about(
+            "Write the log to this file instead of standard error. SIGHUP reopens it, for log rotation.",
+            "~/node.log",
+        ),
     ] = None
 
     def __post_init__(self) -> None:
@@ -226,15 +296,15 @@ SETTING_TYPES = get_type_hints(NodeConfig, include_extras=True)
 
 
 def default_config_text() -> str:
-    """A config.toml that sets nothing and shows everything: each setting commented out, with its default."""
-    lines = ["# What is this node's own: never shared, never part of a run.", ""]
+    """Return a config.toml in which every setting is documented and commented out."""
+    lines = ["# Settings of this node. They are local and not part of any run.", ""]
     for key, (about, default) in describe_settings().items():
-        lines += [f"# {about}", f"# {key} = {default}", ""]
+        lines += [*(f"# {line}" for line in textwrap.wrap(about, 100)), f"# {key} = {default}", ""]
     return "\n".join(lines)
 
 
 def describe_settings() -> dict[str, tuple[str, str]]:
-    """For each setting what it is and its default as TOML; for one without a default, an example."""
+    """Return each setting's description and its default as TOML, or an example if it has no default."""
     defaults = NodeConfig()
     described = {}
     for key, hint in SETTING_TYPES.items():
@@ -246,26 +316,21 @@ def describe_settings() -> dict[str, tuple[str, str]]:
 
 
 def setting_as_toml(key: str, value: Any) -> str:
-    """``value`` of setting ``key`` the way config.toml would say it."""
+    """Format ``value`` of the setting ``key`` as a one-line TOML value."""
     match value:
         case tuple((int(), int())):
-            return f'"{value[0]}/{value[1]}"'
-        case tuple():
-            return "[" + ", ".join(f'"{item}"' for item in value) + "]"
-        case bool():
-            return str(value).lower()
+            value = f"{value[0]}/{value[1]}"
+        case tuple():  # tomli-w would write one item per line.
+            return "[" + ", ".join(setting_as_toml(key, item) for item in value) + "]"
         case int() if "bytes" in key and value % (1 << 20) == 0 and value:
-            return f'"{format_bytes(value)}"'.replace(".0 ", " ")
-        case int():
-            return str(value)
-        case None:
-            return '""'
-        case _:
-            return f'"{value}"'
+            value = format_bytes(value).replace(".0 ", " ")
+        case Path() | None:
+            value = str(value or "")
+    return tomli_w.dumps({key: value}).partition(" = ")[2].removesuffix("\n")
 
 
 def parse_bytes(text: str) -> int:
-    """``20 GiB``, ``1.5GB``, ``500kB`` or plain bytes to a number of bytes. Raises ValueError."""
+    """Parse a size such as ``20 GiB``, ``1.5GB``, ``500kB`` or a plain byte count. Raises ValueError."""
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([kKMGT]?)(i?)B?\s*", text)
     if match is None:
         raise ValueError(f"{text!r} is not a size; write for example 20 GiB or 500 MB")
@@ -274,7 +339,7 @@ def parse_bytes(text: str) -> int:
 
 
 def format_bytes(count: float) -> str:
-    """``count`` bytes for people, in binary units: 1536 becomes ``1.5 KiB``."""
+    """Format a byte count in binary units: 1536 becomes ``1.5 KiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if count < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -283,7 +348,7 @@ def format_bytes(count: float) -> str:
 
 
 def parse_part(text: str) -> tuple[int, int]:
-    """``2/4`` to (2, 4). Raises ValueError."""
+    """Parse ``2/4`` into (2, 4). Raises ValueError."""
     match = re.fullmatch(r"(\d+)/(\d+)", text)
     if match is None:
         raise ValueError(f"{text!r} is not a part; write for example 2/4")
@@ -291,7 +356,7 @@ def parse_part(text: str) -> tuple[int, int]:
 
 
 def parse_host_and_port(text: str) -> tuple[str, int]:
-    """``127.0.0.1:9464`` or ``[::1]:9464`` to a host and a port. Raises ValueError."""
+    """Parse ``127.0.0.1:9464`` or ``[::1]:9464`` into a host and a port. Raises ValueError."""
     host, _, port = text.rpartition(":")
     bare = host.removeprefix("[").removesuffix("]")
     try:
@@ -301,13 +366,13 @@ def parse_host_and_port(text: str) -> tuple[str, int]:
     if version is None or (host != bare) is not (version == 6) or not re.fullmatch(r"\d{1,5}", port):
         raise ValueError(f"{text!r} is not an IP address and a port; write for example 127.0.0.1:9464")
     if int(port) > 65535:
-        raise ValueError(f"{port} is not a port; there are 65535")
+        raise ValueError(f"{port} is not a port; the highest is 65535")
     return bare, int(port)
 
 
 def _check_peer_ids(peers: Iterable[str]) -> None:
-    """Raises ValueError."""
-    # Imported here, because whoever asks for help needs no cryptography.
+    """Raise ValueError if any of ``peers`` is not a peer id."""
+    # Imported lazily, so that --help does not load the cryptography libraries.
     from gossamer.p2p.identity.keys import public_key_of
     from gossamer.p2p.transport import PeerId
 
@@ -315,4 +380,6 @@ def _check_peer_ids(peers: Iterable[str]) -> None:
         try:
             public_key_of(PeerId(peer))
         except ValueError as error:
-            raise ValueError(f"{peer!r} is not a peer id; a node says its own: gossamer keys show") from error
+            raise ValueError(
+                f"{peer!r} is not a peer id; to see a node's id, run there: gossamer keys show"
+            ) from error

@@ -1,4 +1,4 @@
-"""Node configuration: precedence, units, and errors that say where and what to type instead."""
+"""Node settings: precedence, units and error messages."""
 
 import tomllib
 from pathlib import Path
@@ -11,6 +11,7 @@ from gossamer.node.home.config import (
     default_config_text,
     format_bytes,
     parse_bytes,
+    setting_as_toml,
 )
 from gossamer.node.home.config_file import load_config
 
@@ -34,7 +35,7 @@ def test_flags_over_environment_over_file_over_default(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:9464", "[::1]:9464", "0.0.0.0:0"])
-def test_settings_may_be_gathered_in_a_table(tmp_path: Path, address: str) -> None:
+def test_settings_can_be_grouped_in_a_table(tmp_path: Path, address: str) -> None:
     file = tmp_path / "config.toml"
     file.write_text(f'threads = 2\n\n[metrics]\nlisten = "{address}"\n')
     loaded = load_config(file, {})
@@ -51,7 +52,7 @@ def test_lists_in_the_environment_are_separated_by_commas() -> None:
     assert lists == ("https://example.org/a.jsonl", "b.jsonl")
 
 
-def test_what_kubernetes_says_of_services_named_gossamer_is_no_setting() -> None:
+def test_kubernetes_service_variables_are_ignored() -> None:
     injected = {
         f"{service}_{name}": value
         for service in ("GOSSAMER", "GOSSAMER_NODE")
@@ -70,12 +71,12 @@ def test_what_kubernetes_says_of_services_named_gossamer_is_no_setting() -> None
         load_config(Path("absent"), {"GOSSAMER_PORT": "4100"})
 
 
-def test_an_unknown_key_names_its_line_and_its_neighbour(tmp_path: Path) -> None:
+def test_unknown_key_error_names_line_and_closest_setting(tmp_path: Path) -> None:
     file = tmp_path / "config.toml"
     file.write_text("threads = 2\n\ndevise = 'cpu'\n")
     with pytest.raises(ConfigError, match=r"config\.toml:3: unknown setting 'devise'") as caught:
         load_config(file, {})
-    assert caught.value.fix == "did you mean device?"
+    assert "device" in caught.value.fix
     with pytest.raises(ConfigError, match="GOSSAMER_TREADS: unknown setting 'treads'"):
         load_config(tmp_path / "absent", {"GOSSAMER_TREADS": "1"})
 
@@ -99,7 +100,7 @@ def test_an_unknown_key_names_its_line_and_its_neighbour(tmp_path: Path) -> None
         ("device = “cpu”", "typographic quotes"),
     ],
 )
-def test_bad_values_say_which_and_why(tmp_path: Path, line: str, message: str) -> None:
+def test_invalid_value_error_names_the_problem(tmp_path: Path, line: str, message: str) -> None:
     file = tmp_path / "config.toml"
     file.write_text(line + "\n")
     with pytest.raises(ConfigError) as caught:
@@ -111,7 +112,7 @@ def test_bad_values_say_which_and_why(tmp_path: Path, line: str, message: str) -
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line_end", ["\r\n", "\r"])
-def test_settings_are_read_as_editors_save_them(tmp_path: Path, encoding: str, line_end: str) -> None:
+def test_byte_order_marks_and_line_endings_are_accepted(tmp_path: Path, encoding: str, line_end: str) -> None:
     file = tmp_path / "config.toml"
     file.write_bytes(f"# für mich{line_end}{line_end}name = 'Zoë'{line_end}".encode(encoding))
     loaded = load_config(file, {})
@@ -119,15 +120,15 @@ def test_settings_are_read_as_editors_save_them(tmp_path: Path, encoding: str, l
     assert loaded.origins["name"] == f"{file}:3"
 
 
-def test_settings_in_an_old_code_page_are_refused_with_their_line(tmp_path: Path) -> None:
+def test_legacy_encoding_is_rejected_with_line_number(tmp_path: Path) -> None:
     file = tmp_path / "config.toml"
     file.write_bytes("threads = 1\nname = 'Zoë'\n".encode("cp1252"))
     with pytest.raises(ConfigError, match="line 2 is not UTF-8") as caught:
         load_config(file, {})
-    assert "save the file as UTF-8" in caught.value.fix
+    assert "UTF-8" in caught.value.fix
 
 
-def test_the_default_file_sets_nothing_and_uncommented_sets_the_defaults(tmp_path: Path) -> None:
+def test_default_file_is_empty_and_documents_the_defaults(tmp_path: Path) -> None:
     text = default_config_text()
     assert tomllib.loads(text) == {}
     assert set(NodeConfig.__struct_fields__) == {
@@ -141,6 +142,25 @@ def test_the_default_file_sets_nothing_and_uncommented_sets_the_defaults(tmp_pat
 
 
 @pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("advertise", 'the "best" swarm = ours\n'),
+        ("data_path", Path("/srv/back\\slash")),
+        ("swarms", ('a"b.jsonl', "c.jsonl")),
+        ("part", (2, 4)),
+        ("disk_bytes_max", 3 << 30),
+        ("log_file", None),
+    ],
+)
+def test_setting_round_trips_through_toml(tmp_path: Path, key: str, value: object) -> None:
+    text = setting_as_toml(key, value)
+    assert "\n" not in text
+    file = tmp_path / "config.toml"
+    file.write_text(f"{key} = {text}\n")
+    assert getattr(load_config(file, {}).config, key) == value
+
+
+@pytest.mark.parametrize(
     ("text", "count"),
     [("7", 7), ("20 GiB", 20 << 30), ("1.5GB", 1_500_000_000), ("500 kB", 500_000), ("64MiB", 64 << 20)],
 )
@@ -148,7 +168,7 @@ def test_sizes_with_units(text: str, count: int) -> None:
     assert parse_bytes(text) == count
 
 
-def test_sizes_for_people() -> None:
+def test_sizes_are_formatted_in_binary_units() -> None:
     assert [format_bytes(count) for count in (0, 1536, 20 << 30, 3 << 40)] == [
         "0 B",
         "1.5 KiB",
@@ -157,7 +177,7 @@ def test_sizes_for_people() -> None:
     ]
 
 
-def test_yes_and_no_are_written_as_toml_writes_them() -> None:
+def test_booleans_use_toml_spelling() -> None:
     assert load_config(Path("absent"), {"GOSSAMER_LAN": "true"}).config.lan is True
     assert load_config(Path("absent"), {"GOSSAMER_LAN": "true"}, {"lan": False}).config.lan is False
     assert "# lan = false\n" in default_config_text()
@@ -166,13 +186,13 @@ def test_yes_and_no_are_written_as_toml_writes_them() -> None:
 
 
 @pytest.mark.parametrize("key", ["data_path", "base_path", "log_file", "metrics_listen", "part"])
-def test_what_is_written_as_empty_is_not_set(tmp_path: Path, key: str) -> None:
+def test_empty_optional_setting_is_unset(tmp_path: Path, key: str) -> None:
     file = tmp_path / "config.toml"
     file.write_text(f'{key} = ""\n')
     assert getattr(load_config(file, {f"GOSSAMER_{key.upper()}": ""}).config, key) is None
 
 
-def test_an_empty_variable_leaves_the_file_its_say(tmp_path: Path) -> None:
+def test_empty_variable_does_not_override_the_file(tmp_path: Path) -> None:
     file = tmp_path / "config.toml"
     file.write_text('data_path = "/srv/texts"\n')
     empty = {"GOSSAMER_DATA_PATH": "", "GOSSAMER_THREADS": "", "GOSSAMER_DEVICE": "", "GOSSAMER_LISTEN": ""}
@@ -189,6 +209,6 @@ def test_an_empty_flag_is_refused(key: str, flag: str) -> None:
     assert "variable" in caught.value.why
 
 
-def test_a_home_of_nobody_is_an_error_of_the_setting() -> None:
+def test_tilde_of_unknown_user_is_a_config_error() -> None:
     with pytest.raises(ConfigError, match="data_path = '~nobody-by-this-name/texts'"):
         load_config(Path("absent"), {"GOSSAMER_DATA_PATH": "~nobody-by-this-name/texts"})

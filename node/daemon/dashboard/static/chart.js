@@ -1,6 +1,6 @@
-// What charts share: scales, steps that people count in, and curves with no more corners than there are pixels.
+// Chart helpers: axis ticks at round numbers, and paths downsampled to the pixel grid.
 
-/** Marks on a logarithmic scale from `low` to `high`, at 1, 2 or 5 times a power of ten; `most` at most within one. */
+/** Return ticks for a log scale from `low` to `high`. A range within one decade gets at most `most` ticks. */
 export function marks(low, high, most) {
   if (high > 10 * low) {
     const powers = range(Math.floor(Math.log10(low)), Math.log10(high), 1).map((power) => 10 ** power);
@@ -15,7 +15,7 @@ export function marks(low, high, most) {
 const SPANS = [1, 2, 5, 10, 20, 30].flatMap((each) => [each, 60 * each]);
 const LONG = [1, 2, 3, 6, 12, 24, 48, 96, 168, 336, 720, 1440].map((hours) => 3600 * hours);
 
-/** The same for seconds. */
+/** Return at most `most` ticks for a time axis in seconds. */
 export function times(low, high, most) {
   const steps = [...SPANS, ...LONG].sort((a, b) => a - b);
   const step = steps.find((each) => (high - low) / each <= most) ?? high - low;
@@ -27,7 +27,7 @@ function range(low, high, step) {
   return Array.from({ length: Math.max(0, Math.floor(high / step) - first + 1) }, (_, at) => (first + at) * step);
 }
 
-/** The path through points at `x(at)` and `y(at)`: of those in one column of pixels, the lowest and the highest. */
+/** Return an SVG path through the points `x(at)`, `y(at)`, keeping the lowest and highest of each pixel column. */
 export function path(length, x, y) {
   const corners = [];
   let column = NaN;

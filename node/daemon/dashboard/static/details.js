@@ -1,4 +1,4 @@
-// What is said in words and figures: progress, problems, traffic, the model's text, and a row for each node.
+// The text panels: progress, problems, traffic, sample output and the table of nodes.
 
 import { path } from "./chart.js";
 import { bytes, count, duration, element, loss, shape } from "./text.js";
@@ -8,7 +8,7 @@ const COMMAND = /((?:'[^'\n]*\/gossamer'|[^\s']*gossamer) [a-z].*?)(?= {4}|; |\n
 
 const find = (selector) => document.querySelector(selector);
 
-/** Have `parent` hold `wanted`, and leave alone what is there already: somebody may be reading or copying it. */
+/** Set the children of `parent` to `wanted`. Unchanged elements stay in place, so text selections survive. */
 function update(parent, wanted) {
   wanted.forEach((made, at) => {
     const there = parent.children[at];
@@ -33,7 +33,7 @@ export function showHead(scene) {
 
 const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? element("code", part) : part));
 
-/** How many members are ready, while training is on hold. */
+/** Show how many members are ready while training is on hold. */
 export function showWaiting(text) {
   find("#waiting").hidden = !text;
   const item = element("li");
@@ -41,7 +41,7 @@ export function showWaiting(text) {
   update(find("#waiting ul"), [item]);
 }
 
-/** Each problem, with what to type in a form that a click selects whole. */
+/** Show the problems. One click selects a suggested command. */
 export function showProblems(problems, severalNodes) {
   find("#problems").hidden = !problems.length;
   const items = problems.map(({ name, text }) => {
@@ -66,7 +66,7 @@ export function showNodes({ dots, links, unit, steps_total: total }) {
     const row = element("tr");
     const name = element("td", dot.name);
     if (dot.problem) name.append(element("small", dot.problem));
-    row.append(name, element("td", dot.state, dot.health), element("td", linked(dot, links)));
+    row.append(name, element("td", dot.state, dot.health), element("td", connections(dot, links)));
     const moved = dot.watched ? [count(dot.speed ?? 0), bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", "", ""];
     row.append(element("td", steps(dot.step ?? 0, total), "number"), element("td", loss(dot.loss), "number"));
     row.append(...moved.map((text) => element("td", text, "number wide")));
@@ -78,14 +78,14 @@ export function showNodes({ dots, links, unit, steps_total: total }) {
 /** Steps beyond the planned ones are counted separately. */
 const steps = (step, total) => (total && step > total ? `${count(total)} +${count(step - total)}` : count(step));
 
-function linked(dot, links) {
+function connections(dot, links) {
   const own = links.filter((link) => link.a === dot.key || link.b === dot.key);
   const relayed = own.filter((link) => link.relay).length;
-  if (dot.watched) return `${own.length - relayed} direct${relayed ? `, ${relayed} by relay` : ""}`;
-  return own.length ? (relayed ? "by relay" : "direct") : "–";
+  if (dot.watched) return `${own.length - relayed} direct${relayed ? `, ${relayed} relayed` : ""}`;
+  return own.length ? (relayed ? "relayed" : "direct") : "–";
 }
 
-/** What was moved, and how quickly since the page was opened. */
+/** Total traffic, and transfer rates since the page was opened. */
 export class Traffic {
   constructor(section) {
     this.svg = section.querySelector("svg");
@@ -106,7 +106,7 @@ export class Traffic {
     const [sent, received] = this.rates.at(-1) ?? [0, 0];
     const texts = [bytes(scene.sent), `${bytes(sent)}/s`, bytes(scene.received), `${bytes(received)}/s`];
     this.figures.forEach((figure, at) => (figure.textContent = texts[at]));
-    this.today.textContent = `today ${bytes(scene.sent_today)} and ${bytes(scene.received_today)}`;
+    this.today.textContent = `today: ${bytes(scene.sent_today)} sent, ${bytes(scene.received_today)} received`;
     this.draw();
   }
 

@@ -1,4 +1,4 @@
-// Loss over time, a curve for each node that is watched, with the merges marked.
+// The loss chart: one curve per monitored node, with a marker for each merge.
 
 import { marks, path, times } from "./chart.js";
 import { count, duration, element, loss, plural, shape } from "./text.js";
@@ -20,7 +20,7 @@ export class Loss {
     new ResizeObserver(() => this.draw()).observe(this.svg);
   }
 
-  forget() {
+  clear() {
     this.curves.clear();
     this.merges = [];
   }
@@ -41,11 +41,11 @@ export class Loss {
     this.unit = scene.unit;
     this.total = scene.steps_total || Infinity;
     this.merged = scene.merges ? `, ${plural(scene.merges, "merge")} ◆` : "";
-    this.title.textContent = "none yet";
+    this.title.textContent = "no data yet";
     this.draw();
   }
 
-  /** Have the legend say what was at `x`, or what is now; nothing else is drawn anew. */
+  /** Move the cursor to `x` and show its values in the legend, or the latest values if `x` is null. */
   point(x) {
     this.pointer = x;
     if (!this.dots?.length) return;
@@ -70,12 +70,12 @@ export class Loss {
       curve.style.color = this.colours.of(dot.key);
       return curve;
     });
-    this.cursor = this.upright(-1, "cursor");
+    this.cursor = this.verticalLine(-1, "cursor");
     this.svg.replaceChildren(...this.axes(), ...this.mergeMarks(), ...curves, this.cursor);
     this.point(this.pointer);
   }
 
-  /** The scales. Losses fall quickly at first, so that theirs is logarithmic. */
+  /** Compute the scales. The loss axis is logarithmic because losses fall fast at first. */
   scale() {
     const [width, height] = [this.svg.clientWidth, this.svg.clientHeight];
     let [first, last, low, high] = [Infinity, this.merges.at(-1)?.at_s ?? -Infinity, Infinity, -Infinity];
@@ -110,22 +110,22 @@ export class Loss {
     return [...lines, ...names];
   }
 
-  /** A line and a mark for each merge; marks alone where lines would fill the chart. */
+  /** Return a line and a marker for each merge, or only markers if lines would fill the chart. */
   mergeMarks() {
     const shown = this.merges.filter((merge) => merge.at_s >= this.first);
     const dense = shown.length * MERGE_PIXELS_MIN > this.width;
     return shown.flatMap((merge) => {
       const x = this.x(merge.at_s);
       const mark = shape("path", { d: `M${x} ${TOP - 10}l4 5l-4 5l-4-5z`, class: "merge-mark" });
-      return dense ? [mark] : [this.upright(x, "merge"), mark];
+      return dense ? [mark] : [this.verticalLine(x, "merge"), mark];
     });
   }
 
-  upright(x, name) {
+  verticalLine(x, name) {
     return shape("line", { x1: x, x2: x, y1: TOP, y2: this.floor, class: name });
   }
 
-  /** The legend with the newest losses, or with those at `at_s`. */
+  /** Fill the legend with the losses at `at_s`, or the latest ones if it is null. */
   describe(at_s) {
     const entries = this.dots.map((dot) => {
       const curve = this.curves.get(dot.key);
@@ -144,7 +144,7 @@ export class Loss {
   }
 }
 
-/** The place of the last of `sorted` that is no later than `value`. */
+/** Return the index of the last item of `sorted` that is at most `value`. */
 function nearest(sorted, value) {
   let [low, high] = [0, sorted.length - 1];
   while (low < high) {

@@ -1,22 +1,22 @@
-// Follows the node's events and hands what they say to the parts of the page.
+// Subscribes to the node's server-sent events and updates the panels.
 
 import { showHead, showNodes, showProblems, showText, showWaiting, Traffic } from "./details.js";
 import { Loss } from "./loss.js";
 import { Swarm } from "./swarm.js";
 
 const RETRY_MS = 2000;
-/** The node says something every second. */
+/** The node normally sends an event every second. */
 const SILENT_MS = 30000;
 const COLOURS = 8;
-const GONE = "The node does not answer. This is how it was; the page goes on as soon as the node is back.";
+const GONE = "The node is not responding. This is its last known state; updates resume when it is back.";
 const REFUSED =
-  "This page is open in too many windows, or it has another address now, which is printed by: gossamer dashboard";
+  "The dashboard is open in too many windows, or its URL has changed. To get the URL, run: gossamer dashboard";
 
-/** The colours of the nodes that are watched, in the order of their coming; all others have the first. */
+/** Colours of the monitored nodes, in order of appearance. All other nodes use the first colour. */
 const colours = {
   known: new Map(),
   learn(dots) {
-    // A node that has not answered yet goes by its name, and later by another key.
+    // Until a node first responds, its key is its name. After that it is the peer id.
     const answered = dots.filter((dot) => dot.watched && dot.key !== dot.name);
     for (const { key } of answered) if (!this.known.has(key)) this.known.set(key, this.known.size);
   },
@@ -30,8 +30,8 @@ const [swarm, loss, traffic] = [new Swarm(part("swarm")), new Loss(part("loss"))
 
 function show(message) {
   const { scene, at_s: at } = message;
-  answers(true);
-  if (message.everything) loss.forget();
+  setConnected(true);
+  if (message.everything) loss.clear();
   else if (message.merges.length) swarm.merged();
   loss.add(message.curves, message.merges);
   colours.learn(scene.dots);
@@ -45,9 +45,9 @@ function show(message) {
   showNodes(scene);
 }
 
-function answers(yes) {
-  document.body.classList.toggle("stale", !yes);
-  part("lost").hidden = yes;
+function setConnected(connected) {
+  document.body.classList.toggle("stale", !connected);
+  part("lost").hidden = connected;
 }
 
 function follow() {
@@ -59,11 +59,11 @@ function follow() {
   };
   const lose = () => {
     clearTimeout(silence);
-    // A browser tries again by itself where nobody answers, and gives up where it is refused.
+    // EventSource keeps retrying if the server is unreachable, but closes if the server rejects the request.
     part("lost").textContent = events.readyState === EventSource.CLOSED ? REFUSED : GONE;
-    answers(false);
+    setConnected(false);
     events.close();
-    document.title = "Gossamer: no answer";
+    document.title = "Gossamer: not responding";
     setTimeout(follow, RETRY_MS);
   };
   events.onmessage = (event) => {

@@ -1,4 +1,4 @@
-// The picture of the swarm: who is there, who is connected to whom, and how far each is.
+// The swarm graph: nodes, their connections and their progress.
 
 import { count, loss, plural, shape } from "./text.js";
 
@@ -18,8 +18,8 @@ export class Swarm {
   show(scene, colours) {
     const { dots, links } = scene;
     const up = dots.filter((dot) => dot.health === "up").length;
-    this.title.textContent = `${plural(up, "node")} up, ${plural(links.length, "link")}`;
-    this.leftOut.textContent = scene.left_out ? `${count(scene.left_out)} more are not shown` : "";
+    this.title.textContent = `${plural(up, "node")} up, ${plural(links.length, "connection")}`;
+    this.leftOut.textContent = scene.left_out ? `${count(scene.left_out)} more not shown` : "";
     const width = this.svg.clientWidth;
     const drawn = JSON.stringify([width, links, dots.map((dot) => [dot.key, dot.name, dot.health])]);
     if (drawn !== this.drawn) this.draw(dots, links, width, colours);
@@ -34,7 +34,7 @@ export class Swarm {
     }
   }
 
-  /** Have the links light up. */
+  /** Flash the connections to signal a merge. */
   merged() {
     this.svg.classList.add("merged");
     setTimeout(() => this.svg.classList.remove("merged"), MERGED_MS);
@@ -73,7 +73,7 @@ export class Swarm {
 
 const cut = (name) => (name.length > NAME_MAX ? `${name.slice(0, NAME_MAX - 1)}…` : name);
 
-/** Where each dot is: who is watched alone in the middle, all others in rings around it. */
+/** Lay out the dots in rings. If exactly one node is monitored, it goes in the centre. */
 function placed(dots, width) {
   const watched = dots.filter((dot) => dot.watched && !dot.alone);
   const middle = watched.length === 1 && dots.length > 1 ? watched : [];
@@ -85,7 +85,7 @@ function placed(dots, width) {
   around.forEach((dot, at) => {
     const ring = at % rings;
     const reach = around.length === 1 && !middle.length ? 0 : 1 - (0.62 * ring) / rings;
-    // One or two peers stand beside the middle: a vertical link would run through a label.
+    // One or two peers go beside the centre, because a vertical line would cross a label.
     const angle = (2 * Math.PI * at) / around.length - (around.length > 2 ? Math.PI / 2 : 0);
     places.set(dot.key, {
       x: width / 2 + Math.cos(angle) * reach * Math.min(width / 2 - 48, 190),

@@ -1,4 +1,4 @@
-// Figures as text, and elements made of text. Nothing here or elsewhere in the page takes markup.
+// Number formatting and DOM helpers. The page only ever inserts text, never markup.
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
@@ -28,7 +28,7 @@ export function plural(number, word) {
   return `${count(number)} ${word}${number === 1 ? "" : "s"}`;
 }
 
-/** An element with `text` in it. */
+/** Create an HTML element that contains `text`. */
 export function element(tag, text = "", className = "") {
   const made = document.createElement(tag);
   made.textContent = text;
@@ -36,7 +36,7 @@ export function element(tag, text = "", className = "") {
   return made;
 }
 
-/** An element of a picture. */
+/** Create an SVG element. */
 export function shape(tag, attributes = {}, text = "") {
   const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
   for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);

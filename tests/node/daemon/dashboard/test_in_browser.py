@@ -1,4 +1,4 @@
-"""The page in a real browser: it shows what happens, takes nobody's markup, and stays small however long a run is."""
+"""The dashboard in a real browser: live updates, markup escaping, and bounded size in long runs."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def chromium() -> Iterator[Any]:
         yield opened
 
 
-def test_a_peer_that_dies_and_a_merge_are_seen_at_once(chromium: Any) -> None:
+def test_dead_peer_and_merge_appear_live(chromium: Any) -> None:
     subject = Canned([watched(peers=[member(B), member(C, relay=B)])])
     with page_about(subject) as url, window(chromium, url) as page:
         assert page.locator("#swarm g.up").count() == 3
-        assert page.locator("#swarm line.relayed").count() == 2, "to the relay, and from there on"
+        assert page.locator("#swarm line.relayed").count() == 2, "one line to the relay and one from it"
         assert page.locator("#loss .merge-mark").count() == 0
 
         dead = member(C, state="suspect", connected=False)
@@ -41,7 +41,7 @@ def test_a_peer_that_dies_and_a_merge_are_seen_at_once(chromium: Any) -> None:
         assert page.locator("#problems code").inner_text() == "gossamer peers"
 
 
-def test_a_command_is_whole_and_stays_selected_while_the_page_goes_on(chromium: Any) -> None:
+def test_selected_command_stays_selected_across_updates(chromium: Any) -> None:
     typed = "/home/u/my venv/bin/gossamer"
     subject = Canned([watched(peers=[], step=1, problems=[f"alone: '{typed}' peers"])])
     with page_about(subject) as url, window(chromium, url) as page:
@@ -52,10 +52,10 @@ def test_a_command_is_whole_and_stays_selected_while_the_page_goes_on(chromium: 
         assert page.evaluate("getSelection().toString()") == f"'{typed}' peers"
 
 
-def test_what_others_write_is_text(chromium: Any) -> None:
+def test_markup_from_peers_is_shown_as_text(chromium: Any) -> None:
     hostile = member(MARKUP, last_problem=MARKUP, state=MARKUP)
-    said = watched(peers=[hostile], name=MARKUP, run_name=MARKUP, phase=MARKUP, problems=[MARKUP])
-    with page_about(Canned([said], Written(MARKUP, MARKUP, 0.0))) as url, window(chromium, url) as page:
+    snapshot = watched(peers=[hostile], name=MARKUP, run_name=MARKUP, phase=MARKUP, problems=[MARKUP])
+    with page_about(Canned([snapshot], Written(MARKUP, MARKUP, 0.0))) as url, window(chromium, url) as page:
         page.wait_for_selector("#writes pre")
         assert page.locator("#writes pre").inner_text() == MARKUP
         assert page.locator("#run").inner_text() == MARKUP
@@ -64,7 +64,7 @@ def test_what_others_write_is_text(chromium: Any) -> None:
         assert page.title().startswith(MARKUP)
 
 
-def test_ten_thousand_points_are_drawn_with_a_corner_or_two_for_each_pixel(
+def test_long_curve_is_downsampled_to_two_points_per_pixel(
     chromium: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(live, "LOOK_EVERY_S", 0.0)
@@ -79,13 +79,13 @@ def test_ten_thousand_points_are_drawn_with_a_corner_or_two_for_each_pixel(
             assert width < curve.get_attribute("d").count("L") <= 2 * width
             page.reload()
             page.wait_for_selector("#loss .curve")
-            assert curve.get_attribute("d").count("L") > width, "the node remembers, not the page"
+            assert curve.get_attribute("d").count("L") > width, "the history survives a reload"
             page.locator("#loss svg").hover()
             title = page.locator("#loss small").inner_text()
-            assert re.fullmatch(r"after \w+, at step [\d,]+", title), "what was where the pointer is"
+            assert re.fullmatch(r"after \w+, at step [\d,]+", title), "the title describes the hovered point"
 
 
-def test_nodes_that_have_not_answered_yet_appear_when_they_do(chromium: Any) -> None:
+def test_node_appears_after_its_first_response(chromium: Any) -> None:
     subject = Canned([Watched("node-1", "starting", None)])
     with page_about(subject) as url, window(chromium, url) as page:
         assert page.locator("#phase").inner_text() == "starting"
@@ -93,18 +93,18 @@ def test_nodes_that_have_not_answered_yet_appear_when_they_do(chromium: Any) -> 
         page.wait_for_selector("#loss .curve", state="attached")
 
 
-def test_a_node_that_goes_away_leaves_the_page_as_it_was(chromium: Any) -> None:
+def test_page_keeps_last_state_when_node_stops(chromium: Any) -> None:
     with page_about(Canned()) as url:
         page = chromium.new_page()
         page.goto(url)
         page.wait_for_selector("#nodes tbody tr")
     page.wait_for_selector("#lost")
-    assert "does not answer" in page.locator("#lost").inner_text()
+    assert "not responding" in page.locator("#lost").inner_text()
     assert page.locator("#nodes tbody tr").count() == 2
     page.close()
 
 
-def test_a_window_too_many_says_so(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_window_over_the_limit_shows_a_notice(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "WINDOWS_MAX", 0)
     with page_about(Canned()) as url:
         page = chromium.new_page()
@@ -118,11 +118,11 @@ def test_a_window_too_many_says_so(chromium: Any, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_it_fits_a_phone(chromium: Any, scheme: str) -> None:
+def test_page_fits_a_phone_screen(chromium: Any, scheme: str) -> None:
     phone = {"viewport": {"width": 360, "height": 740}, "color_scheme": scheme}
-    said = watched(name="w" * 32, run_name="r" * 48, problems=["a " * 99 + "gossamer status"], merges=3)
+    snapshot = watched(name="w" * 32, run_name="r" * 48, problems=["a " * 99 + "gossamer status"], merges=3)
     text = Written("", "x" * 300, 0.0)
-    with page_about(Canned([said], text)) as url, window(chromium, url, **phone) as page:
+    with page_about(Canned([snapshot], text)) as url, window(chromium, url, **phone) as page:
         assert page.evaluate("document.documentElement.scrollWidth") == 360
         ground = page.evaluate("getComputedStyle(document.body).backgroundColor")
         assert (min(map(int, re.findall(r"\d+", ground))) < 128) is (scheme == "dark")
