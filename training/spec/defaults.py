@@ -1,9 +1,8 @@
-"""What a swarm does unless it is told otherwise.
+"""The run specs that ``gossamer testnet up`` and ``gossamer train new`` generate.
 
-Owns the run spec of ``gossamer testnet up`` and of ``gossamer train new``, for a model that begins with nothing and for
-one that was trained before. All begin alike, train by themselves, and merge every few steps: what each has learned
-travels as a difference from the last merge, and the average of these differences moves everybody (DiLoCo, arXiv
-2311.08105).
+There is one for training from scratch and one for fine-tuning. Both use DiLoCo (arXiv 2311.08105): all
+members start from the same weights, train locally, and every few steps average their pseudo-gradients and
+apply the same outer optimizer step.
 """
 
 from __future__ import annotations
@@ -28,53 +27,59 @@ from gossamer.training.spec.sections import (
 )
 
 EVERY_STEPS = 15
-"""Between merges. With 2-bit differences four nodes send over 200 times fewer bytes than data-parallel training."""
+"""Inner steps between merges. With 2-bit pseudo-gradients, four nodes send over 200 times fewer bytes than
+data-parallel training.
+"""
 
 WARMUP_STEPS = 100
-"""With 20 most models of this size lose in their first steps what they need to copy from the text before, and never get
-it back: 300 steps later they are a tenth behind, and so they end."""
+"""With only 20 warm-up steps, most models of this size permanently lose the ability to copy from their
+context. Their loss is about 10% higher 300 steps later, and they never catch up.
+"""
 
 MUON_MOMENTUM = 0.9
-"""Less than one node alone is best off with: a merge moves the weights, and older gradients are of where they were."""
+"""Below the single-node optimum, because merges make older gradients stale."""
 
 SMALL_PARAMETERS = 500_000_000
-"""Smaller models bear higher learning rates. Those of a small one are the best of three that were measured with
-distilgpt2 (docs/QUALITY.md); those of a large one are what people commonly take."""
+"""Models below this size tolerate higher learning rates. The small-model rates are the best of three measured
+with distilgpt2 (docs/QUALITY.md); the large-model rates are common defaults.
+"""
 
 ADAPTERS_RATE, SMALL_ADAPTERS_RATE = 2e-4, 1e-3
-"""Of adapters, which begin with nothing."""
+"""Learning rates for adapters, which are trained from scratch."""
 
 WHOLE_RATE, SMALL_WHOLE_RATE = 1e-5, 5e-5
-"""Of a whole model that was trained before, which is to keep what it knows."""
+"""Learning rates for full fine-tuning, low enough to preserve what the model already knows."""
 
 TUNING_EVERY_STEPS = 30
-"""Between merges of 4-bit differences."""
+"""Inner steps between merges, with 4-bit pseudo-gradients."""
 
 TUNING_STEPS = 300
 TUNING_STEPS_MIN = 20
 
 TUNING_WARMUP_STEPS = 10
-"""Enough for AdamW to learn the size of its gradients."""
+"""Enough for AdamW to estimate the scale of the gradients."""
 
 TUNING_BETA2 = 0.999
-"""Batches are small and gradients differ much: their size is better averaged over many."""
+"""Small batches give noisy gradients, so the second moment is averaged over many steps."""
 
 TOKENS_PER_STEP = 2048
-"""Of each member with a GPU; a swarm learns from several times as many."""
+"""Per member with a GPU. The swarm's effective batch is several times larger."""
 
 PROCESSOR_TOKENS_PER_STEP = 512
-"""The same without one: seconds for a small model."""
+"""Per member without a GPU. A small model then takes seconds per step."""
 
 PROCESSOR_WORK = 3_000_000_000_000
-"""Parameters times tokens that a processor is given to do: with four members and one alone on two cores it takes a
-quarter of an hour."""
+"""Compute budget for a CPU, in parameters times tokens. Four members and one baseline node sharing two cores
+need about 15 minutes for it.
+"""
 
 TUNING_HELD_OUT_BYTES = 32 << 10
-"""A processor measures a small model on them in seconds."""
+"""Small enough that a CPU evaluates a small model in seconds."""
 
 TUNING_OUTER = NesterovSpec(rate=1.0, momentum=0.3, warmup=0.5, wire="e3m0")
-"""First the plain average of what members have learned, which was measured to be the best length of a step. Later, when
-learning rates have fallen, longer steps are better."""
+"""Starts as plain averaging, which measured best early in a run. Longer outer steps help once the learning
+rate has decayed.
+"""
 
 MERGE = MergeSpec(period_s=30.0)
 """A crashed member is dropped from the quorum after three periods, so merges resume within two minutes."""
@@ -87,10 +92,10 @@ _DATA: dict[str, type[StdlibDataSpec | TextDataSpec | JsonlDataSpec]] = {
 
 
 def default_run(name: str) -> RunSpec:
-    """The spec of a new run called ``name``, of a model that begins with nothing.
+    """Return the spec of a new run that trains a model from scratch.
 
-    Half the bits buy twice as many merges, which suit Muon better; the outer momentum is one that young models are
-    spared.
+    A 2-bit codec allows twice as many merges as a 4-bit one for the same traffic, which suits Muon. The outer
+    momentum is warmed up because it hurts early in training.
     """
     return RunSpec(
         name=name,
@@ -111,9 +116,10 @@ def default_run(name: str) -> RunSpec:
 
 
 def tuning_context(positions: int | None, *, accelerated: bool) -> int:
-    """Tokens that a trained model, which knows so many ``positions``, is shown at once: most conversations have fewer.
+    """Return the context length for fine-tuning, in tokens. Most conversations are shorter.
 
-    ``accelerated``: whether members have GPUs."""
+    ``positions`` is the model's maximum context, if known. ``accelerated`` is true if members have GPUs.
+    """
     context = TOKENS_PER_STEP // 2 if accelerated else PROCESSOR_TOKENS_PER_STEP
     return min(context, positions or context)
 
@@ -126,11 +132,14 @@ def fine_tuning_run(
     parameters: int,
     accelerated: bool,
 ) -> RunSpec:
-    """The spec of a new run called ``name`` that goes on with a ``model`` trained before, or trains its adapters.
+    """Return the spec of a new run that fine-tunes ``model``, in full or with adapters.
 
-    ``parameters``: how many the model has. ``accelerated``: whether members have GPUs."""
+    ``parameters`` is the model's parameter count. ``accelerated`` is true if members have GPUs.
+    """
     small = parameters < SMALL_PARAMETERS
-    whole, adapters = (SMALL_WHOLE_RATE, SMALL_ADAPTERS_RATE) if small else (WHOLE_RATE, ADAPTERS_RATE)
+    full_rate, adapter_rate = (
+        (SMALL_WHOLE_RATE, SMALL_ADAPTERS_RATE) if small else (WHOLE_RATE, ADAPTERS_RATE)
+    )
     tokens = TOKENS_PER_STEP if accelerated else PROCESSOR_TOKENS_PER_STEP
     steps = TUNING_STEPS
     if not accelerated:
@@ -141,7 +150,7 @@ def fine_tuning_run(
         model=model,
         data=_DATA[source](held_out_bytes=TUNING_HELD_OUT_BYTES),
         optimizer=AdamWSpec(
-            learning_rate=whole if model.lora is UNSET else adapters,
+            learning_rate=full_rate if model.lora is UNSET else adapter_rate,
             warmup_steps=TUNING_WARMUP_STEPS,
             weight_decay=0.0,
             beta2=TUNING_BETA2,

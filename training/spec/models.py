@@ -1,4 +1,4 @@
-"""The section ``model`` of a run spec, for each kind of model."""
+"""The ``[model]`` section of a run spec, with one class per kind of model. Docstrings here are user documentation."""
 
 from __future__ import annotations
 
@@ -9,126 +9,138 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 PARAMETERS_MAX = 1 << 28
-"""The most parameters that are trained: in fp32 one gibibyte, so that every fragment fits into a shard."""
+"""Limit on trainable parameters: 1 GiB in fp32, so that every fragment fits in one blob."""
 
 BASE_PARAMETERS_MAX = 1 << 40
-"""Parameters of the largest model that adapters are trained for; its members' memory is the real limit."""
+"""Limit on the frozen base model under adapters. In practice the members' memory is the limit."""
 
 MODEL_FILES_BYTES_MAX = 64 << 20
-"""The largest config and tokenizer of a Hugging Face model, together."""
+"""Limit on the combined size of a Hugging Face model's config and tokenizer files."""
 
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Base of all sections: immutable, every key known, every value bounded."""
+    """Base class of all spec sections. Sections are immutable, reject unknown keys and bound every value."""
 
 
 def _check_size(parameters: int) -> None:
     if parameters > PARAMETERS_MAX:
-        raise ValueError(f"{parameters:,} parameters are more than the {PARAMETERS_MAX:,} allowed")
+        raise ValueError(f"the model has {parameters:,} parameters; the limit is {PARAMETERS_MAX:,}")
 
 
 class GptSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="gpt"):
-    """A byte-level GPT (``training.models.gpt``), which learns from text."""
+    """The built-in byte-level GPT, trained on text. It needs no tokenizer and no download."""
 
     vocab: Literal[256] = 256
-    """Tokens are bytes."""
+    """Vocabulary size. Always 256, because each token is one byte."""
     layers: Annotated[int, Meta(ge=1, le=128)] = 6
+    """Number of transformer blocks. The model has about 12 x `layers` x `width`^2 parameters."""
     width: Annotated[int, Meta(ge=8, le=8192)] = 144
+    """Hidden size (embedding dimension). Must be a multiple of `heads`."""
     heads: Annotated[int, Meta(ge=1, le=128)] = 4
+    """Number of attention heads per block."""
     context: Annotated[int, Meta(ge=8, le=65536)] = 128
-    """Bytes the model sees at once."""
+    """Sequence length, in bytes. Longer sequences cost more memory and time per step."""
 
     def __post_init__(self) -> None:
         if self.width % self.heads:
-            raise ValueError(
-                f"width must be a multiple of heads, and {self.width} is not one of {self.heads}"
-            )
+            raise ValueError(f"width ({self.width}) must be a multiple of heads ({self.heads})")
         _check_size(self.parameters)
 
     @property
     def parameters(self) -> int:
-        """Parameters of the model, tied tensors counted once."""
+        """The parameter count, with tied tensors counted once."""
         block = 12 * self.width**2 + 2 * self.width
         return self.layers * block + (self.vocab + self.context + 1) * self.width
 
 
 class MlpSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="mlp"):
-    """A multi-layer perceptron (``training.models.mlp``), which learns to tell the classes of labelled examples
-    apart."""
+    """The built-in multi-layer perceptron, a classifier for labelled examples. Requires `data.source = "npz"`."""
 
     inputs: Annotated[int, Meta(ge=1, le=65536)]
-    """Features of an example."""
+    """Number of features per example. Must match the data."""
     hidden: Annotated[tuple[Annotated[int, Meta(ge=1, le=8192)], ...], Meta(max_length=127)] = (100,)
-    """Widths of the layers between features and classes."""
+    """Width of each hidden layer. An empty list gives a linear classifier."""
     classes: Annotated[int, Meta(ge=2, le=65536)]
+    """Number of classes. Labels in the data range from 0 to `classes` - 1."""
     activation: Literal["relu", "tanh"] = "relu"
+    """Activation function of the hidden layers."""
 
     def __post_init__(self) -> None:
         _check_size(self.parameters)
 
     @property
     def widths(self) -> tuple[int, ...]:
-        """Of all layers, the inputs and the classes among them."""
+        """The widths of all layers, including input and output."""
         return (self.inputs, *self.hidden, self.classes)
 
     @property
     def layers(self) -> int:
-        """Layers that have weights."""
+        """The number of layers that have weights."""
         return len(self.hidden) + 1
 
     @property
     def parameters(self) -> int:
-        """Weights and biases of the model."""
+        """The parameter count, including biases."""
         return sum((fan_in + 1) * fan_out for fan_in, fan_out in itertools.pairwise(self.widths))
 
 
 class LoraSpec(Section, frozen=True):
-    """Low-rank adapters (Hu et al., arXiv 2106.09685): they are trained, merged and sent, the model stays as it is."""
+    """Low-rank adapters (LoRA; Hu et al., arXiv 2106.09685). The base model stays frozen, and only the
+    adapters are trained, merged and sent. Use them to save memory and traffic, and for models above 268
+    million parameters.
+    """
 
     rank: Annotated[int, Meta(ge=1, le=1024)] = 16
+    """Rank of each adapter. Adapter size and merge traffic grow in proportion to it."""
     alpha: Annotated[float, Meta(gt=0, le=65536)] = 32.0
-    """What an adapter adds is scaled by alpha / rank."""
+    """Scaling numerator: an adapter's output is multiplied by `alpha` / `rank`. Usually changed along with `rank`."""
     target_modules: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.,-]+\Z", max_length=1024)] = "all-linear"
-    """Which layers get adapters, as the library peft names them: ``all-linear``, or names such as ``q_proj,v_proj``."""
+    """The layers that get adapters, named as in peft: `all-linear`, or a comma-separated list such as
+    `q_proj,v_proj`.
+    """
     freeze_a: bool = False
-    """Train B alone, whose averages are exact: the mean of A times the mean of B is not the mean of their products."""
+    """Train only the B matrices. This roughly halves the traffic and makes merges exact: if both A and B are
+    trained, the product of their averages differs from the average of their products.
+    """
 
 
 class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="huggingface"):
-    """A causal language model of the library transformers (``training.models.huggingface``), which learns from text.
+    """A causal language model from Hugging Face transformers, fine-tuned on text or conversations.
 
-    A file says which by ``name`` and ``revision``, or leaves both out, and ``--base DIRECTORY`` names a folder. The
-    hashes that all members check it by are filled in by whoever starts the run.
+    Select the model with `name` and `revision`, or omit both and pass a local directory with `--base
+    DIRECTORY`. The node that starts the run fills in the hashes that all members use to verify the model.
     """
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*(/[\w.-]+)?\Z", max_length=128)] | UnsetType = (
         UNSET
     )
-    """On the Hugging Face hub, such as ``distilbert/distilgpt2``."""
+    """The model's repository on the Hugging Face Hub, such as `distilbert/distilgpt2`."""
     revision: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")] | UnsetType = UNSET
-    """Commit of its repository there."""
+    """The commit of that repository, as 40 hex digits. Set it to pin a version. Requires `name`."""
     lora: LoraSpec | UnsetType = UNSET
-    """Train adapters and not the model itself."""
+    """Add this section to train LoRA adapters. Without it, all of the model's weights are trained."""
     files: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
-    """Root of the shard of its config and tokenizer, hex."""
+    """Hash of the model's config and tokenizer files, in hex. Filled in when the run starts; do not set it."""
     files_bytes: Annotated[int, Meta(ge=0, le=MODEL_FILES_BYTES_MAX)] = 0
-    """Size of that shard."""
+    """Size of those files, in bytes. Filled in when the run starts; do not set it."""
     parameters: Annotated[int, Meta(ge=0, le=BASE_PARAMETERS_MAX)] = 0
-    """Parameters of the model, tied tensors counted once."""
+    """The model's parameter count, with tied tensors counted once. Filled in when the run starts; do not set it."""
     context: Annotated[int, Meta(ge=8, le=65536)] = 128
-    """Tokens the model sees at once."""
+    """Sequence length, in tokens. Raise it if your examples are longer, up to the model's own limit; lower it
+    to save memory.
+    """
 
     def __post_init__(self) -> None:
         if not bool(self.files) == bool(self.files_bytes) == bool(self.parameters):
-            raise ValueError("files, files_bytes and parameters belong together: gossamer fills them in")
+            raise ValueError("files, files_bytes and parameters are filled in automatically: remove them")
         if self.revision is not UNSET and self.name is UNSET:
-            raise ValueError("revision is of the model that name names: set both, or neither")
+            raise ValueError("revision requires name: set both or neither")
         if self.lora is UNSET:
             _check_size(self.parameters)
 
     @property
     def layers(self) -> int:
-        """Groups of tensors that fragments may be made of."""
+        """The number of layer groups available for fragments. A Hugging Face model is never split."""
         return 1
 
 

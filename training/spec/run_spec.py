@@ -1,12 +1,8 @@
-"""The run spec: everything a swarm must agree on, from TOML to canonical bytes to the run id.
+"""The run spec: cross-section validation, serialization and the run id.
 
-Owns what must hold between the sections of a spec, and its two forms: TOML, which people write, and canonical CBOR,
-which is hashed into the run id and fetched from peers. Never holds what is one node's own (ports, devices, data paths)
-and never code. Bytes from a peer pass the same checks as a file of one's own; that they belong to the run is for the
-caller to see by comparing ``run_id``.
-
-Relies on: ``training.spec.sections`` for the sections, ``common.cbor`` for the hardened canonical encoding,
-``common.user_text`` and ``common.schema_errors`` for what is wrong with a file.
+A spec has two forms. Users write TOML; peers fetch canonical CBOR, whose hash is the run id. A spec holds
+neither code nor per-node settings (ports, devices, data paths). Bytes from a peer pass the same checks as a
+local file, but the caller must compare ``run_id`` to verify that they belong to the expected run.
 """
 
 from __future__ import annotations
@@ -44,58 +40,79 @@ from gossamer.training.spec.sections import (
 )
 
 FORMAT = 4
-"""Version of the canonical form. Another number is another run, and another program."""
+"""Version of the canonical form. It is part of the run id, and other versions are rejected."""
 
 SPEC_BYTES_MAX = 64 << 10
-"""The longest spec, as TOML and as canonical bytes."""
+"""Size limit of a spec, both as TOML and as canonical bytes."""
 
 FILE_BYTES_MAX = 4 * SPEC_BYTES_MAX + 4
-"""The longest file that holds such a one, in whatever encoding."""
+"""Size limit of a spec file, allowing for any text encoding."""
 
 TOKENS_PER_STEP_MAX = 1 << 22
 
 ACTIVATIONS_PER_STEP_MAX = 1 << 26
-"""Numbers in a layer's output for one batch of an MLP: in fp32 256 MiB."""
+"""Limit on the elements in one MLP layer's output for one batch: 256 MiB in fp32."""
 
 
 class SpecError(GossamerError):
-    """A run spec that cannot be used: the file, the key, what is wrong and what would be right."""
+    """The run spec is invalid. The message names the file, the key, the problem and the allowed values."""
 
 
 class RunSpec(Section, frozen=True):
-    """A whole run. Two nodes with different specs are in different runs and never meet."""
+    """Everything that the members of a run must agree on. The hash of the spec identifies the run, so
+    changing any value starts a different run, and nodes with different specs never train together.
+    """
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,47}\Z")]
+    """The name of the run, shown in status output and swarm listings. Up to 48 lowercase letters, digits, dots,
+    dashes and underscores, starting with a letter or digit."""
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
+    """Random seed for the initial weights and the order of batches. Change it to repeat a run with different
+    randomness."""
     init: Init = "per-peer"
-    """Whether each node draws its own initial weights or all draw the same."""
+    """How weights are initialized. With `shared`, all nodes start from the same weights; with `per-peer`,
+    each node draws its own. Hugging Face models, `start` and one-byte mode require `shared`, and generated
+    specs use it.
+    """
     outliers: Outliers = "leave-out"
-    """Whether weights that are unlike everybody else's are left out of averages (``training.outer.outliers``).
-    Where members have data of different kinds and are trusted, keep them."""
+    """With `leave-out`, weights whose size or direction differs sharply from the other members' are excluded
+    from averages, which limits the harm a faulty or malicious member can do. Use `keep` if you trust all
+    members and their data differ widely.
+    """
     model: ModelSpec = GptSpec()
+    """The model to train. `model.kind` selects the type."""
     data: DataSpec = StdlibDataSpec()
+    """The type of training data, selected by `data.source`. Each node passes its own files with `--data`."""
     optimizer: OptimizerSpec = AdamWSpec()
+    """The inner optimizer, which takes each node's local steps. `optimizer.kind` selects the type."""
     train: TrainSpec = TrainSpec()
+    """The length of the run, the batch size and the precision."""
     schedule: ScheduleSpec = ScheduleSpec()
+    """When members exchange weights with peers and when they all merge."""
     exchange: ExchangeSpec = ExchangeSpec()
+    """The interval between exchanges or merges, and how exchanged weights are mixed."""
     merge: MergeSpec = MergeSpec()
+    """Redundancy, timeouts and weighting of merges."""
     outer: OuterSpec = PlainOuterSpec()
+    """The outer optimizer, which turns the members' average into new global weights. `outer.kind` selects the
+    type."""
     start: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")] | UnsetType = UNSET
-    """Root of the shard of weights that all begin with in place of initial ones, hex: how a run goes on from where
-    another ended. ``--base`` fills it in."""
+    """Hash of the weights that all members start from, in hex, to continue from where another run ended.
+    `--base` fills it in; do not set it by hand.
+    """
     one_byte: OneByteSpec | UnsetType = UNSET
-    """One-byte mode: in place of optimizer, schedule, exchange, merge and outer, of which it has no use."""
+    """Add this section to train in one-byte mode. It replaces `optimizer`, `schedule`, `exchange`, `merge`
+    and `outer`, which must then be omitted.
+    """
 
     def __post_init__(self) -> None:
         if isinstance(self.model, MlpSpec) != isinstance(self.data, NpzDataSpec):
-            raise ValueError(
-                "model.kind = mlp learns from labelled examples, data.source = npz, and no other model does"
-            )
+            raise ValueError("model.kind = mlp and data.source = npz require each other: set both or neither")
         if isinstance(self.one_byte, OneByteSpec):
             self._check_one_byte(self.one_byte)
         elif self.init != "shared" and (isinstance(self.model, HuggingFaceSpec) or self.start is not UNSET):
             raise ValueError(
-                'all nodes start from the same given weights: set init = "shared" beside the name'
+                'this run starts from existing weights: set init = "shared" at the top of the file'
             )
         if self.exchange.fragments > self.model.layers:
             raise ValueError(
@@ -104,7 +121,7 @@ class RunSpec(Section, frozen=True):
             )
         if isinstance(self.outer, NesterovSpec) and self.outer.streaming and self.exchange.fragments == 1:
             raise ValueError(
-                "outer.streaming moves one fragment at a time, and exchange.fragments = 1 makes it the whole model: "
+                "outer.streaming merges one fragment at a time and needs at least two fragments: "
                 f"set exchange.fragments from 2 to {self.model.layers}"
             )
         if isinstance(self.outer, PairsSpec):
@@ -118,23 +135,23 @@ class RunSpec(Section, frozen=True):
                 )
             case MlpSpec(widths=widths) if self.train.batch * max(widths) > ACTIVATIONS_PER_STEP_MAX:
                 raise ValueError(
-                    f"train.batch times the widest layer must not exceed {ACTIVATIONS_PER_STEP_MAX:,} numbers"
+                    f"train.batch times the widest layer must not exceed {ACTIVATIONS_PER_STEP_MAX:,} activations"
                 )
 
     def _check_pairs(self) -> None:
         if self.exchange.fragments != 1:
             raise ValueError(
-                f"outer.kind = pairs moves whole models: set exchange.fragments from {self.exchange.fragments} to 1"
+                f"outer.kind = pairs sends the whole model: set exchange.fragments from {self.exchange.fragments} to 1"
             )
         if self.exchange.rule != "variance_corrected" or any(p.peers != 1 for p in self.schedule.phases):
             raise ValueError(
-                "outer.kind = pairs has no use of exchange.rule, nor of more than one peer: leave them out"
+                "outer.kind = pairs does not support exchange.rule or peers above 1: remove them"
             )
 
     def _check_one_byte(self, spec: OneByteSpec) -> None:
         if self.init != "shared":
             raise ValueError(
-                'in one-byte mode all nodes start from the same weights: set init = "shared" beside the name'
+                'one-byte mode needs identical initial weights: set init = "shared" at the top of the file'
             )
         unused = {
             "optimizer": AdamWSpec(),
@@ -145,39 +162,39 @@ class RunSpec(Section, frozen=True):
         }
         for section, default in unused.items():
             if getattr(self, section) != default:
-                raise ValueError(f"one-byte mode has no use of the section {section}: leave it out")
+                raise ValueError(f"one-byte mode does not use the [{section}] section: remove it")
         if self.outliers != "leave-out":
-            raise ValueError("one-byte mode has no use of outliers: leave it out")
+            raise ValueError("one-byte mode does not use outliers: remove it")
         if self.start is not UNSET:
-            raise ValueError("in one-byte mode one_byte.base says what all start from: leave start out")
+            raise ValueError("one-byte mode takes its initial weights from one_byte.base: remove start")
         if self.train.accumulate is not UNSET:
-            raise ValueError("one-byte mode has no gradients to accumulate: leave train.accumulate out")
+            raise ValueError("one-byte mode has no gradients to accumulate: remove train.accumulate")
         if isinstance(self.model, HuggingFaceSpec) and self.model.lora is not UNSET:
-            raise ValueError("one-byte mode trains no adapters: leave model.lora out")
+            raise ValueError("one-byte mode does not support adapters: remove model.lora")
         if isinstance(self.model, HuggingFaceSpec) and bool(self.model.files) != bool(spec.base):
             raise ValueError(
-                "model.files and one_byte.base are of one model: leave both out, and name its directory with --base"
+                "model.files and one_byte.base must match: remove both and pass the directory with --base"
             )
         if spec.probes > spec.batch_records:
             raise ValueError(
                 f"one_byte.probes ({spec.probes}) must not exceed one_byte.batch_records ({spec.batch_records}): "
-                "the records of a step travel in one batch"
+                "all probes of a step are sent in one batch"
             )
 
 
 _WIRE_BYTES = {"fp32": 4, "bf16": 2, "int8": 1}
-"""Of a value; the scales of int8 are left out."""
+"""Bytes per value, ignoring int8's block scales."""
 
 
 class _Versioned(Section, frozen=True):
-    """What is hashed: the spec under the version of its form."""
+    """The structure that is hashed: a spec and its format version."""
 
     format: int
     spec: RunSpec
 
 
 def load_run_spec(path: Path) -> RunSpec:
-    """The spec in a TOML file. Raises SpecError, naming the file."""
+    """Load a spec from a TOML file. Raises SpecError, which names the file."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -185,7 +202,7 @@ def load_run_spec(path: Path) -> RunSpec:
         raise SpecError(
             f"cannot read the run spec {path}: {error.strerror}",
             why="a run is described by one TOML file",
-            fix="name an existing file, or write one: gossamer train new run.toml",
+            fix="pass an existing file, or create one: gossamer train new run.toml",
         ) from error
     if len(data) > FILE_BYTES_MAX:
         raise _too_long(str(path))
@@ -197,7 +214,7 @@ def load_run_spec(path: Path) -> RunSpec:
 
 
 def parse_run_spec(toml: str, *, origin: str = "given as text") -> RunSpec:
-    """The spec that ``toml`` describes; ``origin`` names it in errors. Raises SpecError."""
+    """Parse a spec from TOML text. Raises SpecError, which names ``origin`` as the source."""
     if len(toml.encode()) > SPEC_BYTES_MAX:
         raise _too_long(origin)
     try:
@@ -207,25 +224,27 @@ def parse_run_spec(toml: str, *, origin: str = "given as text") -> RunSpec:
     try:
         return msgspec.convert(fields, RunSpec)
     except msgspec.ValidationError as error:
-        found = explain(error, fields, RunSpec)
+        problem = explain(error, fields, RunSpec)
         raise SpecError(
-            f"cannot use the run spec {origin}: {found.what}", why=found.why, fix=found.fix
+            f"cannot use the run spec {origin}: {problem.what}", why=problem.why, fix=problem.fix
         ) from error
 
 
 def check_startable(spec: RunSpec) -> None:
-    """Raise SpecError for a spec that leaves open which model it means, or whose members could not exchange it."""
+    """Raise SpecError if the spec does not identify its model, or the model is too large to exchange."""
     if isinstance(spec.model, HuggingFaceSpec) and not spec.model.files:
         raise SpecError(
-            f"the run spec {spec.name} does not say which Hugging Face model it starts from",
-            why="hashes stand for it, which are taken from its directory by whoever starts the run",
-            fix="name the directory: gossamer run --run SPEC.toml --base DIRECTORY",
+            f"the run spec {spec.name} does not specify which Hugging Face model it starts from",
+            why="the model is identified by hashes, which are computed from its directory when the run starts",
+            fix="pass the directory: gossamer run --run SPEC.toml --base DIRECTORY",
         )
     _check_size(spec)
 
 
 def _check_size(spec: RunSpec) -> None:
-    """Pairs exchange all that they train in one shard."""
+    """Raise SpecError if a NoLoCo exchange, which sends all trained weights in one blob, would exceed the
+    blob limit.
+    """
     tuned = isinstance(spec.model, HuggingFaceSpec) and spec.model.lora is not UNSET
     if not isinstance(spec.outer, PairsSpec) or tuned:
         return
@@ -233,42 +252,42 @@ def _check_size(spec: RunSpec) -> None:
     if size > DEFAULT_LIMITS.shard_bytes_max:
         raise SpecError(
             f"the model of {spec.name} is too large for outer.kind = pairs: {spec.model.parameters:,} parameters",
-            why=f"members meet over {size:,} bytes at once, and at most {DEFAULT_LIMITS.shard_bytes_max:,} travel",
-            fix='set exchange.wire = "bf16", or leave outer out',
+            why=f"each exchange would send {size:,} bytes, and the limit is {DEFAULT_LIMITS.shard_bytes_max:,}",
+            fix='set exchange.wire = "bf16", or remove the [outer] section',
         )
 
 
 def canonical_bytes(spec: RunSpec) -> bytes:
-    """The canonical CBOR of ``spec`` under its format version: what peers fetch and what is hashed."""
+    """Return the canonical CBOR of ``spec`` with its format version. Peers fetch and hash these bytes."""
     return cbor.encode(_Versioned(format=FORMAT, spec=spec))
 
 
 def run_id(spec: RunSpec) -> bytes:
-    """BLAKE3 of the canonical bytes, 32 bytes: the identity of the run."""
+    """Return the run id: the 32-byte BLAKE3 hash of the canonical bytes."""
     return blake3(canonical_bytes(spec)).digest()
 
 
 def spec_from_bytes(data: bytes) -> RunSpec:
-    """The spec whose canonical bytes are ``data``, which may come from anyone. Raises SpecError."""
+    """Decode a spec from untrusted canonical bytes. Raises SpecError."""
     try:
         versioned = cbor.decode(data, _Versioned, bytes_max=SPEC_BYTES_MAX)
     except MalformedMessage as error:
         raise SpecError(
             f"these bytes are not a run spec: {error.what}",
-            why="a spec is used only in its canonical form",
+            why="a spec is accepted only in its canonical form",
             fix="ask another peer, or check that both sides run the same version of gossamer",
         ) from error
     if versioned.format != FORMAT:
         raise SpecError(
-            f"the run spec has format {versioned.format}, this program reads format {FORMAT}",
-            why="a run's rules are part of its identity",
-            fix="use the version of gossamer that the run was made with",
+            f"the run spec has format {versioned.format} but this version reads format {FORMAT}",
+            why="the format is part of the run's identity",
+            fix="use the version of gossamer that created the run",
         )
     return versioned.spec
 
 
 def spec_as_toml(spec: RunSpec) -> str:
-    """``spec`` as TOML with every key written out; parses back to an equal spec."""
+    """Return ``spec`` as TOML with every key written out. The result parses back to an equal spec."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
     lines = [f"{key} = {_toml_value(value)}" for key, value in fields.items() if not isinstance(value, dict)]
     for section, values in fields.items():
@@ -291,7 +310,7 @@ def _toml_value(value: object) -> str:
         return f"[{', '.join(map(_toml_value, value))}]"
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{key} = {_toml_value(item)}" for key, item in value.items()) + " }"
-    # The JSON of a plain name, a number or a list of numbers is its TOML; JSON shortens 1e-05 to a form TOML reads.
+    # JSON is valid TOML for plain names, numbers and lists of numbers, including its short form of 1e-05.
     return msgspec.json.encode(value).decode()
 
 
@@ -299,7 +318,7 @@ def _too_long(origin: str) -> SpecError:
     return _unusable(
         origin,
         f"it is longer than {SPEC_BYTES_MAX:,} bytes",
-        "name the file that describes the run; one to start from: gossamer train new run.toml",
+        "pass the run spec file, or create one: gossamer train new run.toml",
     )
 
 

@@ -1,18 +1,12 @@
-"""When members mix and when all of them merge: one table for a whole run.
+"""Expands a run's schedule into phases and merge points.
 
-Owns what the presets stand for, and how a table is read at a point of a run. A row holds until a progress, the fraction
-of inner steps taken, and says with what chance an exchange that is due takes place, from how many members it pulls, and
-how many global merges there are in it, evenly spaced, the last one at its end.
+Progress is the fraction of inner steps taken. Each phase lasts until a given progress. It sets the
+probability that a due exchange happens, the number of peers to pull from, and the number of merges, which are
+evenly spaced with the last at the end of the phase.
 
-Presets, H the steps between exchanges (``exchange.every_steps``):
-
-* ``constant``: every exchange, one merge at the end.
-* ``early-dense``: a merge every H steps for the first half, while models move most, then every 5 H; no exchanges.
-* ``late-heavy``: a fifth of the exchanges until nine tenths, then all, and one merge at the end (arXiv 2507.06542: what
-  is sent late counts most for the models that members hold).
-* ``window``: the same with the dense tenth in the middle.
-* ``final-only``: nothing before one merge at the end.
-* ``every``: a merge every H steps and no exchanges: federated averaging, or with an outer step DiLoCo.
+The presets are described at ``ScheduleSpec.preset``. ``early-dense`` merges most often while the weights move
+most. ``late-heavy`` follows arXiv 2507.06542, which finds that late communication matters most for the
+members' local models.
 """
 
 from __future__ import annotations
@@ -23,63 +17,62 @@ from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.spec.sections import PHASE_MERGES_MAX, PhaseSpec, SchedulePreset
 
 SPARSE = 0.2
-"""The chance of an exchange where they are rare (arXiv 2507.06542, R = 0.2)."""
+"""Exchange probability in sparse phases (arXiv 2507.06542, R = 0.2)."""
 DENSE_UNTIL = 0.5
 THINNING = 5
-"""How many times rarer merges are after that."""
+"""Factor by which ``early-dense`` lengthens the merge interval after ``DENSE_UNTIL``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A run's table; ``merge_points`` are the progresses at which merges are due, ascending."""
+    """A run's phases, and the progress values at which merges are due, in ascending order."""
 
     phases: tuple[PhaseSpec, ...]
     merge_points: tuple[float, ...]
 
     @classmethod
     def of(cls, spec: RunSpec) -> Schedule:
-        """What ``spec`` means."""
         steps, every_steps = spec.train.steps, spec.exchange.every_steps
-        phases = spec.schedule.phases or _rows(spec.schedule.preset, steps, every_steps)
+        phases = spec.schedule.phases or _preset_phases(spec.schedule.preset, steps, every_steps)
         points: list[float] = []
-        begins = 0.0
+        start = 0.0
         for phase in phases:
-            length = phase.until - begins
-            points += [round(begins + length * merge / phase.merges, 9) for merge in range(1, phase.merges)]
+            length = phase.until - start
+            points += [round(start + length * merge / phase.merges, 9) for merge in range(1, phase.merges)]
             points += [phase.until] * bool(phase.merges)
-            begins = phase.until
+            start = phase.until
         return cls(phases, tuple(points))
 
     def at(self, progress: float) -> PhaseSpec:
-        """The row that holds at ``progress``."""
+        """Return the phase in effect at ``progress``."""
         return next((phase for phase in self.phases if progress < phase.until), self.phases[-1])
 
     @property
     def exchanges(self) -> bool:
-        """Whether anything is exchanged between merges."""
+        """True if members exchange weights between merges."""
         return any(phase.probability for phase in self.phases)
 
     @property
     def peers_max(self) -> int:
-        """The largest number of members that one pulls from at once."""
+        """The largest number of peers that a member pulls from in one exchange."""
         return max(phase.peers for phase in self.phases)
 
 
 def check_fan_out(spec: RunSpec, nodes: int) -> None:
-    """Raise SpecError where nodes would pull from more members than a swarm of ``nodes`` has besides themselves."""
+    """Raise SpecError if an exchange needs more peers than a swarm of ``nodes`` members has."""
     peers, others = Schedule.of(spec).peers_max, max(nodes - 1, 1)
     if peers > others:
         raise SpecError(
             f"the run spec {spec.name} pulls from {peers} members at once, "
-            f"and in a swarm of {nodes} there are {others}",
-            why="an exchange with members that do not exist never becomes what the spec says",
+            f"but a swarm of {nodes} has only {others} other members",
+            why="exchanges could never reach the number of peers that the spec asks for",
             fix=f"set peers = {others} in the phases of [schedule], or start at least {peers + 1} nodes",
         )
 
 
-def _rows(preset: SchedulePreset, steps: int, every_steps: int) -> tuple[PhaseSpec, ...]:
-    def merges(length: float, apart: int = 1) -> int:
-        return max(1, min(PHASE_MERGES_MAX, round(length * steps / (apart * every_steps))))
+def _preset_phases(preset: SchedulePreset, steps: int, every_steps: int) -> tuple[PhaseSpec, ...]:
+    def merges(length: float, spacing: int = 1) -> int:
+        return max(1, min(PHASE_MERGES_MAX, round(length * steps / (spacing * every_steps))))
 
     match preset:
         case "early-dense":

@@ -1,10 +1,10 @@
-"""The sections of a run spec: what each key means, its bounds and its default.
+"""The sections of a run spec: keys, bounds, defaults and per-section validation.
 
-Owns the schema of every section and what must hold within one. What must hold between sections, and the forms in which
-a spec is written and hashed, are ``training.spec.run_spec``'s.
+The run-spec reference is generated from the docstrings of these classes and their fields, so write them for
+users. Checks that span sections are in ``training.spec.run_spec``.
 
-Some sections come in kinds, told apart by one key: ``model.kind``, ``data.source`` and ``optimizer.kind``. A file may
-leave that key out and means the default's; the canonical bytes always name it.
+Some sections have several kinds, selected by one key such as ``model.kind`` or ``data.source``. A file may
+omit that key to get the default kind; the canonical bytes always include it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gossamer.training.spec.models import Section
 from gossamer.training.spec.stability import nesterov_rate_max, pair_rate_max
 
 PHASE_MERGES_MAX = 10_000
-"""Global merges in one row of the schedule."""
+"""Limit on the merges in one phase of the schedule."""
 
 MixingRuleName = Literal["mean", "variance_corrected"]
 Wire = Literal["fp32", "bf16", "int8"]
@@ -29,27 +29,31 @@ UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "top64"]
 
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     held_out_bytes: Annotated[int, Meta(ge=4096, le=16 << 20)] = 256 << 10
-    """Held-out text that an evaluation reads, at most."""
+    """The most held-out text that one evaluation reads, in bytes. Lower it for faster evaluations; raise it
+    for a less noisy loss.
+    """
 
 
 class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
-    """The Python standard library's own sources (``training.data.corpus``)."""
+    """The source code of the Python standard library, which every node already has. Meant for demos and tests."""
 
 
 class TextDataSpec(_TextSpec, frozen=True, kw_only=True, tag="text"):
-    """Text files that each node names for itself (``training.data.corpus``)."""
+    """Plain text files. Each node passes its own with `--data`."""
 
 
 class JsonlDataSpec(_TextSpec, frozen=True, kw_only=True, tag="jsonl"):
-    """Records that each node names for itself, in .jsonl, .json, .csv, .tsv or .parquet files, packed or not: a
-    ``text``, the ``messages`` of a conversation, or ``prompt`` and ``completion``."""
+    """Examples in .jsonl, .json, .csv, .tsv or .parquet files, optionally compressed. Each example has a
+    `text`, the `messages` of a conversation, or a `prompt` and a `completion`. Each node passes its own files
+    with `--data`.
+    """
 
 
 class NpzDataSpec(Section, frozen=True, kw_only=True, tag_field="source", tag="npz"):
-    """Labelled examples in an .npz file that each node names for itself (``training.data.labelled``)."""
+    """Labelled examples in an .npz file, for `model.kind = "mlp"`. Each node passes its own with `--data`."""
 
     held_out_examples: Annotated[int, Meta(ge=1, le=1 << 20)] = 10_000
-    """Held-out examples that an evaluation reads, at most."""
+    """The most held-out examples that one evaluation reads. Lower it for faster evaluations."""
 
 
 DataSpec: TypeAlias = StdlibDataSpec | TextDataSpec | JsonlDataSpec | NpzDataSpec
@@ -59,177 +63,245 @@ Steps: TypeAlias = Annotated[int, Meta(ge=0, le=1_000_000)]
 Decay: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
 ClipNorm: TypeAlias = Annotated[float, Meta(gt=0, le=1000)]
 Fraction: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
-Memory: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
+Momentum: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 
 
 class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw"):
-    """AdamW with linear warm-up and cosine decay, the gradient clipped by its global norm."""
+    """AdamW with linear warm-up, cosine decay and gradient clipping. The usual choice for fine-tuning."""
 
     learning_rate: LearningRate = 2e-3
-    """The peak, reached after the warm-up."""
+    """Peak learning rate, reached at the end of the warm-up. Lower it if the loss spikes or diverges."""
     warmup_steps: Steps = 20
+    """Steps over which the learning rate rises linearly to its peak. Raise it if the first steps are unstable."""
     weight_decay: Decay = 0.1
-    """On weights and embeddings only."""
-    beta1: Memory = 0.9
-    beta2: Memory = 0.95
+    """Decoupled weight decay. Applies to weight matrices and embeddings, not to biases or norms."""
+    beta1: Momentum = 0.9
+    """Decay rate of the moving average of the gradient."""
+    beta2: Momentum = 0.95
+    """Decay rate of the moving average of the squared gradient. Raise it for small, noisy batches."""
     clip_norm: ClipNorm = 1.0
+    """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
-    """Where the cosine ends, as a fraction of the peak."""
+    """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
 
 
 class SgdSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="sgd"):
-    """Stochastic gradient descent with momentum, under the same schedule and clipping as AdamW.
+    """Stochastic gradient descent with momentum, with the same learning-rate schedule and clipping as AdamW.
 
-    ``warmup_steps = 0`` and ``min_rate_fraction = 1`` keep the rate constant.
+    For a constant learning rate, set `warmup_steps = 0` and `min_rate_fraction = 1`.
     """
 
     learning_rate: LearningRate = 0.05
-    """The peak, reached after the warm-up."""
+    """Peak learning rate, reached at the end of the warm-up. Lower it if the loss spikes or diverges."""
     warmup_steps: Steps = 0
-    momentum: Memory = 0.9
+    """Steps over which the learning rate rises linearly to its peak."""
+    momentum: Momentum = 0.9
+    """Momentum coefficient. 0 gives plain SGD."""
     weight_decay: Decay = 0.0
-    """On weights and embeddings only, and of the weights themselves, not by way of the momentum, as in AdamW."""
+    """Decoupled weight decay, as in AdamW: it shrinks the weights directly and bypasses the momentum. Applies
+    to weight matrices and embeddings only.
+    """
     clip_norm: ClipNorm = 1.0
+    """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
-    """Where the cosine ends, as a fraction of the peak."""
+    """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
 
 
 class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon"):
-    """Muon (Jordan et al. 2024) for matrices, AdamW for embeddings, biases and norms; warm-up, decay and clipping are
-    those of AdamW."""
+    """Muon (Jordan et al. 2024) for weight matrices, and AdamW for embeddings, biases and norms. Warm-up,
+    decay and clipping work as for AdamW. The best choice for training from scratch.
+    """
 
     learning_rate: LearningRate = 0.02
-    """The peak, of matrices."""
+    """Peak learning rate of the weight matrices. Muon's rates are typically about ten times AdamW's."""
     adamw_learning_rate: LearningRate = 3e-3
-    """The peak, of everything else."""
+    """Peak learning rate of the parameters that AdamW trains: embeddings, biases and norms."""
     warmup_steps: Steps = 20
-    momentum: Memory = 0.95
+    """Steps over which both learning rates rise linearly to their peaks. Raise it if the first steps are unstable."""
+    momentum: Momentum = 0.95
+    """Muon's momentum coefficient. With frequent merges 0.9 works better, because merges make older gradients
+    stale."""
     weight_decay: Decay = 0.1
-    """On weights and embeddings only."""
-    beta1: Memory = 0.9
-    beta2: Memory = 0.95
+    """Decoupled weight decay. Applies to weight matrices and embeddings, not to biases or norms."""
+    beta1: Momentum = 0.9
+    """AdamW's decay rate for the moving average of the gradient. Does not affect the weight matrices."""
+    beta2: Momentum = 0.95
+    """AdamW's decay rate for the moving average of the squared gradient. Does not affect the weight matrices."""
     clip_norm: ClipNorm = 1.0
+    """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
-    """Where the cosine ends, as a fraction of the peak."""
+    """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
 
 
 OptimizerSpec: TypeAlias = AdamWSpec | SgdSpec | MuonSpec
 
 
 class TrainSpec(Section, frozen=True):
-    """How long and how much at a time."""
+    """The length of the run, the batch size and the precision."""
 
     steps: Annotated[int, Meta(ge=1, le=100_000_000)] = 600
-    """Inner steps of each node."""
+    """Inner (local) optimizer steps that each node takes. Also sets the length of the learning-rate decay."""
     batch: Annotated[int, Meta(ge=1, le=65536)] = 8
-    """Sequences, or labelled examples, in a step."""
+    """Sequences, or labelled examples, per batch on each node."""
     precision: Literal["auto", "fp32"] = "auto"
-    """``auto``: bf16 autocast on CUDA, fp32 elsewhere."""
+    """`auto` uses bf16 autocast on GPUs that support it, and for adapters also on CPUs that do. `fp32` turns
+    autocast off; try it if training is numerically unstable.
+    """
     accumulate: Annotated[int, Meta(ge=1, le=4096)] | UnsetType = UNSET
-    """Batches whose gradients make one step; 1 when not given."""
+    """Gradient accumulation: the number of batches per optimizer step, 1 if omitted. Raise it for a larger
+    effective batch without using more memory.
+    """
 
 
 class ExchangeSpec(Section, frozen=True):
-    """What an exchange is, and by which rule members mix; when it takes place is the schedule's."""
+    """Gossip exchanges, in which a member pulls weights from a few peers between merges and mixes them into
+    its own. `[schedule]` decides whether they happen. `every_steps` and `fragments` also apply to merges.
+    """
 
     every_steps: Annotated[int, Meta(ge=1, le=1_000_000)] = 5
-    """Inner steps between exchanges (H)."""
+    """Inner steps between exchanges, or between merges under the `every` and `early-dense` presets (H in
+    DiLoCo). Raise it to send less over slow networks; lower it to keep members' weights closer together.
+    """
     fragments: Annotated[int, Meta(ge=1, le=128)] = 1
-    """Parts the model is cut into; an exchange moves one of them (S)."""
+    """Number of groups of whole layers that the model is split into. An exchange, or a streaming merge,
+    transfers one fragment, so more fragments make each transfer smaller. At most the number of layers, and 1
+    for Hugging Face models.
+    """
     partners: PartnerChoice = "random"
-    """``fast``: of two random members, the one from which pulls took less time."""
+    """How a member chooses whom to pull from. `random` picks uniformly. `fast` draws two members and picks
+    the one whose earlier transfers were faster, which helps if some members have slow links.
+    """
     rule: MixingRuleName = "variance_corrected"
+    """How pulled weights are mixed. `mean` averages them. `variance_corrected` also rescales each tensor to undo
+    the variance lost by averaging (Tian et al., arXiv 2404.04616), which helps with `init = "per-peer"`."""
     wire: Wire = "fp32"
+    """Encoding of exchanged weights: `fp32` (4 bytes per value), `bf16` (2) or `int8` (about 1). Smaller
+    encodings trade precision for bandwidth."""
 
 
 class PhaseSpec(Section, frozen=True):
-    """A row of the schedule: what holds until a progress."""
+    """One phase of a custom schedule."""
 
     until: Annotated[float, Meta(gt=0, le=1)]
-    """Progress, as a fraction of ``train.steps``, at which the next row begins."""
+    """End of the phase, as a fraction of `train.steps`. Values must increase, and the last must be 1.0."""
     probability: Fraction = 1.0
-    """The chance that an exchange which is due takes place."""
+    """Probability that an exchange happens each time one is due. 0 turns exchanges off in this phase."""
     peers: Annotated[int, Meta(ge=1, le=64)] = 1
-    """Members pulled from in an exchange (s)."""
+    """Number of members to pull from in each exchange. Traffic grows in proportion."""
     merges: Annotated[int, Meta(ge=0, le=PHASE_MERGES_MAX)] = 0
-    """Global merges, evenly spaced, the last one at the end of the phase."""
+    """Number of merges in this phase. They are evenly spaced, with the last at the end of the phase."""
 
 
 SchedulePreset = Literal["constant", "early-dense", "late-heavy", "window", "final-only", "every", "custom"]
 
 
 class ScheduleSpec(Section, frozen=True):
-    """When members exchange and when all merge (``training.spec.schedules``)."""
+    """When members exchange weights with a few peers, and when all members merge."""
 
     preset: SchedulePreset = "constant"
-    """``custom``: what ``phases`` say."""
+    """A predefined schedule. H is `exchange.every_steps`.
+
+    * `every`: merge every H steps, with no exchanges. This is federated averaging, or DiLoCo with `outer.kind
+      = "nesterov"`. Generated specs use it.
+    * `constant`: exchange every H steps, and merge once at the end.
+    * `early-dense`: merge every H steps in the first half of the run and every 5 H steps after that, with no
+      exchanges.
+    * `late-heavy`: make 20% of the exchanges until the last tenth of the run and all of them from then on,
+      and merge once at the end.
+    * `window`: like `late-heavy`, but with the dense tenth in the middle of the run.
+    * `final-only`: send nothing until a single merge at the end.
+    * `custom`: follow `phases`.
+    """
     phases: Annotated[tuple[PhaseSpec, ...], Meta(max_length=16)] = ()
+    """The phases of a custom schedule, in order. Required with `preset = "custom"` and not allowed otherwise."""
 
     def __post_init__(self) -> None:
         if bool(self.phases) != (self.preset == "custom"):
-            raise ValueError('phases are for preset = "custom", and that needs them')
+            raise ValueError('phases and preset = "custom" require each other: set both or neither')
         ends = [phase.until for phase in self.phases]
         if ends != sorted(set(ends)) or (ends and ends[-1] != 1.0):
-            raise ValueError("phases must ascend, and the last one last until = 1.0")
+            raise ValueError("phases must be in ascending order, and the last must have until = 1.0")
 
 
 class MergeSpec(Section, frozen=True):
-    """How all members average, and how long they wait for each other."""
+    """Merges, in which all members average their weights and a quorum commits the result."""
 
     replicas: Annotated[int, Meta(ge=1, le=16)] = 1
-    """Members that sum each fragment independently."""
+    """Number of members that independently sum each partition of the model, so that their results can be
+    compared. Values above 1 guard against a member that sums incorrectly, but multiply the upload traffic.
+    """
     wait_s_max: Annotated[float, Meta(ge=1, le=86400)] = 60.0
-    """A due merge starts at the latest this long after the first member was ready."""
+    """The longest that a merge waits for stragglers after the first member is ready, in seconds. Raise it if
+    members differ widely in speed.
+    """
     period_s: Annotated[float, Meta(ge=1, le=604_800)] = 300.0
-    """Members unheard for three of these stop counting in the quorum."""
+    """Liveness period, in seconds. A member that has been silent for three periods no longer counts towards
+    the quorum. Lower it to resume merging sooner after a crash; raise it on unreliable networks.
+    """
     newcomers: Literal["light"] | UnsetType = UNSET
-    """``light``: who took part in none of the last merges weighs an eighth of what members do. For runs that strangers
-    may join; others leave it out."""
+    """With `light`, a member that took part in none of the recent merges gets one eighth of the normal weight
+    in the average. Set it for runs that strangers can join; otherwise omit it.
+    """
 
 
 class PlainOuterSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="none"):
-    """A merge is the exact average of weights, which travel as they are."""
+    """No outer optimizer: a merge is the exact weighted average of the members' weights, sent uncompressed."""
 
 
 class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="nesterov"):
-    """DiLoCo: a merge moves the anchor, first of all the weights that all begin with, by how far members have come from
-    it on average, with momentum (``training.outer.optimizers``). Only these differences travel. Where all begin
-    differently the first merge averages weights."""
+    """DiLoCo (Douillard et al., arXiv 2311.08105). A merge averages the members' pseudo-gradients (how far
+    their weights have moved from the global weights) and applies the result with Nesterov momentum. Only
+    pseudo-gradients are sent, and they can be compressed. With `init = "per-peer"`, the first merge averages
+    full weights.
+    """
 
     rate: Annotated[float, Meta(gt=0, le=2)] = 0.7
-    """eta, of the outer step."""
+    """Outer learning rate. A rate of 1 with `momentum = 0` is plain averaging. Must be below (2 + 2 x
+    `momentum`) / (1 + 2 x `momentum`), where training diverges.
+    """
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.9
-    """mu."""
+    """Outer Nesterov momentum. Lower it if merges are only a few steps apart, or if the inner optimizer is Muon."""
     warmup: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    """The share of the merge points over which steps grow evenly from the plain average (eta 1, mu 0) to these two:
-    young models turn too often for momentum."""
+    """Fraction of the run's merges over which `rate` and `momentum` ramp linearly from plain averaging (1 and
+    0) to their set values. Momentum hurts early in training, so 0.3 to 0.5 usually helps.
+    """
     wire: UpdateWire = "e3m0"
-    """What differences travel in. What it leaves out is sent with the next ones."""
+    """Encoding of pseudo-gradients: `fp32` (32 bits per value), `bf16` (16), `int8` (8), `e3m0` (4), `nf2`
+    (2) or `top64` (0.25). Error feedback carries the compression error into later merges. `top64`, which
+    sends one value in 64, is experimental: it needs well over 100 merges, and in our measurements it trained
+    worse than a single node.
+    """
     streaming: bool = False
-    """Whether a merge moves one fragment of ``exchange.fragments``, in turn, but for the first merge and the last:
-    as much in all, in smaller portions (Streaming DiLoCo, arXiv 2501.18512)."""
+    """Streaming DiLoCo (arXiv 2501.18512): each merge except the first and last covers one fragment, in
+    rotation, so transfers are smaller. Requires `exchange.fragments` of 2 or more. Lower
+    `exchange.every_steps` by the same factor to merge each weight as often as before.
+    """
 
     def __post_init__(self) -> None:
         if self.rate > (most := nesterov_rate_max(self.momentum)):
             raise ValueError(
-                f"outer.rate ({self.rate:g}) would drive the anchor away with outer.momentum = {self.momentum:g}: "
+                f"outer.rate ({self.rate:g}) would make training diverge with outer.momentum = {self.momentum:g}: "
                 f"set it to {most:.2f} or less"
             )
 
 
 class PairsSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="pairs"):
-    """NoLoCo: in place of pulls, two members at a time meet half-way, each with a momentum of its own
-    (``training.outer.optimizers.pair_step``). Merges average weights, as without an outer step."""
+    """Experimental: NoLoCo (Kolehmainen et al., arXiv 2506.10911). Each exchange pairs two members, which
+    both step towards their average, each with its own momentum. Merges average weights without an outer
+    optimizer. In our measurements it was barely better than training on a single node.
+    """
 
     rate: Annotated[float, Meta(gt=0, le=2)] = 0.7
-    """beta and gamma."""
+    """Outer learning rate (both beta and gamma in the paper). Must be below 2 x (1 - `momentum`^2), where
+    members drift apart.
+    """
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.5
-    """alpha."""
+    """Outer momentum (alpha in the paper). Higher values require a lower `rate`."""
 
     def __post_init__(self) -> None:
         if self.rate > (most := pair_rate_max(self.momentum)):
             raise ValueError(
-                f"outer.rate ({self.rate:g}) would drive members apart with outer.momentum = {self.momentum:g}: "
+                f"outer.rate ({self.rate:g}) would make members drift apart with outer.momentum = {self.momentum:g}: "
                 f"set it to {most:.2f} or less"
             )
 
@@ -238,49 +310,76 @@ OuterSpec: TypeAlias = PlainOuterSpec | NesterovSpec | PairsSpec
 
 
 class OneByteSpec(Section, frozen=True):
-    """One-byte mode: what is learned travels as one byte for each pair of forward passes
-    (``training.one_byte.learner``)."""
+    """One-byte mode: zeroth-order training for very slow networks. A probe measures the slope of the loss
+    along a random direction with two forward passes. Members send that slope as one byte, and every member
+    applies every probe.
+    """
 
     base: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
-    """Root of the shard of the base weights (``training.models.base_weights``), hex; empty: initial weights, drawn
-    alike. ``--base`` fills it in."""
+    """Hash of the base weights, in hex. `--base` fills it in. If empty, all members start from the same
+    random weights.
+    """
     trained: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=256)], ...], Meta(max_length=64)
     ] = ("*",)
-    """Patterns of the names of what is trained, such as ``*.bias``; the rest stays as it is in the base."""
+    """Glob patterns for the names of the parameters to train, such as `*.bias`. All others stay frozen.
+    Training fewer parameters makes probes less noisy and cheaper to apply.
+    """
     step_size: LearningRate = 1e-4
-    """By which a projected gradient is multiplied when a record is applied."""
+    """Learning rate: each probe moves every trained parameter by this value times the measured slope. Lower
+    it if the loss rises.
+    """
     halvings: Annotated[tuple[Annotated[int, Meta(ge=1, le=2**53)], ...], Meta(max_length=32)] = ()
-    """Clocks, in records, at which the step size halves; ascending."""
+    """Learning-rate decay: the swarm-wide probe counts at which `step_size` is halved, in ascending order."""
     clip: Annotated[float, Meta(ge=1e-6, le=1e6)] = 10.0
-    """The largest projected gradient that a byte can tell, in nats per unit of length along a direction."""
+    """The largest slope that a byte can encode, in loss per unit step along a direction. Larger slopes are
+    clipped, and slopes below about 1/240 of it round to zero. One probe moves a parameter by at most
+    `step_size` x `clip`.
+    """
     epsilon: Annotated[float, Meta(ge=1e-6, le=1.0)] = 1e-3
-    """How far a probe goes along a direction, to both sides."""
+    """Perturbation size: a probe evaluates the loss with each trained parameter shifted by plus and minus
+    this value. Raise it if rounding noise hides the difference.
+    """
     probes: Annotated[int, Meta(ge=1, le=1024)] = 1
-    """Directions probed on each minibatch: a step makes that many records."""
+    """Probes per step, all on the same minibatch. Each costs two forward passes. At most `batch_records`."""
     table: Literal["log", "sign"] = "log"
-    """What a byte stands for; ``sign``: only whether the loss rose or fell."""
+    """How a byte encodes the slope. `log` keeps its sign and its magnitude on a logarithmic scale. `sign`
+    keeps only whether the loss rose or fell.
+    """
     pool: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
-    """Directions that all records share, so that applying any number of records costs as much as applying these;
-    0: each record has its own."""
+    """Size of a fixed pool of directions that all probes share, or 0 to give each probe its own. A pool
+    bounds the cost of applying any number of probes, which helps large swarms.
+    """
     batch_records: Annotated[int, Meta(ge=1, le=4096)] = 64
-    """Records that are signed and sent at once."""
+    """The most probes that are signed and sent in one batch. Larger batches spread the cost of the signature
+    but reach peers later.
+    """
     batch_s_max: Annotated[float, Meta(ge=0.1, le=3600)] = 10.0
-    """A record is sent at the latest this long after it was made."""
+    """The longest that a probe waits for its batch to fill before it is sent, in seconds."""
     snapshot_records: Annotated[int, Meta(ge=0, le=1 << 40)] = 65_536
-    """Records between snapshots, from which newcomers start and below which no fork reaches; 0: none are made."""
+    """Probes between snapshots of the weights, or 0 for no snapshots. New members start from the latest
+    snapshot instead of replaying every probe, and a forked log cannot undo probes before it.
+    """
     snapshot_votes: Annotated[int, Meta(ge=1, le=1024)] = 2
-    """Members that must have come to the same snapshot before anybody relies on it."""
+    """Number of members that must compute the same snapshot before any node trusts it. Raise it in swarms
+    that strangers can join.
+    """
     log_allowance: Annotated[int, Meta(ge=4096, le=1 << 30)] = 65_536
-    """Records that a log may hold whatever its clock says (docs/PROTOCOL.md, "Batches")."""
+    """Probes that each member's log may always hold, before `log_share_percent` applies."""
     log_share_percent: Annotated[int, Meta(ge=1, le=100)] = 100
-    """Records beyond these, in percent of all that are applied. 100 bounds nobody; a few times a fair share keeps a
-    flood out."""
+    """Probes that a log may hold beyond `log_allowance`, as a percentage of all applied probes. 100 sets no
+    limit. A few times one member's fair share stops a member from flooding the swarm.
+    """
     log_reach: Annotated[int, Meta(ge=4096, le=1 << 30)] = 65_536
-    """How many records a clock may be ahead of what is applied before its batch has to wait."""
+    """How far a batch's clock (the number of probes its author had applied) may run ahead of the probes that
+    count so far. A batch further ahead waits.
+    """
     log_opening_cost: Annotated[int, Meta(ge=0, le=1 << 30)] = 16_384
-    """Records of the swarm, beyond the reach, for each time that an author starts over with a new log."""
+    """Penalty, in probes, each time a member starts a new log: the swarm must apply this many more probes,
+    beyond `log_reach`, before the new log counts. It stops members from evading `log_allowance` by
+    restarting.
+    """
 
     def __post_init__(self) -> None:
         if list(self.halvings) != sorted(set(self.halvings)):
-            raise ValueError("one_byte.halvings must ascend, each named once")
+            raise ValueError("one_byte.halvings must be in ascending order, without duplicates")

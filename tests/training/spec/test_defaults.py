@@ -1,4 +1,4 @@
-"""New runs are sound specs, for a model from nothing and for one that was trained before."""
+"""The generated run specs are valid, both for training from scratch and for fine-tuning."""
 
 from __future__ import annotations
 
@@ -43,38 +43,38 @@ def tuned(
     ],
     ids=lambda spec: spec.name,
 )
-def test_a_new_run_survives_a_file_and_the_network(spec: RunSpec) -> None:
+def test_generated_spec_round_trips_through_toml_and_cbor(spec: RunSpec) -> None:
     assert parse_run_spec(spec_as_toml(spec)) == spec
     assert run_id(spec_from_bytes(canonical_bytes(spec))) == run_id(spec)
     assert spec.init == "shared"
     assert spec.train.steps % spec.exchange.every_steps == 0
 
 
-def test_models_from_nothing_learn_with_muon_and_files_that_say_nothing_still_mean_adamw() -> None:
+def test_new_runs_use_muon_but_the_spec_default_is_adamw() -> None:
     assert isinstance(default_run("new").optimizer, MuonSpec)
     assert parse_run_spec('name = "old"').optimizer == AdamWSpec()
 
 
-def test_adapters_learn_faster_than_whole_models() -> None:
-    whole, adapted = (tuned("a", model) for model in (MODEL, ADAPTED))
-    assert whole.model.lora is UNSET
-    assert whole.optimizer.learning_rate < adapted.optimizer.learning_rate
+def test_adapters_get_a_higher_learning_rate_than_full_tuning() -> None:
+    full, adapted = (tuned("a", model) for model in (MODEL, ADAPTED))
+    assert full.model.lora is UNSET
+    assert full.optimizer.learning_rate < adapted.optimizer.learning_rate
 
 
 @pytest.mark.parametrize(("context", "batch"), [(8, 256), (512, 4), (1024, 2), (65536, 1)])
-def test_a_step_reads_as_many_tokens_whatever_the_context(context: int, batch: int) -> None:
+def test_tokens_per_step_do_not_depend_on_the_context(context: int, batch: int) -> None:
     model = HuggingFaceSpec(name="some/model", context=context)
     train = tuned("a", model).train
     assert train.batch == batch
     assert train.batch * context == max(context, TOKENS_PER_STEP)
 
 
-def test_the_data_are_of_the_kind_asked_for() -> None:
+def test_source_selects_the_data_section() -> None:
     assert isinstance(tuned("a", MODEL).data, TextDataSpec)
     assert isinstance(tuned("a", MODEL, "jsonl").data, JsonlDataSpec)
 
 
-def test_a_processor_is_given_less_to_do_the_larger_the_model() -> None:
+def test_larger_models_get_fewer_steps_on_a_cpu() -> None:
     small, large, huge = (
         tuned("a", MODEL, parameters=size, accelerated=False).train for size in (10**7, 10**8, 10**10)
     )
@@ -82,11 +82,11 @@ def test_a_processor_is_given_less_to_do_the_larger_the_model() -> None:
     assert large.batch * 512 < TOKENS_PER_STEP
 
 
-def test_a_context_is_one_that_the_model_knows() -> None:
+def test_context_fits_the_model() -> None:
     assert tuning_context(64, accelerated=True) == 64
     assert tuning_context(None, accelerated=True) > tuning_context(100_000, accelerated=False)
 
 
-def test_larger_models_learn_more_slowly() -> None:
+def test_larger_models_get_a_lower_learning_rate() -> None:
     small, large = (tuned("a", MODEL, parameters=size).optimizer.learning_rate for size in (10**8, 10**9))
     assert small > large

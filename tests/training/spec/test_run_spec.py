@@ -1,4 +1,4 @@
-"""A spec survives its two forms unchanged, its id names all of it, and mistakes are answered with the way out."""
+"""Run specs round-trip through TOML and CBOR, hash to a stable id, and fail with helpful errors."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ RUN_ID_OF_DEMO = "bd8b0510f4df308bf900ba961a6d2195aa4e8ac446d450f59247174c41e147
 EXAMPLES = sorted((Path(__file__).parents[3] / "examples").glob("*.toml"))
 
 
-def test_a_name_is_enough_and_defaults_make_a_laptop_sized_model() -> None:
+def test_minimal_spec_gives_a_small_model() -> None:
     assert 1e6 <= parse_run_spec('name = "mine"').model.parameters <= 2e6
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
-def test_examples_load_and_survive_both_forms(path: Path) -> None:
+def test_examples_round_trip(path: Path) -> None:
     spec = load_run_spec(path)
     assert parse_run_spec(spec_as_toml(spec)) == spec
     assert spec_from_bytes(canonical_bytes(spec)) == spec
@@ -45,7 +45,7 @@ def test_examples_load_and_survive_both_forms(path: Path) -> None:
     seed=st.integers(min_value=0, max_value=2**53),
     ends=st.sets(st.floats(min_value=1e-9, max_value=0.999), max_size=5),
 )
-def test_any_values_survive_both_forms(rate: float, seed: int, ends: set[float]) -> None:
+def test_arbitrary_values_round_trip(rate: float, seed: int, ends: set[float]) -> None:
     toml = f"""
     name = "any"
     seed = {seed}
@@ -60,7 +60,7 @@ def test_any_values_survive_both_forms(rate: float, seed: int, ends: set[float])
     assert spec_from_bytes(canonical_bytes(spec)) == parse_run_spec(spec_as_toml(spec)) == spec
 
 
-def test_the_run_id_is_fixed_for_ever_and_depends_on_every_key() -> None:
+def test_run_id_is_stable_and_depends_on_every_key() -> None:
     spec = RunSpec(name="demo")
     ids = {run_id(spec), run_id(msgspec.structs.replace(spec, seed=1))}
     for field in msgspec.structs.fields(GptSpec):
@@ -76,7 +76,7 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
 
 
 @pytest.mark.parametrize(
-    ("toml", "what", "help_with_it"),
+    ("toml", "what", "hint"),
     [
         ("[model]\nlayrs = 3", "there is no key model.layrs", "did you mean layers?"),
         ("modle = 3", "there is no key modle", "did you mean model?"),
@@ -88,8 +88,8 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         (MLP + "hidden = [4, 0]", "model.hidden[1] = 0", "from 1 to 8,192"),
         (MLP + "hidden = 4", "model.hidden", "a list of up to 127"),
         (MLP + "hidden = [8192, 8192, 8192, 8192, 8192]", "parameters", "[model]"),
-        (MLP, "learns from labelled examples, data.source = npz", "correct"),
-        ("[data]\nsource = 'npz'", "learns from labelled examples, data.source = npz", "correct"),
+        (MLP, "data.source = npz", "correct"),
+        ("[data]\nsource = 'npz'", "data.source = npz", "correct"),
         ("[data]\nsource = 'npz'\nheld_out_bytes = 4096", "no key data.held_out_bytes", "held_out_examples"),
         ("[data]\nsource = 'csv'", "data.source", '"stdlib", "text", "jsonl", "npz"'),
         (MLP + "[data]\nsource = 'npz'\n[exchange]\nfragments = 3", "the layers of the model (2)", "correct"),
@@ -106,12 +106,12 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         ("[outer]\nkind = 'nesterov'\nwire = 'e3'", "outer.wire", '"e3m0"'),
         ("[outer]\nkind = 'pairs'\nmomentum = 0.9", "outer.momentum = 0.9: set it to 0.37", "[outer]"),
         ("[outer]\nkind = 'pairs'\n[exchange]\nfragments = 2", "fragments from 2 to 1", "correct"),
-        ("[outer]\nkind = 'pairs'\n[exchange]\nrule = 'mean'", "no use of exchange.rule", "correct"),
+        ("[outer]\nkind = 'pairs'\n[exchange]\nrule = 'mean'", "exchange.rule", "correct"),
         ("[outer]\nkind = 'nesterov'\nstreaming = true", "set exchange.fragments from 2 to 6", "correct"),
         ("[outer]\nrate = 0.5", "there is no key outer.rate", "kind"),
         ("[schedule]\npreset = 'custom'\nphases = [{ until = 2.0 }]", "phases[0].until", "above 0 to 1"),
-        ("[schedule]\npreset = 'custom'\nphases = [{ until = 0.5 }]", "last until = 1.0", "[schedule]"),
-        ("[schedule]\npreset = 'custom'", "needs them", "[schedule]"),
+        ("[schedule]\npreset = 'custom'\nphases = [{ until = 0.5 }]", "until = 1.0", "[schedule]"),
+        ("[schedule]\npreset = 'custom'", "require each other", "[schedule]"),
         ("[schedule]\nphases = [{ until = 1.0 }]", 'preset = "custom"', "[schedule]"),
         ("[model]\nwidth = 130\nheads = 7", "multiple of heads", "[model]"),
         ("[model]\nwidth = 8192\nlayers = 128", "parameters", "[model]"),
@@ -123,27 +123,27 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         ('[train]\nsteps = "7"', "train.steps", "steps = 7"),
     ],
 )
-def test_a_mistake_is_named_with_what_is_allowed(toml: str, what: str, help_with_it: str) -> None:
+def test_error_names_the_key_and_the_allowed_values(toml: str, what: str, hint: str) -> None:
     with pytest.raises(SpecError) as caught:
         parse_run_spec(f'name = "x"\n{toml}', origin="x.toml")
     assert "x.toml" in caught.value.what
     assert what in caught.value.what
-    assert help_with_it in f"{caught.value.why} {caught.value.fix}"
+    assert hint in f"{caught.value.why} {caught.value.fix}"
 
 
-def test_a_section_that_does_not_say_its_kind_is_of_the_default_kind() -> None:
-    bare, told = (
+def test_omitted_kind_means_the_default_kind() -> None:
+    bare, explicit = (
         parse_run_spec(f'name = "x"\n[model]\n{model}layers = 3\n[data]\n{data}\n[optimizer]\n{optimizer}')
         for model, data, optimizer in [
             ("", "", ""),
             ('kind = "gpt"\n', 'source = "stdlib"', 'kind = "adamw"'),
         ]
     )
-    assert bare == told
-    assert run_id(bare) == run_id(told)
+    assert bare == explicit
+    assert run_id(bare) == run_id(explicit)
 
 
-def test_kinds_tell_runs_apart_and_survive_both_forms() -> None:
+def test_kinds_change_the_run_id_and_round_trip() -> None:
     labelled = MLP + '[data]\nsource = "npz"\n'
     texts = [
         "",
@@ -167,14 +167,14 @@ def test_an_mlp_counts_its_weights_and_biases() -> None:
     assert MlpSpec(inputs=64, hidden=(), classes=10).layers == 1
 
 
-def test_a_name_for_people_is_answered_with_one_for_runs() -> None:
+def test_invalid_name_gets_a_suggestion() -> None:
     with pytest.raises(SpecError, match="My Poëms") as caught:
         parse_run_spec('name = "My Poëms!"')
     assert caught.value.fix == "did you mean my-poems?"
     assert "small letters, digits, dots and dashes" in caught.value.why
 
 
-def test_a_missing_name_a_missing_file_and_bytes_that_are_no_text_are_spec_errors(tmp_path: Path) -> None:
+def test_missing_name_and_unreadable_files_raise_spec_error(tmp_path: Path) -> None:
     (tmp_path / "empty.toml").write_bytes(b"\xff\xfe")
     (tmp_path / "old.toml").write_bytes('name = "a"\n# für alle'.encode("cp1252"))
     with pytest.raises(SpecError, match="name is missing"):
@@ -194,7 +194,7 @@ def test_a_missing_name_a_missing_file_and_bytes_that_are_no_text_are_spec_error
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_a_spec_has_the_same_id_however_it_was_saved(tmp_path: Path, encoding: str, line_end: str) -> None:
+def test_run_id_ignores_encoding_and_line_endings(tmp_path: Path, encoding: str, line_end: str) -> None:
     example = next(file for file in EXAMPLES if file.name == "demo.toml")
     saved = tmp_path / "run.toml"
     saved.write_bytes(("# für alle\n" + example.read_text()).replace("\n", line_end).encode(encoding))
@@ -205,12 +205,12 @@ def test_a_spec_has_the_same_id_however_it_was_saved(tmp_path: Path, encoding: s
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_from_a_peer_are_refused(data: bytes) -> None:
+def test_random_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(SpecError):
         spec_from_bytes(data)
 
 
-def test_only_the_canonical_bytes_of_a_valid_spec_of_this_format_are_accepted() -> None:
+def test_only_canonical_bytes_of_the_current_format_are_accepted() -> None:
     data = canonical_bytes(RunSpec(name="demo"))
     for changed in (data + b"\0", data[:-1], data.replace(b"demo", b"DEMO"), b"\0" * (SPEC_BYTES_MAX + 1)):
         with pytest.raises(SpecError):

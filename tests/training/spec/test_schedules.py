@@ -1,4 +1,4 @@
-"""A schedule is one table: what its rows and its presets mean at each point of a run."""
+"""Schedule phases, presets and merge points."""
 
 from __future__ import annotations
 
@@ -28,25 +28,23 @@ def schedule_of(preset: SchedulePreset, steps: int = 2000, every_steps: int = 10
     ends=st.sets(st.floats(0.001, 0.999), max_size=6),
     merges=st.lists(st.integers(0, 40), min_size=7, max_size=7),
 )
-def test_merges_are_even_within_a_phase_and_the_last_one_is_at_its_end(
-    ends: set[float], merges: list[int]
-) -> None:
+def test_merges_are_evenly_spaced_and_end_the_phase(ends: set[float], merges: list[int]) -> None:
     bounds = [*sorted(ends), 1.0]
     phases = tuple(PhaseSpec(until=end, merges=count) for end, count in zip(bounds, merges, strict=False))
     spec = RunSpec(name="x", schedule=ScheduleSpec(preset="custom", phases=phases))
     points = list(Schedule.of(spec).merge_points)
     assert len(points) == sum(phase.merges for phase in phases)
-    begins = 0.0
+    start = 0.0
     for phase in phases:
         within, points = points[: phase.merges], points[phase.merges :]
         if within:
             assert within[-1] == phase.until
-            gaps = [after - before for before, after in pairwise([begins, *within])]
-            assert gaps == pytest.approx([(phase.until - begins) / phase.merges] * len(gaps), abs=2e-9)
-        begins = phase.until
+            gaps = [after - before for before, after in pairwise([start, *within])]
+            assert gaps == pytest.approx([(phase.until - start) / phase.merges] * len(gaps), abs=2e-9)
+        start = phase.until
 
 
-def test_a_row_holds_until_its_end() -> None:
+def test_phase_lasts_until_its_end() -> None:
     spec = parse_run_spec("""
     name = "x"
     [schedule]
@@ -59,7 +57,7 @@ def test_a_row_holds_until_its_end() -> None:
     assert schedule.merge_points == (0.75, 1.0)
 
 
-def test_presets_are_what_they_are_called() -> None:
+def test_presets_expand_to_the_documented_phases() -> None:
     assert schedule_of("constant").merge_points == (1.0,)
     assert schedule_of("constant").exchanges
     assert schedule_of("final-only").merge_points == (1.0,)
@@ -75,13 +73,11 @@ def test_presets_are_what_they_are_called() -> None:
     assert not early.exchanges
 
 
-def test_a_fan_out_above_the_swarm_is_refused_with_what_would_do() -> None:
+def test_fan_out_larger_than_the_swarm_is_rejected() -> None:
     phases = (PhaseSpec(until=1.0, peers=4, merges=1),)
     spec = RunSpec(name="x", schedule=ScheduleSpec(preset="custom", phases=phases))
     check_fan_out(spec, 5)
-    with pytest.raises(
-        SpecError, match="pulls from 4 members at once, and in a swarm of 4 there are 3"
-    ) as caught:
+    with pytest.raises(SpecError, match=r"4 members.*swarm of 4.* 3 ") as caught:
         check_fan_out(spec, 4)
     assert "peers = 3" in caught.value.fix
     assert "at least 5 nodes" in caught.value.fix
