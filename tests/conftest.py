@@ -52,7 +52,6 @@ SWARM_HARNESSES = frozenset(
 SIMULATING = (
     "benchmarks",
     "sim",
-    "netsim/research",
     "netsim/report/test_plots.py",
     "netsim/one_byte/test_restarts.py",
     "cli/sim/test_commands.py",

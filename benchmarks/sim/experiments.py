@@ -13,9 +13,10 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from benchmarks.mixing.comparison import with_comparison_rows
+from benchmarks.mixing.report import write_report
 from gossamer.netsim.plan.registry import builtin_names
 from gossamer.netsim.report.plots import plot_results
-from gossamer.netsim.research.report import write_report
 
 PAGE = Path("docs/EXPERIMENTS.md")
 PICTURES = Path("docs/experiments")
@@ -48,7 +49,8 @@ def _run(name: str) -> bool:
         plot_results(results, PICTURES / f"{short}.png")
     verdict = verdicts[-1]
     shown = "**Shown:**" if verdict["passed"] else "**Not shown:**"
-    part = f"{shown} {verdict['sentence']}.\n\n{as_markdown(verdict['table'])}\n\n![{name}](experiments/{short}.png)"
+    table = with_comparison_rows(verdict["table"]) if short == "mixing-rates" else verdict["table"]
+    part = f"{shown} {verdict['sentence']}.\n\n{as_markdown(table)}\n\n![{name}](experiments/{short}.png)"
     page = PAGE.read_text(encoding="utf-8")
     PAGE.write_text(replaced(page, short, part), encoding="utf-8")
     return bool(verdict["passed"])

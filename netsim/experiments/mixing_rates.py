@@ -2,12 +2,13 @@
 
 The criterion of ``paper/mixing-rates``. Variants are called ``n=N s=S PACE``: so many nodes pull from so many others,
 all at the same moments (``lockstep``) or each at its own (``staggered``). In lockstep the theory is that of random
-pull (``netsim.research.rates``). Staggered, everybody still mixes once per round, but what is pulled has often been
+pull. Staggered, everybody still mixes once per round, but what is pulled has often been
 mixed since the puller last did: as Gauss-Seidel sweeps beat those of Jacobi, less is left after a round.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 
@@ -20,10 +21,6 @@ NAME = re.compile(r"n=([0-9]+) s=([0-9]+) (lockstep|staggered)")
 
 ROUNDS = 13
 """As many as the scenario lasts."""
-RESEARCH_ROUNDS, RESEARCH_SEEDS = 13, 3
-"""The same for the exchanges that run beside it."""
-FAN_OUTS = (1, 4)
-"""Of these exchanges."""
 OFF_MAX = 0.06
 """How far a measured rate, mean over the seeds, may lie from the theory's, relatively."""
 DRIFT_MAX = 1.5
@@ -60,7 +57,6 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
                     f"{moved:.2f}",
                 )
             )
-        table += _research_rows(members)
     return Verdict(
         passed=bool(sizes) and worst <= OFF_MAX and drift <= DRIFT_MAX,
         table=tuple(table),
@@ -73,9 +69,8 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
 
 def lockstep_rho(members: int, s: int) -> float:
     """Contraction per round when all pull at the same moments."""
-    from gossamer.netsim.research.rates import pull
-
-    return pull(members, s).rho
+    variance = (1 - s / (members - 1)) / (s + 1)
+    return math.sqrt(variance - variance * (1 - variance) / members)
 
 
 def staggered_rho(members: int, s: int, rounds: int = ROUNDS) -> float:
@@ -102,31 +97,6 @@ def staggered_rho(members: int, s: int, rounds: int = ROUNDS) -> float:
             moments[member] = moments[:, member] = row
             moments[member, member] = square
     return float((deviation() / first) ** (1 / (2 * rounds)))
-
-
-def _research_rows(members: int) -> list[tuple[str, ...]]:
-    """The exchanges of the literature over the same simulated network, a frame of each."""
-    from gossamer.netsim.research import rates
-
-    schemes = [rates.one_peer_exponential(members), rates.matching(members)]
-    for s in FAN_OUTS:
-        schemes += [rates.oracle(members, s), rates.local(members, s), rates.pull(members, s)]
-    rows: list[tuple[str, ...]] = []
-    for scheme in schemes:
-        rate = rates.measure(scheme, members, rounds=RESEARCH_ROUNDS, seeds=RESEARCH_SEEDS)
-        exact = f"exact after {rate.exact_after}" if rate.exact_after else ""
-        rows.append(
-            (
-                str(members),
-                rate.scheme,
-                f"{rate.models_sent:.3g}",
-                exact or f"{rate.rho:.3f}",
-                "exact" if exact else f"{rate.rho_theory:.3f}",
-                "-" if exact else f"{rate.rho ** (1 / rate.models_sent):.3f}",
-                f"{rate.drift:.2f}" if rate.drift > 1e-9 else "no",
-            )
-        )
-    return rows
 
 
 def _read(variant: str) -> tuple[int, int, str]:

@@ -47,8 +47,7 @@ def run_variants(scenario: Scenario, *, only: str = "", until_s: float | None = 
     return CRITERIA[scenario.experiment.criterion](results)
 
 
-def test_what_was_published_shows_in_a_part_of_the_small_form(monkeypatch: pytest.MonkeyPatch) -> None:
-    few_other_exchanges(monkeypatch)
+def test_what_was_published_shows_in_a_part_of_the_small_form() -> None:
     verdict = run_variants(small_form(load_scenario(AT_ONCE)), only=SHOWN_BY)
     assert verdict.passed, verdict.sentence
 
@@ -73,12 +72,6 @@ def test_there_is_an_experiment_for_each_criterion() -> None:
     assert {scenario.experiment.criterion for scenario in found if scenario.experiment} == CRITERIA.keys()
     for scenario in found:
         check_scenario(scenario)
-
-
-def few_other_exchanges(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of the literature, which have tests of their own, fill some rows of a table."""
-    monkeypatch.setattr("gossamer.netsim.experiments.mixing_rates.RESEARCH_ROUNDS", 2)
-    monkeypatch.setattr("gossamer.netsim.experiments.mixing_rates.RESEARCH_SEEDS", 1)
 
 
 # --- criteria -----------------------------------------------------------------------------------------------------
@@ -253,13 +246,9 @@ def mixing(rho: float, drift: float = 0.7) -> dict[str, float]:
         ({"n=8 s=1 lockstep": {}}, False),
     ],
 )
-def test_mixing_rates(
-    figures: dict[str, dict[str, float]], shown: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    few_other_exchanges(monkeypatch)
+def test_mixing_rates(figures: dict[str, dict[str, float]], shown: bool) -> None:
     verdict = judged("mixing-rates", figures)
     assert verdict.passed is shown
-    assert "random pull s=4" in {row[1] for row in verdict.table}
 
 
 def test_nothing_is_shown_by_no_results() -> None:

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from gossamer.netsim.research.lockstep import Member, Message, Model, Seat, Vector, mean_with, unpack
+from benchmarks.mixing.lockstep import Member, Message, Model, Seat, Vector, mean_with, unpack
 from gossamer.netsim.world.topology import Topology, Weights
 
 

@@ -14,12 +14,12 @@ import pytest
 import trio
 from numpy.typing import NDArray
 
+from benchmarks.mixing.epidemic import ELLocal, ELOracle
+from benchmarks.mixing.lockstep import MemberFactory, Model, Outcome, Seat, lockstep, run_lockstep
+from benchmarks.mixing.pairs import RandomMatching
+from benchmarks.mixing.pulling import GraphGossip, RandomPull
+from benchmarks.mixing.push_sum import PushSum
 from gossamer.common.errors import CallRefused
-from gossamer.netsim.research.epidemic import ELLocal, ELOracle
-from gossamer.netsim.research.lockstep import MemberFactory, Model, Outcome, Seat, lockstep, run_lockstep
-from gossamer.netsim.research.pairs import RandomMatching
-from gossamer.netsim.research.pulling import GraphGossip, RandomPull
-from gossamer.netsim.research.push_sum import PushSum
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.topology import Weights, draw_topology
 from gossamer.p2p.transport import Transport
@@ -180,8 +180,8 @@ def test_a_run_follows_from_its_seed() -> None:
 def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     program = """
 import functools, hashlib, numpy
-from gossamer.netsim.research.epidemic import ELLocal
-from gossamer.netsim.research.lockstep import run_lockstep
+from benchmarks.mixing.epidemic import ELLocal
+from benchmarks.mixing.lockstep import run_lockstep
 start = numpy.random.default_rng(1).normal(size=(12, 8))
 outcome = run_lockstep(functools.partial(ELLocal, s=3), start, rounds=5, seed=3, loss=0.1)
 print(hashlib.sha256(outcome.estimates.tobytes()).hexdigest(), outcome.lost)

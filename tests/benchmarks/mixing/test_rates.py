@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from gossamer.netsim.research import rates
+from benchmarks.mixing import rates
 from gossamer.netsim.world.topology import draw_topology
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.netsim.research import report
-from gossamer.netsim.research.rates import Rate
+from benchmarks.mixing import report
+from benchmarks.mixing.rates import Rate
 
 RING = Rate(scheme="ring", models_sent=2.0, rho=0.949, rho_theory=0.95, exact_after=None, drift=2e-12)
 ONE_PEER = Rate(scheme="one-peer", models_sent=1.0, rho=1e-3, rho_theory=0.0, exact_after=4, drift=1e-16)

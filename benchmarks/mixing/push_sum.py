@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import trio
 
-from gossamer.netsim.research.lockstep import Member, Message, Received, Seat, Vector, unpack
+from benchmarks.mixing.lockstep import Member, Message, Received, Seat, Vector, unpack
 from gossamer.netsim.world.topology import Topology
 
 

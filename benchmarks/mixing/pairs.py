@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from gossamer.netsim.research.lockstep import Member, Model, Vector, unpack
+from benchmarks.mixing.lockstep import Member, Model, Vector, unpack
 
 
 class RandomMatching(Member):

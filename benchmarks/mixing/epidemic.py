@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import trio
 
-from gossamer.netsim.research.lockstep import Member, Model, Received, Seat, Vector, mean_with, unpack
+from benchmarks.mixing.lockstep import Member, Model, Received, Seat, Vector, mean_with, unpack
 from gossamer.netsim.world.topology import random_regular_graph
 
 

@@ -23,11 +23,12 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from gossamer.netsim.research.epidemic import ELLocal, ELOracle
-from gossamer.netsim.research.lockstep import MemberFactory, Outcome, run_lockstep
-from gossamer.netsim.research.pairs import RandomMatching
-from gossamer.netsim.research.pulling import GraphGossip, RandomPull
-from gossamer.netsim.research.push_sum import PushSum
+from benchmarks.mixing.epidemic import ELLocal, ELOracle
+from benchmarks.mixing.lockstep import MemberFactory, Outcome, run_lockstep
+from benchmarks.mixing.pairs import RandomMatching
+from benchmarks.mixing.pulling import GraphGossip, RandomPull
+from benchmarks.mixing.push_sum import PushSum
+from gossamer.netsim.experiments.mixing_rates import lockstep_rho
 from gossamer.netsim.world.topology import Topology, draw_topology
 
 DIMENSION = 16
@@ -191,9 +192,7 @@ def local(members: int, s: int) -> Scheme:
 
 def pull(members: int, s: int) -> Scheme:
     """Random pull; f(s) less what the mean moves by."""
-    variance = _mean_of(members, s)
-    variance -= variance * (1 - variance) / members
-    return Scheme(f"random pull s={s}", functools.partial(RandomPull, s=s), math.sqrt(variance))
+    return Scheme(f"random pull s={s}", functools.partial(RandomPull, s=s), lockstep_rho(members, s))
 
 
 def _mean_of(members: int, k: int) -> float:

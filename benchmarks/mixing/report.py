@@ -1,6 +1,6 @@
 """The mixing rates of exchanges as a page of Markdown and a figure.
 
-Owns how they look. What is measured, and the theory beside it, is ``netsim.research.rates``'s.
+Owns how they look. What is measured, and the theory beside it, is ``benchmarks.mixing.rates``'s.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from gossamer.netsim.research.lockstep import Outcome
-from gossamer.netsim.research.rates import EXACT, FAN_OUT_ROUNDS, Rate, curves, fan_out_rates, mixing_rates
+from benchmarks.mixing.lockstep import Outcome
+from benchmarks.mixing.rates import EXACT, FAN_OUT_ROUNDS, Rate, curves, fan_out_rates, mixing_rates
 
 MEMBERS = (16, 64)
 FAN_OUT_MEMBERS = 96
