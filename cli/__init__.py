@@ -2,7 +2,7 @@
 
 import sys
 
-# Checked here, before any module of the command imports fcntl or termios.
+# Check the platform before any submodule imports fcntl or termios.
 if sys.platform == "win32":
     sys.exit(
         "error native Windows is not supported\n"

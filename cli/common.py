@@ -1,7 +1,7 @@
-"""What every command shares: the options that work everywhere, and the one way results are printed.
+"""Global options, command registration and output.
 
-Owns stdout (results: text, or one JSON object per line with ``--json``) and stderr (progress and errors). Colour and
-motion are for terminals only, and colour never with ``--no-color`` or ``NO_COLOR``.
+Results go to stdout, as text or, with ``--json``, as one JSON object per line. Progress and errors go to
+stderr. Colour and animation are used only on terminals; ``--no-color`` and ``NO_COLOR`` turn colour off.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
@@ -27,16 +27,16 @@ if TYPE_CHECKING:
     from gossamer.node.params import Params
 
 T = TypeVar("T")
-PANEL = "Everywhere"
+PANEL = "Global options"
 WIDTH_WITHOUT_TERMINAL = 160
 
 
 def named_path(text: str | Path) -> Path:
-    """What a person named as a path, or a default. Raises BadParameter for empty text, the current folder to Path."""
+    """Parse a path argument. Raises BadParameter for an empty string, which ``Path`` would read as ``.``."""
     if isinstance(text, str) and not text.strip():
-        raise typer.BadParameter("it is empty; is a variable that the command takes it from not set?")
+        raise typer.BadParameter("the path is empty; is a shell variable unset?")
     try:
-        return Path(text).expanduser()  # A shell leaves that to us behind an equals sign.
+        return Path(text).expanduser()  # Shells do not expand ~ after an equals sign.
     except RuntimeError as error:
         raise typer.BadParameter(f"there is no user {str(text)[1:].split('/')[0]}") from error
 
@@ -46,7 +46,7 @@ HomeOption = Annotated[
     typer.Option(
         "--home",
         metavar="PATH",
-        help="Keep everything of this node here.",
+        help="Folder for this node's key, settings, checkpoints and logs. Overrides GOSSAMER_HOME.",
         rich_help_panel=PANEL,
         parser=named_path,
     ),
@@ -55,19 +55,19 @@ JsonFlag = Annotated[
     bool, typer.Option("--json", help="Print JSON, one object per line.", rich_help_panel=PANEL)
 ]
 QuietFlag = Annotated[
-    bool, typer.Option("--quiet", "-q", help="No progress on stderr.", rich_help_panel=PANEL)
+    bool, typer.Option("--quiet", "-q", help="Do not print progress to stderr.", rich_help_panel=PANEL)
 ]
 DebugFlag = Annotated[
-    bool, typer.Option("--debug", help="Log everything; show tracebacks.", rich_help_panel=PANEL)
+    bool, typer.Option("--debug", help="Log at debug level and show tracebacks.", rich_help_panel=PANEL)
 ]
 NoColorFlag = Annotated[
-    bool, typer.Option("--no-color", help="Plain text, also on a terminal.", rich_help_panel=PANEL)
+    bool, typer.Option("--no-color", help="Disable coloured output.", rich_help_panel=PANEL)
 ]
 
 
 @dataclass(frozen=True, slots=True)
 class Common:
-    """The options that every command takes, before or after its name."""
+    """The global options, which every command accepts before or after its name."""
 
     home_path: Path | None = None
     json: bool = False
@@ -77,37 +77,37 @@ class Common:
 
     @property
     def home(self) -> Home:
-        """The home these options, or the environment, name."""
+        """The home selected by ``--home`` or the environment."""
         from gossamer.node.home.folder import Home
 
         return replace(Home.locate(self.home_path, os.environ), typed=lambda text: self.place.typed(text))
 
     @property
     def log_level(self) -> Literal["debug", "warning"] | None:
-        """What the options say of logging, if anything."""
+        """The log level implied by ``--debug`` or ``--quiet``, if any."""
         return "debug" if self.debug else "warning" if self.quiet else None
 
     def out(self) -> Console:
-        """For results."""
+        """Return the console for results (stdout)."""
         return self._console(sys.stdout)
 
     def err(self) -> Console:
-        """For progress and remarks; silent with ``--quiet``."""
+        """Return the console for progress and hints (stderr), which ``--quiet`` silences."""
         return self._console(sys.stderr, quiet=self.quiet)
 
     @property
     def place(self) -> Place:
-        """What commands in errors and hints are about."""
+        """The home that suggested commands must refer to."""
         return Place(None if self.home_path is None else str(self.home_path), settings=self.home.config_file)
 
     def hint(self, text: str) -> None:
-        """Print a remark on stderr whose commands can be typed as they stand."""
+        """Print a hint on stderr, with its commands adapted to this home."""
         self.err().print(self.place.typed(text), markup=False, soft_wrap=True)
 
     def print(self, result: object, text: RenderableType) -> None:
-        """Print ``result``: itself as JSON with ``--json``, else as ``text``."""
+        """Print ``result`` as JSON if ``--json`` was given, and ``text`` otherwise."""
         if self.json:
-            # JSON is UTF-8, whatever the terminal shows.
+            # JSON is always UTF-8, regardless of the terminal's encoding.
             sys.stdout.buffer.write(msgspec.json.encode(result) + b"\n")
             sys.stdout.flush()
         else:
@@ -121,7 +121,7 @@ class Common:
         result_type: type[T] = dict,  # type: ignore[assignment]
         timeout_s: float = 30.0,
     ) -> T:
-        """Ask the node that runs in this home; one that does not listen yet is waited for."""
+        """Call a control-socket method of this home's node, waiting for the node if it is still starting."""
         from gossamer.cli.unresponsive import naming_who_is_silent, once_started
         from gossamer.node.daemon.control.socket import call
 
@@ -132,11 +132,11 @@ class Common:
             )
 
     def warn(self, text: str) -> None:
-        """Print a warning on stderr, also with ``--quiet``. Its commands can be typed as they stand."""
+        """Print a warning on stderr even with ``--quiet``, with its commands adapted to this home."""
         self._console(sys.stderr).print(self.place.typed(text), markup=False, soft_wrap=True, style="yellow")
 
     def working(self, doing: str) -> AbstractContextManager[None]:
-        """Show on stderr what the block is ``doing``, if it takes a while; not with ``--quiet`` or ``--json``."""
+        """Show ``doing`` on stderr if the block takes a while, unless ``--quiet`` or ``--json`` was given."""
         from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
         def report(text: str, seconds: int) -> None:
@@ -147,7 +147,7 @@ class Common:
         return ACTIVITY.shown(doing, report, in_place=sys.stderr.isatty())
 
     def show_log(self) -> None:
-        """Show on stderr what is logged while this command does work of its own, such as a download."""
+        """Send log output to stderr, for commands that do slow work themselves, such as a download."""
         from gossamer.node.daemon.monitoring.logs import set_up_logging
         from gossamer.node.home.config import NodeConfig
 
@@ -181,20 +181,31 @@ _COMMON_PARAMETERS = [
 
 
 def command(app: typer.Typer, name: str | None = None, **settings: Any) -> Callable[[T], T]:
-    """Register ``function(common, ...)`` as a command whose ``common`` is filled from the common options."""
+    """Register ``function(common, ...)`` as a command, and pass it the global options as ``common``.
+
+    A parameter whose type is a dataclass is a group of options: each of its fields becomes one option.
+    """
 
     def register(function: Any) -> Any:
+        own: list[inspect.Parameter] = []
+        groups: dict[str, Any] = {}
+        for parameter in list(inspect.signature(function, eval_str=True).parameters.values())[1:]:
+            if isinstance(parameter.annotation, type) and is_dataclass(parameter.annotation):
+                groups[parameter.name] = parameter.annotation
+                own += inspect.signature(parameter.annotation, eval_str=True).parameters.values()
+            else:
+                own.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
+
         @functools.wraps(function)
         def run(ctx: typer.Context, **values: Any) -> None:
             before: Common = ctx.find_root().obj or Common()
-            here = {parameter.name: values.pop(parameter.name) for parameter in _COMMON_PARAMETERS}
-            merged = {key: value or getattr(before, key) for key, value in here.items()}
+            after = {parameter.name: values.pop(parameter.name) for parameter in _COMMON_PARAMETERS}
+            merged = {key: value or getattr(before, key) for key, value in after.items()}
+            for key, group in groups.items():
+                values[key] = group(**{field.name: values.pop(field.name) for field in fields(group)})
             function(Common(**merged), **values)
 
-        signature = inspect.signature(function, eval_str=True)
-        own = list(signature.parameters.values())[1:]
         context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
-        own = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in own]
         run.__signature__ = inspect.Signature([context, *own, *_COMMON_PARAMETERS])  # type: ignore[attr-defined]
         run.__annotations__ = {p.name: p.annotation for p in [context, *own, *_COMMON_PARAMETERS]}
         app.command(name, **settings)(run)
@@ -211,5 +222,5 @@ def remember_global_options(
     debug: DebugFlag = False,
     no_color: NoColorFlag = False,
 ) -> None:
-    """Callback of the root command: keep the options given before the command's name."""
+    """Store the global options given before the command name. This is the root command's callback."""
     ctx.obj = Common(home_path, json, quiet, debug, no_color)

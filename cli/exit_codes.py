@@ -1,7 +1,7 @@
-"""The exit codes of ``gossamer``: one enum, printed by ``gossamer help exit-codes`` and used by service managers.
+"""Exit codes of ``gossamer``, and the mapping from errors to codes.
 
-Owns the mapping from errors to codes. Errors are looked up by class name, so that printing an error never costs
-the import of torch or libp2p, and an error that a daemon reports over its socket maps like one raised here.
+Errors are looked up by class name. This avoids importing torch or libp2p just to print an error, and gives an
+error reported over the control socket the same code as one raised locally.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from gossamer.common.errors import GossamerError
 
 
 class ExitCode(enum.IntEnum):
-    """What the shell is told."""
+    """An exit code with the description that ``gossamer help exit-codes`` prints."""
 
     meaning: str
 
-    OK = 0, "all is well"
-    FAILED = 1, "it could not be done; the message says why"
-    USAGE = 2, "the command line, or the invite on it, is not right"
-    CONFIG = 3, "a setting, run spec, scenario, key or data folder is not right; nothing was started"
+    OK = 0, "success"
+    FAILED = 1, "the command failed; see the error message"
+    USAGE = 2, "invalid command line or invite"
+    CONFIG = 3, "invalid setting, run spec, scenario, key or data folder; nothing was started"
     NO_DAEMON = 4, "no node is running in this home"
-    TAKEN = 5, "a node already runs in this home, or another program holds its port"
-    INCOMPATIBLE = 6, "the peers follow another run or protocol version"
-    CHECK_FAILED = 7, "a check found something wrong, for example nodes whose merged weights differ"
+    TAKEN = 5, "a node is already running in this home, or its port is in use"
+    INCOMPATIBLE = 6, "the peers use a different run or protocol version"
+    CHECK_FAILED = 7, "a check failed, for example because the nodes' merged weights differ"
     NO_PEERS = 8, "no peer could be reached in time"
-    DISK = 9, "the disk is full, or what is on it is damaged beyond repair"
-    HANDED_OVER = 10, "stopped for another version to go on in this home; service managers start it again"
-    INTERRUPTED = 130, "stopped by Ctrl-C"
+    DISK = 9, "the disk is full, or stored data is damaged beyond repair"
+    HANDED_OVER = 10, "the node stopped for an upgrade; a service manager should restart it"
+    INTERRUPTED = 130, "interrupted by Ctrl-C"
 
     def __new__(cls, value: int, meaning: str) -> ExitCode:
         member = int.__new__(cls, value)
@@ -70,7 +70,7 @@ _BY_ERROR = {
 
 
 def exit_code_of(error: GossamerError) -> ExitCode:
-    """The code for ``error``: its own, or that of the nearest class it derives from, or FAILED."""
+    """Return the exit code for the class of ``error`` or its nearest listed base class. The default is FAILED."""
     names = [kind.__name__ for kind in type(error).__mro__]
     if code := getattr(error, "code", None):
         names.insert(0, code)

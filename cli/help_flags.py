@@ -1,4 +1,4 @@
-"""Keeps ``--help`` from printing ``<bool>`` after flags, which take no value. Recent versions of typer do."""
+"""Stop recent versions of typer from printing ``<bool>`` after flags in ``--help``."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from typer.core import TyperGroup
 
 
 class RootGroup(TyperGroup):
-    """The ``gossamer`` command itself."""
+    """The top-level ``gossamer`` command."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Prepare every command's help, then parse as usual."""
         _hide_flag_types(self, ctx)
         return super().parse_args(ctx, args)
 

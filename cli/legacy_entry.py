@@ -1,6 +1,6 @@
-"""Lets ``python -m cli`` start a node, as services do that were installed when the command line had that name.
+"""Keep ``python -m cli`` working for services that were installed with that entry point.
 
-Imported by a file that is installed beside the package (scripts/build_backend.py), in such processes alone.
+A file installed next to the package (see scripts/build_backend.py) imports this module, in those processes only.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The ``gossamer`` program: assembles the commands, and turns every error into three lines and an exit code.
+"""The ``gossamer`` entry point: registers the commands and turns errors into a message and an exit code.
 
-Starting must stay quick: torch and libp2p are imported by ``gossamer run`` alone, trio by what talks to a node.
+Startup must stay fast, so commands import torch, libp2p and trio only when they need them.
 """
 
 from __future__ import annotations
@@ -54,18 +54,18 @@ doctor.register(app)
 service_commands.register(app)
 home_commands.register(app)
 
-_Misuse: Any = typer.BadParameter.__base__
-"""What typer raises for any command line that it cannot use; it exports no name for it."""
+_UsageError: Any = typer.BadParameter.__base__
+"""The base class of typer's usage errors, which typer does not export."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line; returns its exit code. Never raises, and never shows a traceback unasked."""
+    """Run a command line and return its exit code. Never raises; prints tracebacks only with ``--debug``."""
     arguments = sys.argv[1:] if arguments is None else list(arguments)
-    if arguments[:1] == ["--version"]:  # As other programs have it.
+    if arguments[:1] == ["--version"]:  # The conventional spelling.
         arguments[0] = "version"
     use_large_pages()
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # A bar that a Latin-1 terminal cannot show is no reason to show nothing.
+        # On a Latin-1 terminal, replace characters such as progress bars instead of failing.
         sys.stdout.reconfigure(errors="replace")
     try:
         code = app(args=arguments, prog_name="gossamer", standalone_mode=False)
@@ -73,9 +73,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         code = end.code
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
-    except _Misuse as misuse:
-        if text := misuse.format_message():  # else its help has been shown instead
-            _print_error(_usage(text, misuse.ctx, arguments), ExitCode.USAGE, arguments)
+    except _UsageError as error:
+        if text := error.format_message():  # Empty if the help was printed instead.
+            _print_error(_usage(text, error.ctx, arguments), ExitCode.USAGE, arguments)
         return ExitCode.USAGE
     except BaseException as error:
         return _explain(error, arguments)
@@ -84,15 +84,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _usage(text: str, context: typer.Context | None, arguments: Sequence[str]) -> GossamerError:
     if context is None:
-        # An option that is the last word and lacks its value: the parser does not say of which command.
+        # The last option lacks its value. In this case the parser does not report the command.
         fix = " ".join(["gossamer", *_command_in(arguments), "--help"])
-        return GossamerError(text, why="the line ends where its value should come", fix=fix)
+        return GossamerError(text, why="the command line ends before the option's value", fix=fix)
     form = " ".join(context.get_usage().split()).removeprefix("Usage: ")
-    return GossamerError(text, why=f"the form is: {form}", fix=f"{context.command_path} --help")
+    return GossamerError(text, why=f"usage: {form}", fix=f"{context.command_path} --help")
 
 
 def _command_in(arguments: Sequence[str]) -> Iterator[str]:
-    """The words of ``arguments`` that name a command."""
+    """Yield the words in ``arguments`` that name a command or subcommand."""
     group: Any = typer.main.get_command(app)
     for word in arguments:
         commands = getattr(group, "commands", {})
@@ -102,15 +102,15 @@ def _command_in(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def _explain(error: BaseException, arguments: Sequence[str]) -> ExitCode:
-    """Print ``error``, with the errors in groups of it, and choose the exit code."""
+    """Print ``error``, which may be an exception group, and return its exit code."""
     causes = list(_causes(error))
     if any(isinstance(cause, KeyboardInterrupt) for cause in causes):
         return ExitCode.INTERRUPTED
     if "--debug" in arguments:
         traceback.print_exception(error)
-    readable = [cause for cause in causes if isinstance(cause, GossamerError)]
-    if len(readable) == len(causes):
-        code, shown = exit_code_of(readable[0]), readable[0]
+    expected = [cause for cause in causes if isinstance(cause, GossamerError)]
+    if len(expected) == len(causes):
+        code, shown = exit_code_of(expected[0]), expected[0]
     else:
         code, shown = ExitCode.FAILED, _unexpected(error)
     _print_error(shown, code, arguments)
@@ -118,12 +118,12 @@ def _explain(error: BaseException, arguments: Sequence[str]) -> ExitCode:
 
 
 def _print_error(shown: GossamerError, code: ExitCode, arguments: Sequence[str]) -> None:
-    """For a person, or as JSON for a program; on stderr."""
+    """Print an error on stderr, as text or as JSON."""
     place = _place(arguments)
     what, why, fix = (place.typed(text) for text in (shown.what, shown.why, shown.fix))
     if "--json" in arguments:
-        about = {"code": int(code), "what": what, "why": why, "fix": fix}
-        sys.stderr.write(msgspec.json.encode({"error": about}).decode() + "\n")
+        fields = {"code": int(code), "what": what, "why": why, "fix": fix}
+        sys.stderr.write(msgspec.json.encode({"error": fields}).decode() + "\n")
         return
     console: Console = Common(no_color="--no-color" in arguments).err()
     for label, style, text in [
@@ -137,23 +137,23 @@ def _print_error(shown: GossamerError, code: ExitCode, arguments: Sequence[str])
 
 
 def _place(arguments: Sequence[str]) -> Place:
-    """What the command line is about, for the commands that are printed."""
+    """Return the home or testnet that the command line refers to, for use in suggested commands."""
     from gossamer.node.home.folder import Home
 
     named = Place.named_in(arguments)
     if named.testnet is not None and "--parent" not in arguments:
-        return named  # whose nodes have settings of their own
+        return named  # Each node of a testnet has its own settings file.
     home = Home.locate(Path(named.home) if named.home else None, os.environ)
     return Place(named.home, named.testnet, home.config_file)
 
 
 def _unexpected(error: BaseException) -> GossamerError:
-    # That of torch has no other base than RuntimeError, and torch is not imported for it.
+    # Match by name: torch's OutOfMemoryError derives only from RuntimeError, and importing torch is slow.
     if any(type(cause).__name__ in ("OutOfMemoryError", "MemoryError") for cause in _causes(error)):
         return GossamerError(
-            "there is not enough memory",
-            why="another program uses it too, or the model needs more than was estimated",
-            fix="free some (of a GPU, nvidia-smi says who has it), then go on from the last checkpoint: gossamer run",
+            "out of memory",
+            why="another program is using memory too, or the model needs more than estimated",
+            fix="free some memory (for a GPU, see nvidia-smi), then resume from the last checkpoint: gossamer run",
         )
     try:
         with tempfile.NamedTemporaryFile(
@@ -161,8 +161,8 @@ def _unexpected(error: BaseException) -> GossamerError:
         ) as file:
             file.write("".join(traceback.format_exception(error)))
         report = file.name
-    except OSError:  # no room for a file, or no folder that takes one
-        report = "what the same command prints with --debug"
+    except OSError:  # The disk is full, or no temporary folder is writable.
+        report = "the output of the same command with --debug"
     return GossamerError(
         f"unexpected {type(error).__name__}: {error}",
         why="this is a bug in gossamer, not something you did",
@@ -171,7 +171,7 @@ def _unexpected(error: BaseException) -> GossamerError:
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
-    """The errors inside nurseries' groups, or ``error`` itself."""
+    """Yield the leaves of an exception group, or ``error`` itself if it is not a group."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
             yield from _causes(inner)

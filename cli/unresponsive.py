@@ -1,4 +1,4 @@
-"""What to do when a node does not answer: wait for one that is starting, or say which process holds the home."""
+"""Handle a node that does not respond: wait if it is starting, or report the process that holds the home."""
 
 from __future__ import annotations
 
@@ -22,20 +22,19 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 START_WAIT_S = 1800.0
-"""The first node of a run listens only after it has downloaded the model."""
+"""Long, because the first node of a run opens its control socket only after downloading the model."""
 POLL_S = 0.25
 WAITING = "waiting for the node to start"
 
 
 def once_started(common: Common, request: Callable[[], T]) -> T:
-    """The result of ``request``, which is repeated while the node in this home is too early in its start to answer."""
+    """Return the result of ``request``, retrying while this home's node is still starting."""
     pause = threading.Event()
     with contextlib.ExitStack() as stack:
         for attempt in range(round(START_WAIT_S / POLL_S)):
             note = read_start_note(common.home)
-            if (
-                note is None or note.pid == os.getpid()
-            ):  # ``join`` itself asks for swarms before it starts one.
+            # ``join`` asks for swarms before it starts its node, and must not wait for itself.
+            if note is None or note.pid == os.getpid():
                 break
             try:
                 return request()
@@ -54,8 +53,8 @@ def once_started(common: Common, request: Callable[[], T]) -> T:
 
 
 async def status_of(home: Home, *, timeout_s: float = 30.0) -> NodeStatus:
-    """The status of the node in ``home``, also before it listens. Raises NoDaemon or ControlError."""
-    # The note is read first: a node removes it only after it has begun to listen.
+    """Return the status of the node in ``home``, even if it is still starting. Raises NoDaemon or ControlError."""
+    # Read the startup marker first: a node removes it only after opening its control socket.
     note = read_start_note(home)
     with naming_who_is_silent(home):
         try:
@@ -81,22 +80,22 @@ def _status_from(note: Starting) -> NodeStatus:
 
 @contextlib.contextmanager
 def naming_who_is_silent(home: Home) -> Iterator[None]:
-    """Where no node answers though a process holds ``home``, say so, and which."""
+    """If a request fails while a process holds ``home``, add that process's id to the error."""
     try:
         yield
     except ControlError as error:
-        # Over its socket it cannot be stopped either.
+        # Suggest kill, because ``gossamer stop`` needs the same unresponsive socket.
         holder = home.holder() if error.code == "Timeout" else None
         if holder is None:
             raise
-        fix = f"wait, and look at its log    or end it at once, without a checkpoint: kill -9 {holder}"
+        fix = f"wait and check its log    or kill it without a checkpoint: kill -9 {holder}"
         raise ControlError(error.code, error.what, why=error.why, fix=fix) from error
     except NoDaemon as error:
         holder = home.holder()
         if holder is None:
             raise
         raise NoDaemon(
-            f"the node in this home (process {holder}) does not answer",
-            why="it is starting or stopping, or of an older version that listens elsewhere",
-            fix=f"try again in a minute    or stop it, with a checkpoint: kill {holder}",
+            f"the node in this home (process {holder}) is not responding",
+            why="it is starting or stopping, or runs an older version with a different socket path",
+            fix=f"try again in a minute    or stop it with a checkpoint: kill {holder}",
         ) from error

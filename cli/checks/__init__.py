@@ -1,1 +1,1 @@
-"""What ``gossamer doctor`` looks at: one module for each part of the world that a node stands on."""
+"""The checks of ``gossamer doctor``, one module for each thing that a node depends on."""

@@ -1,4 +1,4 @@
-"""The check of what trains: a small computation on the device of the settings, in a process that may die of it."""
+"""Check the training device with a small computation, in a subprocess because a broken driver can crash it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from gossamer.cli.checks.finding import SEE_KERNEL_LOG, Finding, Subject
 
 TEST_S_MAX = 80.0
 ERROR_MAX = 1e-3
-"""Of the largest value, in fp32. Ordinary rounding makes it 1e-6, TF32 a few 1e-4, a broken device anything."""
-_WHY = "weights that are computed wrongly spread to everybody"
+"""Error limit relative to the largest value, in fp32. Normal rounding gives about 1e-6, and TF32 a few 1e-4."""
+_WHY = "incorrectly computed weights would spread to all members"
 
 
 class _SelfTest(msgspec.Struct):
@@ -24,59 +24,59 @@ class _SelfTest(msgspec.Struct):
     seconds: float
 
 
-class _Error(msgspec.Struct):
+class _SelfTestError(msgspec.Struct):
     what: str
     why: str
     fix: str
 
 
-class _Outcome(msgspec.Struct):
+class _SelfTestOutput(msgspec.Struct):
     result: _SelfTest | None = None
-    error: _Error | None = None
-    unused: _Error | None = None
+    error: _SelfTestError | None = None
+    unused: _SelfTestError | None = None
 
 
 async def check_accelerator(subject: Subject) -> Sequence[Finding]:
-    """A matrix product and its gradients against the CPU's in fp64."""
+    """Compare a matrix product and its gradients on the device with an fp64 reference from the CPU."""
     device = subject.config.device
     with trio.move_on_after(TEST_S_MAX):
-        done = await trio.run_process(
+        process = await trio.run_process(
             [sys.executable, "-P", "-m", "gossamer.training.inner.self_test", device],
             capture_stdout=True,
             capture_stderr=True,
             check=False,
         )
-        return [_judge(device, done)]
+        return [_interpret(device, process)]
     return [
         _failed(
-            f"{device} did not answer within {TEST_S_MAX:g} s",
-            f'{SEE_KERNEL_LOG}    or train without it: device = "cpu" in config.toml',
+            f"{device} did not respond within {TEST_S_MAX:g} s",
+            f'{SEE_KERNEL_LOG}    or train on the CPU: device = "cpu" in config.toml',
         )
     ]
 
 
-def _judge(device: str, done: subprocess.CompletedProcess[bytes]) -> Finding:
-    if done.returncode:
-        how = f"signal {-done.returncode}" if done.returncode < 0 else f"exit code {done.returncode}"
-        last = done.stderr.decode(errors="replace").strip().splitlines()[-1:]
+def _interpret(device: str, process: subprocess.CompletedProcess[bytes]) -> Finding:
+    if process.returncode:
+        how = f"signal {-process.returncode}" if process.returncode < 0 else f"exit code {process.returncode}"
+        last = process.stderr.decode(errors="replace").strip().splitlines()[-1:]
         return _failed(
-            f"computing on {device} ended the process ({how}): {' '.join(last)}",
-            'install a torch that fits the driver, or train without it: device = "cpu" in config.toml',
+            f"computing on {device} crashed the test process ({how}): {' '.join(last)}",
+            'install a torch build that matches the driver, or train on the CPU: device = "cpu" in config.toml',
         )
-    outcome = msgspec.json.decode(done.stdout, type=_Outcome)
+    outcome = msgspec.json.decode(process.stdout, type=_SelfTestOutput)
     if outcome.error is not None:
         return Finding(
             check="accelerator",
             level="fail",
             found=outcome.error.what,
             why=outcome.error.why or _WHY,
-            fix=outcome.error.fix or 'free its memory, or train without it: device = "cpu" in config.toml',
+            fix=outcome.error.fix or 'free its memory, or train on the CPU: device = "cpu" in config.toml',
         )
     tested = outcome.result
     assert tested is not None
     if tested.error is None or tested.error > ERROR_MAX:
         return _failed(
-            f"{tested.device} ({tested.name}) computes wrongly: off by {tested.error or float('inf'):.1e}",
+            f"{tested.device} ({tested.name}) gives wrong results: off by {tested.error or float('inf'):.1e}",
             'do not train on it: device = "cpu" in config.toml',
         )
     unused = outcome.unused
@@ -89,7 +89,7 @@ def _judge(device: str, done: subprocess.CompletedProcess[bytes]) -> Finding:
     return Finding(
         check="accelerator",
         level="ok",
-        found=f"{tested.device}: {where}; right to {tested.error:.0e} in {tested.seconds:.2f} s",
+        found=f"{tested.device}: {where}; accurate to {tested.error:.0e} in {tested.seconds:.2f} s",
     )
 
 

@@ -1,7 +1,7 @@
-"""What a maintainer needs to see of a node that is unwell, in one zip file that its owner can read first.
+"""Write a diagnostics zip file for bug reports, which the user can review before sending.
 
-Owns what goes in and what never does: no key, no secret, no data of the user's. Settings that cannot be read are left
-out, since nobody could tell the secrets among them.
+The bundle never contains keys, secrets or training data. Settings that cannot be parsed are left out, because
+the secrets in them could not be identified.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gossamer.node.home.config_file import load_config
 from gossamer.node.status import NodeStatus
 
 LOG_BYTES_MAX = 256 << 10
-"""The end of each log file."""
+"""How much of the end of each log file is included."""
 LOG_FILES_MAX = 4
 REMOVED = "(removed)"
 _SECRET_SETTING = re.compile(r"secret|token|password|passphrase|credential|(^|_)key($|_)", re.IGNORECASE)
@@ -40,51 +40,51 @@ _PRIVATE_KEY = re.compile(
 def write_bundle(
     file: Path, subject: Subject, findings: Sequence[Finding], status: NodeStatus | None
 ) -> dict[str, str]:
-    """Write ``file``, which must not be there yet, for its owner alone; returns what is in it, by name."""
-    holds: dict[str, str] = {}
+    """Create ``file`` with mode 0600, and return a description of each entry by name. The file must not exist."""
+    contents: dict[str, str] = {}
     try:
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:
-        raise _refusal(file, error) from error
+        raise _write_error(file, error) from error
     with os.fdopen(descriptor, "wb") as out, zipfile.ZipFile(out, "w", zipfile.ZIP_DEFLATED) as archive:
 
         def add(name: str, about: str, content: object) -> None:
             text = content if isinstance(content, str) else _pretty(content)
             archive.writestr(name, without_secrets(text))
-            holds[name] = about
+            contents[name] = about
 
-        add("findings.json", "what the checks found", findings)
+        add("findings.json", "the results of the checks", findings)
         add("versions.json", "the system, Python and the installed packages", _versions())
         add(
             "settings.json",
-            "the settings in force and where each comes from, secrets removed",
+            "the effective settings and their origins, secrets removed",
             _settings(subject),
         )
         if status is not None:
-            add("status.json", "what the running node says of itself and its peers", status)
+            add("status.json", "the status of the running node and its peers", status)
         for log in _log_files(subject):
             add(f"logs/{log.name}", f"the last lines of {log}, secrets removed", _tail(log))
-    return holds
+    return contents
 
 
 def check_free(file: Path) -> None:
-    """Raise, before all checks are made, what ``write_bundle`` would raise where ``file`` is there."""
+    """Raise the error that ``write_bundle`` would raise if ``file`` exists, before the slow checks run."""
     if file.exists():
-        raise _refusal(file, FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST)))
+        raise _write_error(file, FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST)))
 
 
-def _refusal(file: Path, error: OSError) -> GossamerError:
+def _write_error(file: Path, error: OSError) -> GossamerError:
     return GossamerError(
         f"cannot write {file}: {error.strerror}",
-        why="a report does not take the place of a file that is there"
+        why="a bundle never overwrites an existing file"
         if isinstance(error, FileExistsError)
-        else "a report is one file",
+        else "the bundle is written to this file",
         fix="name another file: --bundle FILE.zip",
     )
 
 
 def without_secrets(text: str) -> str:
-    """``text`` with whatever looks like a secret or a private key taken out."""
+    """Redact anything in ``text`` that looks like a secret or a private key."""
     return _SECRET_TEXT.sub(rf"\g<1>{REMOVED}", _PRIVATE_KEY.sub(REMOVED, text))
 
 
@@ -92,7 +92,7 @@ def _settings(subject: Subject) -> object:
     try:
         loaded = load_config(subject.home.config_file, subject.environ)
     except ConfigError as error:
-        return {"left out": "they cannot be read, so secrets could not be told apart", "why": error.what}
+        return {"left out": "they cannot be parsed, so secrets could not be removed", "why": error.what}
     return {
         key: {
             "value": REMOVED if _SECRET_SETTING.search(key) else _plain(getattr(loaded.config, key)),
@@ -115,10 +115,10 @@ def _versions() -> object:
 
 
 def _log_files(subject: Subject) -> list[Path]:
-    """Where the node writes its log, if to a file, and what a testnet's supervisor keeps of it."""
+    """Return the node's configured log file and any logs that a testnet supervisor wrote for it."""
     named = [subject.config.log_file] if subject.config.log_file is not None else []
-    found = [*named, *sorted(subject.home.logs_folder.glob("*.log"))]
-    return [file for file in dict.fromkeys(found) if file.is_file()][:LOG_FILES_MAX]
+    files = [*named, *sorted(subject.home.logs_folder.glob("*.log"))]
+    return [file for file in dict.fromkeys(files) if file.is_file()][:LOG_FILES_MAX]
 
 
 def _tail(file: Path) -> str:
@@ -126,7 +126,7 @@ def _tail(file: Path) -> str:
         skipped = max(0, file.stat().st_size - LOG_BYTES_MAX)
         log.seek(skipped)
         text = log.read(LOG_BYTES_MAX).decode(errors="replace")
-    # What is left of a line that is cut may be a secret without the name that tells so.
+    # Drop the truncated first line: it may hold a secret without the key name that identifies it.
     return text.partition("\n")[2] if skipped else text
 
 

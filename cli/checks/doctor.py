@@ -1,7 +1,6 @@
-"""``gossamer doctor``: looks at this machine and this home, and says what is wrong and what to type.
+"""``gossamer doctor``: run the checks and print each problem with its fix.
 
-Owns how findings are shown; which checks there are and what is right is decided in ``cli.checks``. Changes nothing, and
-starts nothing but processes and connections that end with it.
+The command changes nothing. Any process or connection that it starts ends with it.
 """
 
 from __future__ import annotations
@@ -29,7 +28,6 @@ STYLES = {"ok": "green", "warn": "yellow", "fail": "bold red", "skip": "dim"}
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's command to ``app``."""
     command(app, "doctor", rich_help_panel="This machine")(doctor)
 
 
@@ -37,18 +35,29 @@ def doctor(
     common: Common,
     invite: Annotated[
         str | None,
-        typer.Argument(metavar="INVITE", help="Whether the peers in this invite answer; - to paste it."),
+        typer.Argument(
+            metavar="INVITE", help="Also check that the peers in this invite respond. Use - to paste it."
+        ),
     ] = None,
     bootstrap: Annotated[
         list[str] | None,
-        typer.Option("--bootstrap", metavar="ADDR", help="Whether this peer answers; may be repeated."),
+        typer.Option(
+            "--bootstrap", metavar="ADDR", help="Also check that this peer responds. Can be repeated."
+        ),
     ] = None,
     bundle: Annotated[
         Path | None,
-        typer.Option("--bundle", metavar="FILE.zip", help="Write what a maintainer needs; never the key."),
+        typer.Option(
+            "--bundle",
+            metavar="FILE.zip",
+            help="Write findings, versions, settings and logs to a zip file for a bug report. Keys are never included.",
+        ),
     ] = None,
 ) -> None:
-    """Check this machine and this home; exit code 0 when nothing failed, 7 when something did."""
+    """Check the installation, settings, disk, network and GPU for problems.
+
+    Exits with code 7 if a check fails.
+    """
     import trio
 
     from gossamer.cli.checks.bundle import check_free
@@ -59,21 +68,21 @@ def doctor(
     if bundle is not None:
         check_free(bundle)
     subject = _subject(common, invite, bootstrap or [])
-    common.err().print(f"checking; {CHECK_S_MAX:g} s at the most")
-    findings = [_typed_here(finding, common) for finding in trio.run(examine, subject, CHECKS)]
+    common.err().print(f"running checks (up to {CHECK_S_MAX:g} s)")
+    findings = [_adapt_commands(finding, common) for finding in trio.run(examine, subject, CHECKS)]
     result: dict[str, Any] = {"findings": findings, "failed": _count(findings, "fail")}
     lines = [text for finding in findings for text in _lines(finding)]
     lines.append(
-        f"{len(findings)} checks: {result['failed']} failed, {_count(findings, 'warn')} to look at,"
-        f" {_count(findings, 'skip')} not possible"
+        f"{len(findings)} checks: {result['failed']} failed, {_count(findings, 'warn')} with warnings,"
+        f" {_count(findings, 'skip')} skipped"
     )
     if bundle is not None:
         from gossamer.cli.checks.bundle import write_bundle
 
-        holds = write_bundle(bundle, subject, findings, trio.run(status_if_any, subject))
-        result["bundle"] = {"file": str(bundle), "holds": holds}
-        lines.append(f"wrote {escape(str(bundle))}; look at it before you send it. In it, and nothing else:")
-        lines += [f"      {escape(name):<16} {about}" for name, about in holds.items()]
+        contents = write_bundle(bundle, subject, findings, trio.run(status_if_any, subject))
+        result["bundle"] = {"file": str(bundle), "holds": contents}
+        lines.append(f"wrote {escape(str(bundle))}; review it before you send it. It contains only:")
+        lines += [f"      {escape(name):<16} {about}" for name, about in contents.items()]
     common.print(result, "\n".join(lines))
     if result["failed"]:
         raise typer.Exit(ExitCode.CHECK_FAILED)
@@ -88,7 +97,7 @@ def _subject(common: Common, invite: str | None, bootstrap: Sequence[str]) -> Su
     parsed, invited = (None, None) if invite is None else given_invite(common, invite)
     try:
         config = load_config(home.config_file, os.environ).config
-    except ConfigError:  # A check of its own tells of it.
+    except ConfigError:  # The settings check reports this.
         config = NodeConfig()
     run = home.remembered_run() if invited is None else invited
     return Subject(
@@ -107,12 +116,12 @@ def _key_of(home: Home, run: bytes | None) -> SwarmKey | None:
 
     try:
         return None if run is None else SwarmKey.load(home.swarm_key_file(run))
-    except SwarmKeyError:  # A check of its own tells of it.
+    except SwarmKeyError:  # The key check reports this.
         return None
 
 
-def _typed_here(finding: Finding, common: Common) -> Finding:
-    """``finding`` with the commands in it as they have to be typed here."""
+def _adapt_commands(finding: Finding, common: Common) -> Finding:
+    """Return ``finding`` with the commands in its fix adapted to this home."""
     import msgspec
 
     return msgspec.structs.replace(finding, fix=common.place.typed(finding.fix))
@@ -130,6 +139,6 @@ def _lines(finding: Finding) -> list[str]:
     style = STYLES[finding.level]
     lines = [f"[{style}]{finding.level:<5}[/] {finding.check:<12} {escape(finding.found)}"]
     if finding.level != "ok":
-        told = [("why", finding.why), ("fix", finding.fix)]
-        lines += [f"      {'':<7} {label:<4} {escape(text)}" for label, text in told if text]
+        details = [("why", finding.why), ("fix", finding.fix)]
+        lines += [f"      {'':<7} {label:<4} {escape(text)}" for label, text in details if text]
     return lines

@@ -1,6 +1,7 @@
-"""What a check is given and what it finds, and how checks are run: side by side, bounded, none able to stop another.
+"""Types for checks and their results, and the runner.
 
-Owns the time that a check may take, and what becomes of one that breaks. Never decides what is right.
+Checks run concurrently, each with a timeout. A check that hangs or raises becomes a failed finding and cannot
+stop the others.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from gossamer.node.home.folder import Home
 from gossamer.p2p.identity.swarm_key import SwarmKey
 
 CHECK_S_MAX = 90.0
-"""Importing torch on a slow disk, and waking an accelerator, take most of it."""
+"""Mostly for importing torch from a slow disk and initializing a GPU."""
 
-SEE_KERNEL_LOG = "see what the machine's own log says of it: sudo dmesg | tail"
-"""Only root may read it on most machines of today."""
+SEE_KERNEL_LOG = "check the kernel log: sudo dmesg | tail"
+"""With sudo, because most current systems let only root read it."""
 
 Level = Literal["ok", "warn", "fail", "skip"]
-"""``skip``: it could not be checked, and the finding says why."""
+"""``skip`` means that the check could not run; the finding says why."""
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """What one check came to: what was found, why it matters, and what to type."""
+    """The result of a check: what was found, why it matters and how to fix it."""
 
     check: str
     level: Level
@@ -39,19 +40,19 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subject:
-    """The machine and the home that are looked at."""
+    """The home and environment that the checks examine."""
 
     home: Home
     config: NodeConfig
-    """The settings in force; the defaults where they cannot be read."""
+    """The effective settings, or the defaults if the settings cannot be read."""
     environ: Mapping[str, str]
     run: bytes | None
-    """The run that peers are asked about."""
+    """The run to ask peers about."""
     bootstrap: Sequence[str]
-    """Addresses to try, each ending in ``/p2p/<peer id>``, beside those that the home remembers."""
+    """Addresses to dial in addition to those in the address book, each ending in ``/p2p/<peer id>``."""
     now_unix_s: float
     swarm_key: SwarmKey | None = None
-    """With which they are dialled, where their swarm is private."""
+    """The key to dial with, if the swarm is private."""
 
 
 Check = Callable[[Subject], Awaitable[Sequence[Finding]]]
@@ -60,19 +61,19 @@ Check = Callable[[Subject], Awaitable[Sequence[Finding]]]
 async def examine(
     subject: Subject, checks: Mapping[str, Check], *, timeout_s: float = CHECK_S_MAX
 ) -> list[Finding]:
-    """The findings of ``checks``, all run at once, in the order of ``checks``."""
-    found: dict[str, Sequence[Finding]] = {}
+    """Run ``checks`` concurrently, and return their findings in the order of ``checks``."""
+    results: dict[str, Sequence[Finding]] = {}
 
     async def run(name: str, check: Check) -> None:
-        found[name] = await _bounded(name, check, subject, timeout_s)
+        results[name] = await _run_check(name, check, subject, timeout_s)
 
     async with trio.open_nursery() as nursery:
         for name, check in checks.items():
             nursery.start_soon(run, name, check)
-    return [finding for name in checks for finding in found[name]]
+    return [finding for name in checks for finding in results[name]]
 
 
-async def _bounded(name: str, check: Check, subject: Subject, timeout_s: float) -> Sequence[Finding]:
+async def _run_check(name: str, check: Check, subject: Subject, timeout_s: float) -> Sequence[Finding]:
     try:
         with trio.fail_after(timeout_s):
             return await check(subject)
@@ -82,7 +83,7 @@ async def _bounded(name: str, check: Check, subject: Subject, timeout_s: float) 
                 check=name,
                 level="fail",
                 found=f"no answer within {timeout_s:g} s",
-                why="a disk, a driver or a network that hangs would hold up a node as well",
+                why="a hanging disk, driver or network would block a node too",
                 fix=SEE_KERNEL_LOG,
             )
         ]
@@ -101,14 +102,14 @@ async def _bounded(name: str, check: Check, subject: Subject, timeout_s: float) 
 
 
 def failure(check: str, error: GossamerError) -> Finding:
-    """An error that says everything already, as a finding."""
+    """Convert ``error`` to a failed finding."""
     return Finding(check=check, level="fail", found=error.what, why=error.why, fix=error.fix)
 
 
-def in_thread(look: Callable[[Subject], Sequence[Finding]]) -> Check:
-    """A check that blocks. One that hangs is left behind: its thread does not keep the program from ending."""
+def in_thread(blocking_check: Callable[[Subject], Sequence[Finding]]) -> Check:
+    """Wrap a blocking check. If it hangs, its thread is abandoned and does not keep the program from exiting."""
 
     async def check(subject: Subject) -> Sequence[Finding]:
-        return await trio.to_thread.run_sync(look, subject, abandon_on_cancel=True)  # type: ignore[call-arg]
+        return await trio.to_thread.run_sync(blocking_check, subject, abandon_on_cancel=True)  # type: ignore[call-arg]
 
     return check

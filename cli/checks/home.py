@@ -1,4 +1,4 @@
-"""Checks of one home: its key, its settings, and the disk it lies on."""
+"""Checks of a home's keys, settings and disk."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ FREE_BYTES_WANTED = 2 << 30
 PROBE_BYTES = 1 << 20
 SYNCS = 5
 SYNC_S_WANTED = 0.25
-"""Every promise in a merge waits for one, and so does every batch of records."""
+"""Every Paxos promise in a merge waits for an fsync, and so does every probe batch."""
 
 
 def check_key(subject: Subject) -> Sequence[Finding]:
-    """The keys are there, whole, and nobody else's to read."""
+    """Check that the key files exist, are valid and are readable only by their owner."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
     file = subject.home.identity_file
     peer = Identity.load(file).peer
-    findings = [Finding(check="key", level="ok", found=f"{file} is peer {peer}; nobody else can read it")]
+    findings = [Finding(check="key", level="ok", found=f"{file} is peer {peer}; only you can read it")]
     run = subject.home.remembered_run()
     if run is not None and SwarmKey.load(swarm_file := subject.home.swarm_key_file(run)) is not None:
         findings.append(
             Finding(
                 check="key",
                 level="ok",
-                found=f"{swarm_file} makes the swarm private; nobody else can read it",
+                found=f"{swarm_file} makes the swarm private; only you can read it",
             )
         )
     return findings
@@ -51,7 +51,7 @@ _NAMED = {"data_path": "data_path", "base_path": "base_path", "log_file": "the f
 
 
 def check_settings(subject: Subject) -> Sequence[Finding]:
-    """The settings can be read, and what they name is there."""
+    """Check that the settings are valid and that the paths in them exist."""
     from gossamer.gossip.discovery.address_book import check_address
     from gossamer.p2p.libp2p.relay_listening import named_relay
 
@@ -77,17 +77,17 @@ def check_settings(subject: Subject) -> Sequence[Finding]:
             Finding(
                 check="settings",
                 level="fail",
-                found=", ".join(f"{_NAMED[key]} is not there: {path}" for key, path in missing),
-                why="a node with these settings does not start",
+                found=", ".join(f"{_NAMED[key]} does not exist: {path}" for key, path in missing),
+                why="a node with these settings cannot start",
                 fix=f"correct it where it is set: {', '.join(loaded.origins[key] for key, _ in missing)}",
             )
         ]
-    where = str(file) if file.exists() else f"{file} (not there: defaults)"
+    where = str(file) if file.exists() else f"{file} (not found: using defaults)"
     return [Finding(check="settings", level="ok", found=where)]
 
 
 def check_disk(subject: Subject) -> Sequence[Finding]:
-    """Each folder of the home takes a file and keeps it, in a time that merges can wait for."""
+    """Check that the home's folders are writable, have free space and sync fast enough for merges."""
     home = subject.home
     return [_check_folder(folder) for folder in dict.fromkeys((home.data_folder, home.state_folder))]
 
@@ -100,9 +100,9 @@ def _check_folder(folder: Path) -> Finding:
         return Finding(
             check="disk",
             level="fail",
-            found=f"{folder} is not there",
-            why="a node keeps its key, its shards and its checkpoints there",
-            fix="make it: gossamer init    or name another: --home PATH",
+            found=f"{folder} does not exist",
+            why="a node stores its key, weights and checkpoints there",
+            fix="create it: gossamer init    or name another: --home PATH",
         )
     except OSError as error:
         return _cannot_write(folder, error)
@@ -112,17 +112,17 @@ def _check_folder(folder: Path) -> Finding:
             check="disk",
             level="fail" if free < FREE_BYTES_MIN else "warn",
             found=found,
-            why="a full disk costs checkpoints, and with them the work since the last one",
-            fix=f"free some: df -h {shlex.quote(str(folder))}    or lower disk_bytes_max in config.toml",
+            why="on a full disk checkpoints fail, which puts the work since the last one at risk",
+            fix=f"free some space: df -h {shlex.quote(str(folder))}    or lower disk_bytes_max in config.toml",
         )
     if sync_s > SYNC_S_WANTED:
         return Finding(
             check="disk",
             level="warn",
             found=found,
-            why="a node syncs before it promises anything to others, so every merge waits for this disk",
-            fix="stop the node, move its home to a quicker disk, and name it from then on: --home PATH"
-            "    where it is: gossamer config paths",
+            why="a node syncs to disk before each vote, so every merge waits for this disk",
+            fix="stop the node, move its home to a faster disk, and from then on pass: --home PATH"
+            "    current location: gossamer config paths",
         )
     return Finding(check="disk", level="ok", found=found)
 
@@ -132,20 +132,20 @@ def _cannot_write(folder: Path, error: OSError) -> Finding:
         check="disk",
         level="fail",
         found=f"cannot write to {folder}: {error.strerror}",
-        why="a node that cannot write keeps no checkpoint and makes no promise",
+        why="a node that cannot write cannot save checkpoints or vote in merges",
         fix=cure_for(error, folder),
     )
 
 
 def _sync_s(folder: Path) -> float:
-    """How long the disk takes to make a small write durable. Raises OSError."""
+    """Return the median time to write and sync a small block. Raises OSError."""
     with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
         file.write(os.urandom(PROBE_BYTES))
         sync(file.fileno())
-        took = []
+        durations_s = []
         for _ in range(SYNCS):
             began_s = time.perf_counter()
             file.write(os.urandom(4096))
             sync(file.fileno())
-            took.append(time.perf_counter() - began_s)
-    return statistics.median(took)
+            durations_s.append(time.perf_counter() - began_s)
+    return statistics.median(durations_s)

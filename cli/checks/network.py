@@ -1,7 +1,7 @@
-"""Checks of how others reach this node and how it reaches them, through the transport that a node uses itself.
+"""Checks of inbound and outbound connectivity, using the same transport as a node.
 
-Owns the dials, under a key made for the occasion: a second connection under the node's own would take the place of the
-first. Nothing is said in the node's name, and whoever is dialled is only asked for what any newcomer may ask.
+All dials use a throwaway key, because a second connection with the node's own key would replace the first.
+The checks send nothing in the node's name, and request only what any newcomer may request.
 """
 
 from __future__ import annotations
@@ -33,20 +33,22 @@ if TYPE_CHECKING:
     from gossamer.gossip.membership.messages import Notice
 
 PEERS_DIALLED = 8
-NOTICES_ASKED = 64
+REGISTERS_REQUESTED = 64
 DIAL_LIMITS = dataclasses.replace(DEFAULT_LIMITS, dial_timeout_s=8.0, call_timeout_s=8.0)
 CLOCK_S_OFF = 120.0
-"""A node counts its lives from the second of its first start, one more at each; so many starts are put down to that."""
+"""Tolerance of the clock check. Incarnation numbers start at the Unix time of a node's first start and grow
+by one per restart, so they can be slightly ahead of a correct clock.
+"""
 
-KEY_LOOKS_S = (6.0, 11.0)
-"""Between looks at what others know of this home's key; a member of a small swarm says something every ten seconds."""
+KEY_POLL_PAUSES_S = (6.0, 11.0)
+"""Pauses between polls for heartbeats signed with this home's key. In a small swarm, one is sent every 10 s."""
 
 
 # --- listening --------------------------------------------------------------------------------------------------------
 
 
 async def check_port(subject: Subject) -> Sequence[Finding]:
-    """Each address to listen on is free, or taken by this home's own node."""
+    """Check that each listen address is free or in use by this home's own node."""
     return [await _check_listening(subject, address) for address in _sockets(subject.config.listen)]
 
 
@@ -58,13 +60,13 @@ async def _check_listening(subject: Subject, address: str) -> Finding:
         async with open_libp2p(Identity.generate(), listen=[address], limits=DIAL_LIMITS):
             return Finding(check="port", level="ok", found=f"{address} is free")
     except PortInUse as error:
-        if await _is_our_own(subject, address):
-            return Finding(check="port", level="ok", found=f"{address} is this home's own node")
+        if await _is_own_node(subject, address):
+            return Finding(check="port", level="ok", found=f"{address} is in use by this home's own node")
         return failure("port", error)
 
 
-async def _is_our_own(subject: Subject, address: str) -> bool:
-    """Whether who listens there proves this home's key."""
+async def _is_own_node(subject: Subject, address: str) -> bool:
+    """Return whether the process listening at ``address`` authenticates with this home's key."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
@@ -76,7 +78,7 @@ async def _is_our_own(subject: Subject, address: str) -> bool:
             Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=key
         ) as transport:
             await transport.connect(PeerRecord(own, (_dialled_from_here(address),)))
-    except NotAllowed:  # It has proved its key, and does not know ours.
+    except NotAllowed:  # It authenticated, then rejected our throwaway key.
         return True
     except (PeerUnreachable, IdentityError, SwarmKeyError):
         return False
@@ -87,11 +89,11 @@ def _dialled_from_here(address: str) -> str:
     return address.replace("/ip4/0.0.0.0/", "/ip4/127.0.0.1/").replace("/ip6/::/", "/ip6/::1/")
 
 
-# --- being found ------------------------------------------------------------------------------------------------------
+# --- reachability -----------------------------------------------------------------------------------------------------
 
 
 async def check_addresses(subject: Subject) -> Sequence[Finding]:
-    """What others are told to dial, and who of them can."""
+    """Check who can dial the addresses that the node announces."""
     listen = subject.config.listen
     everywhere = any("/0.0.0.0/" in address or "/::/" in address for address in listen)
     addresses, scope = await _addresses_of_running_node(subject)
@@ -100,7 +102,7 @@ async def check_addresses(subject: Subject) -> Sequence[Finding]:
 
 
 async def _addresses_of_running_node(subject: Subject) -> tuple[Sequence[str], Scope | None]:
-    """Its best address and who can dial it. Unlike the settings, it knows about its router and its relays."""
+    """Return the running node's best address and its scope. Unlike the settings, this covers routers and relays."""
     from gossamer.node.daemon.control.socket import MakeInvite, ask
     from gossamer.p2p.identity.invite import Invite
 
@@ -115,20 +117,20 @@ async def _addresses_of_running_node(subject: Subject) -> tuple[Sequence[str], S
 
 
 async def _addresses_of_interfaces(listen: Sequence[str]) -> Sequence[str]:
-    """What a node that listens there would tell others; found on other ports, as these may be taken."""
+    """Return the addresses that a node would announce. Binds temporary ports, as the real ones may be in use."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
-    found: list[str] = []
+    addresses: list[str] = []
     for address in _sockets(listen):
         host, _, port = address.rpartition("/tcp/")
         async with open_libp2p(Identity.generate(), listen=[f"{host}/tcp/0"]) as transport:
-            found += [f"{each.rpartition('/tcp/')[0]}/tcp/{port}" for each in transport.local.addresses]
-    return found + [address for address in listen if address not in _sockets(listen)]
+            addresses += [f"{each.rpartition('/tcp/')[0]}/tcp/{port}" for each in transport.local.addresses]
+    return addresses + [address for address in listen if address not in _sockets(listen)]
 
 
 def _sockets(listen: Sequence[str]) -> list[str]:
-    """Without the ways through relays."""
+    """Return the listen addresses that are not relay circuits."""
     from gossamer.p2p.libp2p.relay.client import split_circuit
 
     return [address for address in listen if split_circuit(address) is None]
@@ -137,13 +139,13 @@ def _sockets(listen: Sequence[str]) -> list[str]:
 def judge_addresses(
     addresses: Sequence[str], *, listens_everywhere: bool = False, scope: Scope | None = None
 ) -> Finding:
-    """Who can dial one of ``addresses``; ``scope`` is the answer if the running node gave it."""
+    """Report who can dial ``addresses``. Pass ``scope`` if the running node has already determined it."""
     from gossamer.gossip.address_ranges import widest_scope
 
     listed = ", ".join(addresses) or "none"
     scope = scope or widest_scope(addresses)
     if scope == "anyone":
-        return Finding(check="addresses", level="ok", found=f"anybody can dial {listed}")
+        return Finding(check="addresses", level="ok", found=f"anyone can dial {listed}")
     if scope == "this-machine":
         return Finding(
             check="addresses",
@@ -155,8 +157,8 @@ def judge_addresses(
             else 'set listen = ["/ip4/0.0.0.0/tcp/4100"] in config.toml',
         )
     found = {
-        "ipv6": f"from outside only over IPv6: {listed}",
-        "overlay": f"only an overlay network such as Tailscale, or the network of the provider, can dial {listed}",
+        "ipv6": f"reachable from outside only over IPv6: {listed}",
+        "overlay": f"only an overlay network such as Tailscale, or your provider's network, can dial {listed}",
         "local-network": f"only the local network can dial {listed}",
     }
     return Finding(
@@ -168,19 +170,19 @@ def judge_addresses(
     )
 
 
-# --- finding others, and what time it is there ------------------------------------------------------------------------
+# --- peers and clocks -------------------------------------------------------------------------------------------------
 
 
 @dataclasses.dataclass(slots=True)
-class _Answers:
+class _PeerReplies:
     reached: list[PeerId] = dataclasses.field(default_factory=list)
     failures: list[str] = dataclasses.field(default_factory=list)
     notices: list[Notice] = dataclasses.field(default_factory=list)
-    """Of everybody, signatures checked."""
+    """The verified registers from all replies."""
 
 
 async def check_peers(subject: Subject) -> Sequence[Finding]:
-    """Whether those that this node would start from answer, prove their ids and follow the run; and their clocks."""
+    """Check that known peers respond, authenticate and follow the run, and compare clocks with them."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
@@ -189,7 +191,7 @@ async def check_peers(subject: Subject) -> Sequence[Finding]:
     except IdentityError:
         own = None
     records = [record for record in await _known_peers(subject) if record.peer != own]
-    answers, of_ours = _Answers(), _Answers()
+    replies, own_replies = _PeerReplies(), _PeerReplies()
     async with (
         open_libp2p(
             Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=subject.swarm_key
@@ -197,40 +199,45 @@ async def check_peers(subject: Subject) -> Sequence[Finding]:
         trio.open_nursery() as nursery,
     ):
         for record in records:
-            nursery.start_soon(_ask, transport, record, subject.run, answers)
+            nursery.start_soon(_query_peer, transport, record, subject.run, replies)
         if own is not None:
-            # A running node of this home has heard of more members than it takes to dial.
+            # Also ask this home's running node, which knows more members than are dialled here.
             ours = PeerRecord(own, tuple(_dialled_from_here(address) for address in subject.config.listen))
-            nursery.start_soon(_ask, transport, ours, subject.run, of_ours)
-    notices = {notice.author: notice for notice in (*answers.notices, *of_ours.notices)}
-    own_life = notices.pop(own, None) if own is not None else None
-    begun = [notice.incarnation for notice in notices.values()]
+            nursery.start_soon(_query_peer, transport, ours, subject.run, own_replies)
+    notices = {notice.author: notice for notice in (*replies.notices, *own_replies.notices)}
+    own_register = notices.pop(own, None) if own is not None else None
+    incarnations = [notice.incarnation for notice in notices.values()]
     return [
-        _judge_peers(records, answers),
-        judge_clock(subject.now_unix_s, begun, own_life.incarnation if own_life is not None else None),
+        _judge_peers(records, replies),
+        judge_clock(
+            subject.now_unix_s, incarnations, own_register.incarnation if own_register is not None else None
+        ),
     ]
 
 
 async def check_key_use(subject: Subject) -> Sequence[Finding]:
-    """Whether a node elsewhere speaks with this home's key while none runs here: then one of the two is a copy."""
+    """Check that no other node uses this home's key, which would mean that one of the homes is a copy."""
     if subject.home.holder() is not None:
-        return [Finding(check="key use", level="ok", found="the node that runs here finds out by itself")]
-    if await _is_spoken_for(subject):
+        return [Finding(check="key use", level="ok", found="the running node checks this itself")]
+    if await _is_key_in_use(subject):
         return [
             Finding(
                 check="key use",
                 level="fail",
-                found="another node runs with this home's key: one of the two homes is a copy of the other",
-                why="both together would count as one member",
-                fix="give this one a key of its own, which keeps what it has trained: gossamer keys renew",
+                found="another node is using this home's key: one of the two homes is a copy of the other",
+                why="the two nodes would count as one member",
+                fix="give this home a new key, keeping its training progress: gossamer keys renew",
             )
         ]
-    return [Finding(check="key use", level="ok", found="nobody has heard another node with this home's key")]
+    return [Finding(check="key use", level="ok", found="no peer has seen another node with this home's key")]
 
 
-async def _is_spoken_for(subject: Subject) -> bool:
-    """What a node has said before it was killed is passed on for an hour. So only a word counts that is newer than what
-    was known some time after the first look."""
+async def _is_key_in_use(subject: Subject) -> bool:
+    """Return whether another node is currently sending heartbeats signed with this home's key.
+
+    A killed node's last heartbeat circulates for an hour, and may still be spreading at the first poll. So
+    the key counts as in use only if the third poll finds a newer heartbeat than the second.
+    """
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
@@ -243,13 +250,13 @@ async def _is_spoken_for(subject: Subject) -> bool:
     async with open_libp2p(
         Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=subject.swarm_key
     ) as transport:
-        for pause_s in (0.0, *KEY_LOOKS_S):
+        for pause_s in (0.0, *KEY_POLL_PAUSES_S):
             await trio.sleep(pause_s)
-            answers = _Answers()
+            replies = _PeerReplies()
             async with trio.open_nursery() as nursery:
                 for record in records:
-                    nursery.start_soon(_ask, transport, record, subject.run, answers)
-            beats = [each for each in answers.notices if each.author == own and not _is_goodbye(each)]
+                    nursery.start_soon(_query_peer, transport, record, subject.run, replies)
+            beats = [each for each in replies.notices if each.author == own and not _is_goodbye(each)]
             if not beats:
                 return False
             newest.append(max((beat.incarnation, beat.sequence) for beat in beats))
@@ -264,7 +271,7 @@ def _is_goodbye(notice: Notice) -> bool:
 
 
 async def _known_peers(subject: Subject) -> list[PeerRecord]:
-    """Those named on the command line, then those that the home remembers of its run."""
+    """Return the peers to dial: first those from the command line, then those in the run's address book."""
     from gossamer.gossip.discovery.address_book import AddressBook
     from gossamer.node.contact import bootstrap_records
     from gossamer.node.home.disk import LocalDisk
@@ -279,8 +286,10 @@ async def _known_peers(subject: Subject) -> list[PeerRecord]:
     return records[:PEERS_DIALLED]
 
 
-async def _ask(transport: Transport, record: PeerRecord, run: bytes | None, answers: _Answers) -> None:
-    """Dial, have the peer prove its id, ask for the run's spec, and for what members say of themselves."""
+async def _query_peer(
+    transport: Transport, record: PeerRecord, run: bytes | None, replies: _PeerReplies
+) -> None:
+    """Dial and authenticate a peer, then fetch the run spec and the members' registers from it."""
     from gossamer.gossip.discovery.join_queries import fetch_spec
     from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, WantPeers
     from gossamer.gossip.membership.messages import Notices
@@ -291,18 +300,19 @@ async def _ask(transport: Transport, record: PeerRecord, run: bytes | None, answ
         await transport.connect(record)
         if run is not None:
             await fetch_spec(transport, record.peer, run, timeout_s=timeout_s)
-            want = WantPeers(count=NOTICES_ASKED)
+            want = WantPeers(count=REGISTERS_REQUESTED)
             reply = await call(transport, record.peer, HELLO_PROTOCOL, want, Notices, timeout_s=timeout_s)
-            answers.notices += _signed(run, reply.notices)
-        answers.reached.append(record.peer)
-    except NotAllowed:  # It is there, and has proved its id; on its list is the node, not the doctor.
-        answers.reached.append(record.peer)
+            replies.notices += _verified(run, reply.notices)
+        replies.reached.append(record.peer)
+    # The peer is up and authenticated. Its allow list has the node's key, not our throwaway key.
+    except NotAllowed:
+        replies.reached.append(record.peer)
     except GossamerError as error:
-        answers.failures.append(f"{record.peer}: {error.what}")
+        replies.failures.append(f"{record.peer}: {error.what}")
 
 
-def _signed(run: bytes, packed: Sequence[bytes]) -> list[Notice]:
-    """Those whose signatures hold."""
+def _verified(run: bytes, packed: Sequence[bytes]) -> list[Notice]:
+    """Decode the registers that have valid signatures."""
     from gossamer.common.cbor import decode
     from gossamer.gossip.membership.envelopes import Verdict
     from gossamer.gossip.membership.messages import Notice
@@ -318,36 +328,36 @@ def _signed(run: bytes, packed: Sequence[bytes]) -> list[Notice]:
     ]
 
 
-def _judge_peers(records: Sequence[PeerRecord], answers: _Answers) -> Finding:
+def _judge_peers(records: Sequence[PeerRecord], replies: _PeerReplies) -> Finding:
     if not records:
         return Finding(
             check="peers",
             level="skip",
-            found="no peer is known to this home that could be dialled",
-            why="a node without peers trains alone until one dials it",
+            found="this home knows no peers to dial",
+            why="a node without peers trains alone until a peer dials it",
             fix="name one: gossamer doctor --bootstrap ADDRESS    or give the invite: gossamer doctor 'INVITE'",
         )
-    found = f"{len(answers.reached)} of {len(records)} answered"
-    if not answers.reached:
+    found = f"{len(replies.reached)} of {len(records)} answered"
+    if not replies.reached:
         return Finding(
             check="peers",
             level="fail",
-            found="; ".join([found, *answers.failures]),
-            why="a node that reaches nobody trains alone",
-            fix="see whether this machine is online, and one of them up; there: gossamer status"
+            found="; ".join([found, *replies.failures]),
+            why="a node that reaches no peer trains alone",
+            fix="check that this machine is online and a peer is running; there: gossamer status"
             "    or ask for a new invite; there: gossamer invite",
         )
-    return Finding(check="peers", level="ok", found="; ".join([found, *answers.failures]))
+    return Finding(check="peers", level="ok", found="; ".join([found, *replies.failures]))
 
 
-def judge_clock(now_unix_s: float, begun: Sequence[int], own: int | None) -> Finding:
-    """This machine's clock, by the lives that members have ``begun`` and that this node has (``own``).
+def judge_clock(now_unix_s: float, incarnations: Sequence[int], own: int | None) -> Finding:
+    """Check this machine's clock against the members' ``incarnations`` and this node's ``own`` incarnation.
 
-    A member counts its lives from the second at which it first started, so none can have begun in the future. A clock
-    that is ahead cannot be told in this way; one that is behind can.
+    Incarnation numbers start at the Unix time of a node's first start, so they should not lie in the future.
+    This detects a clock that is behind, but not one that is ahead.
     """
-    why = "invites seem valid for longer than they are, and a node that lost its memory may not be believed"
-    fix = "have the network set it: " + (
+    why = "with a slow clock, expired invites look valid, and peers may ignore a node that has lost its state"
+    fix = "turn on network time: " + (
         "in the system settings, under date and time"
         if sys.platform == "darwin"
         else "sudo timedatectl set-ntp true"
@@ -356,29 +366,36 @@ def judge_clock(now_unix_s: float, begun: Sequence[int], own: int | None) -> Fin
         return Finding(
             check="clock",
             level="fail",
-            found=f"{_duration(own - now_unix_s)} behind where it was when this node was started",
+            found=f"{_duration(own - now_unix_s)} behind the time at which this node was started",
             why=why,
             fix=fix,
         )
-    ahead = sorted(life - now_unix_s for life in begun if life - now_unix_s > CLOCK_S_OFF)
-    if 2 * len(ahead) > len(begun):
+    ahead = sorted(
+        incarnation - now_unix_s for incarnation in incarnations if incarnation - now_unix_s > CLOCK_S_OFF
+    )
+    if 2 * len(ahead) > len(incarnations):
         return Finding(
             check="clock",
             level="fail",
-            found=f"at least {_duration(statistics.median_low(ahead))} behind {len(ahead)} of {len(begun)} members",
+            found=f"at least {_duration(statistics.median_low(ahead))} behind"
+            f" {len(ahead)} of {len(incarnations)} members",
             why=why,
             fix=fix,
         )
-    if not begun and own is None:
+    if not incarnations and own is None:
         return Finding(
             check="clock",
             level="skip",
-            found="nobody answered who could tell what time it is there",
+            found="no member responded, so there is no clock to compare with",
             why=why,
         )
-    others = f"{len(begun) - len(ahead)} of {len(begun)} members" if begun else "this node's own earlier word"
+    others = (
+        f"{len(incarnations) - len(ahead)} of {len(incarnations)} members"
+        if incarnations
+        else "this node's own earlier heartbeat"
+    )
     return Finding(
-        check="clock", level="ok", found=f"not behind {others}; whether it is ahead they cannot tell"
+        check="clock", level="ok", found=f"not behind {others}; a clock that is ahead cannot be detected"
     )
 
 

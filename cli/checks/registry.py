@@ -1,4 +1,4 @@
-"""Which checks there are, in the order in which they are told: what others stand on comes first."""
+"""All checks in the order in which they are reported, with prerequisites first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of the node that runs in this home, by what it says itself."""
+"""Check the running node through its status report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ANSWER_S_MAX = 10.0
 
 
 async def check_node(subject: Subject) -> Sequence[Finding]:
-    """Its phase, what stands in its way, whom it has refused, and whether it is the version that is installed."""
+    """Report the node's phase, problems and refusals, and check that it runs the installed version."""
     try:
         with naming_who_is_silent(subject.home):
             status = await ask_status(subject)
@@ -27,8 +27,8 @@ async def check_node(subject: Subject) -> Sequence[Finding]:
             Finding(
                 check="node",
                 level="skip",
-                found="no node runs in this home",
-                why="what only a running node knows is not looked at",
+                found="no node is running in this home",
+                why="this check needs a running node",
                 fix="start it: gossamer run",
             )
         ]
@@ -41,7 +41,7 @@ async def check_node(subject: Subject) -> Sequence[Finding]:
     if status.reach != "unknown":
         found += f"; {reach_text(status)}"
     if status.mapped:
-        found += f"; the router says that it forwards {', '.join(status.mapped)}"
+        found += f"; the router reports that it forwards {', '.join(status.mapped)}"
     elif status.reach == "private":
         found += "; no router forwards a port to it by UPnP"
     if status.problem:
@@ -50,7 +50,7 @@ async def check_node(subject: Subject) -> Sequence[Finding]:
                 check="node",
                 level="warn",
                 found="; ".join([found, *(status.problems or [status.problem])]),
-                why="a node that runs does not get ahead while something stands in its way",
+                why="the node may not make progress until this is resolved",
                 fix="gossamer peers    gossamer status --watch",
             )
         ]
@@ -60,8 +60,8 @@ async def check_node(subject: Subject) -> Sequence[Finding]:
                 check="node",
                 level="warn",
                 found=found,
-                why="members that nobody can dial either do not reach this node, and merges lack one of the two",
-                fix="forward the port on the router, or have a machine that can be dialled stay in the swarm;"
+                why="two members that both cannot be dialled cannot connect, so merges miss one of them",
+                fix="forward the port on the router, or keep a reachable machine in the swarm;"
                 " there: gossamer join 'INVITE' --bootstrap-only",
             )
         ]
@@ -72,20 +72,20 @@ async def check_node(subject: Subject) -> Sequence[Finding]:
                 check="node",
                 level="warn",
                 found=f"{found}; it runs version {status.version}, and {installed} is installed",
-                why="what was mended since is not mended in a process that was started before",
-                fix="gossamer stop --hand-over    and unless a service does so: gossamer run",
+                why="a running process does not pick up fixes that were installed later",
+                fix="gossamer stop --hand-over    then, unless a service restarts it: gossamer run",
             )
         ]
     return [Finding(check="node", level="ok", found=found)]
 
 
 async def ask_status(subject: Subject) -> NodeStatus:
-    """What the node of the home says. Raises NoDaemon, or another GossamerError when it does not answer in time."""
+    """Return the node's status. Raises NoDaemon, or another GossamerError on a timeout."""
     return await ask(subject.home.control_socket, "status", result_type=NodeStatus, timeout_s=ANSWER_S_MAX)
 
 
 async def status_if_any(subject: Subject) -> NodeStatus | None:
-    """The same; None where there is no answer."""
+    """Return the node's status, or None if it does not respond."""
     try:
         return await ask_status(subject)
     except GossamerError:

@@ -1,4 +1,4 @@
-"""Checks of what is installed: Python, the packages that the project needs, and where it is itself."""
+"""Checks of the installation: the Python version, the dependencies and the package location."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from gossamer.cli.checks.finding import Finding, Subject
 
 DISTRIBUTION = "gossamer"
 _ALSO_FINE = {("libp2p", "fastecdsa"): Requirement("fastecdsa>=2.3.2")}
-"""libp2p asks for one that has to be compiled, and does with later ones (scripts/requirements.py)."""
-_WHY_PACKAGES = "with other versions a node may fail in the middle of a run, or speak another protocol"
+"""libp2p pins a fastecdsa that must be compiled, but works with later versions (scripts/requirements.py)."""
+_WHY_PACKAGES = "with other versions a node may fail in the middle of a run, or use an incompatible protocol"
 
 
 def check_python(_: Subject) -> Sequence[Finding]:
-    """The interpreter against what the project's metadata asks for."""
+    """Check the interpreter's version against the package metadata."""
     try:
         needed = metadata(DISTRIBUTION)["Requires-Python"]
     except PackageNotFoundError:
@@ -35,36 +35,36 @@ def check_python(_: Subject) -> Sequence[Finding]:
             check="python",
             level="ok" if fits else "fail",
             found=f"Python {running} at {sys.executable}; needed: {needed}",
-            why="" if fits else "the program uses what older versions do not have",
-            fix="" if fits else "make a new environment: python3.11 -m venv .venv    and install into it",
+            why="" if fits else "gossamer needs features that older versions lack",
+            fix="" if fits else "create a new environment: python3.11 -m venv .venv    and install into it",
         )
     ]
 
 
 def check_packages(_: Subject) -> Sequence[Finding]:
-    """Every package that is needed, by the project or by what it needs, is there in a version that fits."""
+    """Check that every direct and indirect dependency is installed in a compatible version."""
     try:
         required = list(_requirements())
     except PackageNotFoundError:
         return [_unknown("packages")]
     wrong = [
-        (needed_by, requirement, found)
-        for needed_by, requirement, found in required
-        if found is None or not requirement.specifier.contains(found, prereleases=True)
+        (needed_by, requirement, version)
+        for needed_by, requirement, version in required
+        if version is None or not requirement.specifier.contains(version, prereleases=True)
     ]
     if not wrong:
         count = len({requirement.name for _, requirement, _ in required})
-        return [Finding(check="packages", level="ok", found=f"{count} packages, all in versions that fit")]
-    told = [
-        f"{requirement.name} is {found or 'missing'}, {needed_by} needs {requirement.specifier or 'it'}"
-        for needed_by, requirement, found in wrong
+        return [Finding(check="packages", level="ok", found=f"{count} packages, all in compatible versions")]
+    mismatches = [
+        f"{requirement.name} is {version or 'missing'}, {needed_by} needs {requirement.specifier or 'it'}"
+        for needed_by, requirement, version in wrong
     ]
     install = sorted({f"{requirement.name}{requirement.specifier}" for _, requirement, _ in wrong})
     return [
         Finding(
             check="packages",
             level="fail",
-            found="; ".join(told),
+            found="; ".join(mismatches),
             why=_WHY_PACKAGES,
             fix=shlex.join(["pip", "install", *install]),
         )
@@ -72,13 +72,13 @@ def check_packages(_: Subject) -> Sequence[Finding]:
 
 
 def check_modules(_: Subject) -> Sequence[Finding]:
-    """Which of several installations this is."""
+    """Report which installation is running."""
     folder = Path(gossamer.__file__).resolve().parents[1]
     return [Finding(check="modules", level="ok", found=f"all from {folder}")]
 
 
 def _requirements() -> Iterator[tuple[str, Requirement, str | None]]:
-    """Who needs what, and the version that is installed; everything that the project needs, directly or not."""
+    """Yield ``(dependent, requirement, installed version)`` for every direct and indirect dependency."""
     pending, seen = [(DISTRIBUTION, frozenset[str]())], set()
     while pending:
         name, extras = pending.pop()
@@ -88,16 +88,16 @@ def _requirements() -> Iterator[tuple[str, Requirement, str | None]]:
             if marker is not None and not any(marker.evaluate({"extra": e}) for e in extras | {""}):
                 continue
             requirement = _ALSO_FINE.get((name, requirement.name), requirement)
-            found = installed_version(requirement.name)
-            yield name, requirement, found
+            version = installed_version(requirement.name)
+            yield name, requirement, version
             needed = canonicalize_name(requirement.name), frozenset(requirement.extras)
-            if found is not None and needed not in seen:
+            if version is not None and needed not in seen:
                 seen.add(needed)
                 pending.append(needed)
 
 
 def installed_version(name: str) -> str | None:
-    """The version of an installed package; None when it is not there."""
+    """Return the version of a package, or None if it is not installed."""
     try:
         return version_of(name)
     except PackageNotFoundError:
@@ -108,7 +108,7 @@ def _unknown(check: str) -> Finding:
     return Finding(
         check=check,
         level="warn",
-        found="gossamer runs from a folder and is not installed, so what it needs is not known here",
+        found="gossamer runs from a folder and is not installed, so its requirements are unknown",
         why=_WHY_PACKAGES,
-        fix="in the folder of the sources: make install",
+        fix="in the source folder: make install",
     )

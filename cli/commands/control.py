@@ -1,4 +1,4 @@
-"""Commands that ask a running node: status, top, dashboard, peers, invite, start, merge, export, eval, sample, stop."""
+"""Commands that control or query a running node through its control socket."""
 
 from __future__ import annotations
 
@@ -31,22 +31,26 @@ if TYPE_CHECKING:
 MERGE_TIMEOUT_S = 150.0
 REFRESH_S = 2.0
 HAND_OVER_WAIT_S = 120.0
-"""For a merge under way to end."""
+"""How long a hand-over waits for a merge in progress."""
 EXIT_S_MAX = 30.0
-"""A node that stops needs up to eight seconds to finish a merge and say goodbye, and then writes a checkpoint."""
-LOOK_S = 0.1
+"""A stopping node needs up to eight seconds to finish a merge and notify its peers, then writes a checkpoint."""
+POLL_S = 0.1
 
-merge_app = typer.Typer(help="The global merge: one exact average over all members.", no_args_is_help=True)
+merge_app = typer.Typer(
+    help="Start or preview a merge, which averages the progress of all members.", no_args_is_help=True
+)
 
 Which = Annotated[
     Literal["anchor", "live"],
-    typer.Option("--which", help="anchor: the last merge's weights; live: this node's own."),
+    typer.Option(
+        "--which",
+        help="Weights to use: 'anchor' for the result of the last merge, 'live' for this node's current weights.",
+    ),
 ]
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's commands to ``app``."""
-    panel = "Ask a running node"
+    panel = "Control a running node"
     before: dict[str, Callable[..., None]] = {
         "status": status,
         "top": top,
@@ -71,50 +75,54 @@ def register(app: typer.Typer) -> None:
 
 def status(
     common: Common,
-    watch: Annotated[
-        bool, typer.Option("--watch", help="Show it anew every two seconds, until Ctrl-C.")
-    ] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh every two seconds until Ctrl-C.")] = False,
 ) -> None:
-    """One screen about the node; exit code 0 when it runs, 4 when not."""
+    """Show the node's status.
+
+    Exits with code 4 if no node is running.
+    """
     import trio
 
     from gossamer.cli.unresponsive import status_of
     from gossamer.node.status import NodeStatus
 
-    def look() -> NodeStatus:
+    def fetch() -> NodeStatus:
         return trio.run(status_of, common.home)
 
-    def shown(now: NodeStatus) -> str:
+    def render(now: NodeStatus) -> str:
         return common.place.typed(status_text(now))
 
     if not watch:
-        now = look()
-        common.print(now, shown(now))
+        now = fetch()
+        common.print(now, render(now))
         return
     pause = threading.Event()
     out = common.out()
     if common.json or not out.is_terminal:
         while True:
-            now = look()
-            common.print(now, shown(now) + "\n")
+            now = fetch()
+            common.print(now, render(now) + "\n")
             pause.wait(REFRESH_S)
-    with Live(shown(look()), console=out, screen=True, auto_refresh=False) as live:
+    with Live(render(fetch()), console=out, screen=True, auto_refresh=False) as live:
         while True:
-            live.update(shown(look()), refresh=True)
+            live.update(render(fetch()), refresh=True)
             pause.wait(REFRESH_S)
 
 
 def peers(common: Common) -> None:
-    """Every member this node knows: how far it is, when it was last heard, what went wrong with it."""
+    """List the known members with their progress, last contact and last problem."""
     from gossamer.node.status import NodeStatus
 
     now = common.ask("status", result_type=NodeStatus)
     table = peers_table(now.peers, now.newcomers, steps_total=now.steps_total)
-    common.print(now.peers, table if table.row_count else "no other member is known yet")
+    common.print(now.peers, table if table.row_count else "no other members are known yet")
 
 
 def start(common: Common) -> None:
-    """Stop waiting for more members (--wait-for): all ready members begin to train."""
+    """Start training now instead of waiting for more members.
+
+    Ends the wait set by --wait-for on all members that are ready.
+    """
     answer: dict[str, Any] = common.ask("start")
     text = f"starting with {counted(answer['ready'], 'member')} ready; others can still join"
     common.print(answer, text if answer["was_waiting"] else "this node is not waiting for members")
@@ -122,11 +130,11 @@ def start(common: Common) -> None:
 
 @command(merge_app, "now")
 def merge_now(common: Common) -> None:
-    """Merge with every member that is alive, now, and wait until the merge is committed."""
+    """Merge with all live members now, and wait until the merge is committed."""
     from gossamer.node.daemon.control.socket import MergeNow
     from gossamer.node.status import MergeReport
 
-    common.err().print("merging: waiting for the others' weights")
+    common.err().print("merging: waiting for the other members' weights")
     with common.working("merging"):
         report = common.ask("merge_now", MergeNow(), result_type=MergeReport, timeout_s=MERGE_TIMEOUT_S)
     lines = [
@@ -135,7 +143,9 @@ def merge_now(common: Common) -> None:
         f"weights  {report.weights_hash}",
     ]
     if report.loss_merged is not None:
-        before = "" if report.loss_before is None else f", {report.loss_before:.4f} before it here"
+        before = (
+            "" if report.loss_before is None else f", {report.loss_before:.4f} on this node before the merge"
+        )
         lines.append(f"loss     {report.loss_merged:.4f} on held-out text{before}")
     common.print(report, "\n".join(lines))
 
@@ -145,28 +155,31 @@ def merge_now(common: Common) -> None:
 def merge_preview(
     common: Common,
     text: Annotated[
-        int, typer.Option("--bytes", min=1, help="Held-out text that each model is measured on, at most.")
+        int, typer.Option("--bytes", min=1, help="Maximum bytes of held-out text to evaluate each model on.")
     ] = 1 << 16,
 ) -> None:
-    """What a merge would come to now: everybody's weights are pulled and averaged here, measured, and let go of."""
+    """Estimate the loss after a merge, without changing any weights.
+
+    Downloads every member's weights, averages them locally and evaluates the result on held-out data.
+    """
     from gossamer.node.daemon.control.socket import ForetellMerge
     from gossamer.node.status import Foretold
 
-    common.err().print("pulling everybody's weights; nothing is changed")
+    common.err().print("downloading the members' weights; nothing will be changed")
     with common.working("averaging and measuring"):
-        told = common.ask(
+        preview = common.ask(
             "foretell_merge", ForetellMerge(bytes_max=text), result_type=Foretold, timeout_s=WORK_TIMEOUT_S
         )
     verdict = (
-        "a merge would be worth having"
-        if told.merged < told.local
-        else "the models have drifted too far apart: let them exchange more often before they merge"
+        "a merge would lower the loss"
+        if preview.merged < preview.local
+        else "the models have drifted too far apart: exchange more often between merges"
     )
     common.print(
-        told,
-        f"merged   {told.merged:.4f} on held-out text\n"
-        f"local    {told.local:.4f}, the mean of {len(told.losses)} models\n"
-        f"gain     {told.local - told.merged:+.4f}: {verdict}",
+        preview,
+        f"merged   {preview.merged:.4f} on held-out text\n"
+        f"local    {preview.local:.4f}, the mean of {len(preview.losses)} models\n"
+        f"gain     {preview.local - preview.merged:+.4f}: {verdict}",
     )
 
 
@@ -177,29 +190,36 @@ def export(
         typer.Option(
             "--out",
             metavar="PATH",
-            help="Where to write it: a folder for a Hugging Face model, or a file: NAME.safetensors.",
+            help="Output path: a folder for a Hugging Face model, or a file named NAME.safetensors.",
             parser=named_path,
         ),
     ],
     dtype: Annotated[
         Literal["fp32", "bf16"] | None,
         typer.Option(
-            "--dtype", help="Precision of the weights; fp32 in a file, the model's own in a folder."
+            "--dtype",
+            help="Precision of the weights. Defaults to fp32 for a file and to the model's own for a folder.",
         ),
     ] = None,
     which: Which = "anchor",
     merged: Annotated[
-        bool, typer.Option("--merged", help="With LoRA: the whole model, and not the adapters alone.")
+        bool,
+        typer.Option(
+            "--merged", help="For LoRA runs, fold the adapters into the base model and export the full model."
+        ),
     ] = False,
 ) -> None:
-    """Write the model in a form that loads anywhere; also when the node is down."""
+    """Export the model as a Hugging Face folder or a safetensors file.
+
+    If the node is stopped, exports from its last checkpoint.
+    """
     from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.model.export_request import Export
 
     out = out.resolve()
     request = Export(path=str(out), dtype=dtype, which=which, merged=merged)
     before = _written_ns(out)
-    form = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
+    format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
     is_running = True
     with common.working("writing the model"):
         try:
@@ -207,17 +227,17 @@ def export(
         except NoDaemon as error:
             answer, is_running = _export_last(common, request, error), False
     if _written_ns(out) == before:
-        asked = ["--which", which, *form]
+        flags = ["--which", which, *format_flags]
         place = common.home.data_folder / (out.name or "model")
         raise GossamerError(
-            f"the node wrote {out}, but not where you see it",
-            why="a system service has a /tmp of its own, which goes when it stops",
-            fix=shlex.join(["gossamer", "export", *asked, "--out", str(place)]),
+            f"the node wrote {out}, but it is not visible from here",
+            why="a system service has a private /tmp, which is deleted when it stops",
+            fix=shlex.join(["gossamer", "export", *flags, "--out", str(place)]),
         )
     text = f"wrote    {escape(answer['path'])}  ({format_bytes(answer['bytes'])})\nweights  {answer['weights_hash']}"
     common.print(answer, text)
     if behind := answer.get("behind"):
-        live = shlex.join(["gossamer", "export", "--which", "live", *form, "--out", str(out)])
+        live = shlex.join(["gossamer", "export", "--which", "live", *format_flags, "--out", str(out)])
         merge = "gossamer merge now" if is_running else "gossamer run    then: gossamer merge now"
         common.warn(
             f"warning  this is the last merge, which lacks about {behind['steps']:,} of the {behind['of']:,} steps"
@@ -227,8 +247,8 @@ def export(
         )
 
 
-def _export_last(common: Common, request: Export, silent: NoDaemon) -> dict[str, Any]:
-    """The same from what the last run has left in this home. Raises ``silent`` where there is nothing, or a node."""
+def _export_last(common: Common, request: Export, no_daemon: NoDaemon) -> dict[str, Any]:
+    """Export the home's last run from disk. Raises ``no_daemon`` if that is impossible or a node holds the home."""
     import trio
 
     from gossamer.node.model.past_runs import past_run
@@ -236,7 +256,7 @@ def _export_last(common: Common, request: Export, silent: NoDaemon) -> dict[str,
     home = common.home
     run = None if home.holder() is not None else past_run(home, home.remembered_run())
     if run is None or not run.step or run.spec.one_byte:
-        raise silent
+        raise no_daemon
     from gossamer.node.model.last_result import export_last
 
     common.err().print(
@@ -249,7 +269,7 @@ def _export_last(common: Common, request: Export, silent: NoDaemon) -> dict[str,
 
 
 def _written_ns(out: Path) -> int | None:
-    """When ``out``, or what lies in that folder, was last written; None where none is to be seen."""
+    """Return the modification time of ``out`` (for a folder, of its newest entry), or None if it is unreadable."""
     try:
         within = out.iterdir() if out.is_dir() else ()
         return max((path.lstat().st_mtime_ns for path in within), default=out.stat().st_mtime_ns)
@@ -261,17 +281,20 @@ def evaluate(
     common: Common,
     which: Which = "live",
     bytes_max: Annotated[
-        int | None, typer.Option("--bytes", min=1, help="Held-out bytes to read, at most.")
+        int | None, typer.Option("--bytes", min=1, help="Maximum bytes of held-out data to evaluate on.")
     ] = None,
 ) -> None:
-    """Measure the loss on what is held out, in nats per byte or token of text, or per example."""
+    """Measure the model's loss on held-out data.
+
+    The loss is the cross-entropy (natural logarithm) per byte, token or example.
+    """
     from gossamer.node.daemon.control.socket import Evaluate
 
     request = Evaluate(which=which, bytes_max=bytes_max)
     with common.working("measuring the held-out loss"):
         answer: dict[str, Any] = common.ask("evaluate", request, timeout_s=WORK_TIMEOUT_S)
     text = (
-        f"loss  {answer['loss']:.4f} nats per {answer['unit']}, {which} weights,"
+        f"loss  {answer['loss']:.4f} per {answer['unit']}, {'merged' if which == 'anchor' else 'live'} weights,"
         f" {answer['held_out_bytes']:,} held-out bytes"
     )
     common.print(answer, text)
@@ -279,12 +302,19 @@ def evaluate(
 
 def sample(
     common: Common,
-    prompt: Annotated[str, typer.Argument(metavar="PROMPT", help="What the text begins with.")] = "",
-    count: Annotated[int, typer.Option("--count", min=1, max=65536, help="Bytes to write.")] = 400,
-    temperature: Annotated[float, typer.Option("--temperature", min=0, max=10)] = 0.8,
+    prompt: Annotated[str, typer.Argument(metavar="PROMPT", help="Text for the model to continue.")] = "",
+    count: Annotated[
+        int, typer.Option("--count", min=1, max=65536, help="Number of bytes to generate.")
+    ] = 400,
+    temperature: Annotated[
+        float,
+        typer.Option(
+            "--temperature", min=0, max=10, help="Sampling temperature. Higher values give more varied text."
+        ),
+    ] = 0.8,
     which: Which = "live",
 ) -> None:
-    """Let the model write text."""
+    """Generate text with the model."""
     from gossamer.node.daemon.control.socket import Sample
 
     request = Sample(prompt=prompt, count=count, temperature=temperature, which=which)
@@ -295,24 +325,34 @@ def sample(
 
 def stop(
     common: Common,
-    now: Annotated[bool, typer.Option("--now", help="At once: no checkpoint, no goodbye.")] = False,
+    now: Annotated[
+        bool,
+        typer.Option("--now", help="Exit immediately, without a checkpoint and without notifying peers."),
+    ] = False,
     hand_over: Annotated[
         bool,
         typer.Option(
-            "--hand-over", help="For an update: after a merge under way; returns when it has exited."
+            "--hand-over",
+            help="Stop for an upgrade: finish any merge in progress, and return once the node has exited.",
         ),
     ] = False,
 ) -> None:
-    """Stop the node: it notifies its peers, writes a checkpoint and exits, usually within ten seconds."""
+    """Stop the node.
+
+    The node notifies its peers, writes a checkpoint and exits, usually within ten seconds.
+    """
     from gossamer.node.daemon.control.socket import Stop
 
     if now and hand_over:
-        raise typer.BadParameter("--now and --hand-over contradict each other")
+        raise typer.BadParameter("--now and --hand-over cannot be used together")
     if hand_over:
         _hand_over(common)
         return
     common.ask("stop", Stop(now=now))
-    common.print({"stopping": True, "now": now}, "stopped" if now else "stopping: checkpoint, goodbye")
+    common.print(
+        {"stopping": True, "now": now},
+        "stopped" if now else "stopping: notifying peers and writing a checkpoint",
+    )
 
 
 def _hand_over(common: Common) -> None:
@@ -320,33 +360,38 @@ def _hand_over(common: Common) -> None:
     from gossamer.node.status import NodeStatus
 
     before = common.ask("status", result_type=NodeStatus)
-    common.err().print("handing over: a merge under way may end first, then checkpoint and goodbye")
+    common.err().print("handing over: finishing any merge in progress, then writing a checkpoint")
     answer: dict[str, Any] = common.ask(
         "hand_over", HandOver(wait_s=HAND_OVER_WAIT_S), timeout_s=HAND_OVER_WAIT_S + EXIT_S_MAX
     )
-    if not _await_end(before.pid, EXIT_S_MAX):
+    if not _wait_for_exit(before.pid, EXIT_S_MAX):
         raise GossamerError(
             f"the node (process {before.pid}) has not exited within {EXIT_S_MAX:g} s",
-            why="a new one cannot start in this home before it has",
-            fix=f"end it: kill -9 {before.pid}    the next one goes on from the last checkpoint",
+            why="a new node cannot start in this home until it exits",
+            fix=f"kill it: kill -9 {before.pid}    the next node resumes from the last checkpoint",
         )
-    end = "no merge is lost" if answer["settled"] else "a merge that did not end will be caught up with"
+    end = (
+        "no merge was interrupted"
+        if answer["settled"]
+        else "the next node will catch up on the unfinished merge"
+    )
     common.print(
         {"pid": before.pid, "settled": answer["settled"]},
         f"handed over: process {before.pid} has exited, {end}\n"
-        + common.place.typed(
-            "next         go on in this home: gossamer run    (a service does so by itself)"
-        ),
+        + common.place.typed("next         resume: gossamer run    (a service restarts automatically)"),
     )
 
 
-def _await_end(pid: int, timeout_s: float) -> bool:
-    """Whether process ``pid`` ended within ``timeout_s``. Its socket goes earlier, its lock on the home with it."""
+def _wait_for_exit(pid: int, timeout_s: float) -> bool:
+    """Return whether process ``pid`` exits within ``timeout_s``.
+
+    The control socket is no substitute: it closes earlier, while the process still holds the home's lock.
+    """
     pause = threading.Event()
-    for _ in range(round(timeout_s / LOOK_S)):
+    for _ in range(round(timeout_s / POLL_S)):
         try:
             os.kill(pid, 0)
         except ProcessLookupError:
             return True
-        pause.wait(LOOK_S)
+        pause.wait(POLL_S)
     return False

@@ -1,7 +1,4 @@
-"""``gossamer dashboard``: a page about the node, in the browser of whoever types it.
-
-Owns the decision whether there is a browser to open. The page is the node's own (``node.daemon.dashboard``).
-"""
+"""``gossamer dashboard``: open the web page that the node serves (``node.daemon.dashboard``)."""
 
 from __future__ import annotations
 
@@ -18,13 +15,16 @@ from gossamer.cli.common import Common
 
 
 def dashboard(common: Common) -> None:
-    """Open a page in the browser: the swarm as a picture, the loss over time, what the model writes."""
+    """Open the node's dashboard in a browser.
+
+    The dashboard shows the swarm, the loss over time and samples from the model.
+    """
     answer: dict[str, Any] = common.ask("dashboard")
     show_page(common, answer["url"])
 
 
 def show_page(common: Common, url: str) -> None:
-    """Print where the page is, and open it where a person and a browser are."""
+    """Print ``url``, and open it in a browser if the session is interactive and has a display."""
     common.print({"url": url}, escape(url))
     if common.json or not common.out().is_terminal:
         return
@@ -33,13 +33,13 @@ def show_page(common: Common, url: str) -> None:
         return
     port = urlsplit(url).port
     common.hint(
-        f"next     this machine has no screen; on one that has, type: ssh -L {port}:127.0.0.1:{port} THIS_MACHINE"
+        f"next     this machine has no display; on one that has, run: ssh -L {port}:127.0.0.1:{port} THIS_MACHINE"
         "    and open the address there"
     )
 
 
 def has_browser(environment: Mapping[str, str], platform: str) -> bool:
-    """Whether there is a screen; without one, Python would open a browser for terminals."""
+    """Return whether there is a display. Without one, ``webbrowser`` would start a text-mode browser."""
     if platform == "darwin":
         return "SSH_CONNECTION" not in environment
     return bool(environment.get("DISPLAY") or environment.get("WAYLAND_DISPLAY"))

@@ -1,4 +1,4 @@
-"""What ends a node besides its own command: a closed terminal, or the death of whoever started it."""
+"""Stop a node when its terminal closes or its parent process dies."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ STDERR_FILENO = 2
 
 
 def heed_hangups(sink: LogSink, log_file: Path | None) -> None:
-    """SIGHUP: the terminal that the node was started from closes, which ends it in order; or the log was rotated."""
+    """Handle SIGHUP: stop cleanly if the node's terminal has closed, and otherwise reopen the rotated log file."""
     terminal = os.isatty(STDERR_FILENO)
 
-    def heed(*_: object) -> None:
-        # With a log file it may be either; a terminal that is closed is none any more.
+    def handle(*_: object) -> None:
+        # With a log file, SIGHUP can mean either. A closed terminal no longer passes isatty.
         if terminal and (log_file is None or not os.isatty(STDERR_FILENO)):
             signal.raise_signal(signal.SIGTERM)
         else:
             sink.reopen()
 
-    signal.signal(signal.SIGHUP, heed)
+    signal.signal(signal.SIGHUP, handle)
 
 
 def die_with(parent: int) -> None:
-    """End this process at once when process ``parent`` is no longer its parent: testnets leave no orphans."""
+    """Kill this process as soon as process ``parent`` dies, so that a testnet leaves no orphans."""
 
     def watch() -> None:
         pause = threading.Event()

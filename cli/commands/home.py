@@ -1,4 +1,4 @@
-"""Commands about this home and this program, which need no running node: config, keys, version, help."""
+"""Commands that need no running node: config, keys, version and help."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from gossamer.cli.exit_codes import ExitCode
 if TYPE_CHECKING:
     from gossamer.training.spec.models import ModelSpec
 
-config_app = typer.Typer(help="What this node is set to, and where it keeps things.", no_args_is_help=True)
-keys_app = typer.Typer(help="The identity of this node.", no_args_is_help=True)
+config_app = typer.Typer(
+    help="Inspect and check this node's settings, paths and limits.", no_args_is_help=True
+)
+keys_app = typer.Typer(help="Show or replace this node's identity key.", no_args_is_help=True)
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's commands to ``app``."""
     app.add_typer(config_app, name="config", rich_help_panel="This machine")
     app.add_typer(keys_app, name="keys", rich_help_panel="This machine")
     command(app, "version", rich_help_panel="This machine")(version)
@@ -32,16 +33,16 @@ def register(app: typer.Typer) -> None:
 
 @command(config_app, "show")
 def config_show(common: Common) -> None:
-    """Every setting, its value, and where the value comes from."""
+    """Show every setting with its value and where the value comes from."""
     from gossamer.node.home.config import ConfigError, setting_as_toml
     from gossamer.node.home.config_file import load_config
 
     try:
         loaded = load_config(common.home.config_file, os.environ)
     except ConfigError:
-        # Errors send people here, to see what can be set.
+        # Error messages point to this command for the list of settings, so print the list anyway.
         if not common.json:
-            common.out().print(_settings_there_are())
+            common.out().print(_available_settings())
         raise
     table = _table("setting", "value", "from")
     result = {}
@@ -52,11 +53,10 @@ def config_show(common: Common) -> None:
     common.print(result, table)
 
 
-def _settings_there_are() -> Table:
-    """Every setting, what it may look like, and what it is."""
+def _available_settings() -> Table:
     from gossamer.node.home.config import describe_settings
 
-    table = _table("setting", "for example", "what it is")
+    table = _table("setting", "example", "description")
     for key, (about, example) in describe_settings().items():
         table.add_row(key, example, about)
     return table
@@ -64,7 +64,7 @@ def _settings_there_are() -> Table:
 
 @command(config_app, "paths")
 def config_paths(common: Common) -> None:
-    """Where this node keeps its key, settings, shards and logs."""
+    """Show where this node stores its key, settings, runs and logs."""
     home = common.home
     run = home.remembered_run()
     paths = {
@@ -76,15 +76,15 @@ def config_paths(common: Common) -> None:
         "lock": home.lock_file,
         "control": home.control_socket,
     }
-    table = _table("what", "where", "")
+    table = _table("name", "path", "")
     for name, path in paths.items():
-        table.add_row(name, escape(str(path)), "" if path.exists() else "not there yet")
+        table.add_row(name, escape(str(path)), "" if path.exists() else "not created yet")
     common.print({name: str(path) for name, path in paths.items()}, table)
 
 
 @command(config_app, "limits")
 def config_limits(common: Common) -> None:
-    """Every bound on what a peer may make this node hold, send or wait for."""
+    """Show the limits on the memory, traffic and time that a peer can make this node spend."""
     from gossamer.common.limits import Limits
 
     limits = dataclasses.asdict(Limits())
@@ -98,15 +98,18 @@ def config_limits(common: Common) -> None:
 def config_check(
     common: Common,
     spec: Annotated[
-        Path | None, typer.Argument(metavar="SPEC.toml", help="A run spec to check as well.")
+        Path | None, typer.Argument(metavar="SPEC.toml", help="Run spec to validate as well.")
     ] = None,
 ) -> None:
-    """Check the settings of this node, and a run spec if one is named; says its run id."""
+    """Validate this node's settings and, optionally, a run spec.
+
+    Prints the run id of a valid spec.
+    """
     from gossamer.node.home.config_file import load_config
 
     file = common.home.config_file
     load_config(file, os.environ)
-    settings = str(file) if file.exists() else f"{file} (not there: defaults)"
+    settings = str(file) if file.exists() else f"{file} (not found: using defaults)"
     result: dict[str, object] = {"config": settings}
     lines = [f"config  {escape(settings)}  ok"]
     if spec is not None:
@@ -114,26 +117,29 @@ def config_check(
 
         loaded = load_run_spec(spec)
         result |= {"spec": str(spec), "run_id": run_id(loaded).hex(), "parameters": loaded.model.parameters}
-        lines.append(f"spec    {escape(str(spec))}  ok: {escape(loaded.name)}, {_described(loaded.model)}")
+        lines.append(
+            f"spec    {escape(str(spec))}  ok: {escape(loaded.name)}, {_describe_model(loaded.model)}"
+        )
         if loaded.model.parameters:
             lines.append(f"run id  {run_id(loaded).hex()}")
     common.print(result, "\n".join(lines))
 
 
-def _described(model: ModelSpec) -> str:
+def _describe_model(model: ModelSpec) -> str:
     from gossamer.training.spec.models import HuggingFaceSpec
 
     if model.parameters:
         return f"{model.parameters:,} parameters"
-    named = (
-        model.name if isinstance(model, HuggingFaceSpec) and model.name else "which --base DIRECTORY names"
-    )
-    return f"whose model, {named}, is looked up when it starts; the run id is known only then"
+    named = model.name if isinstance(model, HuggingFaceSpec) and model.name else "from --base DIRECTORY"
+    return f"model {named}; the run id is known once the model is looked up at startup"
 
 
 @command(keys_app, "show")
 def keys_show(common: Common) -> None:
-    """This node's peer id, which is its public key. The private key is never shown."""
+    """Show this node's peer id and the path of its key file.
+
+    The peer id encodes the public key. The private key is never printed.
+    """
     from gossamer.p2p.identity.keys import Identity
 
     file = common.home.identity_file
@@ -146,26 +152,29 @@ def keys_show(common: Common) -> None:
 
 @command(keys_app, "renew")
 def keys_renew(common: Common) -> None:
-    """Give this home another key, as one that was copied needs. What it has trained stays; the old key is kept."""
+    """Replace this home's identity key, for example after copying the home.
+
+    Training progress is kept, and the old key is saved next to the new one.
+    """
     from gossamer.p2p.identity.keys import Identity
 
     home = common.home
     file = home.identity_file
     with home.lock(), home.explaining():
         former = Identity.load(file).peer
-        kept = file.with_name(f"identity-{former[-8:]}.key")
-        file.replace(kept)
+        backup = file.with_name(f"identity-{former[-8:]}.key")
+        file.replace(backup)
         peer = Identity.create(file).peer
     common.print(
-        {"peer": peer, "file": str(file), "former": {"peer": former, "file": str(kept)}},
+        {"peer": peer, "file": str(file), "former": {"peer": former, "file": str(backup)}},
         f"peer    {peer}  {escape(str(file))} (new, mode 0600: back it up)\n"
-        f"former  {former}  {escape(str(kept))} (use it nowhere else while another node has it)",
+        f"former  {former}  {escape(str(backup))} (do not use it while another node does)",
     )
-    common.hint("next    go on with the same run and model: gossamer run")
+    common.hint("next    resume the same run: gossamer run")
 
 
 def version(common: Common) -> None:
-    """The versions of gossamer and of what it stands on."""
+    """Show the versions of gossamer and its main dependencies."""
     names = ("gossamer", "libp2p", "torch", "trio", "cbor2", "blake3")
     versions = {name: version_of(name) for name in names}
     common.print(versions, "\n".join(f"{name:<9} {number}" for name, number in versions.items()))
@@ -174,10 +183,11 @@ def version(common: Common) -> None:
 def help_topic(
     common: Common,
     topic: Annotated[
-        Literal["exit-codes"], typer.Argument(metavar="TOPIC", help="What to explain: exit-codes.")
+        Literal["exit-codes"],
+        typer.Argument(metavar="TOPIC", help="Topic to show. The only topic is exit-codes."),
     ] = "exit-codes",
 ) -> None:
-    """Explain what is not a command: the exit codes."""
+    """Show a help topic, such as the exit codes."""
     table = _table("code", "meaning")
     for code in ExitCode:
         table.add_row(str(int(code)), code.meaning)

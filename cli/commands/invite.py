@@ -1,4 +1,4 @@
-"""``gossamer invite``: prints an invite and says who can use it."""
+"""``gossamer invite``: print an invite and explain who can use it."""
 
 from __future__ import annotations
 
@@ -17,17 +17,22 @@ if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import MakeInvite
 
 EXPIRES_DEFAULT = "7d"
-"""Long enough for a person to answer, and about as long as addresses of homes stay what they are."""
+"""Long enough for a person to respond, and about as long as a residential IP address stays the same."""
 POLL_S, POLLS_MAX = 0.5, 60
-"""While a node that has just started is still asking its router or looking for relays."""
+"""Polling of a freshly started node that is still querying its router or looking for relays."""
 POLLS_PER_MESSAGE = 8
 
 
 def invite(
     common: Common,
-    peers: Annotated[int, typer.Option("--peers", min=1, max=8, help="Addresses to put in, at most.")] = 6,
+    peers: Annotated[
+        int, typer.Option("--peers", min=1, max=8, help="Maximum number of addresses in the invite.")
+    ] = 6,
     expires: Annotated[
-        str, typer.Option("--expires", help="For example 12h or 7d, or never.")
+        str,
+        typer.Option(
+            "--expires", metavar="TIME", help="How long the invite is valid, such as 12h or 7d, or 'never'."
+        ),
     ] = EXPIRES_DEFAULT,
     address: Annotated[
         str | None,
@@ -38,7 +43,11 @@ def invite(
         ),
     ] = None,
 ) -> None:
-    """Print one line that lets another machine join: gossamer join 'LINE'. Of a private swarm it is a secret."""
+    """Print an invite that lets another machine join this swarm.
+
+    On the other machine, pass it to `gossamer join`. The invite of a private swarm contains the swarm key, so
+    keep it secret.
+    """
     from gossamer.cli.views.invite_advice import advice
     from gossamer.gossip.address_ranges import widest_scope
     from gossamer.node.daemon.control.invites import Network
@@ -47,7 +56,7 @@ def invite(
 
     expires_s = None if expires == "never" else parse_duration_s(expires)
     answer = _settled_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
-    # A node of an earlier release answers without the audience.
+    # Nodes of earlier releases do not report the audience.
     answer.setdefault("audience", widest_scope(re.findall(r"[?&]peer=([^&]+)", answer["invite"])))
     common.print(answer, escape(answer["invite"]))
     expires_unix_s = answer["expires_unix_s"]
@@ -57,13 +66,13 @@ def invite(
         common.hint(line)
     if answer["secret"]:
         common.hint(
-            "secret   the swarm's key is in it: whoever reads it can connect, also when it has expired"
+            "secret   it contains the swarm key: anyone who reads it can connect, even after it expires"
         )
-        common.hint("next     send it where nobody else reads it; there: gossamer join -    and paste it")
+        common.hint("next     send it over a private channel; there: gossamer join -    and paste it")
 
 
 def _settled_invite(common: Common, request: MakeInvite) -> dict[str, Any]:
-    """Ask until the invite works for anyone, or the node has no more addresses to expect, or the time is up."""
+    """Request an invite, polling until it works for anyone, no more addresses are pending, or time runs out."""
     answer: dict[str, Any] = common.ask("invite", request)
     for poll in range(POLLS_MAX):
         if not answer.get("pending") or answer["audience"] == "anyone":

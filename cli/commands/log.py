@@ -1,4 +1,4 @@
-"""``gossamer log``: the records of one-byte mode that a node has, shown and verified."""
+"""``gossamer log``: show and verify a node's probe logs in one-byte mode."""
 
 from __future__ import annotations
 
@@ -17,56 +17,56 @@ if TYPE_CHECKING:
 
 
 WORK_TIMEOUT_S = 600.0
-"""Evaluating, sampling and exporting wait for the weights and then for the work."""
-log_app = typer.Typer(help="One-byte mode: the logs of records.", no_args_is_help=True)
+"""Timeout for evaluating, sampling and exporting, which first have to wait for the weights."""
+log_app = typer.Typer(help="Show or verify the probe logs of a run in one-byte mode.", no_args_is_help=True)
 
 
 class RecordsDiffer(GossamerError):
-    """The weights of a node in one-byte mode are not what its records say."""
+    """The weights of a node in one-byte mode do not match its probe logs."""
 
 
 class RecordsDamaged(GossamerError):
-    """What a node wrote of its records is not what lies on its disk."""
+    """Probe log files on disk differ from what the node wrote."""
 
 
 @command(log_app, "show")
 def log_show(common: Common) -> None:
-    """Every log this node holds: whose, how many records of it count, and where it ends."""
+    """List this node's probe logs with their authors, probe counts and last batches."""
     from gossamer.node.status import LogStatus
 
     logs = common.ask("logs", result_type=list[LogStatus])
-    common.print(logs, logs_table(logs) if logs else "no records yet")
+    common.print(logs, logs_table(logs) if logs else "no probes yet")
 
 
 @command(log_app, "verify")
 def log_verify(common: Common) -> None:
-    """Check every signature and rule again, and that the weights are exactly what the records say."""
+    """Recheck the signatures and rules of all probe logs, and verify that the weights match them exactly."""
     from gossamer.node.daemon.control.socket import VerifyLogs
     from gossamer.node.status import Verification
 
-    found = common.ask("verify_logs", VerifyLogs(), result_type=Verification, timeout_s=WORK_TIMEOUT_S)
-    origin = f"the snapshot of {found.settled:,} records" if found.settled else "the base weights"
+    result = common.ask("verify_logs", VerifyLogs(), result_type=Verification, timeout_s=WORK_TIMEOUT_S)
+    origin = f"the snapshot of {result.settled:,} probes" if result.settled else "the base weights"
     common.print(
-        found,
-        f"batches  {found.batches:,} checked again, {found.records:,} records\n"
-        f"state    {found.state}\n"
-        f"counting {'the same' if found.counts_alike else '[bold red]DIFFERENT[/]'} when read anew\n"
-        f"weights  without these records {'are' if found.comes_back else '[bold red]ARE NOT[/]'} {origin}\n"
-        f"files    {', '.join(f'[bold red]{escape(path)}[/]' for path in found.damaged) or 'all'}"
-        f" {'damaged' if found.damaged else 'whole'}",
+        result,
+        f"batches  {result.batches:,} verified, {result.records:,} probes\n"
+        f"state    {result.state}\n"
+        f"counting {'the same' if result.counts_alike else '[bold red]DIFFERENT[/]'} when recomputed from the logs\n"
+        f"weights  without these probes {'are' if result.comes_back else '[bold red]ARE NOT[/]'} {origin}\n"
+        f"files    {', '.join(f'[bold red]{escape(path)}[/]' for path in result.damaged) or 'all'}"
+        f" {'damaged' if result.damaged else 'intact'}",
     )
-    if not (found.counts_alike and found.comes_back):
+    if not (result.counts_alike and result.comes_back):
         raise RecordsDiffer(
-            "the weights are not what the records say",
-            why="memory or disk of this machine has changed them, or this is a bug",
-            fix=f"stop it: gossamer stop    and once it is gone have it replay the records:"
+            "the weights do not match the probe logs",
+            why="this machine's memory or disk has corrupted them, or this is a bug",
+            fix=f"stop the node: gossamer stop    then, once it has exited, replay the logs:"
             f" rm -r {shlex.quote(_checkpoints(common.home))} && gossamer run",
         )
-    if found.damaged:
+    if result.damaged:
         raise RecordsDamaged(
-            f"{len(found.damaged)} of the files that this node wrote of its records are damaged",
-            why="a disk that rots or somebody else changed them; what is in memory is sound",
-            fix="check the disk; when the node is started again it asks its peers for what they held",
+            f"{len(result.damaged)} of this node's probe log files are damaged",
+            why="a failing disk or another program changed them; the logs in memory are valid",
+            fix="check the disk; after a restart, the node fetches the missing probes from its peers",
         )
 
 

@@ -1,14 +1,14 @@
-"""Commands that make this machine a node: init, run, join.
+"""Commands that set up and start a node: init, run and join.
 
-Only ``run`` and ``join`` import torch and libp2p, and only once everything cheap has been checked; a rendezvous
-(``--bootstrap-only``) needs no torch.
+``run`` and ``join`` import torch and libp2p only after all cheap checks have passed. A rendezvous
+(``--bootstrap-only``) never imports torch.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,27 +16,7 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.hangups import die_with
-from gossamer.cli.commands.node_options import (
-    Allow,
-    Base,
-    Bootstrap,
-    BootstrapOnly,
-    Data,
-    Device,
-    Dht,
-    DisplayName,
-    Lan,
-    Linger,
-    Listen,
-    Metrics,
-    ParentOption,
-    Part,
-    Private,
-    Public,
-    Relays,
-    Threads,
-    WaitFor,
-)
+from gossamer.cli.commands.node_options import NodeOptions
 from gossamer.cli.commands.startup import Start
 from gossamer.cli.commands.swarms import From, find, listed_for
 from gossamer.cli.common import Common, command
@@ -53,20 +33,21 @@ if TYPE_CHECKING:
 
 
 NAME = "[a-z0-9][a-z0-9._-]{0,47}"
-"""Of a run: an invite has a colon in it, and an id is longer."""
+"""A run's name. It cannot be mistaken for an invite, which has a colon, or a run id, which is longer."""
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's commands to ``app``."""
     for name, function in [("init", init), ("run", run), ("join", join)]:
-        command(app, name, rich_help_panel="Take part")(function)
+        command(app, name, rich_help_panel="Train with a swarm")(function)
 
 
 def init(common: Common) -> None:
-    """Create this node's identity and its commented settings file; never touches existing ones."""
-    made = prepare_home(common.home)
+    """Create this node's identity key and a commented settings file.
+
+    Existing files are left unchanged.
+    """
     home = common.home
-    peer, key, config = made
+    peer, key, config = prepare_home(home)
     lines = [
         f"identity  {peer}  {home.identity_file} ({'created, ' if key else 'kept, '}mode 0600: back it up)",
         f"config    {home.config_file} ({'created: defaults, commented' if config else 'kept'})",
@@ -85,76 +66,59 @@ def init(common: Common) -> None:
 
 def run(
     common: Common,
+    *,
     spec: Annotated[
         str | None,
-        typer.Option("--run", metavar="SPEC.toml|RUN_ID", help="The run; the last one when not given."),
+        typer.Option(
+            "--run",
+            metavar="SPEC.toml|RUN_ID",
+            help="Run spec file or run id. Defaults to the last run of this home.",
+        ),
     ] = None,
-    listen: Listen = None,
-    bootstrap: Bootstrap = None,
-    private: Private = False,
-    public: Public = None,
-    relays: Relays = None,
-    allow: Allow = None,
-    lan: Lan = None,
-    dht: Dht = None,
-    device: Device = None,
-    threads: Threads = None,
-    data: Data = None,
-    base: Base = None,
-    part: Part = None,
-    wait_for: WaitFor = None,
-    display_name: DisplayName = None,
-    metrics_listen: Metrics = None,
-    linger: Linger = True,
-    bootstrap_only: BootstrapOnly = False,
-    parent: ParentOption = None,
+    private: Annotated[
+        bool,
+        typer.Option(
+            "--private", help="Create a swarm key if the run has none. Only peers with the key can connect."
+        ),
+    ] = False,
+    options: NodeOptions,
+    parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:
-    """Run a node: train, exchange, merge, until Ctrl-C (once: checkpoint and goodbye; twice: at once)."""
+    """Start a node for a new run, or resume the last run.
+
+    The node trains and merges with the other members until you stop it.
+
+    Press Ctrl-C once to write a checkpoint and leave cleanly, or twice to exit immediately.
+    """
     from gossamer.p2p.identity.keys import Identity
 
     if parent is not None:
         die_with(parent)
-    home = common.home
-    learning = {"device": device, "threads": threads, "data_path": data, "base_path": base, "part": part}
-    learning |= {"wait_for": wait_for, "display_name": display_name}
-    flags = _flags(listen, public, relays, allow, lan, dht, metrics_listen, learning)
-    if bootstrap_only:
-        _refuse_for_rendezvous(learning, linger=linger)
-    config = _config(common, home, flags)
+    home, trains = common.home, not options.bootstrap_only
+    config = _config(common, options)
     if private and config.public:
-        raise typer.BadParameter(
-            "a swarm is private or public, and not both: leave out --private or --public"
-        )
-    known, entrances = ways_in(common, config, bootstrap)
+        raise typer.BadParameter("a swarm cannot be both private and public: leave out --private or --public")
+    known, public_peers = ways_in(common, config, options.bootstrap)
     run_spec, run_id = _parse_run(spec)
-    # Before the seconds that importing torch takes.
+    # Fail early: importing torch takes seconds.
     peer = Identity.load(home.identity_file).peer
     if run_spec is None and run_id is None:
         home.last_run()
-    if bootstrap_only and run_spec is not None and _leaves_base_open(run_spec, asked=False):
+    if not trains and run_spec is not None and _needs_base_model(run_spec, explicit=False):
         raise GossamerError(
             "a rendezvous cannot start a run of a Hugging Face model",
             why="the id of such a run depends on the model, which a rendezvous does not load",
-            fix="start the run on a machine that trains, and type here: gossamer join 'INVITE' --bootstrap-only",
+            fix="start the run on a machine that trains, then run here: gossamer join 'INVITE' --bootstrap-only",
         )
-    with Start(common, config, trains=not bootstrap_only, supervised=parent is not None) as start:
+    with Start(common, config, trains=trains, supervised=parent is not None) as start:
         start.begin(peer, "" if run_spec is None else run_spec.name)
         if run_spec is not None:
-            run_spec = based_on(run_spec, config, asked=base is not None, home=home)
-        if run_spec is not None and not bootstrap_only:
-            _look_at_past(common, run_spec)
+            run_spec = based_on(run_spec, config, explicit=options.base is not None, home=home)
+        if run_spec is not None and trains:
+            _check_past_runs(common, run_spec)
         if private:
             make_private(common, run_spec, run_id)
-        _live(
-            home,
-            config,
-            spec=run_spec,
-            run=run_id,
-            bootstrap=known,
-            entrances=entrances,
-            linger=linger,
-            bootstrap_only=bootstrap_only,
-        )
+        _serve(home, config, options, spec=run_spec, run=run_id, bootstrap=known, public_peers=public_peers)
 
 
 def join(
@@ -163,81 +127,54 @@ def join(
         str,
         typer.Argument(
             metavar="INVITE|RUN_ID|NAME",
-            help="What a member's `gossamer invite` printed, in quotes, or - to read it from standard input; "
-            "the id of a run; or the name of one on a list of swarms.",
+            help="An invite from `gossamer invite` (in quotes, or - to read it from standard input), a run id, "
+            "or the name of a swarm listed by `gossamer swarms`.",
         ),
     ],
-    listen: Listen = None,
-    bootstrap: Bootstrap = None,
-    public: Public = None,
-    relays: Relays = None,
-    allow: Allow = None,
-    lan: Lan = None,
-    dht: Dht = None,
-    device: Device = None,
-    threads: Threads = None,
-    data: Data = None,
-    base: Base = None,
-    part: Part = None,
-    wait_for: WaitFor = None,
-    display_name: DisplayName = None,
-    metrics_listen: Metrics = None,
-    linger: Linger = True,
-    bootstrap_only: BootstrapOnly = False,
+    options: NodeOptions,
     source: From = None,
 ) -> None:
-    """Join a swarm by invite, id or name: make an identity if there is none, fetch and check the run spec, run."""
-    learning = {"device": device, "threads": threads, "data_path": data, "base_path": base, "part": part}
-    learning |= {"wait_for": wait_for, "display_name": display_name}
-    flags = _flags(listen, public, relays, allow, lan, dht, metrics_listen, learning)
-    if bootstrap_only:
-        _refuse_for_rendezvous(learning, linger=linger)
+    """Join a swarm by invite, run id or name.
+
+    Creates an identity if needed, fetches the run spec and the model from the members, and starts training.
+    """
     home = common.home
-    config = _config(common, home, flags)
-    known, entrances = ways_in(common, config, bootstrap)
-    # Before anything is drawn: it may be pasted into the terminal.
+    config = _config(common, options)
+    known, public_peers = ways_in(common, config, options.bootstrap)
+    # Read the invite before showing any progress: the user may have to paste it.
     given = None if re.fullmatch(NAME, invite) else given_invite(common, invite)
-    with Start(common, config, trains=not bootstrap_only) as start:
+    with Start(common, config, trains=not options.bootstrap_only) as start:
         start.note("looking for the swarm")
         with common.working("looking for the swarm"):
             invited = None
             if given is None:
-                run_id, listed = find(common, invite, source, entrances)
+                run_id, listed = find(common, invite, source, public_peers)
             else:
                 invited, run_id = given
-                listed = list(invited.addresses) if invited is not None else members_of(run_id, entrances)
+                listed = list(invited.addresses) if invited is not None else members_of(run_id, public_peers)
                 if invited is None and source:
                     listed += listed_for(common, run_id, source)
         addresses = [*listed, *known]
         peer, created, _ = prepare_home(home)
         if not addresses and not config.lan:
-            raise leads_nowhere(run_id, entrances)
+            raise leads_nowhere(run_id, public_peers)
         err = common.err()
         err.print(f"identity  {peer}{' (new)' if created else ''}")
         err.print(
             f"run       {run_id.hex()[:16]}, by way of {len(addresses)} address{'' if len(addresses) == 1 else 'es'}"
         )
-        told = None
+        key_note = None
         if invited is not None:
             with home.lock():
-                told = take_swarm_key(home, invited)
-        if told is not None:
-            err.print(f"private   {told}", soft_wrap=True)
+                key_note = take_swarm_key(home, invited)
+        if key_note is not None:
+            err.print(f"private   {key_note}", soft_wrap=True)
         start.begin(peer)
-        _live(
-            home,
-            config,
-            spec=None,
-            run=run_id,
-            bootstrap=addresses,
-            entrances=entrances,
-            linger=linger,
-            bootstrap_only=bootstrap_only,
-        )
+        _serve(home, config, options, spec=None, run=run_id, bootstrap=addresses, public_peers=public_peers)
 
 
 def prepare_home(home: Home) -> tuple[str, bool, bool]:
-    """Make what ``home`` lacks; returns the peer id, and whether the key and the settings file are new."""
+    """Create any missing files of ``home``. Return the peer id, and whether the key and the settings file are new."""
     from gossamer.common.private_file import create_private
     from gossamer.node.home.config import default_config_text
     from gossamer.p2p.identity.keys import Identity
@@ -252,50 +189,17 @@ def prepare_home(home: Home) -> tuple[str, bool, bool]:
     return identity.peer, new_key, new_config
 
 
-def _refuse_for_rendezvous(learning: Mapping[str, object], *, linger: bool) -> None:
-    """What is about learning has no meaning for a node that does not learn."""
-    given = [
-        f"--{key.removesuffix('_path').replace('_', '-')}"
-        for key, value in learning.items()
-        if value is not None
-    ]
-    if not linger:
-        given.append("--no-linger")
-    if given:
-        raise typer.BadParameter(f"--bootstrap-only trains nothing: leave out {', '.join(given)}")
-
-
-def _flags(
-    listen: list[str] | None,
-    public: bool | None,
-    relays: bool | None,
-    allow: list[str] | None,
-    lan: bool | None,
-    dht: bool | None,
-    metrics_listen: str | None,
-    learning: Mapping[str, object],
-) -> Mapping[str, object]:
-    """What stands above config.toml."""
-    return {
-        "listen": listen or None,
-        "public": public,
-        "relays": relays,
-        "allow": allow or None,
-        "lan": lan,
-        "dht": dht,
-        "metrics_listen": metrics_listen,
-        **learning,
-    }
-
-
-def _config(common: Common, home: Home, flags: Mapping[str, object]) -> NodeConfig:
+def _config(common: Common, options: NodeOptions) -> NodeConfig:
+    """Validate ``options`` and return the settings with the options applied."""
     from gossamer.node.home.config_file import load_config
 
-    return load_config(home.config_file, os.environ, {**flags, "log_level": common.log_level}).config
+    options.check()
+    overrides = options.settings() | {"log_level": common.log_level}
+    return load_config(common.home.config_file, os.environ, overrides).config
 
 
 def _parse_run(text: str | None) -> tuple[RunSpec | None, bytes | None]:
-    """A run id in hexadecimal, or a run spec's file, or neither."""
+    """Parse ``--run``, which is a run spec file or a hexadecimal run id. Return ``(spec, run id)``."""
     from gossamer.training.spec.run_spec import load_run_spec
 
     if text is None:
@@ -305,28 +209,28 @@ def _parse_run(text: str | None) -> tuple[RunSpec | None, bytes | None]:
     return load_run_spec(Path(text)), None
 
 
-def _leaves_base_open(spec: RunSpec, *, asked: bool) -> bool:
+def _needs_base_model(spec: RunSpec, *, explicit: bool) -> bool:
     from gossamer.training.spec.models import HuggingFaceSpec
     from gossamer.training.spec.sections import OneByteSpec
 
     if isinstance(spec.model, HuggingFaceSpec):
         return not spec.model.files
     if isinstance(spec.one_byte, OneByteSpec):
-        return asked and not spec.one_byte.base
-    return asked and not spec.start
+        return explicit and not spec.one_byte.base
+    return explicit and not spec.start
 
 
-def based_on(spec: RunSpec, config: NodeConfig, *, asked: bool, home: Home | None = None) -> RunSpec:
-    """``spec``, starting from the model at ``base_path``, or on the hub, unless it says itself what it starts from.
+def based_on(spec: RunSpec, config: NodeConfig, *, explicit: bool, home: Home | None = None) -> RunSpec:
+    """Return ``spec`` with its base model resolved from ``base_path`` or the Hub, unless the spec already pins it.
 
-    ``asked``: whether the command line names that path, and not a setting that is there for other runs. ``home`` tells
-    which runs have begun already.
+    ``explicit`` is true if ``base_path`` comes from the command line rather than from a setting, which may be
+    meant for other runs. ``home`` is used to find runs that have already started.
     """
     import trio
 
-    if not _leaves_base_open(spec, asked=asked):
+    if not _needs_base_model(spec, explicit=explicit):
         return spec
-    # Not before, because a rendezvous has no use for torch.
+    # Imported late, because a rendezvous must not load torch.
     from gossamer.node.daemon.context import run_telling
     from gossamer.node.daemon.training_setup import check_data
     from gossamer.node.model.base import spec_based_on
@@ -343,16 +247,16 @@ def based_on(spec: RunSpec, config: NodeConfig, *, asked: bool, home: Home | Non
     if home is None:
         return trio.run(find)
     check_data(home, config, spec)
-    found: RunSpec | None = trio.run(run_telling, home, config.name, spec, find)
-    if found is None:
+    resolved: RunSpec | None = trio.run(run_telling, home, config.name, spec, find)
+    if resolved is None:
         raise typer.Exit
-    return found
+    return resolved
 
 
-def _look_at_past(common: Common, spec: RunSpec) -> None:
-    """Bring along what ``spec`` starts from, if an earlier run here has it.
+def _check_past_runs(common: Common, spec: RunSpec) -> None:
+    """Copy the starting weights of ``spec`` from an earlier run in this home, if one has them.
 
-    Say so where a changed file makes a new run of what looks like the last one.
+    Also warn the user if editing the run file has turned the last run into a new one.
     """
     from gossamer.node.model.past_runs import bring_along, past_run
     from gossamer.training.spec.run_spec import run_id
@@ -366,39 +270,41 @@ def _look_at_past(common: Common, spec: RunSpec) -> None:
     if spec.start or not is_new:
         return
     old, taken = past.id.hex(), min(past.step, past.spec.train.steps)
-    common.hint(
-        f"new run   the file of {spec.name} has changed, which makes it another run: it begins at step 0"
-    )
+    common.hint(f"new run   the file of {spec.name} has changed, so this is a new run that starts at step 0")
     common.hint(f"before    {spec.name} ({old[:16]}) had {taken:,} of {past.spec.train.steps:,} steps")
-    common.hint(
-        f"next      or end this one, and go on from those: gossamer train continue more.toml --run {old}"
-    )
+    common.hint(f"next      or stop, and build on those steps: gossamer train continue more.toml --run {old}")
     if past.step < past.spec.train.steps:
-        common.hint(f"          or end it, and take the last steps of those: gossamer run --run {old}")
+        common.hint(f"          or stop, and finish the earlier run: gossamer run --run {old}")
 
 
-def _live(
+def _serve(
     home: Home,
     config: NodeConfig,
+    options: NodeOptions,
     *,
     spec: RunSpec | None,
     run: bytes | None,
     bootstrap: Sequence[str],
-    entrances: Sequence[str],
-    linger: bool,
-    bootstrap_only: bool,
+    public_peers: Sequence[str],
 ) -> None:
-    if bootstrap_only:
+    """Run the node or rendezvous until it stops."""
+    if options.bootstrap_only:
         from gossamer.node.daemon.rendezvous_daemon import run_rendezvous
 
         handed_over = run_rendezvous(
-            home, config, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
+            home, config, spec=spec, run=run, bootstrap=bootstrap, entrances=public_peers
         )
     else:
         from gossamer.node.daemon.node_daemon import run_node
 
         handed_over = run_node(
-            home, config, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances, linger=linger
+            home,
+            config,
+            spec=spec,
+            run=run,
+            bootstrap=bootstrap,
+            entrances=public_peers,
+            linger=options.linger,
         )
     if handed_over:
         raise typer.Exit(ExitCode.HANDED_OVER)

@@ -1,96 +1,128 @@
-"""Options of the commands that make this machine a node."""
+"""The options that ``gossamer run`` and ``gossamer join`` share."""
 
-from __future__ import annotations
-
-from typing import Annotated
+from dataclasses import dataclass
+from typing import Annotated, Any
 
 import typer
 
-Listen = Annotated[
-    list[str] | None, typer.Option("--listen", metavar="ADDR", help="Listen here; may be repeated.")
-]
-Bootstrap = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--bootstrap", metavar="ADDR", help="A peer of any run to start from, .../p2p/PEER; may be repeated."
-    ),
-]
-Lan = Annotated[
-    bool | None,
-    typer.Option("--lan/--no-lan", help="Find members on the local network, and be found there."),
-]
-Public = Annotated[
-    bool | None,
-    typer.Option(
-        "--public/--no-public",
-        help="Let anybody find the run, and find others, through libp2p's public network; --bootstrap then names nodes"
-        " of that, in place of its usual ones.",
-    ),
-]
-Relays = Annotated[
-    bool | None,
-    typer.Option(
-        "--relays/--no-relays",
-        help="Be reachable without an open port, through relays of libp2p's public network. The swarm is not listed.",
-    ),
-]
-Allow = Annotated[
-    list[str] | None,
-    typer.Option("--allow", metavar="PEER", help="Connect with this peer id and no other; may be repeated."),
-]
-Private = Annotated[
-    bool,
-    typer.Option(
-        "--private", help="Make a key for the run's swarm if it has none: who lacks it cannot connect."
-    ),
-]
-Dht = Annotated[
-    bool | None,
-    typer.Option(
-        "--dht/--no-dht", help="Be found by the run's id, and find others, through nodes of any run."
-    ),
-]
-Device = Annotated[str | None, typer.Option("--device", help="auto, cpu, cuda, cuda:1 or mps.")]
-Threads = Annotated[int | None, typer.Option("--threads", help="Processor threads for training.")]
-Data = Annotated[
-    str | None,
-    typer.Option(
-        "--data", metavar="PATH", help="Your own data, a file or a folder: text, records, or an .npz file."
-    ),
-]
-Base = Annotated[
-    str | None,
-    typer.Option(
-        "--base",
-        metavar="PATH",
-        help="Where what the run starts from lies: a Hugging Face model's directory, or exported weights.",
-    ),
-]
-Part = Annotated[
-    str | None, typer.Option("--part", metavar="K/N", help="Train on the k-th of n parts of the data.")
-]
-WaitFor = Annotated[
-    int | None,
-    typer.Option(
-        "--wait-for",
-        metavar="N",
-        min=1,
-        max=1024,
-        help="Hold training until N members are ready, this one included. `gossamer start` ends the wait.",
-    ),
-]
-DisplayName = Annotated[
-    str | None, typer.Option("--display-name", metavar="NAME", help="A name that the other members see.")
-]
-Linger = Annotated[
-    bool, typer.Option("--linger/--no-linger", help="Stay up after the run's last merge, to serve it.")
-]
-Metrics = Annotated[
-    str | None,
-    typer.Option("--metrics-listen", metavar="IP:PORT", help="Serve metrics to Prometheus here."),
-]
+
+def _network(flag: str, text: str, **settings: Any) -> Any:
+    return typer.Option(flag, help=text, rich_help_panel="Network", **settings)
+
+
+def _training(flag: str, text: str, **settings: Any) -> Any:
+    return typer.Option(flag, help=text, rich_help_panel="Training", **settings)
+
+
+_LISTEN = _network(
+    "--listen", "Multiaddr to listen on, such as /ip4/0.0.0.0/tcp/4100. Can be repeated.", metavar="ADDR"
+)
+_BOOTSTRAP = _network(
+    "--bootstrap",
+    "Multiaddr of a peer to contact first, ending in /p2p/PEER_ID. It may belong to any run. Can be repeated.",
+    metavar="ADDR",
+)
+_PUBLIC = _network(
+    "--public/--no-public",
+    "Announce the run and find its members on the public libp2p network, so that anyone can join."
+    " --bootstrap then replaces that network's default bootstrap peers.",
+)
+_RELAYS = _network(
+    "--relays/--no-relays",
+    "Accept connections through public libp2p relays, so that no open port is needed. Does not list the swarm.",
+)
+_ALLOW = _network("--allow", "Connect only with the peer ids given here. Can be repeated.", metavar="PEER")
+_LAN = _network("--lan/--no-lan", "Discover members on the local network, and be discoverable there.")
+_DHT = _network("--dht/--no-dht", "Find members by run id through the DHT that nodes of all runs share.")
+_METRICS = _network("--metrics-listen", "Serve Prometheus metrics at this address.", metavar="IP:PORT")
+_DEVICE = _training("--device", "Device to train on: auto, cpu, cuda, cuda:N or mps.", metavar="DEVICE")
+_THREADS = _training("--threads", "Number of CPU threads for training.", metavar="N")
+_DATA = _training(
+    "--data",
+    "File or folder with this node's training data: text, JSON Lines, CSV, Parquet or .npz.",
+    metavar="PATH",
+)
+_BASE = _training(
+    "--base",
+    "Local copy of the model that the run starts from: a Hugging Face model directory or exported weights.",
+    metavar="PATH",
+)
+_PART = _training("--part", "Split the data into N parts and train on part K.", metavar="K/N")
+_WAIT_FOR = _training(
+    "--wait-for",
+    "Delay training until N members are ready, including this one. `gossamer start` ends the wait.",
+    metavar="N",
+    min=1,
+    max=1024,
+)
+_DISPLAY_NAME = _network("--display-name", "Name to show to the other members.", metavar="NAME")
+_LINGER = _training(
+    "--linger/--no-linger", "Keep running after the final merge, to serve it to other members."
+)
+
 BootstrapOnly = Annotated[
     bool,
-    typer.Option("--bootstrap-only", help="Introduce members to each other; hold no model and be no member."),
+    typer.Option(
+        "--bootstrap-only",
+        help="Run as a rendezvous, which introduces members to each other but holds no model and does not train.",
+    ),
 ]
-ParentOption = Annotated[int | None, typer.Option("--parent", hidden=True)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeOptions:
+    """The parsed options. None means that a flag was not given, so the setting applies."""
+
+    listen: Annotated[list[str] | None, _LISTEN] = None
+    bootstrap: Annotated[list[str] | None, _BOOTSTRAP] = None
+    public: Annotated[bool | None, _PUBLIC] = None
+    relays: Annotated[bool | None, _RELAYS] = None
+    allow: Annotated[list[str] | None, _ALLOW] = None
+    lan: Annotated[bool | None, _LAN] = None
+    dht: Annotated[bool | None, _DHT] = None
+    device: Annotated[str | None, _DEVICE] = None
+    threads: Annotated[int | None, _THREADS] = None
+    data: Annotated[str | None, _DATA] = None
+    base: Annotated[str | None, _BASE] = None
+    part: Annotated[str | None, _PART] = None
+    wait_for: Annotated[int | None, _WAIT_FOR] = None
+    display_name: Annotated[str | None, _DISPLAY_NAME] = None
+    metrics_listen: Annotated[str | None, _METRICS] = None
+    linger: Annotated[bool, _LINGER] = True
+    bootstrap_only: BootstrapOnly = False
+
+    def check(self) -> None:
+        """Raise BadParameter if ``--bootstrap-only`` is combined with an option that needs a training node."""
+        flags = [
+            f"--{key.removesuffix('_path').replace('_', '-')}"
+            for key, value in self._member_settings().items()
+            if value is not None
+        ]
+        if not self.linger:
+            flags.append("--no-linger")
+        if self.bootstrap_only and flags:
+            raise typer.BadParameter(f"--bootstrap-only does not train: leave out {', '.join(flags)}")
+
+    def settings(self) -> dict[str, object]:
+        """Return the values that override config.toml, by setting name."""
+        return {
+            "listen": self.listen or None,
+            "public": self.public,
+            "relays": self.relays,
+            "allow": self.allow or None,
+            "lan": self.lan,
+            "dht": self.dht,
+            "metrics_listen": self.metrics_listen,
+            **self._member_settings(),
+        }
+
+    def _member_settings(self) -> dict[str, object]:
+        return {
+            "device": self.device,
+            "threads": self.threads,
+            "data_path": self.data,
+            "base_path": self.base,
+            "part": self.part,
+            "wait_for": self.wait_for,
+            "display_name": self.display_name,
+        }

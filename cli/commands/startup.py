@@ -1,4 +1,4 @@
-"""What ``run`` and ``join`` show while they start a node: the next commands, progress, and a note for ``status``."""
+"""Startup output of ``run`` and ``join``: suggested commands, progress, and the marker that ``status`` reads."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ LOADING = "loading the model"
 
 
 class Start(contextlib.ExitStack):
-    """A context manager around a node's whole process.
+    """A context manager that reports startup progress. It stays open until the node exits.
 
-    ``trains``: False for a rendezvous, which starts at once. ``supervised``: a testnet's supervisor talks to the user.
+    ``trains`` is false for a rendezvous, which starts immediately. ``supervised`` is true in a testnet, where
+    the supervisor informs the user instead.
     """
 
     def __init__(self, common: Common, config: NodeConfig, *, trains: bool, supervised: bool = False) -> None:
@@ -34,7 +35,7 @@ class Start(contextlib.ExitStack):
         self._note = self.enter_context(contextlib.closing(StartNote(common.home))) if trains else None
 
     def note(self, doing: str, *, peer: str = "", run_name: str = "") -> None:
-        """Have ``gossamer status`` report what the process is ``doing``, until the node listens."""
+        """Make ``gossamer status`` report ``doing`` until the node opens its control socket."""
         from gossamer.node.home.startup_marker import Starting
 
         if self._note is not None:
@@ -50,7 +51,7 @@ class Start(contextlib.ExitStack):
             )
 
     def begin(self, peer: str, run_name: str = "") -> None:
-        """The cheap checks have passed: start the log, name the commands that come next, and show progress."""
+        """Set up logging, suggest the next commands and show progress. Call this after the cheap checks have passed."""
         from gossamer.node.daemon.monitoring.activity import ACTIVITY
         from gossamer.node.daemon.monitoring.logs import announce, log_progress, set_up_logging
 

@@ -1,8 +1,8 @@
-"""``gossamer swarms`` and ``gossamer advertise``: lists of swarms that anybody may join, and how one gets on them.
+"""``gossamer swarms`` and ``gossamer advertise``: find swarms that anyone can join, and list your own.
 
-Owns reading a list from a file, a URL or a peer, within bounds of size and time, and how lists look. A list is hints
-from whoever keeps it; what is on it is signed by the members themselves (``p2p.identity.advert``). A peer is asked
-under a key made for the occasion.
+Swarm lists are read from files, URLs or peers, with limits on size and time. A list's host is not trusted:
+each advert is signed by a member of its swarm (``p2p.identity.advert``). Peers are queried with a throwaway
+key.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 FETCH_S_MAX = 15.0
 PEER_PREFIXES = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/")
-"""Of an address; whatever else has no scheme is a file."""
+"""Prefixes of a peer address. Any other source without a URL scheme is a file."""
 EXPIRES_DEFAULT = "30d"
 
 From = Annotated[
@@ -37,34 +37,39 @@ From = Annotated[
     typer.Option(
         "--from",
         metavar="ADDR|FILE|URL",
-        help="Any peer's address, or a list of swarms, instead of the node here and the lists in config.toml.",
+        help="Look for swarms at this peer address, file or URL instead of asking the local node and the lists"
+        " in config.toml. Can be repeated.",
     ),
 ]
 
-AskPublic = Annotated[
-    bool | None, typer.Option("--public/--no-public", help="Ask libp2p's public network too.")
+SearchPublic = Annotated[
+    bool | None, typer.Option("--public/--no-public", help="Also search the public libp2p network.")
 ]
-Entrance = Annotated[
+PublicBootstrap = Annotated[
     list[str] | None,
     typer.Option(
         "--bootstrap",
         metavar="ADDR",
-        help="A node of the public network to ask, in place of its usual ones; only with --public",
+        help="Enter the public network through this peer instead of the default ones. Needs --public. Can be repeated.",
     ),
 ]
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's commands to ``app``."""
-    command(app, "swarms", rich_help_panel="Take part")(swarms)
-    command(app, "advertise", rich_help_panel="Ask a running node")(advertise)
+    command(app, "swarms", rich_help_panel="Train with a swarm")(swarms)
+    command(app, "advertise", rich_help_panel="Control a running node")(advertise)
 
 
-def swarms(common: Common, source: From = None, public: AskPublic = None, bootstrap: Entrance = None) -> None:
-    """List the swarms that anybody may join: gossamer join NAME"""
+def swarms(
+    common: Common, source: From = None, public: SearchPublic = None, bootstrap: PublicBootstrap = None
+) -> None:
+    """List the swarms that anyone can join.
+
+    To join one, run `gossamer join NAME`.
+    """
     from gossamer.cli.views.status import one_line
 
-    adverts, unusable = look_up(common, source, _entrances(common, source, public, bootstrap))
+    adverts, unusable = look_up(common, source, _public_bootstrap_peers(common, source, public, bootstrap))
     for origin, each in unusable:
         skipped = f"skipped   {origin}, line {each.line}: {one_line(each.why)}"
         common.err().print(skipped, markup=False, soft_wrap=True)
@@ -72,17 +77,23 @@ def swarms(common: Common, source: From = None, public: AskPublic = None, bootst
         for advert in adverts:
             common.print(advert, "")
         return
-    common.print(adverts, swarms_table(adverts) if adverts else "no swarm is told of")
+    common.print(adverts, swarms_table(adverts) if adverts else "no swarms found")
 
 
 def advertise(
     common: Common,
     about: Annotated[
-        str, typer.Option("--about", metavar="TEXT", help="What it is for, in a sentence.")
+        str, typer.Option("--about", metavar="TEXT", help="One-sentence description of the swarm.")
     ] = "",
-    expires: Annotated[str, typer.Option("--expires", help="For example 12h or 30d.")] = EXPIRES_DEFAULT,
+    expires: Annotated[
+        str,
+        typer.Option("--expires", metavar="TIME", help="How long the advert is valid, such as 12h or 30d."),
+    ] = EXPIRES_DEFAULT,
 ) -> None:
-    """Print a signed line about the swarm of the node that runs here, for a list of swarms."""
+    """Print a signed advert for this node's swarm.
+
+    Add the line to a swarm list (a file or a web page) so that others can find the swarm by name.
+    """
     from gossamer.cli.inputs.durations import parse_duration_s
     from gossamer.node.daemon.control.socket import MakeAdvert
 
@@ -90,11 +101,13 @@ def advertise(
         "advert", MakeAdvert(about=about, expires_s=parse_duration_s(expires))
     )
     common.print(answer, escape(answer["advert"]))
-    common.err().print("next      add the line to a list, a file or a web page: gossamer swarms --from LIST")
+    common.err().print(
+        "next      add the line to a file or a web page; others can then run: gossamer swarms --from LIST"
+    )
 
 
 def listed_for(common: Common, run: bytes, source: Sequence[str]) -> list[str]:
-    """Addresses of members of ``run``, as far as ``source`` tells of it."""
+    """Return the member addresses that the lists in ``source`` advertise for ``run``."""
     adverts, _ = look_up(common, source)
     return [
         address for advert in adverts if advert.claim.run == run.hex() for address in advert.claim.addresses
@@ -102,49 +115,48 @@ def listed_for(common: Common, run: bytes, source: Sequence[str]) -> list[str]:
 
 
 def find(
-    common: Common, name: str, source: Sequence[str] | None = None, entrances: Sequence[str] = ()
+    common: Common, name: str, source: Sequence[str] | None = None, public_peers: Sequence[str] = ()
 ) -> tuple[bytes, list[str]]:
-    """The run called ``name`` and addresses of its members. Raises AdvertError or PeerUnreachable."""
+    """Return the run id and member addresses of the swarm called ``name``. Raises AdvertError or PeerUnreachable."""
     from gossamer.p2p.identity.advert import chosen_by_name
 
-    adverts, _ = look_up(common, source, entrances)
+    adverts, _ = look_up(common, source, public_peers)
     try:
         named = chosen_by_name(adverts, name)
     except AdvertError as error:
         lists = [word for each in source or () for word in ("--from", each)]
-        lists += ["--public"] if entrances else []
+        lists += ["--public"] if public_peers else []
         fix = error.fix.replace("gossamer swarms", shlex.join(["gossamer", "swarms", *lists]))
         raise AdvertError(error.what, why=error.why, fix=fix) from error
     addresses = dict.fromkeys(address for advert in named for address in advert.claim.addresses)
     return bytes.fromhex(named[0].claim.run), list(addresses)
 
 
-def _entrances(
+def _public_bootstrap_peers(
     common: Common, source: Sequence[str] | None, public: bool | None, bootstrap: Sequence[str] | None
 ) -> tuple[str, ...]:
-    """By which nodes to enter the public hash table; none where it is not to be asked. Raises AddressError."""
+    """Return the bootstrap peers of the public DHT, or none if it should not be searched. Raises AddressError."""
     from gossamer.node.home.config_file import load_config
 
     if public is None:
         public = not source and load_config(common.home.config_file, os.environ).config.public
     if bootstrap and not public:
-        raise typer.BadParameter(
-            "--bootstrap names nodes of the public network: add --public, or write --from"
-        )
+        raise typer.BadParameter("--bootstrap names nodes of the public network: add --public, or use --from")
     if not public:
         return ()
     from gossamer.gossip.discovery.public.bootstrap import entrances
 
-    common.hint("public    asking nodes of libp2p's public network, which see this machine's IP address")
+    common.hint("public    querying nodes of the public libp2p network, which see this machine's IP address")
     return entrances(bootstrap or ())
 
 
 def look_up(
-    common: Common, source: Sequence[str] | None, entrances: Sequence[str] = ()
+    common: Common, source: Sequence[str] | None, public_peers: Sequence[str] = ()
 ) -> tuple[list[Advert], list[tuple[str, Unusable]]]:
-    """What is on the lists named, or else on those of the settings and with the node here; and what is public.
+    """Collect adverts, and return them together with the list entries that were unusable.
 
-    Raises AdvertError or PeerUnreachable.
+    Reads the lists in ``source`` or, if there are none, the configured lists and the local node's adverts. If
+    ``public_peers`` is given, also searches the public DHT. Raises AdvertError or PeerUnreachable.
     """
     from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.home.config_file import load_config
@@ -154,37 +166,36 @@ def look_up(
     lists = {origin: _read(origin) for origin in named}
     if not source:
         with contextlib.suppress(NoDaemon):
-            lists["the node here"] = "\n".join(common.ask("adverts")["adverts"]).encode()
-    if not lists and not entrances:
+            lists["the local node"] = "\n".join(common.ask("adverts")["adverts"]).encode()
+    if not lists and not public_peers:
         raise AdvertError(
             "no list of swarms is known",
-            why="there is no central one: peers tell each other, and anybody may keep a list, a file or a web page",
-            fix="ask libp2p's public network: gossamer swarms --public    or a peer that you know, or a list:"
+            why="there is no central list: peers share adverts, and anyone can host a list as a file or a web page",
+            fix="search the public libp2p network: gossamer swarms --public    or name a peer or a list:"
             " gossamer swarms --from ADDR|FILE|URL",
         )
     now_unix_s = datetime.datetime.now(datetime.UTC).timestamp()
-    adverts = {(each.claim.run, each.peer): each for each in _public_adverts(entrances, now_unix_s)}
+    adverts = {(each.claim.run, each.peer): each for each in _public_adverts(public_peers, now_unix_s)}
     unusable: list[tuple[str, Unusable]] = []
     for origin, data in lists.items():
-        found, others = read_list(data, now_unix_s, origin=origin)
-        adverts |= {(advert.claim.run, advert.peer): advert for advert in found}
-        unusable += [(origin, each) for each in others]
+        valid, invalid = read_list(data, now_unix_s, origin=origin)
+        adverts |= {(advert.claim.run, advert.peer): advert for advert in valid}
+        unusable += [(origin, each) for each in invalid]
     return sorted(adverts.values(), key=lambda advert: (advert.claim.name, advert.claim.run)), unusable
 
 
-def _public_adverts(entrances: Sequence[str], now_unix_s: float) -> list[Advert]:
-    """Raises PeerUnreachable."""
-    if not entrances:
+def _public_adverts(public_peers: Sequence[str], now_unix_s: float) -> list[Advert]:
+    """Fetch adverts from the public DHT. Raises PeerUnreachable."""
+    if not public_peers:
         return []
     import trio
 
     from gossamer.gossip.discovery.public.runs import find_adverts
 
-    return trio.run(partial(find_adverts, entrances, now_unix_s=now_unix_s))
+    return trio.run(partial(find_adverts, public_peers, now_unix_s=now_unix_s))
 
 
 def swarms_table(adverts: Sequence[Advert]) -> Table:
-    """One row for each."""
     from gossamer.cli.views.status import one_line, short
     from gossamer.p2p.identity.invite import utc_text
 
@@ -205,32 +216,32 @@ def swarms_table(adverts: Sequence[Advert]) -> Table:
 
 
 def _read(origin: str) -> bytes:
-    """Raises AdvertError."""
+    """Read a swarm list from a peer address, file or URL. Raises AdvertError."""
     from urllib.request import urlopen
 
     from gossamer.p2p.identity.advert import LIST_BYTES_MAX
 
     if origin.startswith(PEER_PREFIXES):
-        return _ask_peer(origin)
+        return _fetch_from_peer(origin)
     try:
         if "://" not in origin:
             with Path(origin).expanduser().open("rb") as file:
                 return file.read(LIST_BYTES_MAX + 1)
         if not origin.startswith(("https://", "http://")):
-            raise ValueError("only http and https are read")
-        with urlopen(origin, timeout=FETCH_S_MAX) as answer:  # noqa: S310 - the scheme was looked at
+            raise ValueError("only http and https are supported")
+        with urlopen(origin, timeout=FETCH_S_MAX) as answer:  # noqa: S310 - the scheme is checked above
             return bytes(answer.read(LIST_BYTES_MAX + 1))
     except (OSError, ValueError) as error:  # a URLError is an OSError
         why = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise AdvertError(
-            f"the list of swarms at {origin} cannot be read: {why}",
-            why="which swarms there are is only known from lists",
-            fix="name another list: gossamer swarms --from FILE|URL    or join by an invite",
+            f"cannot read the swarm list at {origin}: {why}",
+            why="swarms can be found by name only through a list",
+            fix="name another list: gossamer swarms --from FILE|URL    or join with an invite",
         ) from error
 
 
-def _ask_peer(address: str) -> bytes:
-    """The adverts that the peer at ``address`` tells, as a list. Raises AddressError or AdvertError."""
+def _fetch_from_peer(address: str) -> bytes:
+    """Fetch the adverts of the peer at ``address``, one per line. Raises AddressError or AdvertError."""
     import trio
 
     from gossamer.cli.views.status import one_line
@@ -253,7 +264,7 @@ def _ask_peer(address: str) -> bytes:
         return b"\n".join(trio.run(ask))
     except (MalformedMessage, TransportError) as error:
         raise AdvertError(
-            f"{peer} did not tell which swarms it knows of: {one_line(error.what)}",
-            why="peers tell that take part in the hash table, or advertise their own swarm",
+            f"{peer} did not return a swarm list: {one_line(error.what)}",
+            why="only peers that take part in the DHT or advertise their own swarm serve one",
             fix="ask another peer: gossamer swarms --from ADDR    or name a list: gossamer swarms --from FILE|URL",
         ) from error

@@ -1,7 +1,7 @@
-"""``gossamer top``: the node that runs in this home, live, until q or Ctrl-C.
+"""``gossamer top``: the refresh loop and keyboard handling of the live view, which ``cli.views.top`` renders.
 
-Owns the refreshing, the keys and the mode of the terminal, which is given back however the view ends. What is shown is
-``cli.views.top``'s. A node that stops answering is said to, and waited for: whoever watches one wants to see it return.
+The terminal mode is restored however the view ends. If the node stops responding, the view shows the error
+and keeps polling, so that the user sees the node come back.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ KEYS_READ_MAX = 64
 
 
 def top(common: Common) -> None:
-    """The node live on one screen: training, merges, traffic, members; q leaves. Lines where there is no terminal."""
+    """Show a live view of training, merges, traffic and members.
+
+    Press q to quit. If the output is not a terminal, prints one line per second.
+    """
     import trio
 
     out = common.out()
@@ -42,7 +45,7 @@ def top(common: Common) -> None:
         trio.run(_draw, common, out)
 
 
-async def _look(common: Common) -> NodeStatus:
+async def _fetch_status(common: Common) -> NodeStatus:
     from gossamer.cli.unresponsive import status_of
 
     return await status_of(common.home, timeout_s=STATUS_TIMEOUT_S)
@@ -53,7 +56,7 @@ async def _print_lines(common: Common) -> None:
 
     history = History()
     while True:
-        moment = history.add(await _look(common))
+        moment = history.add(await _fetch_status(common))
         common.print(moment, escape(moment_line(moment)))
         await trio.sleep(REFRESH_S)
 
@@ -64,22 +67,22 @@ async def _draw(common: Common, out: Console) -> None:
     from gossamer.common.errors import GossamerError
 
     history = History()
-    moment = history.add(await _look(common))
+    moment = history.add(await _fetch_status(common))
     remark = ""
-    with _keys_at_once(), Live(console=out, screen=True, auto_refresh=False) as live:
+    with _cbreak_mode(), Live(console=out, screen=True, auto_refresh=False) as live:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_leave_on_q, nursery.cancel_scope)
+            nursery.start_soon(_quit_on_q, nursery.cancel_scope)
             while True:
                 shown = screen(moment, history, width=out.width, height=out.height, remark=remark)
                 live.update(shown, refresh=True)
                 await trio.sleep(REFRESH_S)
                 try:
-                    moment, remark = history.add(await _look(common)), ""
+                    moment, remark = history.add(await _fetch_status(common)), ""
                 except GossamerError as error:
                     remark = error.what
 
 
-async def _leave_on_q(scope: trio.CancelScope) -> None:
+async def _quit_on_q(scope: trio.CancelScope) -> None:
     import trio
 
     keyboard = sys.stdin.fileno()
@@ -93,8 +96,8 @@ async def _leave_on_q(scope: trio.CancelScope) -> None:
 
 
 @contextlib.contextmanager
-def _keys_at_once() -> Iterator[None]:
-    """Keys are read as they are pressed, and not shown; Ctrl-C stays what it is."""
+def _cbreak_mode() -> Iterator[None]:
+    """Deliver key presses immediately and without echo. Ctrl-C still interrupts."""
     keyboard = sys.stdin.fileno()
     if not os.isatty(keyboard):
         yield

@@ -1,6 +1,6 @@
-"""``gossamer train``: what people do before there is a swarm, which is to decide what it trains.
+"""``gossamer train``: write the run spec for a new or continued run.
 
-Owns the file that a new run begins with. Never starts anything, and downloads no weights.
+These commands never start a node or download weights.
 """
 
 from __future__ import annotations
@@ -31,139 +31,145 @@ if TYPE_CHECKING:
     from gossamer.training.inner.memory_plan import Work
     from gossamer.training.spec.run_spec import RunSpec
 
-app = typer.Typer(help="Decide what a swarm trains.", no_args_is_help=True)
+app = typer.Typer(help="Create a run spec, the file that defines what a swarm trains.", no_args_is_help=True)
 
+# The comment above each section of a generated run spec. The other ABOUT_ tables override these defaults.
 ABOUT = {
-    "model": "A byte-level GPT. Every member holds the whole of it.",
-    "data": 'The sources of Python\'s standard library; for your own text: source = "text", --data PATH.',
-    "optimizer": "What a member does with its own gradients.",
-    "train": "Inner steps of each member, and how much text it reads in one.",
-    "schedule": 'When all members merge: "every" exchange.every_steps steps, or only at the end: "final-only".',
-    "exchange": "every_steps: steps between two merges. More of them send less, and learn a little less.\n"
-    '# The other keys apply to exchanges between merges, which the schedule "every" does not make.',
-    "merge": "How long a merge waits for members that are behind. A crashed member is dropped after 3 x period_s.",
-    "outer": "DiLoCo: what members send is how far they have come, in a codec, and the average has momentum.",
+    "model": "A byte-level GPT. Every member holds the full model.",
+    "data": 'The source of Python\'s standard library. For your own text, set source = "text" and pass --data PATH.',
+    "optimizer": "The inner optimizer, which each member applies to its own gradients.",
+    "train": "The number of local steps that each member takes, and the batch size.",
+    "schedule": 'When members merge: "every" (each exchange.every_steps steps) or "final-only" (once, at the end).',
+    "exchange": "every_steps: steps between merges. Higher values save traffic at the cost of a slightly higher loss.\n"
+    '# The other keys configure exchanges between merges, which the schedule "every" does not use.',
+    "merge": "How long a merge waits for stragglers. A crashed member is dropped after 3 x period_s.",
+    "outer": "DiLoCo's outer optimizer: members send quantized pseudo-gradients; the mean is applied with momentum.",
 }
-"""What is written above each section."""
-
 ABOUT_OWN = {
-    "text": "Text that each member names for itself: --data PATH, a file or a folder. It never leaves the machine.",
-    "jsonl": "Records that each member names for itself: --data PATH. Of conversations only the answers are learned.",
+    "text": "Each member supplies its own text with --data PATH (a file or a folder). It never leaves the machine.",
+    "jsonl": "Each member supplies its own examples with --data PATH. In chats, only the answers are trained on.",
 }
-"""The same above ``data``, by its source."""
-
 ABOUT_TUNING = {
-    "model": "A Hugging Face model at this commit of its repository. context: tokens it sees at once.",
-    "model.lora": "Adapters: only these are trained, merged and sent. Without this section the whole model is.",
-    "train": "Inner steps of each member. In one it reads batch rows, each of as many tokens as context says.",
-    "outer": "What members send is how far they have come, in a codec; a merge moves all by the average of it.",
+    "model": "A Hugging Face model, pinned to a commit of its repository. context: the sequence length in tokens.",
+    "model.lora": "Only the LoRA adapters are trained, merged and sent. Remove this section to train the full model.",
+    "train": "The number of local steps that each member takes. A step reads `batch` sequences of `context` tokens.",
+    "outer": "Members send quantized pseudo-gradients, and each merge applies their average.",
 }
-"""The same for a model that was trained before."""
-
 ABOUT_LABELLED = {
-    "model": "A multi-layer perceptron. Every member holds the whole of it.",
-    "data": "Labelled examples that each member names for itself: --data FILE.npz. They never leave the machine.",
-    "train": "Inner steps of each member, and how many examples it learns from in one.",
-    "exchange": "Steps between two exchanges with another member.",
-    "outer": "A merge is the plain average of what all members have.",
+    "model": "A multi-layer perceptron. Every member holds the full model.",
+    "data": "Each member supplies its own labelled examples with --data FILE.npz. They never leave the machine.",
+    "train": "The number of local steps that each member takes, and the examples per step.",
+    "exchange": "Steps between exchanges with another member.",
+    "outer": "A merge is the plain average of all members' weights.",
 }
-"""The same for examples in place of text."""
-
-ABOUT_DIRECTORY = "A Hugging Face model in a directory, named by whoever starts the run: --base DIRECTORY."
+ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
 
 TOKEN_BYTES = 4
-"""About as much text is in a token."""
+"""Approximate bytes of text per token."""
 STEPS_MIN = 20
 MERGES_MIN = 5
-"""So that members learn from each other before the end."""
+"""Even a short run merges this often, so that members learn from each other before the end."""
 
 OPEN_KEYS = ('files = ""', "files_bytes = 0", "parameters = 0")
-"""Of a Hugging Face model, what gossamer fills in when the run starts."""
+"""Keys of a Hugging Face model that are left out of the file and filled in when the run starts."""
 
 
 def register(into: typer.Typer) -> None:
-    """Add this module's commands to ``into``."""
-    into.add_typer(app, name="train", rich_help_panel="Take part")
+    into.add_typer(app, name="train", rich_help_panel="Train with a swarm")
 
 
 @command(app, "new")
 def new(
     common: Common,
-    file: Annotated[Path, typer.Argument(metavar="FILE.toml", help="Where to write it; must not exist yet.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
+    ],
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="Of the run; the file's when not given.")
+        str | None, typer.Option("--name", metavar="NAME", help="Name of the run. Defaults to the file name.")
     ] = None,
     model: Annotated[
         str | None,
         typer.Option(
             "--model",
             metavar="NAME|DIR",
-            help="A Hugging Face model to go on from, by its name there or in a directory.",
+            help="Hugging Face model to fine-tune: a Hub name or a local directory."
+            " Without it, a small GPT is trained from scratch.",
         ),
     ] = None,
     lora: Annotated[
-        bool, typer.Option("--lora", help="Train adapters, and leave the model as it is.")
+        bool,
+        typer.Option("--lora", help="Train LoRA adapters and keep the base model frozen. Needs --model."),
     ] = False,
     data: Annotated[
         Path | None,
         typer.Option(
             "--data",
             metavar="PATH",
-            help="Your own data, to choose what fits it: text, records in .jsonl, .csv, .parquet and so on, or .npz.",
+            help="Training data to inspect and fit the spec to: text, JSON Lines, CSV, Parquet or .npz.",
             parser=named_path,
         ),
     ] = None,
     public: Annotated[
         bool,
-        typer.Option("--public", help="For a run that strangers may join: their first merges weigh little."),
+        typer.Option(
+            "--public",
+            help="Prepare the run for untrusted members: newcomers get a low weight in their first merges.",
+        ),
     ] = False,
 ) -> None:
-    """Write a commented run file to start from."""
+    """Write a commented run spec for a model and your data."""
     if lora and model is None:
-        raise typer.BadParameter("--lora adapts a model that exists: name it by --model")
+        raise typer.BadParameter("--lora needs a pretrained model: name one with --model")
     check_new(file)
-    wanted = name or name_from(file)
+    run_name = name or name_from(file)
     if data is not None and model is None and holds_examples(data):
-        _write_labelled(common, file, wanted, data, public=public)
+        _write_labelled(common, file, run_name, data, public=public)
         return
-    with common.working("reading the data" if model is None else "looking at the model and the data"):
-        result, lines = _write_new(common, file, wanted, model, data, lora=lora, public=public)
+    with common.working("reading the data" if model is None else "inspecting the model and the data"):
+        result, lines = _write_new(common, file, run_name, model, data, lora=lora, public=public)
     common.print(result, escape(common.place.typed("\n".join(lines))))
 
 
 def _write_new(
-    common: Common, file: Path, wanted: str, model: str | None, data: Path | None, *, lora: bool, public: bool
+    common: Common,
+    file: Path,
+    run_name: str,
+    model: str | None,
+    data: Path | None,
+    *,
+    lora: bool,
+    public: bool,
 ) -> tuple[dict[str, object], list[str]]:
-    """Write the run called ``wanted``; returns what to print about it, for programs and for people."""
+    """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.training.inner.memory_plan import work_of
 
-    look = None if data is None else look_at(data)
-    found = None if model is None else _look_at(common, model, look)
-    if found is not None:
+    data_info = None if data is None else look_at(data)
+    model_info = None if model is None else _inspect_model(common, model, data_info)
+    if model_info is not None:
         _warn_of_unused_gpu(common)
-    spec = _spec(wanted, found, look, lora=lora)
+    spec = _spec(run_name, model_info, data_info, lora=lora)
     write_run(file, for_strangers(spec) if public else spec)
-    result: dict[str, object] = {"file": str(file), "name": wanted}
+    result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
-    if found is not None:
-        work = work_of(spec, found.pretrained.config)
+    if model_info is not None:
+        work = work_of(spec, model_info.pretrained.config)
         assert work is not None
-        result |= {"model": found.name, "revision": found.revision}
+        result |= {"model": model_info.name, "revision": model_info.revision}
         parameters = work.parameters + (work.trained if work.frozen else 0)
         result |= {"parameters": parameters, "parameters_trained": work.trained}
         lines += [f"model    {model}: {parameters_text(parameters, work.trained)}", _memory_line(work)]
-    if look is not None:
-        result["source"] = look.source
-        lines.append(f'data     {look.said}: source = "{look.source}"')
-    flags = [] if found is None or found.name is not None else ["--base", str(model)]
-    if found is not None or look is not None:
+    if data_info is not None:
+        result["source"] = data_info.source
+        lines.append(f'data     {data_info.said}: source = "{data_info.source}"')
+    flags = [] if model_info is None or model_info.name is not None else ["--base", str(model)]
+    if model_info is not None or data_info is not None:
         flags += ["--data", "PATH" if data is None else str(data)]
-    lines += next_lines(file, flags, alone=found is not None)
+    lines += next_lines(file, flags, alone=model_info is not None)
     return result, lines
 
 
 def for_strangers(spec: RunSpec) -> RunSpec:
-    """``spec`` as a run has it that anybody may join."""
+    """Return ``spec`` with newcomers down-weighted, as a run that anyone can join needs."""
     return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, newcomers="light"))
 
 
@@ -173,8 +179,8 @@ def _write_labelled(common: Common, file: Path, name: str, data: Path, *, public
     spec = labelled_run(name, data)
     assert isinstance(spec.model, MlpSpec)
     write_run(file, for_strangers(spec) if public else spec)
-    said = f"examples with {spec.model.inputs:,} features, of {spec.model.classes:,} classes"
-    lines = [f'data     {said}: source = "npz"', *next_lines(file, ["--data", str(data)], alone=False)]
+    description = f"examples with {spec.model.inputs:,} features, of {spec.model.classes:,} classes"
+    lines = [f'data     {description}: source = "npz"', *next_lines(file, ["--data", str(data)], alone=False)]
     result = {"file": str(file), "name": name, "source": "npz"}
     common.print(result, escape(common.place.typed("\n".join(lines))))
 
@@ -182,19 +188,30 @@ def _write_labelled(common: Common, file: Path, name: str, data: Path, *, public
 @command(app, "continue")
 def continue_last(
     common: Common,
-    file: Annotated[Path, typer.Argument(metavar="FILE.toml", help="Where to write it; must not exist yet.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
+    ],
     steps: Annotated[
-        int | None, typer.Option("--steps", min=1, help="More steps; as many as before when not given.")
+        int | None,
+        typer.Option(
+            "--steps", min=1, help="Number of additional steps. Defaults to the steps of the earlier run."
+        ),
     ] = None,
     learning_rate: Annotated[
-        float | None, typer.Option("--learning-rate", help="Its peak; as before when not given.")
+        float | None,
+        typer.Option("--learning-rate", help="Peak learning rate. Defaults to that of the earlier run."),
     ] = None,
     run: Annotated[
         str | None,
-        typer.Option("--run", metavar="RUN_ID", help="Which run to go on from; the last one when not given."),
+        typer.Option(
+            "--run", metavar="RUN_ID", help="Run to continue. Defaults to the last run of this home."
+        ),
     ] = None,
 ) -> None:
-    """Write a run that goes on from what the last run in this home has learned."""
+    """Write a run spec that continues training from the result of an earlier run.
+
+    The node must be stopped. The result is a new run, so the other members need a new invite.
+    """
     import trio
 
     from gossamer.node.model.continuation import continue_run
@@ -206,7 +223,7 @@ def continue_last(
     past = past_run(home, home.last_run() if run is None else _run_id(run))
     if past is None or not past.step:
         raise GossamerError(
-            "there is nothing to go on from",
+            "there is no run to continue",
             why=f"{'the last run' if run is None else f'the run {run[:16]}'} in this home has no checkpoint",
             fix="train first: gossamer run    or name the home of a node that has trained: --home PATH",
         )
@@ -222,14 +239,14 @@ def continue_last(
         f"from     {before}",
         f"written  {file}: {spec.train.steps:,} more steps",
         f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *data])}",
-        "others   it is a new run: once it trains, invite them anew: gossamer invite",
+        "others   this is a new run, so invite them again once it has started: gossamer invite",
     ]
     common.print(result, escape(common.place.typed("\n".join(lines))))
 
 
 def _run_id(text: str) -> bytes:
     if not re.fullmatch(RUN_ID, text):
-        raise typer.BadParameter(f"{text!r} is no run's id, which has 64 hexadecimal digits")
+        raise typer.BadParameter(f"{text!r} is not a run id; expected 64 hexadecimal digits")
     return bytes.fromhex(text)
 
 
@@ -237,28 +254,28 @@ def _check_stopped(home: Home) -> None:
     if home.holder() is not None:
         raise AlreadyRunning(
             "the node in this home is running",
-            why="what it goes on from is read from its last checkpoint, and only one run is trained at a time",
+            why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
             fix="stop it: gossamer stop",
         )
 
 
 def check_new(file: Path) -> None:
-    """Raise GossamerError if ``file`` exists: before anything is looked at that takes long."""
+    """Raise GossamerError if ``file`` exists. Call this before any slow inspection."""
     if file.exists():
         raise GossamerError(
             f"cannot write {file}: it exists",
-            why="what is there is left alone",
+            why="existing files are never overwritten",
             fix="name another file",
         )
 
 
 def name_from(file: Path) -> str:
-    """A run's name, from that of its file."""
+    """Derive a valid run name from a file name."""
     return re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
 
 
 def write_run(file: Path, spec: RunSpec) -> None:
-    """Write ``spec`` with comments. Raises GossamerError for one that could not be read back, and writes nothing."""
+    """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
     from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 
     text = commented(spec_as_toml(spec), about_of(spec))
@@ -269,13 +286,13 @@ def write_run(file: Path, spec: RunSpec) -> None:
     except OSError as error:
         raise GossamerError(
             f"cannot write {file}: {error.strerror}",
-            why="a run is one file, and what is there is left alone",
-            fix="name a new file, in a folder that is there and yours",
+            why="the run spec must be a new file",
+            fix="name a new file in an existing folder that you can write to",
         ) from error
 
 
 def next_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
-    """What to type next with a run's file that has just been written."""
+    """Return the output lines that suggest how to start the run in ``file``."""
     run = ["--run", str(file), *flags]
     compared = ["--alone", "1"] if alone else []
     return [
@@ -286,7 +303,7 @@ def next_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
 
 
 def about_of(spec: RunSpec) -> dict[str, str]:
-    """What to write above the sections of ``spec``."""
+    """Return the comment for each section of ``spec``."""
     from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 
     about = dict(ABOUT)
@@ -303,9 +320,9 @@ def about_of(spec: RunSpec) -> dict[str, str]:
 
 
 def commented(toml: str, about: dict[str, str]) -> str:
-    """``toml`` with a line above each section that says what it decides."""
+    """Return ``toml`` with a comment from ``about`` above each section."""
     lines = [
-        "# A run: whoever has the same file is in the same swarm. Change what you like before it starts."
+        "# A run spec. Nodes with the same spec form one swarm, so make any changes before the run starts."
     ]
     for line in toml.splitlines():
         if (section := line.strip("[]")) in about and line.startswith("["):
@@ -315,8 +332,8 @@ def commented(toml: str, about: dict[str, str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _look_at(common: Common, model: str, look: Look | None) -> ModelLook:
-    """What is known of ``model``, which must be able to read the data that were looked at."""
+def _inspect_model(common: Common, model: str, data_info: Look | None) -> ModelLook:
+    """Inspect ``model``, and check that it can encode the sampled data."""
     import trio
 
     from gossamer.node.model.inspection import look_at_model
@@ -326,18 +343,19 @@ def _look_at(common: Common, model: str, look: Look | None) -> ModelLook:
     is_path = directory.is_dir() or directory.is_absolute() or model.startswith(".")
     common.show_log()
     try:
-        found = trio.run(look_at_model, directory if is_path else model)
+        model_info = trio.run(look_at_model, directory if is_path else model)
     except GossamerError as error:
-        error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")  # as it is called here
+        # The name of the flag in this command.
+        error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")
         raise
-    if look is not None:
-        with contextlib.closing(ModelEncoder(found.pretrained)) as encoder:
-            _check_readable(look.some, encoder)
-    return found
+    if data_info is not None:
+        with contextlib.closing(ModelEncoder(model_info.pretrained)) as encoder:
+            _check_readable(data_info.some, encoder)
+    return model_info
 
 
 def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
-    """Raise RefusedDocument if a model's chat template refuses all of ``documents``: a few are left out later."""
+    """Raise RefusedDocument if the chat template rejects all ``documents``. Training skips occasional rejects."""
     from gossamer.training.data.documents import RefusedDocument
 
     for number, document in enumerate(documents, start=1):
@@ -349,40 +367,40 @@ def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
                 raise
 
 
-def _spec(name: str, found: ModelLook | None, look: Look | None, *, lora: bool) -> RunSpec:
+def _spec(name: str, model_info: ModelLook | None, data_info: Look | None, *, lora: bool) -> RunSpec:
     from msgspec import UNSET
 
     from gossamer.training.inner.trainer import resolve_device
     from gossamer.training.spec import defaults
     from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 
-    if found is None:
+    if model_info is None:
         spec = defaults.default_run(name)
-        return spec if look is None else msgspec.structs.replace(spec, data=data_spec(look))
+        return spec if data_info is None else msgspec.structs.replace(spec, data=data_spec(data_info))
     accelerated = resolve_device("auto").type != "cpu"
     model = HuggingFaceSpec(
-        name=found.name or UNSET,
-        revision=found.revision or UNSET,
+        name=model_info.name or UNSET,
+        revision=model_info.revision or UNSET,
         lora=LoraSpec() if lora else UNSET,
-        context=defaults.tuning_context(found.sketch.positions, accelerated=accelerated),
+        context=defaults.tuning_context(model_info.sketch.positions, accelerated=accelerated),
     )
     spec = defaults.fine_tuning_run(
         name,
         model=model,
-        source="text" if look is None else look.source,
-        parameters=found.sketch.parameters,
+        source="text" if data_info is None else data_info.source,
+        parameters=model_info.sketch.parameters,
         accelerated=accelerated,
     )
-    return spec if look is None else _once_through(spec, look)
+    return spec if data_info is None else _limit_to_one_epoch(spec, data_info)
 
 
-def _once_through(spec: RunSpec, look: Look) -> RunSpec:
-    """``spec`` with no more steps than take a member once through the data, unless they are few, and as many merges."""
+def _limit_to_one_epoch(spec: RunSpec, data_info: Look) -> RunSpec:
+    """Cap the steps at one epoch (but at least STEPS_MIN), and schedule at least MERGES_MIN merges."""
     from gossamer.training.spec.models import HuggingFaceSpec
 
     assert isinstance(spec.model, HuggingFaceSpec)
     step_bytes = TOKEN_BYTES * spec.model.context * spec.train.batch
-    steps = min(spec.train.steps, max(STEPS_MIN, look.bytes // step_bytes))
+    steps = min(spec.train.steps, max(STEPS_MIN, data_info.bytes // step_bytes))
     every = min(spec.exchange.every_steps, max(1, steps // MERGES_MIN))
     return msgspec.structs.replace(
         spec,
@@ -392,7 +410,7 @@ def _once_through(spec: RunSpec, look: Look) -> RunSpec:
 
 
 def _warn_of_unused_gpu(common: Common) -> None:
-    """The run's size is chosen for the device, so this matters before the run starts."""
+    """Warn about an unused GPU now, because the run is sized for the device that is in use."""
     from gossamer.training.inner.trainer import unused_gpu
 
     if (unused := unused_gpu("auto")) and unused.fix:
@@ -400,7 +418,7 @@ def _warn_of_unused_gpu(common: Common) -> None:
 
 
 def _memory_line(work: Work) -> str:
-    """Whether that could be trained here. The file may be for other machines, so nothing is refused."""
+    """Report whether the run fits this machine's memory. A misfit is no error: the file may be for other machines."""
     from gossamer.training.devices.capabilities import look_at_machine
     from gossamer.training.inner.memory_plan import FitError, fit_to
     from gossamer.training.inner.trainer import resolve_device

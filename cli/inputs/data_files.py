@@ -1,7 +1,7 @@
-"""Data that people name on a command line: what kind it is, and whether a run can learn from it.
+"""Inspect the data named on a command line, to choose a run spec that can train on it.
 
-Reads as much as tells the kind, and counts no further than people care to wait. Whether there is enough of it is for
-the node to say.
+Only enough is read to detect the format and count a bounded number of documents. The node checks later
+whether there is enough data.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ if TYPE_CHECKING:
     from gossamer.training.spec.sections import DataSpec
 
 COUNTED_MAX = 100_000
-"""Documents that are looked at."""
-SOME = 20
-"""Of them, those of which a model must be able to read one."""
+"""The most documents to count."""
+SAMPLE_DOCUMENTS = 20
+"""The size of the sample. A model must be able to encode at least one document in it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What a first look at data came to."""
+    """The format and size of a data set."""
 
     source: Literal["text", "jsonl"]
-    """As a run spec names it."""
-    said: str
-    """The same for people, in a line."""
-    some: tuple[Document, ...]
-    """The first ones."""
+    """The value for ``data.source`` in a run spec."""
+    description: str
+    """One line for the user."""
+    sample: tuple[Document, ...]
+    """The first documents."""
     bytes: int
-    """Of the documents that were counted, as text."""
+    """The text size of the counted documents."""
 
 
 def look_at(path: Path) -> Look:
-    """Tell records from text, and count them. Raises DataError where ``path`` holds neither."""
+    """Detect whether ``path`` holds text or structured examples, and count them. Raises DataError for neither."""
     from gossamer.training.data.documents import DataError, plain
     from gossamer.training.data.read_report import Account, shown
     from gossamer.training.data.structured_files import Records, format_of
@@ -48,38 +48,42 @@ def look_at(path: Path) -> Look:
 
     if holds_examples(path):
         raise DataError(
-            f"{shown(path)} holds labelled examples, which a language model cannot learn from",
+            f"{shown(path)} holds labelled examples, which a language model cannot train on",
             why="an .npz file is for an MLP",
-            fix="leave --model out    or name text or records",
+            fix="leave out --model    or name text, JSON Lines, CSV or Parquet files",
         )
     account = Account()
     files = find_files(path, None, account)
     source: Literal["text", "jsonl"] = (
-        "jsonl" if _mostly_records([(file.name, file.size) for file in files]) else "text"
+        "jsonl" if _is_mostly_structured([(file.name, file.size) for file in files]) else "text"
     )
     reader = Records(path, files) if source == "jsonl" else Texts(path, files)
     documents = reader.documents(account)
-    some = tuple(islice(documents, SOME))
-    sizes = [len(plain(document)) for document in chain(some, islice(documents, COUNTED_MAX + 1 - len(some)))]
+    sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
+    sizes = [
+        len(plain(document)) for document in chain(sample, islice(documents, COUNTED_MAX + 1 - len(sample)))
+    ]
     count = len(sizes)
-    one, several = _kind(some[0])
+    singular, plural = _kind(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
     remarks = list(account.remarks())
-    if source == "text" and (records := [file.name for file in files if format_of(file.name) == ".jsonl"]):
-        remarks.append(f"read as plain text, for most is no records: {shown(records[0])}")
-    said = f"{number} {one if count == 1 else several} in {shown(path)}"
-    return Look(source, "; ".join([said, *remarks]), some, sum(sizes))
+    if source == "text" and (structured := [file.name for file in files if format_of(file.name) == ".jsonl"]):
+        remarks.append(
+            f"read as plain text, because most of the data is not structured: {shown(structured[0])}"
+        )
+    description = f"{number} {singular if count == 1 else plural} in {shown(path)}"
+    return Look(source, "; ".join([description, *remarks]), sample, sum(sizes))
 
 
 def holds_examples(path: Path) -> bool:
-    """Whether that is a file of labelled examples."""
+    """Return whether ``path`` names a file of labelled examples."""
     return path.suffix.lower() == ".npz"
 
 
 def labelled_run(name: str, path: Path) -> RunSpec:
-    """A run that learns to tell the classes of the examples in ``path``. Raises DataError.
+    """Return a run spec that trains a classifier on the examples in ``path``. Raises DataError.
 
-    What it does is what trains an MLP on handwritten digits in a minute (examples/digits.toml).
+    The hyperparameters are those of examples/digits.toml, which trains an MLP on handwritten digits in a minute.
     """
     from gossamer.training.data.npz_files import sizes_in
     from gossamer.training.spec.defaults import MERGE
@@ -99,22 +103,22 @@ def labelled_run(name: str, path: Path) -> RunSpec:
     )
 
 
-def data_spec(look: Look) -> DataSpec:
-    """The section ``data`` of a run that learns from what was looked at."""
+def data_spec(summary: Look) -> DataSpec:
+    """Return the ``data`` section of a run spec for the inspected data."""
     from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 
-    return JsonlDataSpec() if look.source == "jsonl" else TextDataSpec()
+    return JsonlDataSpec() if summary.source == "jsonl" else TextDataSpec()
 
 
-def _mostly_records(files: list[tuple[str, int]]) -> bool:
-    """Whether most bytes are in files whose names say that they hold records."""
+def _is_mostly_structured(files: list[tuple[str, int]]) -> bool:
+    """Return whether most bytes are in files with the extension of a structured format."""
     from gossamer.training.data.structured_files import format_of
 
     return 2 * sum(size for name, size in files if format_of(name)) > sum(size for _, size in files)
 
 
 def _kind(document: Document) -> tuple[str, str]:
-    """What to call one such document, and several."""
+    """Return the singular and plural noun for this kind of document."""
     from gossamer.training.data.documents import Completion, Conversation
 
     match document:
@@ -127,9 +131,9 @@ def _kind(document: Document) -> tuple[str, str]:
 
 
 def data_for(spec: RunSpec, given: Path | None, environ: Mapping[str, str]) -> Path | None:
-    """Where the data of a run lie that learns from people's own; None for any other. Raises GossamerError.
+    """Return the path of the user's data, or None if the run uses built-in data. Raises GossamerError.
 
-    As for a node of its own, what is ``given`` stands above GOSSAMER_DATA_PATH.
+    As for a single node, ``given`` takes precedence over GOSSAMER_DATA_PATH.
     """
     from gossamer.training.spec.sections import StdlibDataSpec
 
@@ -137,20 +141,20 @@ def data_for(spec: RunSpec, given: Path | None, environ: Mapping[str, str]) -> P
         if given is None:
             return None
         raise GossamerError(
-            f"the run {spec.name} does not learn from {given}",
-            why="its file names another source, the Python standard library",
-            fix='set source = "text" in its section [data], or "jsonl"',
+            f"the run {spec.name} cannot train on {given}",
+            why="its spec uses the Python standard library as data",
+            fix='set source = "text" or "jsonl" in its [data] section',
         )
     named = given or environ.get("GOSSAMER_DATA_PATH") or None
     if named is None:
         raise GossamerError(
-            f"the run {spec.name} learns from data of your own, and none are named",
-            why=f'its file says source = "{spec.data.__struct_config__.tag}"',
+            f"the run {spec.name} trains on your own data, but no path was given",
+            why=f'its spec has source = "{spec.data.__struct_config__.tag}"',
             fix="name a file or a folder: gossamer testnet up --data PATH",
         )
     path = Path(named).expanduser()
     if not path.exists():
         raise GossamerError(
-            f"there is no {path}", why="the nodes were to learn from it", fix="check the path"
+            f"{path} does not exist", why="it was given as the training data", fix="check the path"
         )
     return path.resolve()

@@ -6,7 +6,7 @@ import typer
 
 
 def parse_duration_s(text: str) -> int:
-    """``90s``, ``30m``, ``12h`` or ``7d`` to seconds."""
+    """Convert a duration such as ``90s``, ``30m``, ``12h`` or ``7d`` to seconds."""
     match = re.fullmatch(r"(\d{1,9})([smhd]?)", text)
     if match is None or int(match[1]) == 0:
         raise typer.BadParameter(f"{text!r} is not a duration; write for example 12h or 7d")

@@ -1,4 +1,4 @@
-"""An invite, or a run's id, as people give it to a command: as an argument, or pasted after ``-``."""
+"""Read an invite or a run id from an argument or, for ``-``, from standard input."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ if TYPE_CHECKING:
     from gossamer.p2p.identity.invite import Invite
 
 PASTED = "-"
-"""In the place of an invite: read it from standard input. Every user of a machine can read its command lines."""
+"""Read the invite from standard input, because every user of a machine can see its command lines."""
 RUN_ID = "[0-9a-f]{64}"
-_NOTHING_BUT_A_RUN_ID = re.compile(rf"\W*({RUN_ID})\W*")
+_BARE_RUN_ID = re.compile(rf"\W*({RUN_ID})\W*")
 
 
 def given_invite(common: Common, text: str) -> tuple[Invite | None, bytes]:
-    """The invite that ``text`` is, or that is pasted for ``-``, if it is one; and its run. Raises InviteError."""
+    """Return ``(invite, run id)`` for the argument ``text``; the invite is None for a bare id. Raises InviteError."""
     from gossamer.p2p.identity.invite import SCHEME, Invite
 
     is_pasted = text == PASTED
     if is_pasted:
         text = _pasted(common)
-    if alone := _NOTHING_BUT_A_RUN_ID.fullmatch(text):
-        return None, bytes.fromhex(alone[1])
+    if bare_id := _BARE_RUN_ID.fullmatch(text):
+        return None, bytes.fromhex(bare_id[1])
     if not is_pasted and text.lower().startswith(SCHEME) and "&" not in text:
         raise InviteError(
             "the invite is cut off at its first &",
-            why="that is where a shell begins another command, unless the invite is in quotes",
-            fix="put it in quotes    or write - in its place, and paste it when you are asked to",
+            why="the shell treats & as the end of the command unless the invite is in quotes",
+            fix="put it in quotes    or pass - instead, and paste it at the prompt",
         )
     invite = Invite.parse(text, now_unix_s=datetime.datetime.now(datetime.UTC).timestamp())
     return invite, invite.run
@@ -43,10 +43,10 @@ def _pasted(common: Common) -> str:
     from gossamer.p2p.identity.invite import find_invite
 
     if sys.stdin.isatty():
-        common.err().print("paste the invite, which is not shown, and press Enter:")
+        common.err().print("paste the invite and press Enter (input is hidden):")
     return read_pasted(
         lambda text: (
             find_invite(text) is not None
-            or (text.endswith("\n") and _NOTHING_BUT_A_RUN_ID.fullmatch(text) is not None)
+            or (text.endswith("\n") and _BARE_RUN_ID.fullmatch(text) is not None)
         )
     )

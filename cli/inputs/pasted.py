@@ -1,9 +1,9 @@
-"""What people paste for a command to read: from a terminal, where nothing of it may be left, or from a pipe.
+"""Read pasted text from a terminal or a pipe.
 
-Owns the mode of the terminal meanwhile, which is given back however reading ends. What a program leaves unread, the
-shell takes for commands and keeps in its history, and the last line of an invite may be a secret. So a paste is read to
-its end, also when its beginning was enough or of no use, and is not shown. Terminals say where a paste begins and ends
-when they are asked to ("bracketed paste"); on one that does not, it has ended when nothing comes any more.
+The shell runs any input that a program leaves unread and saves it in its history, and an invite's last line
+may be a secret. So a paste is never echoed, and is always read to its end, even if its beginning was already
+sufficient or invalid. Bracketed paste mode marks where a paste ends; on terminals without it, a pause in the
+input does. The terminal mode is restored however reading ends.
 """
 
 from __future__ import annotations
@@ -18,69 +18,69 @@ from collections.abc import Callable, Iterator
 
 QUIET_S = 0.5
 READ_BYTES = 4096
-KEPT_BYTES_MAX = 1 << 16
-"""What comes after them is read and thrown away."""
-ASK_FOR_MARKS, NO_MORE_MARKS = b"\x1b[?2004h", b"\x1b[?2004l"
-BEGINS, ENDS = b"\x1b[200~", b"\x1b[201~"
+INPUT_BYTES_MAX = 1 << 16
+"""Further input is read and discarded."""
+BRACKETED_PASTE_ON, BRACKETED_PASTE_OFF = b"\x1b[?2004h", b"\x1b[?2004l"
+PASTE_START, PASTE_END = b"\x1b[200~", b"\x1b[201~"
 CTRL_D = b"\x04"
 
 
-def read_pasted(whole: Callable[[str], bool]) -> str:
-    """Standard input until it is ``whole`` or ends; in a terminal all that is pasted, up to an Enter after it."""
+def read_pasted(is_complete: Callable[[str], bool]) -> str:
+    """Read standard input until ``is_complete`` accepts it or it ends. On a terminal, read the entire paste."""
     source = sys.stdin.fileno()
     if os.isatty(source):
-        return _from_terminal(source, whole)
+        return _from_terminal(source, is_complete)
     data = b""
-    while len(data) < KEPT_BYTES_MAX and (read := os.read(source, READ_BYTES)):
-        data += read
-        if whole(_text(data)):
+    while len(data) < INPUT_BYTES_MAX and (chunk := os.chunk(source, READ_BYTES)):
+        data += chunk
+        if is_complete(_text(data)):
             break
     return _text(data)
 
 
-def _from_terminal(keyboard: int, whole: Callable[[str], bool]) -> str:
-    kept = last = b""
+def _from_terminal(keyboard: int, is_complete: Callable[[str], bool]) -> str:
+    data = last = b""
     marked = False
-    with _keys_unseen(keyboard):
+    with _hidden_input(keyboard):
         while not last.endswith(CTRL_D):
-            pasting = last.rfind(BEGINS) > last.rfind(ENDS)
-            marked |= BEGINS in last
-            enough = whole(_text(kept))
+            pasting = last.rfind(PASTE_START) > last.rfind(PASTE_END)
+            marked |= PASTE_START in last
+            enough = is_complete(_text(data))
             if enough and marked and not pasting:
                 break
             may_be_all = enough or (not pasting and last.endswith((b"\n", b"\r")))
             if may_be_all and not select.select([keyboard], [], [], QUIET_S)[0]:
                 break
-            read = os.read(keyboard, READ_BYTES)
-            if not read:
+            chunk = os.chunk(keyboard, READ_BYTES)
+            if not chunk:
                 break
-            kept = (kept + read)[:KEPT_BYTES_MAX]
-            # A mark may come in two parts, and the last one counts until there is another.
-            last = (BEGINS if pasting else b"") + last[-len(ENDS) :] + read
-    return _text(kept)
+            data = (data + chunk)[:INPUT_BYTES_MAX]
+            # A marker may be split across reads, and a start marker applies until the next marker.
+            last = (PASTE_START if pasting else b"") + last[-len(PASTE_END) :] + chunk
+    return _text(data)
 
 
 def _text(data: bytes) -> str:
-    plain = data.replace(BEGINS, b"").replace(ENDS, b"").replace(b"\r", b"\n")
+    plain = data.replace(PASTE_START, b"").replace(PASTE_END, b"").replace(b"\r", b"\n")
     return plain.decode(errors="replace")
 
 
 @contextlib.contextmanager
-def _keys_unseen(keyboard: int) -> Iterator[None]:
-    """Characters are read as they come, and not shown; Ctrl-C stays what it is. What is unread in the end is lost."""
+def _hidden_input(keyboard: int) -> Iterator[None]:
+    """Read characters immediately and without echo. Ctrl-C still interrupts. Unread input is discarded on exit."""
     before = termios.tcgetattr(keyboard)
     marks = os.environ.get("TERM", "dumb") != "dumb"
     try:
-        tty.setcbreak(keyboard, termios.TCSADRAIN)  # what was pasted before this program was up stays
+        tty.setcbreak(keyboard, termios.TCSADRAIN)  # Keep text that was pasted before the program started.
         if marks:
-            _tell(keyboard, ASK_FOR_MARKS)
+            _send(keyboard, BRACKETED_PASTE_ON)
         yield
     finally:
         if marks:
-            _tell(keyboard, NO_MORE_MARKS)
+            _send(keyboard, BRACKETED_PASTE_OFF)
         termios.tcsetattr(keyboard, termios.TCSAFLUSH, before)
 
 
-def _tell(terminal: int, code: bytes) -> None:
-    with contextlib.suppress(OSError):  # opened for reading only
+def _send(terminal: int, code: bytes) -> None:
+    with contextlib.suppress(OSError):  # The terminal may be open read-only.
         os.write(terminal, code)

@@ -1,7 +1,7 @@
-"""libp2p's public network, for commands that look for swarms there or make one known.
+"""Use of the public libp2p network by commands that find or announce swarms.
 
-Owns who is asked, and that a person is told what the world learns by it. Nothing here is done unless it is asked for:
-``--public`` or ``--relays``, or the settings of those names.
+The network is contacted only with ``--public`` or ``--relays``, or the settings of the same names, and the
+user is shown what that reveals.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from gossamer.node.home.config import NodeConfig
 
 MEMBERS_MAX = 16
-"""Addresses of members that a newcomer begins with."""
+"""The most member addresses that a joining node starts with."""
 
 
 def ways_in(
     common: Common, config: NodeConfig, bootstrap: Sequence[str] | None
 ) -> tuple[list[str], tuple[str, ...]]:
-    """Members, and nodes of the public hash table, to begin with: what ``--bootstrap`` names is one or the other.
+    """Return the bootstrap addresses as ``(Gossamer peers, public DHT peers)``. Raises AddressError.
 
-    Raises AddressError.
+    ``--bootstrap`` names public DHT peers if the public network is in use, and Gossamer peers otherwise.
     """
     named = list(bootstrap or ())
     if not config.public and not config.relays:
@@ -36,7 +36,7 @@ def ways_in(
 
     if config.public:
         common.hint(
-            "public    libp2p's public network tells everybody this node's id and addresses,"
+            "public    anyone on the public libp2p network can see this node's id and addresses,"
             " and that its swarm is public"
         )
     else:
@@ -44,38 +44,38 @@ def ways_in(
             "relays    public libp2p relays see this node's id, its IP address and who connects to it"
         )
     option = "--no-public" if config.public else "--no-relays"
-    common.hint(f"          what else leaves this machine: docs/PRIVACY.md    not to do so: {option}")
+    common.hint(f"          what else leaves this machine: docs/PRIVACY.md    to turn this off: {option}")
     return [], entrances(named)
 
 
-def members_of(run: bytes, entrances: Sequence[str]) -> list[str]:
-    """Addresses of members of ``run`` that the public hash table knows. Raises PeerUnreachable."""
-    if not entrances:
+def members_of(run: bytes, public_peers: Sequence[str]) -> list[str]:
+    """Look up member addresses of ``run`` in the public DHT. Raises PeerUnreachable."""
+    if not public_peers:
         return []
     import trio
 
     from gossamer.gossip.discovery.public.runs import find_members
 
-    return trio.run(find_members, entrances, run, MEMBERS_MAX)
+    return trio.run(find_members, public_peers, run, MEMBERS_MAX)
 
 
-def leads_nowhere(run: bytes, entrances: Sequence[str]) -> InviteError:
-    """Why ``run`` cannot be joined by its id alone."""
-    if entrances:
+def leads_nowhere(run: bytes, public_peers: Sequence[str]) -> InviteError:
+    """Return the error for a run id for which no member address was found."""
+    if public_peers:
         return InviteError(
             "the public network knows no member of this run",
-            why="its members may not be public, or none of them is up",
-            fix="see which swarms are: gossamer swarms --public    or ask a member for an invite",
+            why="its members may not be public, or none of them is running",
+            fix="list the public swarms: gossamer swarms --public    or ask a member for an invite",
         )
     return InviteError(
-        "a run id alone leads nowhere",
-        why="somebody must be known to ask: a node of any run, or the local network",
-        fix=f"gossamer join {run.hex()} --bootstrap ADDR    or, in its place, --lan on the same network, or --public",
+        "a run id alone is not enough to find the swarm",
+        why="the node needs a peer to ask: a node of any run, or the local network",
+        fix=f"gossamer join {run.hex()} --bootstrap ADDR    or use --lan on the same network, or --public",
     )
 
 
 def _refuse_foreign(text: str) -> None:
-    """Raises AddressError for the address of a node of libp2p that can be none of Gossamer."""
+    """Raise AddressError if ``text`` is the address of a libp2p node that cannot be a Gossamer node."""
     from gossamer.p2p.identity.keys import is_peer_id
 
     if is_peer_id(text.rpartition("/p2p/")[2]) and not text.startswith("/dnsaddr/"):
@@ -83,12 +83,12 @@ def _refuse_foreign(text: str) -> None:
     from gossamer.gossip.discovery.public.bootstrap import check_entrance
 
     foreign = False
-    with contextlib.suppress(AddressError):  # Whoever starts the node says what is wrong with any other text.
+    with contextlib.suppress(AddressError):  # Node startup reports other malformed addresses.
         check_entrance(text)
         foreign = True
     if foreign:
         raise AddressError(
-            f"{text!r} names a node of libp2p, and none of Gossamer",
-            why="nodes of Gossamer have ids that begin with 12D3Koo, and an IP address or a name",
-            fix="if it is to lead to libp2p's public network, add --public or --relays    or name a node of Gossamer",
+            f"{text!r} is a libp2p node, but not a Gossamer node",
+            why="a Gossamer node has an IP address or a host name, and an id that begins with 12D3Koo",
+            fix="to enter the public libp2p network through it, add --public or --relays    or name a Gossamer node",
         )

@@ -1,4 +1,4 @@
-"""The key of a private swarm, as commands make one or take it from an invite."""
+"""Create a private swarm's key, or store the one from an invite."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def make_private(common: Common, spec: RunSpec | None, run: bytes | None) -> None:
-    """Give the run that is to be gone on with a swarm key, unless it has one."""
+    """Create a swarm key for the run that is about to start, unless it has one."""
     from gossamer.p2p.identity.swarm_key import SwarmKey
     from gossamer.training.spec.run_spec import run_id
 
@@ -21,26 +21,28 @@ def make_private(common: Common, spec: RunSpec | None, run: bytes | None) -> Non
     run = run_id(spec) if spec is not None else run or home.last_run()
     file = home.swarm_key_file(run)
     with home.lock():
-        made = SwarmKey.load(file) is None
-        if made:
+        is_new = SwarmKey.load(file) is None
+        if is_new:
             SwarmKey.generate().store(file)
-    if made:
+    if is_new:
         common.hint(f"private   {file} (new, mode 0600)")
-        common.hint("next      let others in, while this node runs: gossamer invite")
+        common.hint("next      invite others while this node runs: gossamer invite")
 
 
 def take_swarm_key(home: Home, invite: Invite) -> str | None:
-    """Store the key that ``invite`` brings; returns what there is to say about the swarm's key."""
+    """Store the swarm key from ``invite``, and return a note for the user, if any."""
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
     file = home.swarm_key_file(invite.run)
-    held = SwarmKey.load(file)
+    stored = SwarmKey.load(file)
     if invite.swarm_key is None:
-        # Never down to an open swarm because a line on the way here lost its key.
+        # Never fall back to an open swarm: the invite may have lost its key in transit.
         return (
-            None if held is None else f"{file} is used, the invite has none; for an open swarm, move it away"
+            None
+            if stored is None
+            else f"{file} is used because the invite has no key; to join an open swarm, move it away"
         )
-    if held == invite.swarm_key:
-        return f"{file} is the one in the invite"
+    if stored == invite.swarm_key:
+        return f"{file} matches the key in the invite"
     invite.swarm_key.store(file)
-    return f"{file} ({'new' if held is None else 'in place of another'}, mode 0600), from the invite: both are secret"
+    return f"{file} ({'new' if stored is None else 'replaced'}, mode 0600), from the invite: both are secret"

@@ -1,1 +1,1 @@
-"""``gossamer service``."""
+"""``gossamer service``: run a node under systemd."""

@@ -1,7 +1,6 @@
-"""Commands that hand a node over to systemd: service install, status, uninstall.
+"""``gossamer service``: install, inspect and remove a systemd unit for a node.
 
-Owns the unit's file and what is typed next. Starts nothing that was not asked for, and never touches a home. The text
-of the unit is ``cli.service.unit``'s.
+These commands start a unit only on request and never modify a home. ``cli.service.unit`` generates the unit file.
 """
 
 from __future__ import annotations
@@ -31,32 +30,39 @@ if TYPE_CHECKING:
     from gossamer.node.home.folder import Home
 
 BOOTED = Path("/run/systemd/system")
-"""There exactly when systemd runs the machine (sd_booted(3))."""
+"""Exists if and only if the machine was booted with systemd (see sd_booted(3))."""
 SYSTEM_UNITS = Path("/etc/systemd/system")
 STATE_FOLDERS = Path("/var/lib")
 HIDDEN_FROM_SERVICES = ("/home/", "/root/", "/run/user/")
-"""A unit with a user of its own sees nothing below these."""
+"""Paths that a unit with a dynamic user cannot see."""
 SYSTEMCTL_S_MAX = 120.0
-SHOWN = ("ActiveState", "SubState", "UnitFileState", "NRestarts", "MainPID", "StatusText")
+PROPERTIES = ("ActiveState", "SubState", "UnitFileState", "NRestarts", "MainPID", "StatusText")
 
-service_app = typer.Typer(help="Run this node under systemd, across reboots.", no_args_is_help=True)
+service_app = typer.Typer(
+    help="Run this node as a systemd service that survives reboots.", no_args_is_help=True
+)
 
 System = Annotated[
-    bool, typer.Option("--system", help="A unit of the machine instead of this user's; needs root.")
+    bool,
+    typer.Option(
+        "--system", help="Use a system unit instead of a user unit. Installing or removing one needs root."
+    ),
 ]
 Name = Annotated[
-    str | None, typer.Option("--name", metavar="N", help="One of several: the unit is gossamer-N.")
+    str | None,
+    typer.Option(
+        "--name", metavar="N", help="Call the unit gossamer-N, to run several nodes on one machine."
+    ),
 ]
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's commands to ``app``."""
     app.add_typer(service_app, name="service", rich_help_panel="This machine")
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
-    """Where a unit lives, and how its manager is spoken to."""
+class _Service:
+    """The location of a unit file, and the ``systemctl`` command that manages it."""
 
     name: str
     system: bool
@@ -77,19 +83,19 @@ class _Place:
         return ["systemctl"] if self.system else ["systemctl", "--user"]
 
     def typed(self, *words: str) -> str:
-        """A command for a person to type."""
+        """Return the ``systemctl`` command line that a user would type."""
         return shlex.join([*(sudo() if self.system else []), *self.manager, *words])
 
     def run(self, *words: str) -> str:
-        """What systemctl says. Raises ServiceError."""
+        """Run ``systemctl`` and return its output. Raises ServiceError."""
         done = subprocess.run(  # noqa: S603 - the machine's own systemctl, our own arguments
             [*self.manager, *words], capture_output=True, text=True, timeout=SYSTEMCTL_S_MAX, check=False
         )
         if done.returncode:
-            said = " ".join((done.stderr or done.stdout).split())
+            output = " ".join((done.stderr or done.stdout).split())
             raise ServiceError(
-                f"{shlex.join([*self.manager, *words])} failed: {said or f'exit code {done.returncode}'}",
-                why="the service is not in the state that was asked for",
+                f"{shlex.join([*self.manager, *words])} failed: {output or f'exit code {done.returncode}'}",
+                why="the service did not reach the requested state",
                 fix=self.typed("status", self.file.name),
             )
         return done.stdout
@@ -100,13 +106,13 @@ def install(
     common: Common,
     system: System = False,
     name: Name = None,
-    now: Annotated[bool, typer.Option("--now", help="Enable and start it at once as well.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Also enable and start the service.")] = False,
     bootstrap_only: BootstrapOnly = False,
 ) -> None:
-    """Write a unit that runs this home's node, and print what to type to start it."""
-    place = _place(name, system)
+    """Install a systemd unit for this home's node, and print the commands that start it."""
+    service = _service(name, system)
     version = _systemd_version()
-    unit = _system_unit(common, place, version) if system else _user_unit(common, place, version)
+    unit = _system_unit(common, service, version) if system else _user_unit(common, service, version)
     if bootstrap_only:
         unit = replace(unit, command=[*unit.command, BOOTSTRAP_ONLY])
     home = _home_at(unit)
@@ -114,30 +120,30 @@ def install(
     running = _is_running(home)
     if running and now:
         raise ServiceError(
-            f"a node runs in {home.data_folder} already",
-            why="two on one home would speak with one key",
+            f"a node is already running in {home.data_folder}",
+            why="two nodes in one home would share an identity key",
             fix=f"stop it first: {typed('stop', home, unit)}",
         )
-    _write(place, unit.text())
+    _write(service, unit.text())
     start = [["daemon-reload"], ["enable", "--now", unit.file_name]]
     linger = None if system else f"loginctl enable-linger {shlex.quote(getpass.getuser())}"
     if now:
         for words in start:
-            place.run(*words)
-    next_commands = [] if now else [place.typed(*words) for words in start]
+            service.run(*words)
+    next_commands = [] if now else [service.typed(*words) for words in start]
     if running:
         next_commands.insert(0, typed("stop", home, unit))
-    lines = [f"wrote     {place.file}", f"home      {home.data_folder}"]
+    lines = [f"wrote     {service.file}", f"home      {home.data_folder}"]
     lines += [f"started   {unit.file_name}"] if now else []
     lines += [f"{'next' if number == 0 else '':<9} {text}" for number, text in enumerate(next_commands)]
     if linger:
-        lines.append(f"also      {linger}    or it ends when you log out")
+        lines.append(f"also      {linger}    otherwise the service stops when you log out")
     journal = shlex.join(["journalctl", *([] if system else ["--user"]), "-fu", unit.name])
     lines.append(f"then      gossamer service status{_flags(system, name)}    {journal}")
     if ignored := sorted(key for key in os.environ if key.startswith("GOSSAMER_") and key != "GOSSAMER_HOME"):
         lines.append(f"note      not in the unit: {', '.join(ignored)}; write them to {home.config_file}")
     result = {
-        "file": str(place.file),
+        "file": str(service.file),
         "unit": unit.file_name,
         "home": str(home.data_folder),
         "started": now,
@@ -148,40 +154,43 @@ def install(
 
 @command(service_app, "status")
 def status(common: Common, system: System = False, name: Name = None) -> None:
-    """Whether the unit is installed and active, and what the node says; exit code 4 when it is not active."""
-    place = _place(name, system)
+    """Show whether the service is installed and active, and the node's status line.
+
+    Exits with code 4 if the service is not active.
+    """
+    service = _service(name, system)
     _systemd_version()
-    shown = dict.fromkeys(SHOWN, "")
-    if place.file.exists():
-        said = place.run("show", place.file.name, f"--property={','.join(SHOWN)}")
-        shown |= dict(line.split("=", 1) for line in said.splitlines() if "=" in line)
-    active = shown["ActiveState"] == "active"
+    properties = dict.fromkeys(PROPERTIES, "")
+    if service.file.exists():
+        output = service.run("show", service.file.name, f"--property={','.join(PROPERTIES)}")
+        properties |= dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+    active = properties["ActiveState"] == "active"
     result = {
-        "unit": place.file.name,
-        "file": str(place.file),
-        "installed": place.file.exists(),
+        "unit": service.file.name,
+        "file": str(service.file),
+        "installed": service.file.exists(),
         "active": active,
-        "state": shown["ActiveState"],
-        "enabled": shown["UnitFileState"] == "enabled",
-        "restarts": int(shown["NRestarts"] or 0),
-        "pid": int(shown["MainPID"] or 0) or None,
-        "says": shown["StatusText"] if active else "",
+        "state": properties["ActiveState"],
+        "enabled": properties["UnitFileState"] == "enabled",
+        "restarts": int(properties["NRestarts"] or 0),
+        "pid": int(properties["MainPID"] or 0) or None,
+        "says": properties["StatusText"] if active else "",
     }
-    if not place.file.exists():
+    if not service.file.exists():
         lines = [
-            f"service   {place.file.name} is not installed",
+            f"service   {service.file.name} is not installed",
             common.place.typed(f"next      gossamer service install{_flags(system, name)}"),
         ]
     else:
-        enabled = "starts with the machine" if result["enabled"] else "not enabled"
+        enabled = "enabled" if result["enabled"] else "not enabled"
         lines = [
-            f"service   {place.file.name}  {shown['ActiveState']} ({shown['SubState']})  {enabled}"
+            f"service   {service.file.name}  {properties['ActiveState']} ({properties['SubState']})  {enabled}"
             f"  restarted {result['restarts']} times",
         ]
         if active:
-            lines.append(f"says      {shown['StatusText'] or '-'}")
+            lines.append(f"status    {properties['StatusText'] or '-'}")
         else:
-            lines.append(f"next      {place.typed('start', place.file.name)}")
+            lines.append(f"next      {service.typed('start', service.file.name)}")
     common.print(result, escape("\n".join(lines)))
     if not active:
         raise typer.Exit(ExitCode.NO_DAEMON)
@@ -189,44 +198,49 @@ def status(common: Common, system: System = False, name: Name = None) -> None:
 
 @command(service_app, "uninstall")
 def uninstall(common: Common, system: System = False, name: Name = None) -> None:
-    """Stop the service, and remove its unit. The home, with key and checkpoints, stays."""
-    place = _place(name, system)
+    """Stop the service and remove its unit.
+
+    The home, with its key and checkpoints, is kept.
+    """
+    service = _service(name, system)
     _systemd_version()
-    if not place.file.exists():
+    if not service.file.exists():
         raise ServiceError(
-            f"{place.file} is not there",
+            f"{service.file} does not exist",
             why="there is nothing to remove",
-            fix="name the one you mean: --name N, --system"
-            f"    see which there are: {place.typed('list-unit-files', 'gossamer*')}",
+            fix="select a unit: --name N, --system"
+            f"    list the units: {service.typed('list-unit-files', 'gossamer*')}",
         )
-    _check_ours(place)
-    place.run("disable", "--now", place.file.name)
-    place.file.unlink()
-    place.run("daemon-reload")
-    common.print({"removed": str(place.file)}, escape(f"stopped and removed  {place.file}"))
+    _check_ours(service)
+    service.run("disable", "--now", service.file.name)
+    service.file.unlink()
+    service.run("daemon-reload")
+    common.print({"removed": str(service.file)}, escape(f"stopped and removed  {service.file}"))
 
 
-def _place(name: str | None, system: bool) -> _Place:
+def _service(name: str | None, system: bool) -> _Service:
     if name is None:
-        return _Place("gossamer", system)
+        return _Service("gossamer", system)
     if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,31}", name):
-        raise typer.BadParameter(f"{name!r} is no name for a unit; write letters, digits and hyphens")
-    return _Place(f"gossamer-{name}", system)
+        raise typer.BadParameter(
+            f"{name!r} is not a valid unit name; use lowercase letters, digits and hyphens"
+        )
+    return _Service(f"gossamer-{name}", system)
 
 
 def _systemd_version() -> int:
-    """Raises ServiceError where systemd does not run."""
-    found = shutil.which("systemctl")
-    if found is None or not BOOTED.is_dir():
+    """Return the version of systemd, or 0 if unknown. Raises ServiceError if systemd is not running."""
+    systemctl = shutil.which("systemctl")
+    if systemctl is None or not BOOTED.is_dir():
         raise ServiceError(
-            "systemd does not run this machine",
-            why="a service is a unit of systemd; in containers and on macOS there is none",
-            fix="have whatever starts programs here start: gossamer run",
+            "systemd is not running on this machine",
+            why="services are systemd units, and containers and macOS have no systemd",
+            fix="configure this machine's process manager to start: gossamer run",
         )
-    said = subprocess.run(  # noqa: S603 - the machine's own systemctl
-        [found, "--version"], capture_output=True, text=True, timeout=SYSTEMCTL_S_MAX, check=False
+    output = subprocess.run(  # noqa: S603 - the machine's own systemctl
+        [systemctl, "--version"], capture_output=True, text=True, timeout=SYSTEMCTL_S_MAX, check=False
     )
-    version = re.match(r"systemd (\d+)", said.stdout)
+    version = re.match(r"systemd (\d+)", output.stdout)
     return int(version[1]) if version else 0
 
 
@@ -234,11 +248,11 @@ def _command(home: Path | None) -> list[str]:
     return [sys.executable, "-P", "-m", "gossamer", "run", *([] if home is None else ["--home", str(home)])]
 
 
-def _user_unit(common: Common, place: _Place, version: int) -> Unit:
+def _user_unit(common: Common, service: _Service, version: int) -> Unit:
     named = common.home_path is not None or bool(os.environ.get("GOSSAMER_HOME"))
     folders = ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME")
     return Unit(
-        name=place.name,
+        name=service.name,
         command=_command(common.home.data_folder if named else None),
         home=common.home.data_folder,
         environment={} if named else {key: os.environ[key] for key in folders if os.environ.get(key)},
@@ -246,19 +260,19 @@ def _user_unit(common: Common, place: _Place, version: int) -> Unit:
     )
 
 
-def _system_unit(common: Common, place: _Place, version: int) -> Unit:
+def _system_unit(common: Common, service: _Service, version: int) -> Unit:
     if os.geteuid():
         raise ServiceError(
-            "only root can install a unit of the system",
+            "only root can install a system unit",
             why=f"it is a file in {SYSTEM_UNITS}",
             fix=f"{shlex.join(['sudo', own_program(), *sys.argv[1:]])}"
-            "    or a unit of your own: gossamer service install",
+            "    or install a user unit: gossamer service install",
         )
     if common.home_path is None and not os.environ.get("GOSSAMER_HOME"):
         _check_visible_to_services()
-        home = STATE_FOLDERS / place.name
+        home = STATE_FOLDERS / service.name
         return Unit(
-            name=place.name,
+            name=service.name,
             command=_command(home),
             home=home,
             system=True,
@@ -270,20 +284,20 @@ def _system_unit(common: Common, place: _Place, version: int) -> Unit:
         owner = home.stat().st_uid
     except OSError as error:
         raise ServiceError(
-            f"cannot look at {home}: {error.strerror}",
+            f"cannot access {home}: {error.strerror}",
             why="a service runs as the owner of its home",
-            fix=f"make it for the user that is to run it: "
-            f"{shlex.join([*sudo(), 'install', '-d', '-m', '700', '-o'])} SOMEBODY {shlex.quote(str(home))}",
+            fix=f"create it for the user who will run the node: "
+            f"{shlex.join([*sudo(), 'install', '-d', '-m', '700', '-o'])} USER {shlex.quote(str(home))}",
         ) from error
     if owner == 0:
         raise ServiceError(
             f"{home} belongs to root",
-            why="a service runs as the owner of its home, and a node that talks to strangers must not be root",
-            fix=f"{shlex.join([*sudo(), 'chown', '-R'])} SOMEBODY {shlex.quote(str(home))}"
-            "    or leave --home out: systemd then makes a user for it",
+            why="a service runs as the owner of its home, and a node that talks to strangers must not run as root",
+            fix=f"{shlex.join([*sudo(), 'chown', '-R'])} USER {shlex.quote(str(home))}"
+            "    or leave out --home, and systemd creates a user for it",
         )
     return Unit(
-        name=place.name,
+        name=service.name,
         command=_command(home),
         home=home,
         system=True,
@@ -293,13 +307,13 @@ def _system_unit(common: Common, place: _Place, version: int) -> Unit:
 
 
 def _check_visible_to_services() -> None:
-    """A program in somebody's home cannot be run by a user that may not look into it."""
+    """Raise ServiceError if the program is installed in a home directory, which a dynamic user cannot read."""
     for path in (sys.executable, os.path.realpath(sys.executable), os.path.realpath(gossamer.__path__[0])):
         if path.startswith(HIDDEN_FROM_SERVICES):
             raise ServiceError(
                 f"a system service cannot run {path}",
-                why="it gets a user of its own, who sees no home folders",
-                fix="install it outside of them, for example: python3 -m venv /opt/gossamer"
+                why="it runs as a dynamic user, which cannot see home directories",
+                fix="install gossamer elsewhere, for example: python3 -m venv /opt/gossamer"
                 "    or name a home that one of your users owns: --home PATH",
             )
 
@@ -322,21 +336,21 @@ def _is_running(home: Home) -> bool:
     return True
 
 
-def _write(place: _Place, text: str) -> None:
-    if place.file.exists():
-        _check_ours(place)
-    place.folder.mkdir(parents=True, exist_ok=True)
-    partial = place.file.with_suffix(".partial")
+def _write(service: _Service, text: str) -> None:
+    if service.file.exists():
+        _check_ours(service)
+    service.folder.mkdir(parents=True, exist_ok=True)
+    partial = service.file.with_suffix(".partial")
     partial.write_text(text)
     partial.chmod(0o644)
-    partial.replace(place.file)
+    partial.replace(service.file)
 
 
-def _check_ours(place: _Place) -> None:
-    if not place.file.read_text(errors="replace").startswith(MARK):
+def _check_ours(service: _Service) -> None:
+    if not service.file.read_text(errors="replace").startswith(MARK):
         raise ServiceError(
-            f"{place.file} was not written by gossamer",
-            why="somebody's own unit is not overwritten or removed",
+            f"{service.file} was not written by gossamer",
+            why="units from other sources are never overwritten or removed",
             fix="move it away, or choose another name: --name N",
         )
 

@@ -1,7 +1,7 @@
-"""The systemd unit of one node: its text, from what is decided about it. Pure; touches neither disk nor systemd.
+"""Generate a node's systemd unit file. This module does no I/O.
 
-Owns every directive and the reason for it. Two kinds: a unit of a user's own manager, which can only be hardened by
-what needs no privilege, and a unit of the system, which can write to one home and to nothing else.
+A user unit gets only the hardening options that need no privileges. A system unit is also sandboxed so that
+it can write only to its home.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from gossamer.common.errors import GossamerError
 MARK = "# Written by gossamer service install"
 BOOTSTRAP_ONLY = "--bootstrap-only"
 BACK_OFF_SINCE = 254
-"""The first version of systemd that can wait longer after each failure."""
+"""The first systemd version that supports restart backoff."""
 STOP_S_MAX = 30
-"""A node promises to be gone ten seconds after SIGTERM; a machine that swaps may take longer."""
+"""A node normally exits within ten seconds of SIGTERM, but a machine that is swapping may take longer."""
 START_S_MAX = 30 * 60
-"""A one-byte run's base weights may have to be fetched before a node is up."""
+"""A node in one-byte mode may have to download the base weights before it reports that it is ready."""
 WATCHDOG_S = 120
 
 HARDENING = (
@@ -35,7 +35,7 @@ HARDENING = (
     "SystemCallFilter=@system-service",
     "SystemCallErrorNumber=EPERM",
     "UMask=0077",
-    "# A core dump would hold the key.",
+    "# A core dump would contain the private key.",
     "LimitCORE=0",
 )
 SYSTEM_HARDENING = (
@@ -59,8 +59,11 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unit:
-    """What is decided about a unit. ``state_folder``: its home is the one that systemd makes and hands to a user that
-    exists only while it runs; else ``user`` is whom a system unit runs as."""
+    """The parameters of a unit file.
+
+    With ``state_folder``, systemd creates the home and assigns it to a dynamic user. Otherwise a system unit
+    runs as ``user``.
+    """
 
     name: str
     command: Sequence[str]
@@ -73,55 +76,54 @@ class Unit:
 
     @property
     def bootstrap_only(self) -> bool:
-        """Whether it only introduces members to each other."""
+        """True if the unit runs a rendezvous."""
         return BOOTSTRAP_ONLY in self.command
 
     @property
     def file_name(self) -> str:
-        """What systemd calls it."""
         return f"{self.name}.service"
 
     def text(self) -> str:
-        """The unit file. Raises GossamerError for a path that no unit can hold."""
+        """Return the unit file. Raises GossamerError if a path contains control characters."""
         return "\n".join([*self._unit(), "", *self._service(), "", *self._install(), ""])
 
     def _unit(self) -> list[str]:
         manager = "systemctl" if self.system else "systemctl --user"
         network = ["Wants=network-online.target", "After=network-online.target"] if self.system else []
         return [
-            f"{MARK}, which writes it anew; your own changes: {manager} edit {self.file_name}",
+            f"{MARK}, which overwrites it. To customize it: {manager} edit {self.file_name}",
             "[Unit]",
-            f"Description=Gossamer node in {_specifiers(str(self.home))}",
+            f"Description=Gossamer node in {_escape_specifiers(str(self.home))}",
             *network,
-            "# However often it fails, it is tried again.",
+            "# Never give up restarting.",
             "StartLimitIntervalSec=0",
         ]
 
     def _service(self) -> list[str]:
         handed_over = int(ExitCode.HANDED_OVER)
         backs_off = self.systemd_version >= BACK_OFF_SINCE
-        # A drive with the data or an address may be there a little later: where it costs little, that is tried again.
+        # A data drive or an address may appear later, so retry configuration errors if backoff makes that cheap.
         final = (ExitCode.USAGE,) if backs_off else (ExitCode.USAGE, ExitCode.CONFIG)
         return [
             "[Service]",
             "Type=notify",
             *(f"Environment={_quoted(f'{key}={value}')}" for key, value in sorted(self.environment.items())),
             f"ExecStart={' '.join(_quoted(word).replace('$', '$$') for word in self.command)}",
-            "# The log file is opened anew.",
+            "# Reopen the log file.",
             "ExecReload=/bin/kill -HUP $MAINPID",
             f"TimeoutStartSec={START_S_MAX}",
             f"WatchdogSec={WATCHDOG_S}",
             "",
-            "# Whatever ends it, it goes on from its last checkpoint; but for what only a person can mend.",
+            "# Resume from the last checkpoint after any failure, except errors that the user must fix.",
             "Restart=on-failure",
             "RestartSec=5",
             *(["RestartSteps=6", "RestartMaxDelaySec=300"] if backs_off else []),
             f"RestartPreventExitStatus={' '.join(str(int(code)) for code in final)}",
-            "# gossamer stop --hand-over: the version that is installed by then goes on.",
+            "# gossamer stop --hand-over: restart with the version that is now installed.",
             f"SuccessExitStatus={handed_over}",
             f"RestartForceExitStatus={handed_over}",
             "",
-            "# SIGTERM: checkpoint, goodbye, exit.",
+            "# On SIGTERM the node notifies its peers, writes a checkpoint and exits.",
             "KillMode=mixed",
             f"TimeoutStopSec={STOP_S_MAX}",
             "",
@@ -131,7 +133,7 @@ class Unit:
 
     def _system_service(self) -> list[str]:
         if self.state_folder:
-            whose = [
+            identity = [
                 "DynamicUser=yes",
                 f"StateDirectory={self.name}",
                 "StateDirectoryMode=0700",
@@ -139,28 +141,28 @@ class Unit:
             ]
         else:
             assert self.user is not None
-            whose = [
+            identity = [
                 f"User={self.user}",
                 f"ReadWritePaths={_quoted(str(self.home))}",
                 "ProtectHome=read-only",
             ]
-        return [*whose, *SYSTEM_HARDENING]
+        return [*identity, *SYSTEM_HARDENING]
 
     def _install(self) -> list[str]:
         return ["[Install]", f"WantedBy={'multi-user.target' if self.system else 'default.target'}"]
 
 
 def _quoted(word: str) -> str:
-    """``word`` as one word of a unit file, specifiers included."""
+    """Quote ``word`` for a unit file and escape its specifiers."""
     if _CONTROL.search(word):
         raise GossamerError(
             f"{word!r} cannot be written into a unit file",
-            why="a unit file is made of lines, and this holds control characters",
+            why="a unit file cannot contain control characters",
             fix="name a folder without them: --home PATH",
         )
-    escaped = _specifiers(word).replace("\\", "\\\\").replace('"', '\\"')
+    escaped = _escape_specifiers(word).replace("\\", "\\\\").replace('"', '\\"')
     return escaped if re.fullmatch(r"[\w@%+=:,./-]+", word) else f'"{escaped}"'
 
 
-def _specifiers(text: str) -> str:
+def _escape_specifiers(text: str) -> str:
     return text.replace("%", "%%")

@@ -1,1 +1,1 @@
-"""``gossamer sim``."""
+"""``gossamer sim``: simulate swarms in virtual time."""

@@ -1,8 +1,6 @@
-"""``gossamer sim``: simulations of whole swarms in virtual time, run, replayed, drawn and listed.
+"""``gossamer sim``: run, replay, plot and list simulations of whole swarms in virtual time.
 
-Owns the command lines and what a scenario becomes under their options. Running is ``netsim.run.campaign``'s, judging
-``netsim.run.runner``'s, and what people see of both ``cli.sim.views``'s. The simulator is imported when a command
-needs it, torch only where one seed is replayed.
+The simulator is imported only when a command needs it. This process imports torch only to replay a seed.
 """
 
 from __future__ import annotations
@@ -32,39 +30,54 @@ SEEDS_MAX = 1_000_000
 RUNNER = "gossamer.netsim.run.runner"
 
 sim_app = typer.Typer(
-    help="Whole swarms in virtual time, with faults, on this machine.", no_args_is_help=True
+    help="Simulate whole swarms in virtual time, with injected faults.", no_args_is_help=True
 )
 
 ScenarioName = Annotated[
-    str, typer.Argument(metavar="SCENARIO", help="One of gossamer sim ls, or the path of a TOML file.")
+    str,
+    typer.Argument(
+        metavar="SCENARIO", help="Name of a built-in scenario (see `gossamer sim ls`) or path of a TOML file."
+    ),
 ]
-Nodes = Annotated[int | None, typer.Option("--nodes", min=1, help="Replace the number of machines.")]
+Nodes = Annotated[int | None, typer.Option("--nodes", min=1, help="Override the scenario's number of nodes.")]
 Duration = Annotated[
-    str | None, typer.Option("--duration", metavar="TIME", help="Replace the length: 90s, 10m, 1h.")
+    str | None,
+    typer.Option(
+        "--duration", metavar="TIME", help="Override the simulated duration, such as 90s, 10m or 1h."
+    ),
 ]
 Settings = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Replace any key: churn.per_hour=0.5, fault.0.at_s=5."),
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="Override a scenario key, such as churn.per_hour=0.5 or fault.0.at_s=5. Can be repeated.",
+    ),
 ]
-Small = Annotated[bool, typer.Option("--small", help="An experiment's small form, which takes minutes.")]
+Small = Annotated[
+    bool, typer.Option("--small", help="Run the reduced version of an experiment, which takes minutes.")
+]
 Trace = Annotated[
     Path | None,
-    typer.Option("--trace", metavar="FILE", help="Write every delivery and event of the one seed there."),
+    typer.Option(
+        "--trace",
+        metavar="FILE",
+        help="Write every message delivery and event to this file. Needs a single seed.",
+    ),
 ]
 
 
 class SimulationFailed(GossamerError):
-    """A seed failed, an experiment did not show what it must, or a replay went another way."""
+    """A seed failed, an experiment missed its criterion, or a replay diverged from the recorded trace."""
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's commands to ``app``."""
-    app.add_typer(sim_app, name="sim", rich_help_panel="Try it here")
+    app.add_typer(sim_app, name="sim", rich_help_panel="Try it locally")
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """A scenario as the command line names and changes it."""
+class ScenarioRequest:
+    """A scenario name and the overrides given on the command line."""
 
     scenario: str
     nodes: int | None
@@ -73,11 +86,11 @@ class Asked:
     small: bool
 
     def changed(self, scenario: Scenario) -> Scenario:
-        """``scenario`` with all the changes; the small form comes first."""
+        """Return ``scenario`` with ``--small`` applied first, and then the other overrides."""
         from gossamer.netsim.plan.registry import parse_changes, small_form, with_changes
 
         if self.small and scenario.experiment is None:
-            raise typer.BadParameter(f"{scenario.name} is no experiment, so it has no small form")
+            raise typer.BadParameter(f"{scenario.name} is not an experiment, so --small does not apply")
         if self.small and scenario.experiment is not None:
             scenario = small_form(scenario)
         changes = {"nodes": self.nodes} if self.nodes is not None else {}
@@ -86,7 +99,7 @@ class Asked:
         return with_changes(scenario, changes | parse_changes(self.settings))
 
     def replay_command(self, result: SeedResult) -> str:
-        """What to type to see one seed again."""
+        """Return the command line that replays the seed of ``result``."""
         words = ["gossamer", "sim", "replay", str(result.seed), self.scenario]
         words += ["--variant", result.variant] if result.variant else []
         words += ["--small"] if self.small else []
@@ -103,25 +116,38 @@ def run(
     scenario: ScenarioName,
     seed: Annotated[
         int | None,
-        typer.Option("--seed", min=0, help="Run this seed; if absent 0, or all seeds of an experiment."),
+        typer.Option("--seed", min=0, help="Seed to run. Defaults to 0, or to all seeds of an experiment."),
     ] = None,
     seeds: Annotated[
-        str | None, typer.Option("--seeds", metavar="A:B", help="Run the seeds from A up to B, without B.")
+        str | None,
+        typer.Option("--seeds", metavar="A:B", help="Run the seeds from A (inclusive) to B (exclusive)."),
     ] = None,
     nodes: Nodes = None,
     duration: Duration = None,
     settings: Settings = None,
     processes: Annotated[
         int | None,
-        typer.Option("-j", "--processes", min=1, max=1024, help="Seeds at once; one per core if absent."),
+        typer.Option(
+            "-j",
+            "--processes",
+            min=1,
+            max=1024,
+            help="Seeds to run in parallel. Defaults to one per core, as far as memory allows.",
+        ),
     ] = None,
     trace: Trace = None,
     out: Annotated[
-        Path | None, typer.Option("--out", metavar="FILE.jsonl", help="Where the results go.")
+        Path | None,
+        typer.Option(
+            "--out", metavar="FILE.jsonl", help="Results file. Defaults to gossamer-sim-SCENARIO-SEEDS.jsonl."
+        ),
     ] = None,
     small: Small = False,
 ) -> None:
-    """Run a scenario with one seed or many, and check everything that must hold."""
+    """Run a scenario with one or more seeds, and check its invariants and expectations.
+
+    Exits with code 7 if a seed fails.
+    """
     from gossamer.cli.sim.progress_view import progress_view
     from gossamer.cli.sim.views import figures_view, seeds_view
     from gossamer.netsim.plan.registry import load_scenario, scenario_as_toml
@@ -129,9 +155,9 @@ def run(
     from gossamer.netsim.results import encode_line, header_for
     from gossamer.netsim.run.campaign import run_campaign
 
-    asked = Asked(scenario, nodes, duration, settings or [], small)
+    request = ScenarioRequest(scenario, nodes, duration, settings or [], small)
     base = load_scenario(scenario)
-    changed = asked.changed(base)
+    changed = request.changed(base)
     chosen = _seeds(seed, seeds, changed)
     check_scenario(changed)
     jobs = _jobs(changed, chosen, trace)
@@ -145,12 +171,12 @@ def run(
                 jobs, processes=processes, header=header, out=out, view=view, runner=RUNNER
             )
     except KeyboardInterrupt:
-        common.err().print(f"stopped; the seeds that had ended are in {out}", markup=False, soft_wrap=True)
+        common.err().print(f"stopped; the completed seeds are in {out}", markup=False, soft_wrap=True)
         raise
     except OSError as error:
         raise GossamerError(
-            f"the simulation could not go on: {error}",
-            why=f"it writes its results to {out}, and needs processes to run in",
+            f"the simulation could not continue: {error}",
+            why=f"it writes its results to {out}, and starts worker processes",
             fix="name a file that can be written: --out FILE.jsonl",
         ) from error
     if common.json:
@@ -158,36 +184,46 @@ def run(
             common.print(msgspec.Raw(encode_line(result).strip()), "")
     else:
         common.out().print(figures_view(changed, results))
-        common.out().print(seeds_view(results, asked.replay_command), soft_wrap=True)
+        common.out().print(seeds_view(results, request.replay_command), soft_wrap=True)
     common.err().print(f"results  {out}", markup=False, soft_wrap=True)
-    common.err().print(f"draw it  gossamer sim plot {shlex.quote(str(out))}", markup=False, soft_wrap=True)
+    common.err().print(f"plot it  gossamer sim plot {shlex.quote(str(out))}", markup=False, soft_wrap=True)
     failed = [result for result in results if result.verdict == "failed"]
     if failed:
         raise SimulationFailed(
             f"{len(failed)} of {len(results)} seeds failed",
-            why="a seed passes when every checker is content and every [[expect]] is met",
-            fix=asked.replay_command(failed[0]),
+            why="a seed passes when no checker reports a failure and every [[expect]] is met",
+            fix=request.replay_command(failed[0]),
         )
     if changed.experiment is not None and changed.experiment.criterion:
-        _judge(common, changed, results)
+        _check_criterion(common, changed, results)
 
 
 @command(sim_app, "replay")
 def replay(
     common: Common,
-    seed: Annotated[int, typer.Argument(metavar="SEED", min=0, help="The seed to see again.")],
+    seed: Annotated[int, typer.Argument(metavar="SEED", min=0, help="Seed to replay.")],
     scenario: Annotated[
-        str | None, typer.Argument(metavar="[SCENARIO]", help="As for sim run.", show_default=False)
+        str | None,
+        typer.Argument(
+            metavar="[SCENARIO]",
+            help="Name of a built-in scenario or path of a TOML file. Omit it with --results.",
+            show_default=False,
+        ),
     ] = None,
     results: Annotated[
         Path | None,
-        typer.Option("--results", metavar="FILE", help="Take the scenario from these results instead."),
+        typer.Option(
+            "--results",
+            metavar="FILE",
+            help="Take the scenario from this results file, and check that the replay matches it.",
+        ),
     ] = None,
     variant: Annotated[
-        str, typer.Option("--variant", metavar="NAME", help="Of an experiment, the variant.")
+        str, typer.Option("--variant", metavar="NAME", help="Variant to replay. Required for experiments.")
     ] = "",
     until: Annotated[
-        str | None, typer.Option("--until", metavar="TIME", help="Stop there and show the swarm: 90s, 10m.")
+        str | None,
+        typer.Option("--until", metavar="TIME", help="Stop at this virtual time, such as 90s or 10m."),
     ] = None,
     nodes: Nodes = None,
     duration: Duration = None,
@@ -195,25 +231,25 @@ def replay(
     small: Small = False,
     trace: Trace = None,
 ) -> None:
-    """Run one seed again, exactly as it was: what happened when, and the swarm as it was then."""
+    """Replay one seed exactly, and show its events and the final state of the swarm."""
     from gossamer.cli.sim.views import Timeline, failures_text, state_view
     from gossamer.netsim.plan.registry import load_scenario, parse_scenario, variant_of
     from gossamer.netsim.plan.validation import check_scenario
     from gossamer.netsim.results import read_header
 
     if (scenario is None) == (results is None):
-        raise typer.BadParameter("name either a scenario or, with --results, the file of its results")
+        raise typer.BadParameter("give either a scenario or a results file with --results")
     if scenario is not None:
         base = load_scenario(scenario)
     else:
         assert results is not None
         base = parse_scenario(read_header(results).scenario, origin=f"in {results}")
-    asked = Asked(scenario or "", nodes, duration, settings or [], small)
-    changed = asked.changed(base)
+    request = ScenarioRequest(scenario or "", nodes, duration, settings or [], small)
+    changed = request.changed(base)
     check_scenario(changed)
     if changed.experiment is not None and not variant:
         names = ", ".join(variant.name for variant in changed.experiment.variants)
-        raise typer.BadParameter(f"say which variant: --variant with one of {names}")
+        raise typer.BadParameter(f"an experiment needs --variant, one of: {names}")
     until_s = None if until is None else float(parse_duration_s(until))
     timeline = Timeline(common)
     runner: Runner = importlib.import_module(RUNNER)
@@ -229,35 +265,39 @@ def replay(
         common.out().print(state_view(timeline.last_sample))
         common.out().print(failures_text(result, until_s=until_s), soft_wrap=True)
     if results is not None and until is None and changed == base:
-        _compare(results, result)
+        _check_same_trace(results, result)
     if result.verdict == "failed":
         raise SimulationFailed(
             f"seed {seed} failed at {result.failures[0].at_s:.1f} s: {result.failures[0].what}",
-            why=f"{result.failures[0].checker} looks after that",
-            fix=f"see the moments before: add --until {max(1, int(result.failures[0].at_s) - 1)}s --trace FILE",
+            why=f"reported by {result.failures[0].checker}",
+            fix=f"see the state before it: add --until {max(1, int(result.failures[0].at_s) - 1)}s --trace FILE",
         )
 
 
 @command(sim_app, "plot")
 def plot(
     common: Common,
-    results: Annotated[Path, typer.Argument(metavar="RESULTS", help="A file that sim run wrote.")],
+    results: Annotated[
+        Path, typer.Argument(metavar="RESULTS", help="Results file written by `gossamer sim run`.")
+    ],
     out: Annotated[
         Path | None,
-        typer.Option("--out", metavar="FILE", help="A .png or .svg file; beside the results if absent."),
+        typer.Option(
+            "--out", metavar="FILE", help="Output file, .png or .svg. Defaults to a .png next to the results."
+        ),
     ] = None,
 ) -> None:
-    """Draw results: loss, bytes, dispersion and membership over time, and the faults below them."""
+    """Plot loss, traffic, dispersion, membership and faults over time."""
     from gossamer.netsim.report.plots import plot_results
 
     out = results.with_suffix(".png") if out is None else out
     plot_results(results, out)
-    common.print({"drawn": str(out)}, f"drawn    {out}")
+    common.print({"drawn": str(out)}, f"wrote    {out}")
 
 
 @command(sim_app, "ls")
 def ls(common: Common) -> None:
-    """The scenarios that come with gossamer."""
+    """List the built-in scenarios."""
     from gossamer.cli.sim.views import scenarios_table
     from gossamer.netsim.plan.registry import builtin_names, load_scenario
 
@@ -279,19 +319,21 @@ def ls(common: Common) -> None:
 
 def _seeds(seed: int | None, seeds: str | None, scenario: Scenario) -> range:
     if seed is not None and seeds is not None:
-        raise typer.BadParameter("--seed is one seed, --seeds are many: give one of them")
+        raise typer.BadParameter("--seed and --seeds cannot be used together")
     if seed is not None:
         return range(seed, seed + 1)
     if seeds is None:
         return range(scenario.experiment.seeds if scenario.experiment else 1)
     first, colon, end = seeds.partition(":")
     if not (colon and first.isdecimal() and end.isdecimal() and 0 < int(end) - int(first) <= SEEDS_MAX):
-        raise typer.BadParameter(f"{seeds!r} are no seeds; write for example 0:100 for the first hundred")
+        raise typer.BadParameter(
+            f"{seeds!r} is not a range of seeds; write for example 0:100 for the first hundred"
+        )
     return range(int(first), int(end))
 
 
 def _results_file(name: str, seeds: Sequence[int], scenario: str) -> Path:
-    """Where results go that nobody named a file for: not in place of those of another scenario."""
+    """Return a default path for the results that does not overwrite those of a different scenario."""
     numbers = f"{seeds[0]}" if len(seeds) == 1 else f"{seeds[0]}-{seeds[-1]}"
     stem = f"gossamer-sim-{name.replace('/', '-')}-{numbers}"
     files = (Path(f"{stem}{suffix}.jsonl") for suffix in chain([""], (f".{n}" for n in count(2))))
@@ -308,13 +350,13 @@ def _scenario_in(results: Path) -> str | None:
 
 
 def _jobs(scenario: Scenario, seeds: Sequence[int], trace: Path | None) -> list[Job]:
-    """One for each seed of each variant, variant by variant."""
+    """Return one job per variant and seed, grouped by variant."""
     from gossamer.netsim.plan.registry import variant_of
     from gossamer.netsim.run.campaign import Job
 
     names = [variant.name for variant in scenario.experiment.variants] if scenario.experiment else [""]
-    forms = {name: variant_of(scenario, name) for name in names}
-    jobs = [Job(scenario=forms[name], seed=seed, variant=name) for name in names for seed in seeds]
+    variants = {name: variant_of(scenario, name) for name in names}
+    jobs = [Job(scenario=variants[name], seed=seed, variant=name) for name in names for seed in seeds]
     if trace is None:
         return jobs
     if len(jobs) > 1:
@@ -324,22 +366,24 @@ def _jobs(scenario: Scenario, seeds: Sequence[int], trace: Path | None) -> list[
     return [msgspec.structs.replace(jobs[0], trace=str(trace))]
 
 
-def _processes(jobs: Sequence[Job], wanted: int | None) -> int:
-    """As many as were asked for, if they fit into memory; else as many as there are cores, or as fit."""
+def _processes(jobs: Sequence[Job], processes: int | None) -> int:
+    """Return the number of worker processes: the requested number if it fits in memory, or by default one per
+    core, capped by memory.
+    """
     from gossamer.netsim.plan.validation import check_memory, processes_that_fit
 
-    forms = [job.scenario for job in {job.variant: job for job in jobs}.values()]
-    if wanted is None:
+    variants = [job.scenario for job in {job.variant: job for job in jobs}.values()]
+    if processes is None:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        wanted = max(1, min(cores, *(processes_that_fit(form) for form in forms)))
-    wanted = min(wanted, len(jobs))
-    for form in forms:
-        check_memory(form, processes=wanted)
-    return wanted
+        processes = max(1, min(cores, *(processes_that_fit(variant) for variant in variants)))
+    processes = min(processes, len(jobs))
+    for variant in variants:
+        check_memory(variant, processes=processes)
+    return processes
 
 
-def _judge(common: Common, scenario: Scenario, results: Sequence[SeedResult]) -> None:
-    """Whether an experiment shows what it must."""
+def _check_criterion(common: Common, scenario: Scenario, results: Sequence[SeedResult]) -> None:
+    """Print an experiment's verdict, and raise SimulationFailed if it misses its criterion."""
     from gossamer.cli.sim.views import verdict_view
     from gossamer.netsim.experiments import CRITERIA
 
@@ -348,22 +392,22 @@ def _judge(common: Common, scenario: Scenario, results: Sequence[SeedResult]) ->
     common.print(verdict, verdict_view(verdict))
     if not verdict.passed:
         raise SimulationFailed(
-            f"{scenario.name} does not show what it must: {verdict.sentence}",
-            why=f"the criterion {scenario.experiment.criterion} is what the published finding comes to",
-            fix="more seeds: --seeds 0:10; if it stays so, something in the mathematics has changed",
+            f"{scenario.name} missed its criterion: {verdict.sentence}",
+            why=f"the criterion {scenario.experiment.criterion} encodes the published finding",
+            fix="try more seeds: --seeds 0:10; if it still fails, an algorithm has changed",
         )
 
 
-def _compare(results: Path, now: SeedResult) -> None:
-    """Raise unless the same seed is in ``results`` with the same trace, or is not there."""
+def _check_same_trace(results: Path, now: SeedResult) -> None:
+    """Raise SimulationFailed if ``results`` has a different trace for the same seed."""
     from gossamer.netsim.results import SeedResult, read_header, read_lines
 
     for line in read_lines(results):
         if isinstance(line, SeedResult) and (line.seed, line.variant) == (now.seed, now.variant):
             if line.trace and line.trace != now.trace:
                 raise SimulationFailed(
-                    f"seed {now.seed} went another way than in {results}",
-                    why="a scenario and a seed decide everything, so it is the program that has changed",
-                    fix=f"use the gossamer that wrote it, version {read_header(results).version}, at its commit",
+                    f"seed {now.seed} diverged from its trace in {results}",
+                    why="simulations are deterministic, so the code must have changed",
+                    fix=f"use the commit that wrote the file (version {read_header(results).version})",
                 )
             return

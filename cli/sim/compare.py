@@ -1,6 +1,6 @@
-"""``gossamer sim compare``: runs beside each other on a model and data of one's own, and the schedule that suits them.
+"""``gossamer sim compare``: compare merge schedules or run specs on the user's own model and data.
 
-Owns the command line, its progress bar and its table. Training is ``netsim.run.comparison``'s.
+The training itself is in ``netsim.run.comparison``.
 """
 
 from __future__ import annotations
@@ -22,18 +22,17 @@ if TYPE_CHECKING:
     from gossamer.training.spec.run_spec import RunSpec
 
 LATENCY_S = 0.03
-"""Of a home line."""
+"""Typical latency of a residential link."""
 NOT_TOGETHER = """\
-*        did not end with one model: over this line weights take so long that members lose sight of each other.
+*        did not end with one model: weights transfer so slowly at this bandwidth that members lose contact.
          Train a smaller model, or fine-tune with LoRA: gossamer train new --help"""
 
 TOO_SHORT = """\
-best     none: training is over before the members have met.
-         Take more steps (--steps), or say what one takes on your machines (--step-s SECONDS)"""
+best     none: training ends before the members have found each other.
+         Take more steps (--steps), or give the step time of your machines (--step-s SECONDS)"""
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's command to ``app``."""
     command(app, "compare")(compare)
 
 
@@ -41,28 +40,44 @@ def compare(
     common: Common,
     runs: Annotated[
         list[Path],
-        typer.Argument(metavar="RUN.toml...", help="One to find its schedule, or several as they are."),
+        typer.Argument(
+            metavar="RUN.toml...",
+            help="One run spec, to try several merge intervals for it, or several specs to compare unchanged.",
+        ),
     ],
     data: Annotated[
-        Path | None, typer.Option("--data", metavar="PATH", help="What they learn from.", parser=named_path)
+        Path | None,
+        typer.Option(
+            "--data", metavar="PATH", help="File or folder with the training data.", parser=named_path
+        ),
     ] = None,
     base: Annotated[
         Path | None,
-        typer.Option("--base", metavar="DIR", help="The Hugging Face model that they start from."),
+        typer.Option(
+            "--base", metavar="DIR", help="Directory of the Hugging Face model that the runs start from."
+        ),
     ] = None,
-    nodes: Annotated[int, typer.Option("--nodes", min=2, max=64, help="How many machines.")] = 4,
+    nodes: Annotated[int, typer.Option("--nodes", min=2, max=64, help="Number of simulated nodes.")] = 4,
     line: Annotated[
-        float, typer.Option("--line", metavar="MBIT", min=0.01, help="Mbit/s of each machine, up and down.")
+        float,
+        typer.Option(
+            "--line", metavar="MBIT", min=0.01, help="Upload and download bandwidth of each node, in Mbit/s."
+        ),
     ] = 20.0,
     step_s: Annotated[
         float | None,
-        typer.Option("--step-s", metavar="SECONDS", min=1e-4, help="Of a step on them; measured if absent."),
+        typer.Option(
+            "--step-s",
+            metavar="SECONDS",
+            min=1e-4,
+            help="Seconds per training step. Defaults to the time measured on this machine.",
+        ),
     ] = None,
     steps: Annotated[
-        int | None, typer.Option("--steps", min=1, help="Train for so long; as the runs say if absent.")
+        int | None, typer.Option("--steps", min=1, help="Override the number of steps in the run specs.")
     ] = None,
 ) -> None:
-    """Train runs on your own data as a swarm would, and say which schedule suits your lines."""
+    """Train on your data in a simulated swarm, and recommend a merge schedule for your bandwidth."""
     from gossamer.netsim.run.comparison import MEETING_S, Comparison, Place, recommended, runs_of
     from gossamer.netsim.run.trained_swarm import Line
     from gossamer.training.data.corpus import DataPlace
@@ -71,16 +86,16 @@ def compare(
 
     specs = {file.stem: load_run_spec(file) for file in runs}
     if base is not None and not isinstance(next(iter(specs.values())).model, HuggingFaceSpec):
-        raise typer.BadParameter(f"--base is a Hugging Face model, and the model of {runs[0]} is none")
+        raise typer.BadParameter(f"--base needs a Hugging Face model, but {runs[0]} does not use one")
     if len(specs) < len(runs):
-        raise typer.BadParameter("two of the files have one name, by which the table tells them apart")
+        raise typer.BadParameter("two of the files have the same name; the table needs distinct names")
     for spec in specs.values():
-        _check(spec, next(iter(specs.values())))
+        _check_comparable(spec, next(iter(specs.values())))
     compared = runs_of(specs, steps)
     common.show_log()
     place = Place(DataPlace(data), base, nodes, Line(line * 1e6 / 8, LATENCY_S), common.home)
     comparison = Comparison(place, next(iter(compared.values())), step_s=step_s)
-    rows = _trained(common, comparison, compared, nodes)
+    rows = _train_all(common, comparison, compared, nodes)
     best = recommended(rows[1:])
     if common.json:
         name = best.name if best else None
@@ -94,7 +109,7 @@ def compare(
     elif not all(row.together for row in rows):
         lines.append(NOT_TOGETHER)
     if best is not None:
-        lines.append(f"best     {best.name}: the least loss of those that hardly wait for the line")
+        lines.append(f"best     {best.name}: the lowest loss among the runs that barely wait for the network")
     if best is not None and len(specs) == 1 and len(compared) > 1:
         lines.append(f"set it   every_steps = {best.every_steps}, under [exchange] in {runs[0]}")
     steps_s = sorted({f"{row.step_s:.3g} s": row.step_s for row in rows}.items(), key=itemgetter(1))
@@ -104,10 +119,10 @@ def compare(
     common.out().print("\n".join(lines), markup=False, soft_wrap=True)
 
 
-def _trained(
+def _train_all(
     common: Common, comparison: Comparison, runs: Mapping[str, RunSpec], nodes: int
 ) -> list[Compared]:
-    """One node alone, then a swarm for each of ``runs``, with a bar."""
+    """Train one node alone and then a swarm for each of ``runs``, with a progress bar."""
     from gossamer.netsim.world.node_errors import errors_told
 
     first = next(iter(runs.values()))
@@ -138,15 +153,15 @@ def _trained(
     return rows
 
 
-def _check(spec: RunSpec, first: RunSpec) -> None:
-    """Losses compare where model and data are the same."""
+def _check_comparable(spec: RunSpec, first: RunSpec) -> None:
+    """Raise BadParameter if ``spec`` is in one-byte mode, or its model or data differ from those of ``first``."""
     from gossamer.training.spec.sections import OneByteSpec
 
     if isinstance(spec.one_byte, OneByteSpec):
         raise typer.BadParameter(f"{spec.name} is in one-byte mode, which has no merges to schedule")
     if (spec.model, spec.data) != (first.model, first.data):
         raise typer.BadParameter(
-            f"{spec.name} and {first.name} differ in [model] or [data], so their losses do not compare"
+            f"{spec.name} and {first.name} differ in [model] or [data], so their losses are not comparable"
         )
 
 

@@ -1,4 +1,4 @@
-"""How far simulations are: a bar on a terminal, lines anywhere else."""
+"""Show the progress of simulations: a bar on a terminal, and plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -17,12 +17,8 @@ from gossamer.netsim.run.campaign import Job
 LINES_EVERY_S = 5.0
 
 
-# --- while it runs ------------------------------------------------------------------------------------------------
-
-
 class ProgressView(Protocol):
-    """Shows how a campaign gets on; a context manager around the time it may draw. Is a
-    ``netsim.run.campaign.View``."""
+    """A ``netsim.run.campaign.View`` that is also a context manager. It draws only inside the context."""
 
     def __enter__(self) -> ProgressView: ...
 
@@ -31,19 +27,19 @@ class ProgressView(Protocol):
     ) -> None: ...
 
     def progress(self, job: Job, virtual_s: float) -> None:
-        """``job`` has come so far."""
+        """Report that ``job`` has reached the virtual time ``virtual_s``."""
 
     def finished(self, result: SeedResult) -> None:
-        """A seed has ended."""
+        """Report that a seed has finished."""
 
 
 def progress_view(console: Console, name: str, jobs: Sequence[Job]) -> ProgressView:
-    """A bar when ``console`` is a terminal, else plain lines."""
+    """Return a progress bar if ``console`` is a terminal, and a line-based view otherwise."""
     return (BarView if console.is_terminal else LinesView)(console, name, jobs)
 
 
-class _Count:
-    """How far all jobs together are."""
+class _Totals:
+    """The combined progress of all jobs."""
 
     def __init__(self, jobs: Sequence[Job]) -> None:
         self.seeds = len(jobs)
@@ -51,17 +47,16 @@ class _Count:
         self.ended = 0
         self.failed = 0
         self._lengths = {(job.variant, job.seed): job.scenario.duration_s for job in jobs}
-        self._under_way: dict[tuple[str, int], float] = {}
+        self._running: dict[tuple[str, int], float] = {}
         self._ended_s = 0.0
 
     @property
     def virtual_s(self) -> float:
-        """Virtual time simulated; what failed early counts in full."""
-        return self._ended_s + sum(self._under_way.values())
+        """The virtual time simulated so far. A seed that failed early counts in full."""
+        return self._ended_s + sum(self._running.values())
 
     @property
     def text(self) -> str:
-        """In a few words."""
         words = (
             f"{self.ended} of {self.seeds} seeds"
             if self.seeds > 1
@@ -70,21 +65,21 @@ class _Count:
         return words + (f", {self.failed} failed" if self.failed else "")
 
     def progress(self, job: Job, virtual_s: float) -> None:
-        self._under_way[job.variant, job.seed] = virtual_s
+        self._running[job.variant, job.seed] = virtual_s
 
     def finished(self, result: SeedResult) -> None:
         key = (result.variant, result.seed)
-        self._under_way.pop(key, None)
+        self._running.pop(key, None)
         self._ended_s += self._lengths[key]
         self.ended += 1
         self.failed += result.verdict == "failed"
 
 
 class BarView:
-    """One bar over the virtual time of all seeds; failures stay above it."""
+    """One progress bar over the virtual time of all seeds. Failures are printed above it."""
 
     def __init__(self, console: Console, name: str, jobs: Sequence[Job]) -> None:
-        self._count = _Count(jobs)
+        self._totals = _Totals(jobs)
         self._bar = Progress(
             TextColumn("[bold]{task.description}[/]"),
             BarColumn(bar_width=40),
@@ -95,7 +90,7 @@ class BarView:
             TimeRemainingColumn(),
             console=console,
         )
-        self._task = self._bar.add_task(name, total=self._count.total_s, text=self._count.text)
+        self._task = self._bar.add_task(name, total=self._totals.total_s, text=self._totals.text)
 
     def __enter__(self) -> BarView:
         self._bar.__enter__()
@@ -107,28 +102,26 @@ class BarView:
         self._bar.__exit__(kind, error, trace)
 
     def progress(self, job: Job, virtual_s: float) -> None:
-        """Move the bar."""
-        self._count.progress(job, virtual_s)
+        self._totals.progress(job, virtual_s)
         self._show()
 
     def finished(self, result: SeedResult) -> None:
-        """Count it; say so at once if it failed."""
-        self._count.finished(result)
+        self._totals.finished(result)
         if result.verdict == "failed":
             self._bar.console.print(_failed_line(result), style="red", markup=False, soft_wrap=True)
         self._show()
 
     def _show(self) -> None:
-        self._bar.update(self._task, completed=self._count.virtual_s, text=self._count.text)
+        self._bar.update(self._task, completed=self._totals.virtual_s, text=self._totals.text)
 
 
 class LinesView:
-    """A line about every five seconds, and one for each seed that failed."""
+    """Prints a progress line about every five seconds, and a line for each failed seed."""
 
     def __init__(self, console: Console, name: str, jobs: Sequence[Job]) -> None:
         self._console = console
         self._name = name
-        self._count = _Count(jobs)
+        self._totals = _Totals(jobs)
         self._began_s = time.perf_counter()
         self._due_s = LINES_EVERY_S
 
@@ -141,25 +134,23 @@ class LinesView:
         return None
 
     def progress(self, job: Job, virtual_s: float) -> None:
-        """Print the line if it is due."""
-        self._count.progress(job, virtual_s)
+        self._totals.progress(job, virtual_s)
         self._show()
 
     def finished(self, result: SeedResult) -> None:
-        """Count it; say so at once if it failed."""
-        self._count.finished(result)
+        self._totals.finished(result)
         if result.verdict == "failed":
-            self._say(_failed_line(result))
+            self._print(_failed_line(result))
         self._show()
 
     def _show(self) -> None:
         elapsed_s = time.perf_counter() - self._began_s
         if elapsed_s >= self._due_s:
             self._due_s = elapsed_s + LINES_EVERY_S
-            share = self._count.virtual_s / self._count.total_s
-            self._say(f"{duration(elapsed_s):>6}  {self._name}  {share:4.0%}  {self._count.text}")
+            share = self._totals.virtual_s / self._totals.total_s
+            self._print(f"{duration(elapsed_s):>6}  {self._name}  {share:4.0%}  {self._totals.text}")
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self._console.print(text, markup=False, soft_wrap=True)
 
 

@@ -1,8 +1,4 @@
-"""What people see of a simulation: how far it is, how it ended, what happened when, and the list of scenarios.
-
-Owns drawing only, on a terminal and as plain lines anywhere else. Figures come from ``netsim.results``; nothing is
-judged here.
-"""
+"""Render simulation results, event timelines and the list of scenarios."""
 
 from __future__ import annotations
 
@@ -25,10 +21,10 @@ from gossamer.netsim.scenario import ExpectSpec, Scenario
 from gossamer.node.home.config import format_bytes
 
 FAILURES_SHOWN = 5
-"""Of one seed; the results file has them all."""
+"""Per seed. The results file has all failures."""
 VARIANT_FIGURES = {
     "final_loss": "loss",
-    "loss_spread": "spread of it",
+    "loss_spread": "loss spread",
     "local_accuracy": "accuracy",
     "merged_accuracy": "if averaged",
     "dispersion": "dispersion",
@@ -36,28 +32,28 @@ VARIANT_FIGURES = {
     "mixes_per_node": "mixes",
     "bytes_per_node": "bytes/node",
 }
-"""What is shown of each variant, and as which column."""
+"""The metrics shown for each variant, with their column titles."""
 
 
-# --- how it ended -------------------------------------------------------------------------------------------------
+# --- results ----- -------------------------------------------------------------------------------------------------
 
 
 def figures_view(scenario: Scenario, results: Sequence[SeedResult]) -> RenderableType:
-    """The main figures: one row for each figure, or for each variant of an experiment."""
+    """Return a table with one row per metric or, for an experiment, one row per variant."""
     if scenario.experiment is not None:
         return _variants_table(results)
     return _figures_table(scenario.expect, results)
 
 
 def seeds_view(results: Sequence[SeedResult], replay_command: Callable[[SeedResult], str]) -> RenderableType:
-    """How many seeds passed, and all there is to know about those that did not."""
+    """Summarize how many seeds passed, with details and a replay command for each failed seed."""
     failed = [result for result in results if result.verdict == "failed"]
     parts = [Text()]
     for result in failed:
         parts += [failures_text(result), Text(f"  replay   {replay_command(result)}\n")]
     passed = len(results) - len(failed)
     words = "1 seed" if len(results) == 1 else f"{passed} of {len(results)} seeds"
-    took = f"in {duration(sum(result.wall_s for result in results))} of one core"
+    took = f"in {duration(sum(result.wall_s for result in results))} of one CPU core"
     if failed:
         parts.append(Text(f"{len(failed)} of {len(results)} seeds FAILED, {took}", style="bold red"))
     else:
@@ -66,9 +62,9 @@ def seeds_view(results: Sequence[SeedResult], replay_command: Callable[[SeedResu
 
 
 def failures_text(result: SeedResult, *, until_s: float | None = None) -> Text:
-    """One seed: that it passed, or what was found, when, and what the seed had drawn; ``until_s``: it was cut short."""
+    """Describe one seed's outcome, with its failures and random draws. ``until_s`` is set if it was stopped early."""
     if result.verdict == "passed":
-        ended = "passed" if until_s is None else f"has nothing wrong up to {result.virtual_s:g} s"
+        ended = "passed" if until_s is None else f"has no failures up to {result.virtual_s:g} s"
         return Text(f"{seed_text(result)} {ended}   trace {result.trace[:16]}", style="green")
     text = Text(f"{seed_text(result)} FAILED\n", style="bold red")
     text.append(f"  drawn    {_drawn(result.drawn)}", style="not bold default")
@@ -82,7 +78,7 @@ def failures_text(result: SeedResult, *, until_s: float | None = None) -> Text:
 
 
 def verdict_view(verdict: Verdict) -> RenderableType:
-    """The table that a criterion rests on, and what it found."""
+    """Render a criterion's verdict with its supporting table."""
     table = _table(*verdict.table[0], right=verdict.table[0][1:]) if verdict.table else Table(box=None)
     for row in verdict.table[1:]:
         table.add_row(*map(Text, row))
@@ -91,7 +87,6 @@ def verdict_view(verdict: Verdict) -> RenderableType:
 
 
 def scenarios_table(scenarios: Sequence[Scenario]) -> Table:
-    """One row each."""
     table = _table("scenario", "nodes", "time", "what it shows", right=("nodes", "time"))
     for scenario in scenarios:
         table.add_row(scenario.name, str(scenario.nodes), duration(scenario.duration_s), Text(scenario.about))
@@ -102,7 +97,7 @@ def _figures_table(expect: Sequence[ExpectSpec], results: Sequence[SeedResult]) 
     several = len(results) > 1
     columns = ["", "median", "lowest", "highest"] if several else ["", "value"]
     table = _table(*columns, "must be", right=columns[1:])
-    table.add_column(no_wrap=True, overflow="ellipsis")  # words, which a narrow terminal cuts short
+    table.add_column(no_wrap=True, overflow="ellipsis")  # Descriptions, truncated on a narrow terminal.
     bounds = {expected.metric: expected for expected in expect}
     for name in _names(results):
         values = _values(results, name)
@@ -130,11 +125,11 @@ def _variants_table(results: Sequence[SeedResult]) -> Table:
 
 
 def _names(results: Sequence[SeedResult]) -> list[str]:
-    """The figures that some seed has, the known ones first, in their order."""
-    found = dict.fromkeys(name for result in results for name in result.summary)
+    """Return the metrics that any seed reported, with those in METRICS first and in its order."""
+    reported = dict.fromkeys(name for result in results for name in result.summary)
     return [
         name
-        for name in (*METRICS, *(name for name in found if name not in METRICS))
+        for name in (*METRICS, *(name for name in reported if name not in METRICS))
         if _values(results, name)
     ]
 
@@ -155,12 +150,14 @@ def _figure(name: str, value: float) -> str:
 
 
 def _spread(name: str, values: Sequence[float]) -> str:
-    """The median, and how far the seeds lie from it."""
+    """Format the median and the largest deviation from it."""
     if not values:
         return "-"
     middle = statistics.median(values)
-    far = max(abs(value - middle) for value in values)
-    return _figure(name, middle) + (f" ±{_figure(name, float(f'{far:.2g}'))}" if len(values) > 1 else "")
+    deviation = max(abs(value - middle) for value in values)
+    return _figure(name, middle) + (
+        f" ±{_figure(name, float(f'{deviation:.2g}'))}" if len(values) > 1 else ""
+    )
 
 
 def _bound(name: str, expected: ExpectSpec | None) -> str:
@@ -190,18 +187,17 @@ def _table(*titles: str, right: Sequence[str] = ()) -> Table:
     return table
 
 
-# --- what happened ------------------------------------------------------------------------------------------------
+# --- timeline ----- ------------------------------------------------------------------------------------------------
 
 
 class Timeline:
-    """Prints events as they come, as lines or as JSON, and keeps the last sample."""
+    """Prints events as they arrive, as text or JSON, and remembers the last sample."""
 
     def __init__(self, common: Common) -> None:
         self._common = common
         self.last_sample: Sample | None = None
 
     def add(self, line: Sample | Event | SeedResult) -> None:
-        """Take what the simulation wrote."""
         if isinstance(line, Sample):
             self.last_sample = line
         if self._common.json:
@@ -211,7 +207,6 @@ class Timeline:
 
 
 def event_text(event: Event) -> Text:
-    """One event in one line."""
     style = _EVENT_STYLES.get(event.what, "yellow")
     text = Text(f"{event.at_s:10.2f} s  ")
     text.append(f"{event.what:<10}", style=style)
@@ -222,7 +217,7 @@ def event_text(event: Event) -> Text:
 
 
 def state_view(sample: Sample | None) -> RenderableType:
-    """All machines as they were at the last sample."""
+    """Render the state of all machines at the last sample."""
     if sample is None:
         return Text("nothing was sampled yet")
     table = _table(
@@ -236,13 +231,13 @@ def state_view(sample: Sample | None) -> RenderableType:
         loss, seen, height = sample.loss[machine], sample.seen[machine], sample.height[machine]
         cells = ["-" if loss is None else f"{loss:.4g}", str(seen), str(height)]
         table.add_row(str(machine), f"{step:,}", *cells, sent)
-    far = "" if sample.dispersion is None else f", dispersion {sample.dispersion:.3g}"
-    head = f"\nat {sample.at_s:.1f} s: {sample.up} of {len(sample.step)} machines up{far}"
+    dispersion = "" if sample.dispersion is None else f", dispersion {sample.dispersion:.3g}"
+    head = f"\nat {sample.at_s:.1f} s: {sample.up} of {len(sample.step)} machines up{dispersion}"
     return Group(Text(head, style="bold"), table, Text())
 
 
 def machines_text(machines: Sequence[int]) -> str:
-    """``0-6, 9``."""
+    """Format machine numbers as ranges, such as ``0-6, 9``."""
     runs: list[list[int]] = []
     for machine in sorted(machines):
         if runs and machine == runs[-1][-1] + 1:

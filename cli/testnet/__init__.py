@@ -1,1 +1,1 @@
-"""``gossamer testnet``."""
+"""``gossamer testnet``: run a swarm of real node processes on one machine."""

@@ -1,8 +1,4 @@
-"""``gossamer testnet``: a whole swarm of real node processes on this machine, in one command.
-
-Owns the commands; processes belong to ``cli.testnet.supervisor``, files to ``cli.testnet.folder``, drawing to
-``cli.testnet.live_view`` and ``cli.testnet.report``.
-"""
+"""``gossamer testnet``: run a whole swarm of real node processes on this machine."""
 
 from __future__ import annotations
 
@@ -35,47 +31,60 @@ T = TypeVar("T")
 POLL_S = 0.3
 DOWN_S_MAX = 30.0
 
-testnet_app = typer.Typer(help="A swarm of real nodes on this machine, in one command.", no_args_is_help=True)
+testnet_app = typer.Typer(help="Run a swarm of real nodes on this machine.", no_args_is_help=True)
 
 Folder = Annotated[
-    Path, typer.Option("--dir", metavar="FOLDER", help="Where the testnet lives.", parser=named_path)
+    Path,
+    typer.Option(
+        "--dir", metavar="FOLDER", help="Folder for the testnet's homes, logs and report.", parser=named_path
+    ),
 ]
-Number = Annotated[int, typer.Argument(min=1, metavar="NODE", help="The node's number.")]
+Number = Annotated[
+    int, typer.Argument(min=1, metavar="NODE", help="Number of the node, such as 2 for node-2.")
+]
 
 
 def register(app: typer.Typer) -> None:
-    """Add this module's commands to ``app``."""
-    app.add_typer(testnet_app, name="testnet", rich_help_panel="Try it here")
+    app.add_typer(testnet_app, name="testnet", rich_help_panel="Try it locally")
 
 
 @command(testnet_app, "up")
 def up(
     common: Common,
-    nodes: Annotated[int, typer.Option("-n", "--nodes", min=1, max=64, help="Node processes.")] = 4,
+    nodes: Annotated[
+        int, typer.Option("-n", "--nodes", min=1, max=64, help="Number of nodes in the swarm.")
+    ] = 4,
     run: Annotated[
         Path | None,
-        typer.Option("--run", metavar="SPEC.toml", help="The run; a small default one if absent."),
+        typer.Option(
+            "--run", metavar="SPEC.toml", help="Run spec to train. Defaults to a small built-in run."
+        ),
     ] = None,
     folder: Folder = TESTNET_FOLDER,
     seed: Annotated[
-        int | None, typer.Option("--seed", min=0, help="Replace the seed in the run spec.")
+        int | None, typer.Option("--seed", min=0, help="Override the seed in the run spec.")
     ] = None,
     steps: Annotated[
-        int | None, typer.Option("--steps", min=1, help="Replace the steps in the run spec.")
+        int | None, typer.Option("--steps", min=1, help="Override the number of steps in the run spec.")
     ] = None,
     alone: Annotated[
         int,
-        typer.Option("--alone", min=0, max=64, help="Nodes to train without any exchange, to compare with."),
+        typer.Option(
+            "--alone", min=0, max=64, help="Number of extra nodes that train in isolation, as a baseline."
+        ),
     ] = 0,
     kill_demo: Annotated[
-        bool, typer.Option("--kill-demo", help="Kill the last node at 40 %, start it again 10 s later.")
+        bool,
+        typer.Option(
+            "--kill-demo", help="Kill the last node at 40% of its steps and restart it 10 seconds later."
+        ),
     ] = False,
     base: Annotated[
         Path | None,
         typer.Option(
             "--base",
             metavar="PATH",
-            help="The model that the run starts from, if its file names none: a Hugging Face model's directory.",
+            help="Model to start from if the run spec names none: a Hugging Face model directory or exported weights.",
         ),
     ] = None,
     data: Annotated[
@@ -83,26 +92,28 @@ def up(
         typer.Option(
             "--data",
             metavar="PATH",
-            help="Your own data, a file or a folder; each node learns from its part.",
+            help="File or folder with the training data. Each node trains on its own part.",
             parser=named_path,
         ),
     ] = None,
-    keep: Annotated[bool, typer.Option("--keep", help="Leave the nodes up after the report.")] = False,
-    fresh: Annotated[
-        bool, typer.Option("--fresh", help="Delete what an earlier testnet left there.")
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Keep the nodes running after the final report.")
     ] = False,
-    detach: Annotated[bool, typer.Option("--detach", help="Run in the background.")] = False,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", help="Delete an earlier testnet in the folder instead of resuming it.")
+    ] = False,
+    detach: Annotated[bool, typer.Option("--detach", help="Run in the background. Implies --keep.")] = False,
 ) -> None:
-    """Start node processes that find each other, train, exchange and merge; show them live; report."""
+    """Start a local swarm, show its progress live and report the results."""
     if alone > nodes:
         raise typer.BadParameter(
-            "nodes alone train on the swarm's parts, so there are at most as many as nodes"
+            "--alone cannot exceed --nodes, because each baseline node trains on one swarm node's data"
         )
     began_s = time.monotonic()  # noqa: TID251 - there is no event loop yet
     with common.working("preparing the run"):
         common.show_log()
         spec = _spec(run, seed, steps, base, nodes, data)
-        own = data_for(spec, data, os.environ)
+        data_path = data_for(spec, data, os.environ)
     folder = folder.resolve()
     folder.mkdir(parents=True, exist_ok=True)
     if detach:
@@ -113,7 +124,7 @@ def up(
             ("--seed", seed),
             ("--steps", steps),
             ("--base", base and base.resolve()),
-            ("--data", own),
+            ("--data", data_path),
         ]:
             arguments += [] if value is None else [name, str(value)]
         _detach(common, folder, arguments)
@@ -127,7 +138,7 @@ def up(
 
     if run is None and not fresh:
         spec = as_begun_in(folder, spec)
-    plan = Plan(folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), own)
+    plan = Plan(folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path)
     err = common.err()
     err.print(
         f"{counted(nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {spec.train.steps:,} steps each"
@@ -148,7 +159,7 @@ def up(
 
 @command(testnet_app, "status")
 def status(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
-    """The nodes as they are now; once they have merged, the report too."""
+    """Show the state of each node and, after the final merge, the report."""
     from gossamer.cli.testnet.live_view import NodeRow, nodes_table
     from gossamer.cli.testnet.report import Report, report_view
 
@@ -163,14 +174,14 @@ def status(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
     if common.json:
         common.print({"nodes": rows, "report": report}, "")
         return
-    common.print(rows, nodes_table(rows) if rows else "not running; this is how it ended:")
+    common.print(rows, nodes_table(rows) if rows else "not running; final report:")
     if report is not None:
         common.print(report, report_view(report))
 
 
 @command(testnet_app, "dashboard")
 def dashboard(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
-    """Open a page about all nodes in the browser."""
+    """Open a dashboard of all nodes in a browser."""
     from gossamer.cli.commands.dashboard import show_page
 
     answer: dict[str, Any] = _ask(folder, "dashboard")
@@ -180,8 +191,13 @@ def dashboard(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
 @command(testnet_app, "logs")
 def logs(
     common: Common,
-    node: Annotated[int | None, typer.Argument(min=1, metavar="NODE", help="One node only.")] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on as lines come in.")] = False,
+    node: Annotated[
+        int | None,
+        typer.Argument(min=1, metavar="NODE", help="Number of the node to show. Defaults to all nodes."),
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep printing new lines as they are written.")
+    ] = False,
     folder: Folder = TESTNET_FOLDER,
 ) -> None:
     """Print the nodes' logs."""
@@ -191,7 +207,7 @@ def logs(
         others = sorted(path.parents[1].name for path in folder.glob("node-*/logs/node.log"))
         raise GossamerError(
             f"no logs under {folder}" if node is None else f"no log of node-{node} under {folder}",
-            why=f"there is {', '.join(others)}" if others else "no testnet has been started there",
+            why=f"logs exist for {', '.join(others)}" if others else "no testnet has been started there",
             fix="name one of these: gossamer testnet logs NODE"
             if others
             else "start one: gossamer testnet up    or name its folder: --dir FOLDER",
@@ -202,32 +218,33 @@ def logs(
 
 @command(testnet_app, "kill")
 def kill(common: Common, node: Number, folder: Folder = TESTNET_FOLDER) -> None:
-    """SIGKILL a node, as a power cut would; start it again with: gossamer testnet start NODE."""
-    _pick(common, folder, "kill", node, "killed")
+    """Kill a node with SIGKILL to simulate a crash.
+
+    Restart it with `gossamer testnet start NODE`.
+    """
+    _control_node(common, folder, "kill", node, "killed")
 
 
 @command(testnet_app, "start")
 def start(common: Common, node: Number, folder: Folder = TESTNET_FOLDER) -> None:
-    """Start a killed node again, with its home: it resumes from its checkpoint."""
-    _pick(common, folder, "start", node, "started")
+    """Restart a killed node from its checkpoint."""
+    _control_node(common, folder, "start", node, "started")
 
 
 @command(testnet_app, "down")
 def down(
     common: Common,
-    purge: Annotated[
-        bool, typer.Option("--purge", help="Delete what the testnet left in its folder.")
-    ] = False,
+    purge: Annotated[bool, typer.Option("--purge", help="Also delete the testnet's files.")] = False,
     folder: Folder = TESTNET_FOLDER,
 ) -> None:
-    """Stop all nodes, each with a checkpoint and a goodbye."""
+    """Stop all nodes cleanly, each with a checkpoint."""
     from gossamer.cli.testnet.folder import held, supervisor_home
     from gossamer.cli.testnet.folder import purge as purge_folder
     from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.home.folder import AlreadyRunning
 
     def ended() -> bool:
-        # The socket goes first; who holds the lock still has nodes to stop.
+        # Test the lock, not the socket: the supervisor closes its socket before it stops the nodes.
         try:
             with home.lock():
                 return True
@@ -245,12 +262,12 @@ def down(
     if running:
         with common.working("stopping the nodes"):
             _wait_until(ended, DOWN_S_MAX, "the testnet is still stopping")
-    there = (folder / "testnet.json").exists()
-    if purge and there:
+    exists = (folder / "testnet.json").exists()
+    if purge and exists:
         with held(folder):
             purge_folder(folder)
-    text = "down" if not purge else "purged" if there else f"there is no testnet in {escape(str(folder))}"
-    common.print({"down": True, "purged": purge and there}, text)
+    text = "down" if not purge else "purged" if exists else f"there is no testnet in {escape(str(folder))}"
+    common.print({"down": True, "purged": purge and exists}, text)
 
 
 def _size(spec: RunSpec) -> str:
@@ -287,24 +304,24 @@ def _spec(
         spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
     if spec.start and base is None:
         raise GossamerError(
-            f"the run {spec.name} goes on from weights that a testnet does not have",
+            f"the run {spec.name} continues from weights that a testnet does not have",
             why="they are in the home of a node that has trained before",
-            fix=f"start it there: gossamer run --run {run}    or export them, and name the file: --base FILE",
+            fix=f"start it there: gossamer run --run {run}    or export the weights and pass the file: --base FILE",
         )
-    spec = based_on(spec, NodeConfig(base_path=base), asked=base is not None)
+    spec = based_on(spec, NodeConfig(base_path=base), explicit=base is not None)
     check_startable(spec)
     check_fan_out(spec, nodes)
     return spec
 
 
 def _detach(common: Common, folder: Path, arguments: Sequence[str]) -> None:
-    """Start the same command in the background and return once its nodes are up."""
+    """Start ``testnet up`` in the background, and return once its nodes are running."""
     from gossamer.cli.testnet.folder import held, supervisor_home
     from gossamer.cli.testnet.node_process import error_at_end
 
     home = supervisor_home(folder)
     with held(folder):
-        # Of a supervisor that was killed: it must not pass for the new one's.
+        # Remove the socket of a killed supervisor, or it would be mistaken for the new one's.
         home.control_socket.unlink(missing_ok=True)
     log_file = folder / "testnet.log"
     with log_file.open("ab") as log:
@@ -320,7 +337,7 @@ def _detach(common: Common, folder: Path, arguments: Sequence[str]) -> None:
         if process.poll() is not None:
             raise error_at_end(log_file.read_text(errors="replace")) or GossamerError(
                 f"the testnet ended while starting (exit code {process.returncode})",
-                why="what it said last is in its log",
+                why="the reason is in its log",
                 fix=f"read it: {log_file}",
             )
         return home.control_socket.exists()
@@ -333,13 +350,13 @@ def _detach(common: Common, folder: Path, arguments: Sequence[str]) -> None:
     common.print(
         {"folder": str(folder), "pid": process.pid},
         here.typed(
-            "up in the background    see it: gossamer testnet dashboard, or gossamer testnet status"
+            "running in the background    watch it: gossamer testnet dashboard, or gossamer testnet status"
             "    stop it: gossamer testnet down"
         ),
     )
 
 
-def _pick(common: Common, folder: Path, method: str, number: int, done: str) -> None:
+def _control_node(common: Common, folder: Path, method: str, number: int, done: str) -> None:
     from gossamer.cli.testnet.live_view import NodeRow
     from gossamer.cli.testnet.supervisor import PickNode
 
@@ -357,12 +374,12 @@ def _ask(folder: Path, method: str, params: Params | None = None, *, result_type
         if holder := supervisor_home(folder.resolve()).holder():
             raise NoDaemon(
                 f"the testnet in {shown_from_here(folder)} is starting or stopping (process {holder})",
-                why="it answers once all of its nodes are up",
+                why="it responds once all of its nodes are running",
                 fix=f"try again in a minute    or stop it: kill {holder}",
             ) from error
         raise NoDaemon(
             f"no testnet is running in {shown_from_here(folder)}",
-            why="its supervisor does not answer",
+            why="its supervisor is not responding",
             fix="start one: gossamer testnet up    or name its folder: --dir FOLDER",
         ) from error
 
@@ -373,4 +390,4 @@ def _wait_until(condition: Any, seconds_max: float, what: str) -> None:
         if condition():
             return
         pause.wait(POLL_S)
-    raise GossamerError(f"{what} after {seconds_max:.0f} s", fix="look at the logs: gossamer testnet logs")
+    raise GossamerError(f"{what} after {seconds_max:.0f} s", fix="check the logs: gossamer testnet logs")

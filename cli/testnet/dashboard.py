@@ -1,4 +1,4 @@
-"""The page of a testnet: that of a node, about all of them (``node.daemon.dashboard``)."""
+"""The testnet's dashboard, which serves the page of ``node.daemon.dashboard`` for all nodes at once."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gossamer.node.status import NodeStatus
 
 
 class NodesShown:
-    """Implements Subject for ``nodes``, which are those of ``plan``."""
+    """The dashboard's data source for the nodes of a testnet."""
 
     def __init__(self, nodes: Sequence[NodeProcess], plan: Plan) -> None:
         self._nodes = nodes
@@ -29,26 +29,28 @@ class NodesShown:
         self._turn = -1
 
     async def serve(self, *, task_status: Any) -> None:
-        """Serve their page until cancelled; starts with its address, which is empty where there is none."""
+        """Serve the page until cancelled. Reports its URL to ``task_status``, or an empty string if there is
+        no page.
+        """
         port, key = NodeConfig().dashboard_port, secrets.token_hex(16)
         await serve_page(self, port=port, key=key, task_status=task_status)
 
     async def look(self) -> Sequence[Watched]:
-        """All nodes, those that were killed too."""
+        """Return the current state of all nodes, including killed ones."""
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
                 nursery.start_soon(node.look)
-        return [Watched(node.name, node.state, self._said_by(node), node.alone) for node in self._nodes]
+        return [Watched(node.name, node.state, self._status_of(node), node.alone) for node in self._nodes]
 
-    def _said_by(self, node: NodeProcess) -> NodeStatus | None:
-        """Its status, with commands as they have to be typed for a testnet."""
+    def _status_of(self, node: NodeProcess) -> NodeStatus | None:
+        """Return the node's status, with the commands in its problems adapted to the testnet."""
         status = node.status
         if status is None or not status.problems:
             return status
         return replace(status, problems=[self._plan.typed(problem) for problem in status.problems])
 
     async def write(self, count: int) -> Written | None:
-        """What the next node writes; they take turns, so that each can afford more."""
+        """Generate text on the next node. Nodes take turns, which spreads the CPU cost."""
         up = [node for node in self._nodes if node.up]
         if self._prompt is None or not up:
             return None

@@ -1,14 +1,13 @@
-"""The folder of a testnet: whose it is, and what lies where in it.
+"""The layout and ownership of a testnet's folder.
 
-    run.toml, alone-<n>.toml      the run specs of the swarm and of the nodes alone
-    testnet.json                  which testnet the folder belongs to
-    node-<n>/, alone-<n>/         the homes of the nodes
-    supervisor/, testnet.log      the supervisor's own corner, never deleted while it may be in use
-    report.json                   how it ended; merged.safetensors: the merged model
-    merged/                       in its place, of a Hugging Face model: a directory like its own
+    run.toml, alone-<n>.toml      run specs of the swarm and of the baseline nodes
+    testnet.json                  identifies the testnet that owns the folder
+    node-<n>/, alone-<n>/         the nodes' homes
+    supervisor/, testnet.log      the supervisor's files, never deleted because they may be in use
+    report.json                   the final report
+    merged.safetensors, merged/   the merged model (a directory for a Hugging Face model)
 
-Owns the layout, and the rule that a folder which holds other things is refused, because starting afresh empties it.
-Starts no process.
+A folder that contains unrelated files is rejected, because ``--fresh`` would delete them.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from gossamer.training.spec.sections import MergeSpec, ScheduleSpec
 
 
 class TestnetError(GossamerError):
-    """A testnet could not be started, or did not come to its end."""
+    """A testnet failed to start or to finish."""
 
     __test__ = False
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What ``gossamer testnet up`` was asked for."""
+    """The options of ``gossamer testnet up``."""
 
     folder: Path
     spec: RunSpec
@@ -50,19 +49,20 @@ class Plan:
     kill_demo: bool
     fresh: bool
     base: Path | None = None
-    """Where what the run starts from lies."""
+    """The path of the model that the run starts from."""
     data: Path | None = None
-    """What the run learns from; each node learns from its part."""
+    """The path of the training data. Each node trains on its own part."""
 
     def typed(self, text: str) -> str:
-        """``text`` with its commands as they have to be typed for this testnet."""
+        """Return ``text`` with its commands adapted to this testnet."""
         return Place.of_testnet(self.folder).typed(text)
 
 
 def lay_out(plan: Plan) -> tuple[list[NodeProcess], list[NodeProcess]]:
-    """Claim the folder and write the run specs; returns the swarm's nodes and the nodes alone, none of them started.
+    """Claim the folder and write the run specs. Return the swarm's nodes and the baseline nodes, not yet started.
 
-    Of the losses that are alike everywhere, one node measures that of the start; the merged one is the supervisor's.
+    Losses that are equal on all nodes are measured once: the initial loss by one node, and the merged loss on
+    the supervisor's request.
     """
     claim_folder(plan)
     ports = free_ports(plan.nodes + plan.alone)
@@ -72,13 +72,13 @@ def lay_out(plan: Plan) -> tuple[list[NodeProcess], list[NodeProcess]]:
         _node(plan, f"node-{number}", number, port, spec_file)
         for number, port in enumerate(ports[: plan.nodes], start=1)
     ]
-    swarm[0].measure = ["own"] if plan.alone else _with_start(plan.spec)
-    alone = [_node_alone(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
+    swarm[0].measure = ["own"] if plan.alone else _losses_of_first_node(plan.spec)
+    alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
     return swarm, alone
 
 
-def _with_start(spec: RunSpec) -> list[Measured]:
-    """The losses for the node that measures the start too, which the report shows only of a pretrained model."""
+def _losses_of_first_node(spec: RunSpec) -> list[Measured]:
+    """Return the losses that the first node measures. The initial loss is reported only for a pretrained model."""
     return ["start", "own"] if isinstance(spec.model, HuggingFaceSpec) or spec.start else ["own"]
 
 
@@ -99,9 +99,9 @@ def _node(
     return node
 
 
-def _node_alone(plan: Plan, number: int, port: int) -> NodeProcess:
-    """A node on the same part of the data as ``node-<number>``, in a run of its own."""
-    # Another name makes another run, so nodes alone can never meet anyone.
+def _baseline_node(plan: Plan, number: int, port: int) -> NodeProcess:
+    """Return a node that trains in a separate run on the same data as ``node-<number>``."""
+    # A different name gives a different run id, so a baseline node can never join another node.
     spec = msgspec.structs.replace(
         plan.spec,
         name=f"{plan.spec.name[:38]}.alone-{number}",
@@ -112,12 +112,12 @@ def _node_alone(plan: Plan, number: int, port: int) -> NodeProcess:
     spec_file.write_text(spec_as_toml(spec))
     node = _node(plan, name, number, port, spec_file, alone=True)
     if number == 1:
-        node.measure = _with_start(plan.spec)
+        node.measure = _losses_of_first_node(plan.spec)
     return node
 
 
 def place_for_merged(plan: Plan) -> Path:
-    """Where the merged model goes; what an earlier end of this testnet left there is gone."""
+    """Return the path for the merged model, and delete an earlier export directory at that path."""
     if not isinstance(plan.spec.model, HuggingFaceSpec):
         return plan.folder / "merged.safetensors"
     folder = plan.folder / "merged"
@@ -127,28 +127,28 @@ def place_for_merged(plan: Plan) -> Path:
 
 
 def supervisor_home(folder: Path) -> Home:
-    """Where a testnet's supervisor has its lock and its control socket."""
+    """Return the home that holds the supervisor's lock and control socket."""
     return Home.at(folder / "supervisor")
 
 
 @contextlib.contextmanager
 def held(folder: Path) -> Iterator[None]:
-    """Keep other supervisors out of ``folder`` for the length of the block. Raises AlreadyRunning."""
+    """Lock ``folder`` against other supervisors. Raises AlreadyRunning."""
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(supervisor_home(folder).lock())
         except AlreadyRunning as error:
             raise AlreadyRunning(
                 f"a testnet is already running in {shown_from_here(folder)}",
-                why="its nodes hold what lies there",
-                fix="see it: gossamer testnet status    stop it: gossamer testnet down"
-                "    or give this one a folder of its own: --dir FOLDER",
+                why="its nodes are using the folder",
+                fix="show it: gossamer testnet status    stop it: gossamer testnet down"
+                "    or use another folder: --dir FOLDER",
             ) from error
         yield
 
 
 def as_begun_in(folder: Path, spec: RunSpec) -> RunSpec:
-    """The built-in run ``spec``, with the merge settings of earlier releases if one of them began it in ``folder``."""
+    """Return the built-in ``spec``, with the old merge defaults if an earlier release started it in ``folder``."""
     earlier = msgspec.structs.replace(spec, merge=MergeSpec())
     try:
         claimed = json.loads((folder / "testnet.json").read_text())["run_id"]
@@ -158,41 +158,41 @@ def as_begun_in(folder: Path, spec: RunSpec) -> RunSpec:
 
 
 def claim_folder(plan: Plan) -> None:
-    """Make ``plan.folder`` this testnet's: new, or left by the same testnet, or emptied when ``plan.fresh``."""
+    """Claim ``plan.folder``. It must be empty or hold the same testnet; ``plan.fresh`` deletes any earlier testnet."""
     marker = plan.folder / "testnet.json"
     claim = {"run_id": run_id(plan.spec).hex(), "nodes": plan.nodes, "alone": plan.alone}
     others = [path for path in plan.folder.iterdir() if path.name not in ("supervisor", "testnet.log")]
     if others and not marker.exists():
         raise TestnetError(
-            f"{plan.folder} holds other things",
-            why="a testnet empties its folder when it starts afresh",
+            f"{plan.folder} contains files that do not belong to a testnet",
+            why="--fresh would delete everything in the folder",
             fix="name another folder: --dir PATH",
         )
     if others and plan.fresh:
-        _spare(plan, plan.base, plan.data)
+        _check_outside_folder(plan, plan.base, plan.data)
         purge(plan.folder)
     elif others and json.loads(marker.read_text()) != claim:
         raise TestnetError(
             f"{plan.folder} holds another testnet",
-            why="its nodes could not go on with this run",
-            fix="start afresh: --fresh    or name another folder: --dir PATH",
+            why="its nodes cannot resume with this run spec and number of nodes",
+            fix="delete it and start over: --fresh    or name another folder: --dir PATH",
         )
     marker.write_text(json.dumps(claim) + "\n")
 
 
-def _spare(plan: Plan, *needed: Path | None) -> None:
-    """Raise TestnetError where starting afresh would delete what the run starts from or learns from."""
+def _check_outside_folder(plan: Plan, *needed: Path | None) -> None:
+    """Raise TestnetError if ``--fresh`` would delete one of the ``needed`` paths."""
     for path in needed:
         if path is not None and path.resolve().is_relative_to(plan.folder.resolve()):
             raise TestnetError(
-                f"{path} lies in {plan.folder}, which is emptied first",
+                f"{path} is inside {plan.folder}, which --fresh would empty",
                 why="this testnet needs it",
                 fix="name another folder for the testnet: --dir PATH",
             )
 
 
 def purge(folder: Path) -> None:
-    """Delete everything a testnet left in ``folder`` but its supervisor's own corner, which is in use."""
+    """Delete everything in ``folder`` except the supervisor's files, which are in use."""
     for path in folder.iterdir():
         if path.is_dir() and path.name != "supervisor":
             shutil.rmtree(path)

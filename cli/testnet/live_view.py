@@ -1,7 +1,4 @@
-"""What a testnet looks like while it runs: a live table on a terminal, plain lines anywhere else.
-
-Owns drawing only. ``NodeRow`` is also what ``gossamer testnet status --json`` prints.
-"""
+"""Render a running testnet: a live table on a terminal, and plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -23,29 +20,29 @@ from gossamer.node.status import NodeStatus
 
 LINES_EVERY_S = 4.0
 LINES_SHARE = 0.02
-"""Of the time that has passed, between lines: a run of hours needs no more of them than one of minutes."""
+"""The pause between lines grows to this fraction of the elapsed time, so that long runs do not flood the output."""
 BAR_CELLS = 16
 
 
 class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One node process of a testnet, as its supervisor sees it."""
+    """The supervisor's view of one node, as printed by ``gossamer testnet status --json``."""
 
     name: str
     alone: bool
-    """Trains without exchanging anything, for comparison."""
+    """True for a baseline node, which trains in isolation."""
     part: str
     """The part of the data it trains on, k/n."""
     state: str
-    """Its own phase (starting, training, merging, finished, stopping); killed; or died, with the exit code."""
+    """The node's phase (starting, training, merging, finished, stopping), "killed", or "died" with the exit code."""
     pid: int | None
     home: str
     restarts: int
     status: NodeStatus | None
-    """The last answer from its control socket; kept after its death."""
+    """The last status that the node reported. It is retained after the process ends."""
 
 
 class View(Protocol):
-    """Shows rows again and again; a context manager around the time it may draw."""
+    """A display of the testnet's progress. It draws only inside its context."""
 
     def __enter__(self) -> View: ...
 
@@ -54,17 +51,17 @@ class View(Protocol):
     ) -> None: ...
 
     def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:
-        """Draw ``rows`` as they are ``elapsed_s`` seconds after the start."""
+        """Draw ``rows``, ``elapsed_s`` seconds after the start."""
 
     def show_work(self, doing: str, elapsed_s: float) -> None:
-        """Say what the supervisor itself is ``doing``; empty when that is done."""
+        """Show what the supervisor is ``doing``. An empty string clears it."""
 
     def say(self, text: str) -> None:
-        """Add one remark that stays."""
+        """Print a permanent line."""
 
 
 def view_for(console: Console, title: str) -> View:
-    """The live table when ``console`` is a terminal, else plain lines."""
+    """Return a live table if ``console`` is a terminal, and a line-based view otherwise."""
     return LiveView(console, title) if console.is_terminal else PlainView(console)
 
 
@@ -86,12 +83,10 @@ class LiveView:
         self._live.__exit__(kind, error, trace)
 
     def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:
-        """Redraw the table."""
         self._rows = rows
         self.show_work("", elapsed_s)
 
     def show_work(self, doing: str, elapsed_s: float) -> None:
-        """Redraw the table, with ``doing`` below it."""
         head = Text.assemble(
             (self._title, "bold"), f"   {duration(elapsed_s)}   Ctrl-C stops everything cleanly"
         )
@@ -100,12 +95,14 @@ class LiveView:
         )
 
     def say(self, text: str) -> None:
-        """Print a line above the table."""
         self._live.console.print(escape(text), soft_wrap=True)
 
 
 class PlainView:
-    """One line per node about every four seconds, later more seldom; a node's first loss at once, and its end once."""
+    """Prints a line per node about every four seconds, and less often in long runs.
+
+    A node's first loss is printed immediately, and its final state only once.
+    """
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -122,7 +119,6 @@ class PlainView:
         return None
 
     def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:
-        """Print the lines that are due."""
         names = names_of(rows)
         first = [
             row for row in rows if row.status and row.status.loss is not None and row.name not in self._seen
@@ -138,23 +134,20 @@ class PlainView:
             self._ended = {row.name for row in rows if row.state in ("finished", "killed")}
 
     def show_work(self, doing: str, elapsed_s: float) -> None:
-        """Print a line about it if one is due."""
         if doing and elapsed_s >= self._lines_due_s:
             self._lines_due_s = elapsed_s + LINES_EVERY_S
             self.say(f"{duration(elapsed_s):>6}  {doing}")
 
     def say(self, text: str) -> None:
-        """Print a line."""
         self._console.print(text, markup=False, soft_wrap=True)
 
 
 def names_of(rows: Sequence[NodeRow]) -> dict[str, str]:
-    """The names of the nodes by peer id, as far as they have answered."""
+    """Map peer ids to node names, for the nodes that have reported a status."""
     return {row.status.peer: row.name for row in rows if row.status is not None}
 
 
 def row_line(row: NodeRow, names: Mapping[str, str]) -> str:
-    """One node in one line of plain text."""
     status = row.status
     if status is None:
         return f"{row.name:<8} {row.state}"
@@ -174,7 +167,7 @@ def _state(row: NodeRow) -> str:
 
 
 def exchange_text(status: NodeStatus, names: Mapping[str, str]) -> str:
-    """What it exchanged last, in a few words."""
+    """Summarize the node's latest merge, mix or probe count."""
     if status.doing:
         return one_line(status.doing)
     if status.arrival is not None:
@@ -184,11 +177,10 @@ def exchange_text(status: NodeStatus, names: Mapping[str, str]) -> str:
     if status.records is None:
         return mix_text(status.last_mix, names)
     state = f", state {status.records.state[:8]}" if status.records.state else ""
-    return f"{status.records.applied:,} records{state}"
+    return f"{status.records.applied:,} probes{state}"
 
 
 def nodes_table(rows: Sequence[NodeRow]) -> Table:
-    """All nodes, one row each."""
     table = Table(box=None, header_style="bold", pad_edge=False)
     speed = next((f"{row.status.unit}s/s" for row in rows if row.status is not None), "bytes/s")
     for title in ("node", "phase", "progress", "step", "loss", speed, "peers", "up", "down", "exchanged"):

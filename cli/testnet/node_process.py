@@ -1,9 +1,7 @@
-"""NodeProcess: one ordinary ``gossamer run`` on this machine, as the parent process that started it sees it.
+"""Manage a ``gossamer run`` child process, with its home and its log file.
 
-Owns the process from start to end, the home it lives in and the log it writes. What is known about the node comes from
-its control socket alone. A node whose parent dies, however it dies, ends: ``--parent`` sees to it.
-
-Relies on: the home and the port staying the same from life to life, so that others find a restarted node again.
+The node's state is read only through its control socket. ``--parent`` makes the node exit if this process
+dies. The home and the port stay the same across restarts, so that peers can find a restarted node again.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ from gossamer.node.status import NodeStatus
 
 STATUS_TIMEOUT_S = 10.0
 WORK_S_MAX = 3600.0
-"""Evaluating, sampling or exporting, however large the model and however busy the machine."""
+"""Timeout for evaluating, sampling or exporting. It allows for a large model on a busy machine."""
 LOG_LINES_SHOWN = 3
 _LAST_ERROR = re.compile(
     r"^error (?P<what>.+)\n(?:why   (?P<why>.+)\n)?(?:fix   (?P<fix>.+)\n)?\Z", re.MULTILINE
@@ -37,7 +35,7 @@ _LAST_ERROR = re.compile(
 
 
 class NodeProcess:
-    """One ``gossamer run`` process and its home; can be killed and started again under the same identity."""
+    """A node process that can be killed and restarted with the same identity."""
 
     def __init__(
         self,
@@ -51,7 +49,7 @@ class NodeProcess:
         base: Path | None = None,
         data: Path | None = None,
     ) -> None:
-        """``base``: where what the run starts from lies; ``data``: what it learns from, of which it takes its part."""
+        """``base`` is the model to start from, and ``data`` the training data, of which the node uses ``part``."""
         self.name = name
         self.part = part
         self.alone = alone
@@ -64,24 +62,24 @@ class NodeProcess:
         self._base = base
         self._data = data
         self.measure: Collection[Measured] = ("start", "own", "merged")
-        """The held-out losses that it works out."""
+        """The held-out losses that the node computes."""
         self._process: subprocess.Popen[bytes] | None = None
         self._killed = False
         self._answered = False
 
     @property
     def up(self) -> bool:
-        """Whether the process runs."""
+        """True while the process is running."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def finished(self) -> bool:
-        """Whether it trained and merged to the end, and has measured the result."""
+        """True once the node has trained, merged and measured the result."""
         return self.up and self._answered and self.status is not None and self.status.phase == "finished"
 
     @property
     def state(self) -> str:
-        """Its phase, as it says itself, or how it ended."""
+        """The phase that the node reports, or how its process ended."""
         if not self.up:
             if self._killed:
                 return "killed"
@@ -90,14 +88,13 @@ class NodeProcess:
 
     @property
     def address(self) -> str:
-        """Where it listens, at every start the same; its peer id included."""
+        """The node's listen address, including its peer id."""
         return f"/ip4/127.0.0.1/tcp/{self._port}/p2p/{prepare_home(self.home)[0]}"
 
     def start(self, bootstrap: Sequence[str]) -> None:
-        """Start the process. Its home and its port are those of its last life, so that others find it again."""
         prepare_home(self.home)
         with self.log_file.open("ab") as log:
-            # A session of its own: Ctrl-C in the terminal reaches the supervisor, which stops nodes in order.
+            # Use a new session, so that Ctrl-C reaches only the supervisor, which stops the nodes cleanly.
             self._process = subprocess.Popen(  # noqa: S603 - our own interpreter, our own arguments
                 self.command(bootstrap),
                 stdin=subprocess.DEVNULL,
@@ -110,7 +107,6 @@ class NodeProcess:
         self._killed = self._answered = False
 
     def command(self, bootstrap: Sequence[str]) -> list[str]:
-        """The command line of the process."""
         command = [sys.executable, "-P", "-m", "gossamer", "run", "--home", str(self.home.data_folder)]
         command += ["--run", str(self._spec_file), "--part", self.part, "--threads", "1"]
         command += ["--listen", f"/ip4/127.0.0.1/tcp/{self._port}", "--parent", str(os.getpid())]
@@ -123,19 +119,19 @@ class NodeProcess:
         return command
 
     def kill(self) -> None:
-        """SIGKILL: what a power cut looks like to the others."""
+        """Send SIGKILL. To the other nodes, this looks like a power cut."""
         if self._process is not None and self.up:
             self._killed = True
             self._process.kill()
             self._process.wait()
 
     def terminate(self) -> None:
-        """SIGTERM: checkpoint, goodbye, end."""
+        """Send SIGTERM, which makes the node notify its peers, write a checkpoint and exit."""
         if self._process is not None and self.up:
             self._process.terminate()
 
     async def look(self) -> None:
-        """Ask the process for its status; one that does not answer yet, or any more, keeps its last one."""
+        """Refresh ``status``. If the node does not respond, the previous status is retained."""
         if not self.up:
             return
         try:
@@ -147,11 +143,10 @@ class NodeProcess:
             return
 
     async def ask(self, method: str, params: Params) -> dict[str, Any]:
-        """Ask the process anything that may take a while."""
+        """Call a control-socket method that may take a long time."""
         return await ask(self.home.control_socket, method, params, timeout_s=WORK_S_MAX)
 
     def row(self) -> NodeRow:
-        """How it is now."""
         return NodeRow(
             name=self.name,
             alone=self.alone,
@@ -164,30 +159,30 @@ class NodeProcess:
         )
 
     def last_error(self) -> GossamerError | None:
-        """The error that it ended with, if it said one."""
+        """Return the error that the process printed before it exited, if any."""
         return error_at_end(self._log())
 
     def last_words(self) -> str:
-        """The end of its log, for an error message."""
+        """Return the last lines of the log, for an error message."""
         lines = self._log().splitlines()
-        return " / ".join(line.strip() for line in lines[-LOG_LINES_SHOWN:]) or "it said nothing"
+        return " / ".join(line.strip() for line in lines[-LOG_LINES_SHOWN:]) or "its log is empty"
 
     def _log(self) -> str:
         return self.log_file.read_text(errors="replace") if self.log_file.exists() else ""
 
 
 def error_at_end(log: str) -> GossamerError | None:
-    """The error that a command ended with, from what it printed; None where there is none."""
-    found = _LAST_ERROR.search(log)
+    """Parse the error at the end of a command's output. Return None if there is none."""
+    match = _LAST_ERROR.search(log)
     return (
         None
-        if found is None
-        else GossamerError(found["what"], why=found["why"] or "", fix=found["fix"] or "")
+        if match is None
+        else GossamerError(match["what"], why=match["why"] or "", fix=match["fix"] or "")
     )
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that nobody listens on now; held until all are chosen, so they differ."""
+    """Return ``count`` free loopback ports. All stay bound until the last is chosen, so they are distinct."""
     with contextlib.ExitStack() as held:
         sockets = [held.enter_context(socket.socket()) for _ in range(count)]
         for sock in sockets:
@@ -196,7 +191,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def _node_environment(name: str, measure: Collection[Measured]) -> dict[str, str]:
-    """The environment of a node process: ours, without our own settings, one thread, no cap on a loopback."""
+    """Return a node's environment: ours without GOSSAMER_ settings, with one thread and no bandwidth limits."""
     own = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     return own | {
         "OMP_NUM_THREADS": "1",

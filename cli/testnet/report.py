@@ -1,6 +1,6 @@
-"""How a testnet ended: held-out losses before and after the merge, and whether all nodes hold the same weights.
+"""The final report of a testnet: held-out losses before and after the merge, and whether the weights agree.
 
-Pure functions of the nodes' last statuses; asking the nodes is the supervisor's work.
+The report is computed from the nodes' last statuses. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ class WeightsDiffer(GossamerError):
 
 
 class NodeResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One node of the swarm at the end. Losses are on what is held out, in nats per byte, token or example."""
+    """The final state of a swarm node. Losses are held-out cross-entropy per byte, token or example."""
 
     name: str
     peer: str
     state: str
     steps: int
     loss_before: float | None
-    """Just before it took the merged weights."""
+    """The loss just before the node adopted the merged weights."""
     loss_merged: float | None
     weights_hash: str | None
     record: str | None
@@ -43,7 +43,7 @@ class NodeResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AloneResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One node that trained without exchanging anything."""
+    """The final state of a baseline node, which trained in isolation."""
 
     name: str
     part: str
@@ -61,16 +61,16 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[NodeResult]
     alone: list[AloneResult]
     start_loss: float | None = None
-    """Of the trained model that all began with; None where they began with an untrained one."""
+    """The loss of the pretrained model, or None if the run started from scratch."""
     merged_loss: float | None
     weights_hash: str | None
-    """The merged weights of most nodes, BLAKE3, hex."""
+    """The hexadecimal BLAKE3 hash of the merged weights that most nodes hold."""
     weights_agree: bool
-    """Whether every node that is up holds exactly those, under one merge record."""
+    """True if every finished node holds these weights, with the same merge record."""
     record: str | None
-    """The merge record of these weights; in one-byte mode the digest of the version vector."""
+    """The merge record of these weights or, in one-byte mode, the digest of the version vector."""
     records: int | None = None
-    """One-byte mode: how many records the weights hold."""
+    """In one-byte mode, the number of probes applied to the weights."""
     held_out_bytes: int | None = None
     held_out_digest: str | None = None
     sample: str | None = None
@@ -79,7 +79,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Report:
-    """The report on ``rows``, whose statuses must be recent; what only a node can tell is left None."""
+    """Build the report from up-to-date ``rows``. Fields that need a further request to a node are left as None."""
     nodes = [_node_result(row) for row in rows if not row.alone]
     up = [node for node in nodes if node.state == "finished"]
     ends = Counter((node.record, node.weights_hash) for node in up if node.record is not None)
@@ -102,7 +102,7 @@ def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Rep
 
 
 def with_merged_loss(report: Report, loss: float) -> Report:
-    """``report`` with the held-out loss of the merged weights, of whoever holds them."""
+    """Return ``report`` with ``loss`` as the merged loss, overall and for each node that holds the merged weights."""
     nodes = [
         msgspec.structs.replace(node, loss_merged=loss) if node.weights_hash == report.weights_hash else node
         for node in report.nodes
@@ -114,22 +114,22 @@ def check_weights(report: Report) -> None:
     """Raise WeightsDiffer unless all nodes ended with the same merged weights."""
     if report.weights_agree:
         return
-    held = [f"{node.name}: {node.weights_hash or 'no merge'}" for node in report.nodes]
+    hashes = [f"{node.name}: {node.weights_hash or 'no merge'}" for node in report.nodes]
     raise WeightsDiffer(
-        "the nodes do not hold the same merged weights: " + ", ".join(held),
-        why="a committed merge record names one result, bit for bit, for everyone",
+        "the nodes do not hold the same merged weights: " + ", ".join(hashes),
+        why="a committed merge must give all members bit-identical weights",
         fix="look for the first problem in the logs: gossamer testnet logs",
     )
 
 
 def report_view(report: Report) -> RenderableType:
-    """The final table, the verdict under it, and the sample."""
+    """Render the table of losses, the verdict and a sample from the model."""
     parts: list[RenderableType] = [Text(), _losses_table(report), Text()]
     holders = sum(node.weights_hash == report.weights_hash for node in report.nodes)
     averaged = sum(node.contributed for node in report.nodes)
     if report.weights_agree:
-        of_what = f"the average of {averaged}" if report.records is None else f"of {report.records:,} records"
-        verdict = f"{holders} of {len(report.nodes)} nodes hold the same weights, {of_what}"
+        origin = f"the average of {averaged}" if report.records is None else f"from {report.records:,} probes"
+        verdict = f"{holders} of {len(report.nodes)} nodes hold the same weights, {origin}"
         parts.append(Text(verdict, style="green"))
     else:
         parts.append(Text("THE NODES HOLD DIFFERENT WEIGHTS", style="bold red"))
@@ -152,8 +152,8 @@ def report_view(report: Report) -> RenderableType:
 
 def _losses_table(report: Report) -> Table:
     table = Table(box=None, header_style="bold", pad_edge=False)
-    for title in ("", "steps", "held-out loss", "sent", "received", "weights in the end"):
-        table.add_column(title, justify="left" if title in ("", "weights in the end") else "right")
+    for title in ("", "steps", "held-out loss", "sent", "received", "final weights"):
+        table.add_column(title, justify="left" if title in ("", "final weights") else "right")
     if report.start_loss is not None:
         table.add_row("before training", "0", loss(report.start_loss), "", "", "")
     for node in report.nodes:
@@ -199,7 +199,7 @@ def _node_result(row: NodeRow) -> NodeResult:
 
 
 def _alone_result(row: NodeRow) -> AloneResult:
-    """A node alone merges with nobody: its loss before that merge is its own model's."""
+    """Use the loss before the merge, which for a baseline node is the loss of its own model."""
     merge = row.status.last_merge if row.status else None
     return AloneResult(
         name=row.name,

@@ -1,7 +1,7 @@
-"""When to give up on node processes: not after a time, but once none of them shows a sign of life.
+"""Detect stalled node processes by their lack of activity rather than by a fixed timeout.
 
-A large model takes minutes to load and to take a step, more so where many processes share few processors. So a sign is
-also work: a node that waits for something that never comes uses next to no processor time.
+A large model can take minutes to load or to take a step, especially if many processes share few CPUs. So CPU
+use also counts as activity: a node that is stuck waiting uses almost none.
 """
 
 from __future__ import annotations
@@ -13,42 +13,41 @@ import psutil
 
 from gossamer.cli.testnet.node_process import NodeProcess
 
-LOOK_EVERY_S = 10.0
-"""Over how long processor time is counted."""
+SAMPLE_EVERY_S = 10.0
+"""The interval over which CPU time is measured."""
 BUSY_SHARE = 0.1
-"""Of one processor: a node that only keeps in touch uses less."""
+"""The fraction of one CPU above which a node counts as busy. An idle node uses less."""
 
 
 class Patience:
-    """Watches ``nodes`` from the moment ``now_s`` on, which every later one is given on the same clock."""
+    """Tracks the activity of ``nodes``, starting at ``now_s``. All times must come from the same clock."""
 
     def __init__(self, nodes: Sequence[NodeProcess], now_s: float) -> None:
         self._nodes = nodes
-        self._told: list[object] = []
-        self._worked_s: dict[int, float] = {}
-        self._looked_s = self._sign_s = now_s
+        self._states: list[object] = []
+        self._cpu_s: dict[int, float] = {}
+        self._sampled_s = self._active_s = now_s
 
     def without_sign_s(self, now_s: float) -> float:
-        """Seconds since any node was last seen to change or to work."""
-        told: list[object] = [
+        """Return the seconds since any node last changed its state or step, or used the CPU."""
+        states: list[object] = [
             (node.state, node.status and node.status.step, node.starts) for node in self._nodes
         ]
-        if told != self._told:
-            self._told, self._sign_s = told, now_s
-        if now_s - self._looked_s >= LOOK_EVERY_S:
-            if self._one_was_busy(now_s - self._looked_s):
-                self._sign_s = now_s
-            self._looked_s = now_s
-        return now_s - self._sign_s
+        if states != self._states:
+            self._states, self._active_s = states, now_s
+        if now_s - self._sampled_s >= SAMPLE_EVERY_S:
+            if self._any_busy(now_s - self._sampled_s):
+                self._active_s = now_s
+            self._sampled_s = now_s
+        return now_s - self._active_s
 
-    def _one_was_busy(self, elapsed_s: float) -> bool:
-        before, self._worked_s = self._worked_s, {}
+    def _any_busy(self, elapsed_s: float) -> bool:
+        before, self._cpu_s = self._cpu_s, {}
         for node in self._nodes:
             if (pid := node.row().pid) is not None:
                 with contextlib.suppress(psutil.Error):
                     times = psutil.Process(pid).cpu_times()
-                    self._worked_s[pid] = times.user + times.system
+                    self._cpu_s[pid] = times.user + times.system
         return any(
-            worked_s - before.get(pid, 0.0) > BUSY_SHARE * elapsed_s
-            for pid, worked_s in self._worked_s.items()
+            cpu_s - before.get(pid, 0.0) > BUSY_SHARE * elapsed_s for pid, cpu_s in self._cpu_s.items()
         )

@@ -1,9 +1,7 @@
-"""Supervisor: a testnet from its first process to its last. Starts nodes, watches them, never leaves one behind.
+"""The supervisor of a testnet: starts the nodes, watches them, reports, and always stops them again.
 
-Owns the order of things, in ``run``, which opens the one nursery: start all, watch them to the end, report, stop all.
-While a testnet runs, this process answers on a control socket too, so ``gossamer testnet kill`` in another terminal
-ends a node that stays a child of this one. A single process is ``cli.testnet.node_process``'s, the folder
-``cli.testnet.folder``'s; drawing and judging are left to ``cli.testnet.live_view`` and ``cli.testnet.report``.
+The supervisor serves its own control socket, so that ``gossamer testnet kill`` and ``start`` work from
+another terminal while the nodes remain its child processes.
 """
 
 from __future__ import annotations
@@ -18,7 +16,14 @@ import msgspec
 import trio
 
 from gossamer.cli.testnet.dashboard import NodesShown
-from gossamer.cli.testnet.folder import Plan, TestnetError, held, lay_out, place_for_merged, supervisor_home
+from gossamer.cli.testnet.folder import (
+    Plan,
+    TestnetError,
+    lay_out,
+    place_for_merged,
+    probe_states,
+    supervisor_home,
+)
 from gossamer.cli.testnet.live_view import NodeRow, View
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.cli.testnet.report import Report, build_report, with_merged_loss
@@ -35,37 +40,37 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 
 WATCH_EVERY_S = 0.5
 STARTUP_S_MAX = 120.0
-"""Nodes that are starting and have shown no sign of life for this long have failed."""
+"""Startup fails if no node shows any activity for this long."""
 STOP_S_MAX = 20.0
-"""Until nodes are killed. They need up to eight seconds to finish a merge and say goodbye, then a checkpoint."""
+"""Grace period before SIGKILL. A node needs up to eight seconds to leave cleanly, then writes a checkpoint."""
 STALL_S_MAX = 300.0
-"""Like STARTUP_S_MAX, for nodes that are up: none takes a step, changes phase or works."""
+"""A running testnet fails if no node takes a step, changes phase or uses the CPU for this long."""
 AGREE_S_MAX = 60.0
-"""From the last node's finish until every node has measured and reported its merge."""
+"""How long to wait after the last node finishes for all nodes to report the same merge."""
 KILL_AT, RESTART_AFTER_S = 0.4, 10.0
 SAMPLE_BYTES = 300
 TEMPERATURES = 0.8, 0.7, 0.6
-"""Small models lose themselves in blanks now and then, at one or the other."""
+"""Several are tried, because a small model sometimes generates only whitespace."""
 SAMPLE_BYTES_LARGE = 100
-"""Of a Hugging Face model, which may take a second for a word."""
+"""The sample size for a Hugging Face model, which may take a second per word."""
 
 
 class PickNode(Params, frozen=True):
-    """``kill`` and ``start`` -> NodeRow: by number, node-1 being 1."""
+    """Parameters of ``kill`` and ``start``, which return a NodeRow. Nodes are numbered from 1."""
 
     node: int
 
 
 class GetRows(Params, frozen=True):
-    """``status`` -> list of NodeRow."""
+    """Parameters of ``status``, which returns a list of NodeRow."""
 
 
 class GetPage(Params, frozen=True):
-    """``dashboard`` -> {url}: where the page about all nodes is."""
+    """Parameters of ``dashboard``, which returns the ``url`` of the testnet's page."""
 
 
 class Down(Params, frozen=True):
-    """``down`` -> {}: stop all nodes and the supervisor."""
+    """Parameters of ``down``, which stops all nodes and the supervisor."""
 
 
 TESTNET_METHODS: dict[str, type[Params]] = {
@@ -78,12 +83,12 @@ TESTNET_METHODS: dict[str, type[Params]] = {
 
 
 class Supervisor:
-    """Runs one testnet from its first process to its last."""
+    """Runs one testnet."""
 
     def __init__(
         self, plan: Plan, view: View, *, reported: Callable[[Report], None], prepared_s: float = 0.0
     ) -> None:
-        """``prepared_s``: how long the command had run before this; it counts towards the time that is reported."""
+        """``prepared_s`` is the time that the command has already spent. It counts towards the reported duration."""
         self._prepared_s = prepared_s
         self._plan = plan
         self._view = view
@@ -96,19 +101,19 @@ class Supervisor:
         self._page_url = ""
 
     async def run(self) -> Report | None:
-        """The whole life of the testnet. Returns its report; None when it was stopped before the end."""
+        """Run the testnet and return its report, or None if it was stopped early."""
         report: Report | None = None
-        with held(self._plan.folder):
+        with probe_states(self._plan.folder):
             self._swarm, self._alone = lay_out(self._plan)
             self._began_s = trio.current_time() - self._prepared_s
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._obey_signals)
+                nursery.start_soon(self._handle_signals)
                 nursery.start_soon(self._cancel_when_down, nursery.cancel_scope)
                 try:
                     with self._view:
                         self._page_url = await nursery.start(NodesShown(self._nodes, self._plan).serve)
                         if self._page_url:
-                            self._view.say(f"see them in a browser on this machine: {self._page_url}")
+                            self._view.say(f"dashboard (on this machine only): {self._page_url}")
                         await self._start_all()
                         await nursery.start(
                             partial(
@@ -118,7 +123,7 @@ class Supervisor:
                                 methods=TESTNET_METHODS,
                             )
                         )
-                        await self._watch_to_the_end()
+                        await self._watch_until_finished()
                         report = await self._collect()
                     (self._plan.folder / "report.json").write_bytes(msgspec.json.encode(report))
                     self._reported(report)
@@ -142,84 +147,84 @@ class Supervisor:
     # --- starting ---------------------------------------------------------------------------------------------
 
     async def _start_all(self) -> None:
-        """Start everyone at once; all of the swarm know node 1, and find each other through it."""
+        """Start all nodes at once. The swarm's nodes bootstrap from node 1."""
         for node in self._nodes:
             others = [] if node.alone or node is self._swarm[0] else [self._swarm[0].address]
             node.start(others)
-        await self._wait_for_answers(self._nodes)
+        await self._wait_until_started(self._nodes)
 
-    def _start_again(self, node: NodeProcess) -> None:
-        """Start ``node`` with the addresses of all others that are up: node 1 may be gone."""
+    def _restart(self, node: NodeProcess) -> None:
+        """Restart ``node`` with the addresses of all running swarm nodes, because node 1 may be down."""
         node.start([other.address for other in self._swarm if other is not node and other.up])
 
-    async def _wait_for_answers(self, nodes: Sequence[NodeProcess]) -> None:
-        patience = Patience(nodes, trio.current_time())
+    async def _wait_until_started(self, nodes: Sequence[NodeProcess]) -> None:
+        detector = Patience(nodes, trio.current_time())
         while True:
-            await self._look_and_draw()
+            await self._poll_and_draw()
             for node in nodes:
                 if not node.up:
-                    raise _ended(node)
+                    raise _startup_error(node)
             if all(node.state != "starting" for node in nodes):
                 return
-            if patience.without_sign_s(trio.current_time()) > STARTUP_S_MAX:
+            if detector.without_sign_s(trio.current_time()) > STARTUP_S_MAX:
                 silent = next(node for node in nodes if node.state == "starting")
                 raise TestnetError(
-                    f"{silent.name} does not get up: nothing has moved for {STARTUP_S_MAX:.0f} s",
+                    f"{silent.name} did not start: no activity for {STARTUP_S_MAX:.0f} s",
                     why=silent.last_words(),
-                    fix=f"start fewer, from the beginning: the same command with --fresh -n {len(nodes) // 2}"
+                    fix=f"start over with fewer nodes: the same command with --fresh -n {len(nodes) // 2}"
                     if len(nodes) > 1
-                    else f"its whole log: {silent.log_file}",
+                    else f"read its log: {silent.log_file}",
                 )
             await trio.sleep(WATCH_EVERY_S)
 
     # --- watching ---------------------------------------------------------------------------------------------
 
-    async def _watch_to_the_end(self) -> None:
-        """Return when every node that is up has finished, and all of the swarm report one merge."""
-        patience, finished_s = Patience(self._nodes, trio.current_time()), None
+    async def _watch_until_finished(self) -> None:
+        """Wait until all running nodes have finished and the swarm's nodes report the same merge."""
+        detector, finished_s = Patience(self._nodes, trio.current_time()), None
         demo = self._kill_demo() if self._plan.kill_demo else None
         while True:
-            await self._look_and_draw()
+            await self._poll_and_draw()
             if demo is not None:
                 next(demo, None)
             now_s = trio.current_time()
             swarm = [node for node in self._swarm if node.up]
             if not swarm:
                 raise TestnetError(
-                    "no node is left",
+                    "all nodes have exited",
                     why=self._swarm[0].last_words(),
-                    fix="read what they said: gossamer testnet logs",
+                    fix="read their logs: gossamer testnet logs",
                 )
             if all(node.finished for node in self._nodes if node.up):
                 finished_s = finished_s or now_s
                 if _agree(swarm) or now_s - finished_s > AGREE_S_MAX:
                     return
-            elif patience.without_sign_s(now_s) > STALL_S_MAX:
+            elif detector.without_sign_s(now_s) > STALL_S_MAX:
                 raise TestnetError(
-                    f"nothing has moved for {STALL_S_MAX:.0f} s",
-                    why=_problems(swarm) or "no node says what stands in its way",
-                    fix="read what they said: gossamer testnet logs",
+                    f"the testnet has stalled: no activity for {STALL_S_MAX:.0f} s",
+                    why=_problems(swarm) or "no node reports a problem",
+                    fix="read their logs: gossamer testnet logs",
                 )
             await trio.sleep(WATCH_EVERY_S)
 
     def _kill_demo(self) -> Generator[None]:
-        """Kill the last node at 40 % of its steps and start it again ten seconds later; one step per ``next``."""
+        """Kill the last node at 40% of its steps and restart it ten seconds later. Advance this once per poll."""
         victim = self._swarm[-1]
         while victim.status is None or victim.status.step < KILL_AT * victim.status.steps_total:
             yield
         victim.kill()
-        self._view.say(f"killed {victim.name} (SIGKILL) at step {victim.status.step}; the others go on")
+        self._view.say(f"killed {victim.name} (SIGKILL) at step {victim.status.step}; the others continue")
         restart_s = trio.current_time() + RESTART_AFTER_S
         while trio.current_time() < restart_s:
             yield
-        self._start_again(victim)
-        self._view.say(f"started {victim.name} again; it resumes from its checkpoint")
+        self._restart(victim)
+        self._view.say(f"restarted {victim.name}; it resumes from its checkpoint")
 
-    async def _look_and_draw(self) -> None:
-        await self._look()
+    async def _poll_and_draw(self) -> None:
+        await self._poll()
         self._view.show([node.row() for node in self._nodes], trio.current_time() - self._began_s)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
                 nursery.start_soon(node.look)
@@ -227,30 +232,31 @@ class Supervisor:
     # --- ending -----------------------------------------------------------------------------------------------
 
     async def _collect(self) -> Report:
-        """The report, with what one node of the swarm says about the merged model."""
+        """Build the report, and have one node export, evaluate and sample the merged model."""
         plan = self._plan
         report = build_report(
             [node.row() for node in self._nodes],
             run_id=run_id(plan.spec).hex(),
             seconds=trio.current_time() - self._began_s,
         )
-        teller = next((node for node in self._swarm if node.finished), None)
-        if report.weights_hash is None or teller is None:
+        reporter = next((node for node in self._swarm if node.finished), None)
+        if report.weights_hash is None or reporter is None:
             return report
-        self._view.say("all have merged; measuring and writing the merged model")
+        self._view.say("all nodes have merged; measuring and writing the merged model")
         async with self._showing("writing the merged model"):
-            exported = await teller.ask("export", Export(path=str(place_for_merged(plan))))
+            exported = await reporter.ask("export", Export(path=str(place_for_merged(plan))))
         async with self._showing("measuring its held-out loss"):
-            judged = await teller.ask("evaluate", Evaluate(which="anchor"))
+            evaluation = await reporter.ask("evaluate", Evaluate(which="anchor"))
         async with self._showing("generating a sample"):
             tries = [
-                asked.prompt + (await teller.ask("sample", asked))["text"] for asked in samples_of(plan.spec)
+                request.prompt + (await reporter.ask("sample", request))["text"]
+                for request in samples_of(plan.spec)
             ]
         return msgspec.structs.replace(
-            with_merged_loss(report, judged["loss"]),
+            with_merged_loss(report, evaluation["loss"]),
             seconds=trio.current_time() - self._began_s,
-            held_out_bytes=judged["held_out_bytes"],
-            held_out_digest=judged["held_out_digest"],
+            held_out_bytes=evaluation["held_out_bytes"],
+            held_out_digest=evaluation["held_out_digest"],
             sample=fullest(tries),
             exported=exported["path"],
             exported_bytes=exported["bytes"],
@@ -258,7 +264,7 @@ class Supervisor:
 
     @contextlib.asynccontextmanager
     async def _showing(self, doing: str) -> AsyncIterator[None]:
-        """Keep saying what the block is ``doing``."""
+        """Show ``doing`` in the view while the block runs."""
 
         async def show() -> None:
             while True:
@@ -274,22 +280,22 @@ class Supervisor:
         for node in self._nodes:
             node.terminate()
         with trio.move_on_after(STOP_S_MAX):
-            while any(node.up for node in self._nodes):  # noqa: ASYNC110 - processes are no events
+            while any(node.up for node in self._nodes):  # noqa: ASYNC110 - there is no event to wait for
                 await trio.sleep(0.05)
         for node in self._nodes:
             node.kill()
 
-    async def _obey_signals(self) -> None:
-        """First Ctrl-C or SIGTERM: stop the nodes in order. A later one: kill them."""
+    async def _handle_signals(self) -> None:
+        """Stop the nodes cleanly on the first signal, and kill them on a repeated one."""
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
             ending = EndSignals()
             async for _ in signals:
-                wish = ending.heard(trio.current_time())
-                if wish == "at once" or (wish == "stop" and self._down.is_set()):
+                action = ending.heard(trio.current_time())
+                if action == "at once" or (action == "stop" and self._down.is_set()):
                     for node in self._nodes:
                         node.kill()
-                elif wish == "stop":
-                    self._view.say("stopping the nodes: checkpoint, goodbye; once more to kill them")
+                elif action == "stop":
+                    self._view.say("stopping the nodes cleanly; press Ctrl-C again to kill them")
                 self._down.set()
 
     async def _cancel_when_down(self, scope: trio.CancelScope) -> None:
@@ -300,7 +306,7 @@ class Supervisor:
 
     def _handlers(self) -> dict[str, Any]:
         async def status(_: GetRows) -> list[NodeRow]:
-            await self._look()
+            await self._poll()
             return [node.row() for node in self._nodes]
 
         async def kill(request: PickNode) -> NodeRow:
@@ -313,10 +319,10 @@ class Supervisor:
             node = self._pick(request.node)
             if node.up:
                 raise TestnetError(
-                    f"{node.name} is running", fix=f"end it first: gossamer testnet kill {request.node}"
+                    f"{node.name} is running", fix=f"kill it first: gossamer testnet kill {request.node}"
                 )
-            self._start_again(node)
-            self._view.say(f"started {node.name} again")
+            self._restart(node)
+            self._view.say(f"restarted {node.name}")
             return node.row()
 
         async def dashboard(_: GetPage) -> dict[str, Any]:
@@ -335,7 +341,7 @@ class Supervisor:
 
 
 def samples_of(spec: RunSpec) -> list[Sample]:
-    """What to let the merged model write, of which the fullest is shown; nothing where that would show nothing."""
+    """Return the sampling requests for the report, or none if the model does not generate text."""
     prompt = prompt_of(spec)
     if prompt is None:
         return []
@@ -345,30 +351,34 @@ def samples_of(spec: RunSpec) -> list[Sample]:
 
 
 def fullest(texts: Sequence[str]) -> str | None:
-    """That with the fewest blanks; None where there is none."""
+    """Return the text with the most non-whitespace characters, or None if there are no texts."""
     return max(texts, key=lambda text: len("".join(text.split())), default=None)
 
 
-def _ended(node: NodeProcess) -> TestnetError:
-    """Why ``node`` did not get up, in its own words where it found some."""
-    said = node.last_error()
-    if said is None:
-        said = GossamerError(node.state, why=node.last_words())
-    fix = said.fix or f"its whole log: {node.log_file}"
-    return TestnetError(f"{node.name} ended while starting: {said.what}", why=said.why, fix=fix)
+def _startup_error(node: NodeProcess) -> TestnetError:
+    """Explain why ``node`` exited during startup, with its own error message if it printed one."""
+    error = node.last_error()
+    if error is None:
+        error = GossamerError(node.state, why=node.last_words())
+    fix = error.fix or f"read its log: {node.log_file}"
+    return TestnetError(f"{node.name} ended while starting: {error.what}", why=error.why, fix=fix)
 
 
 def _problems(nodes: Sequence[NodeProcess]) -> str:
-    """What stands in the way of those that say so."""
-    told = [(node.name, node.status.problem) for node in nodes if node.status is not None]
-    return "; ".join(f"{name}: {problem}" for name, problem in told if problem)
+    """Join the problems that the nodes report into one line."""
+    problems = [(node.name, node.status.problem) for node in nodes if node.status is not None]
+    return "; ".join(f"{name}: {problem}" for name, problem in problems if problem)
 
 
 def _agree(swarm: Sequence[NodeProcess]) -> bool:
-    """Whether all these nodes report the same weights: of one merge, measured by who took part, or of all records."""
-    held = [node.status.records if node.status else None for node in swarm]
-    if any(held):
-        states = {records.state if records else None for records in held}
+    """Return whether all nodes report the same weights.
+
+    In one-byte mode their states must match. Otherwise they must report the same merge, and at least one of
+    them must have measured its loss.
+    """
+    probe_states = [node.status.records if node.status else None for node in swarm]
+    if any(probe_states):
+        states = {records.state if records else None for records in probe_states}
         return None not in states and len(states) == 1
     merges = [node.status.last_merge if node.status else None for node in swarm]
     records = {merge.record if merge else None for merge in merges}

@@ -1,8 +1,8 @@
-"""What an error or a hint says to type, as it has to be typed here.
+"""Adapt the commands in errors and hints so that the user can paste them.
 
-Texts name commands in their plain form: ``gossamer status``. Who has named a home has to name it again, a testnet has
-commands and a folder of its own, and a program that is not on the PATH is called as it was. A command for another
-machine stands after ``there:`` and stays as it is.
+Messages name commands in plain form, such as ``gossamer status``. This module repeats the user's ``--home``,
+substitutes the testnet commands and folder, and uses the program's path if it is not on PATH. A command that
+follows ``there:`` is meant for another machine and stays unchanged.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from pathlib import Path
 import gossamer
 
 GROUPS = ("merge", "log", "config", "keys", "train", "service", "testnet", "sim")
-"""Commands that have commands."""
+"""Commands that have subcommands."""
 COMMANDS = (
     *("init", "run", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),
     *("export", "eval", "sample", "start", "stop", "doctor", "version", "help"),
 )
-ABOUT_NO_HOME = ("testnet", "sim", "version", "help", "train new")
-OF_A_TESTNET = {
+WITHOUT_HOME = ("testnet", "sim", "version", "help", "train new")
+TESTNET_EQUIVALENTS = {
     "status": "testnet status",
     "peers": "testnet status",
     "dashboard": "testnet dashboard",
     "stop": "testnet down",
     "run": "testnet up",
 }
-"""What takes the place of a command about one node."""
+"""The testnet command that replaces each single-node command."""
 
 TESTNET_FOLDER = Path("swarm")
-"""Where a testnet lives unless it is told otherwise."""
+"""The default folder of a testnet."""
 
 _COMMAND = re.compile(
     rf"(?<!there: )(?<![\w`'/.-])gossamer (?P<name>(?:{'|'.join(GROUPS)}) [a-z]+|(?:{'|'.join(COMMANDS)})\b)"
@@ -50,88 +50,84 @@ _PIP = re.compile(r"(?<!-m )(?<!uv )\bpip install\b")
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What a command line is about, as far as it says."""
+    """The home or testnet that a command line refers to."""
 
     home: str | None = None
     testnet: str | None = None
-    """Its folder; empty for the usual one."""
+    """The testnet's folder, or an empty string for the default folder."""
     settings: Path | None = None
-    """Where config.toml is."""
+    """The path of config.toml."""
 
     @classmethod
     def named_in(cls, arguments: Sequence[str]) -> Place:
-        """The place that ``arguments`` name."""
+        """Extract the home or testnet from a command line."""
         words = [word for word in arguments if not word.startswith("-")]
         home = _value_of("--home", arguments)
         if "testnet" in words[:2]:
             return cls(testnet=_value_of("--dir", arguments) or "")
-        if (
-            home is not None and "--parent" in arguments
-        ):  # a node of a testnet, whose user typed something else
+        # A testnet's supervisor started this node; the user typed a testnet command.
+        if home is not None and "--parent" in arguments:
             return cls(testnet=str(Path(home).parent))
         return cls(home=home)
 
     @classmethod
     def of_testnet(cls, folder: Path) -> Place:
-        """The testnet in ``folder``."""
         shown = shown_from_here(folder)
         return cls(testnet="" if shown == str(TESTNET_FOLDER) else shown)
 
     def typed(self, text: str) -> str:
-        """``text`` with its commands as they have to be typed here."""
+        """Return ``text`` with its commands adapted to this home or testnet."""
         if self.testnet is not None:
             text = text.replace("--home PATH", "--dir FOLDER").replace(", or GOSSAMER_HOME", "")
         if self.settings is not None:
             text = _SETTINGS.sub(lambda _: str(self.settings), text)
         return _PIP.sub(lambda _: pip(), _COMMAND.sub(self._command, text))
 
-    def _command(self, found: re.Match[str]) -> str:
-        name, rest = found["name"], found["rest"]
-        if rest.startswith(" ["):  # the form of a command, which nobody types
-            return found[0]
-        group = name if name in ABOUT_NO_HOME else name.partition(" ")[0]
-        if self.testnet is not None and name in OF_A_TESTNET and "--home" not in rest:
-            name, rest = OF_A_TESTNET[name], rest.replace(" --now", "")
+    def _command(self, match: re.Match[str]) -> str:
+        name, rest = match["name"], match["rest"]
+        if rest.startswith(" ["):  # A usage line, not a command to type.
+            return match[0]
+        group = name if name in WITHOUT_HOME else name.partition(" ")[0]
+        if self.testnet is not None and name in TESTNET_EQUIVALENTS and "--home" not in rest:
+            name, rest = TESTNET_EQUIVALENTS[name], rest.replace(" --now", "")
             group = "testnet"
-        place: list[str] = []
+        options: list[str] = []
         if group == "testnet":
-            place = ["--dir", self.testnet] if self.testnet and "--dir" not in rest else []
+            options = ["--dir", self.testnet] if self.testnet and "--dir" not in rest else []
         elif (
-            self.home is not None
-            and group not in ABOUT_NO_HOME
-            and not {"--home", "--help"} & {*rest.split()}
+            self.home is not None and group not in WITHOUT_HOME and not {"--home", "--help"} & {*rest.split()}
         ):
-            place = ["--home", self.home]
-        return " ".join([program(), name, *map(shlex.quote, place)]) + rest
+            options = ["--home", self.home]
+        return " ".join([program(), name, *map(shlex.quote, options)]) + rest
 
 
 def shown_from_here(folder: Path) -> str:
-    """``folder`` as a person would type it from here."""
+    """Return ``folder`` relative to the working directory if it is inside it, and absolute otherwise."""
     here, folder = Path.cwd(), folder.resolve()
     return str(folder.relative_to(here)) if folder.is_relative_to(here) else str(folder)
 
 
 @functools.cache
 def program() -> str:
-    """What to type for ``gossamer``: its path, where the shell would find none, or that of another installation."""
+    """Return how to invoke this program: ``gossamer`` if PATH leads to this installation, or else its path."""
     own = _beside_python("gossamer")
-    found = shutil.which("gossamer")
+    on_path = shutil.which("gossamer")
     called = Path(sys.argv[0])
     is_module = called.name == "__main__.py" and called.parent == Path(gossamer.__file__).parent
     if own is None or not (is_module or called.name == "gossamer"):
         return "gossamer"
-    if found is not None and os.path.samefile(found, own):
+    if on_path is not None and os.path.samefile(on_path, own):
         return "gossamer"
     return shlex.quote(str(own if is_module else called))
 
 
 @functools.cache
 def pip() -> str:
-    """What to type for ``pip install``, so that it installs where this program finds it."""
-    own, found = _beside_python("pip"), shutil.which("pip")
-    if own is not None and found is not None and os.path.samefile(found, own):
+    """Return the ``pip install`` command that installs into this program's environment."""
+    own, on_path = _beside_python("pip"), shutil.which("pip")
+    if own is not None and on_path is not None and os.path.samefile(on_path, own):
         return "pip install"
-    if importlib.util.find_spec("pip") is None:  # as in the environments that uv makes
+    if importlib.util.find_spec("pip") is None:  # Environments created by uv have no pip.
         return f"uv pip install --python {shlex.quote(sys.executable)}"
     return f"{shlex.quote(sys.executable)} -m pip install"
 
@@ -142,9 +138,9 @@ def _beside_python(name: str) -> Path | None:
 
 
 def _value_of(option: str, arguments: Sequence[str]) -> str | None:
-    for place, word in enumerate(arguments):
+    for index, word in enumerate(arguments):
         if word == option:
-            return next(iter(arguments[place + 1 :]), None)
+            return next(iter(arguments[index + 1 :]), None)
         if word.startswith(f"{option}="):
             return word.partition("=")[2]
     return None

@@ -1,4 +1,4 @@
-"""What ``gossamer invite`` says about who can use an invite, and how to reach more people."""
+"""Explain who can use an invite, and how to make the node reachable for more peers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _AUDIENCES: dict[Scope, str] = {
 
 
 def advice(audience: Scope, network: Network, pending: Sequence[str]) -> list[str]:
-    """Labelled lines for stderr. ``pending``: what the node is still waiting for."""
+    """Return labelled lines for stderr. ``pending`` lists what the node is still waiting for."""
     lines = [_AUDIENCES[audience]]
     if audience == "anyone":
         return lines
@@ -84,9 +84,9 @@ def _has_global_ipv6() -> bool:
 
 
 def _how_to_listen() -> str:
-    """What helps a node whose only address is loopback."""
+    """Return advice for a node whose only address is loopback."""
     families = [each for each in (4, 6) if any(not ip.is_loopback for ip in listening.interface_ips(each))]
     if not families:
         return "next     connect this machine to a network, then start the node again"
     everywhere = f"/ip4/0.0.0.0/tcp/{DEFAULT_PORT}" if 4 in families else f"/ip6/::/tcp/{DEFAULT_PORT}"
-    return f"next     stop the node, and have it listen on all addresses: gossamer run --listen {everywhere}"
+    return f"next     stop the node, and restart it on all interfaces: gossamer run --listen {everywhere}"

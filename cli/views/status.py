@@ -1,4 +1,4 @@
-"""How a node's status looks to people: one screen, and one table of peers. Pure functions of NodeStatus."""
+"""Render a node's status and its table of peers. These functions do no I/O."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ NAMES_SHOWN = 8
 
 
 def status_text(status: NodeStatus) -> str:
-    """One screen, in rich markup."""
+    """Return the status screen in rich markup."""
     return "\n".join(labelled(label, text) for label, text in status_lines(status))
 
 
 def labelled(label: str, text: str) -> str:
-    """One line of the screen, in rich markup."""
+    """Return one labelled line in rich markup."""
     return f"[dim]{label:<7}[/] {text}"
 
 
 def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
-    """What there is to say, each with its label, in rich markup."""
+    """Return the ``(label, text)`` pairs of the status screen, in rich markup."""
     own = member_label(status.peer, status.name) if status.peer else status.name
     seen_as = f"  others see: {escape(status.display_name)}" if status.display_name else ""
     lines = [
@@ -47,14 +47,14 @@ def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
     if status.refusals:
         reasons = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refusals.items()))
         lines.append(("refused", escape(reasons)))
-    # A node of an earlier version names one.
+    # Nodes of earlier versions report only one problem.
     problems = status.problems or [status.problem]
     lines += [("warn", f"[yellow]{escape(one_line(problem))}[/]") for problem in problems if problem]
     return lines
 
 
 def members_text(status: NodeStatus) -> str:
-    """How many of the other members are alive, and how many are not."""
+    """Summarize the other members by state."""
     counts = Counter(peer.phase or peer.state for peer in status.peers)
     if not any(peer.state == "alive" for peer in status.peers):
         counts["alive"] = 0
@@ -62,18 +62,18 @@ def members_text(status: NodeStatus) -> str:
 
 
 def linked(status: NodeStatus) -> int:
-    """How many members it is connected to."""
+    """Return the number of connected members."""
     return sum(peer.connected for peer in status.peers)
 
 
 def parameters_text(parameters: int, trained: int | None = None) -> str:
-    """How large a model is, and how much of it is trained where that is not all."""
+    """Describe a model's size and, if only part of it is trained, the size of that part."""
     part = "" if trained in (None, parameters) else f"{trained:,} of "
     return f"{part}{parameters:,} parameters"
 
 
 def progress_text(status: NodeStatus) -> str:
-    """How far it is and with whom, in one line of plain text."""
+    """Summarize progress, peers and traffic in one line of plain text."""
     return (
         f"step {min(status.step, status.steps_total)}/{status.steps_total}  loss {loss(status.loss)}"
         f"  {status.tokens_per_s:,.0f} {status.unit}s/s  {counted(linked(status), 'peer')}"
@@ -88,34 +88,39 @@ def peers_table(
     steps_total: int | None = None,
     rows_max: int | None = None,
 ) -> Table:
-    """One row for each member: who has just fallen silent comes first, then the connected, and among them the advanced.
+    """Return a table with one row per member, followed by ``newcomers``.
 
-    ``newcomers`` follow them. With ``rows_max``, only so many, each in one line of a screen that may be narrow.
+    Suspect members come first, then connected ones; ties go to the higher step. With ``rows_max``, the table
+    has at most that many rows, and each is truncated to one line.
     """
     one_byte = any(peer.records is not None for peer in peers)
-    mode = ("records", "behind", "influence", "same") if one_byte else ("merges", "fetched")
-    left = ("peer", "state", "linked", "same", "last problem")
-    cut = rows_max is not None
-    table = Table(box=None, pad_edge=False, collapse_padding=cut, header_style="bold")
-    for title in ("peer", "state", "linked", "step", "loss", "heard", *mode, "standing", "last problem"):
+    mode = ("probes", "behind", "influence", "agrees") if one_byte else ("merges", "fetched")
+    left = ("peer", "state", "connected", "agrees", "last problem")
+    truncate = rows_max is not None
+    table = Table(box=None, pad_edge=False, collapse_padding=truncate, header_style="bold")
+    for title in ("peer", "state", "connected", "step", "loss", "heard", *mode, "standing", "last problem"):
         table.add_column(
             Text(title, no_wrap=True),
             justify="left" if title in left else "right",
             no_wrap=title != "last problem",
         )
     arriving = {newcomer.peer for newcomer in newcomers}
-    for peer in sorted((peer for peer in peers if peer.peer not in arriving), key=_interest)[:rows_max]:
+    for peer in sorted((peer for peer in peers if peer.peer not in arriving), key=_sort_key)[:rows_max]:
         state = peer.phase or peer.state
         table.add_row(
             Text(member_label(peer.peer, peer.name)),
             f"[{_STATE_STYLES[state]}]{state}[/]",
-            _LINKED[peer.connected, peer.relay is not None],
+            _CONNECTED[peer.connected, peer.relay is not None],
             step_cell(peer.step, steps_total),
             loss(peer.loss),
             f"{duration(peer.heard_s_ago)} ago",
-            *(_record_cells(peer) if one_byte else (str(peer.head_height), format_bytes(peer.bytes_pulled))),
+            *(_probe_cells(peer) if one_byte else (str(peer.head_height), format_bytes(peer.bytes_pulled))),
             f"{peer.standing:.0f}%",
-            Text(one_line(peer.last_problem) or "-", no_wrap=cut, overflow="ellipsis" if cut else "fold"),
+            Text(
+                one_line(peer.last_problem) or "-",
+                no_wrap=truncate,
+                overflow="ellipsis" if truncate else "fold",
+            ),
         )
     for newcomer in newcomers[: None if rows_max is None else rows_max - table.row_count]:
         table.add_row(Text(member_label(newcomer.peer, newcomer.name)), Text(newcomer.stage, "cyan"), "yes")
@@ -123,11 +128,11 @@ def peers_table(
 
 
 def step_cell(step: int, total: int | None) -> str:
-    """A step for a table; steps beyond the planned ones are counted separately."""
+    """Format a step for a table, showing steps beyond ``total`` separately."""
     return f"{step:,}" if total is None or step <= total else f"{total:,} +{step - total:,}"
 
 
-def _interest(peer: PeerStatus) -> tuple[bool, bool, int, str]:
+def _sort_key(peer: PeerStatus) -> tuple[bool, bool, int, str]:
     return peer.state != "suspect", not peer.connected, -peer.step, peer.peer
 
 
@@ -142,20 +147,20 @@ _STATE_STYLES = {
 }
 
 
-_LINKED = {(True, False): "yes", (True, True): "by relay", (False, False): "no", (False, True): "no"}
+_CONNECTED = {(True, False): "yes", (True, True): "by relay", (False, False): "no", (False, True): "no"}
 
 
-def _record_cells(peer: PeerStatus) -> tuple[str, str, str, str]:
+def _probe_cells(peer: PeerStatus) -> tuple[str, str, str, str]:
     same = {True: "yes", False: "[bold red]NO[/]", None: "-"}[peer.agrees]
     return f"{peer.records or 0:,}", f"{peer.behind or 0:,}", f"{peer.influence or 0.0:.1%}", same
 
 
 def logs_table(logs: Sequence[LogStatus]) -> Table:
-    """One row for each log."""
+    """Return a table with one row per probe log."""
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for title in ("log", "author", "batches", "records", "waiting", "clock", "last batch", ""):
+    for title in ("log", "author", "batches", "probes", "waiting", "clock", "last batch", ""):
         table.add_column(
-            title, justify="right" if title in ("batches", "records", "waiting", "clock") else "left"
+            title, justify="right" if title in ("batches", "probes", "waiting", "clock") else "left"
         )
     for log in logs:
         table.add_row(
@@ -172,7 +177,7 @@ def logs_table(logs: Sequence[LogStatus]) -> Table:
 
 
 def mix_text(mix: MixReport | None, names: Mapping[str, str] | None = None) -> str:
-    """The last mix in a few words: rule, peers (by ``names`` where they have one), and what it did to the variance."""
+    """Summarize the last mix: its rule, its peers (by name if in ``names``) and its effect on the variance."""
     if mix is None:
         return "none yet"
     peers = [(names or {}).get(peer, short(peer)) for peer in mix.peers]
@@ -182,24 +187,24 @@ def mix_text(mix: MixReport | None, names: Mapping[str, str] | None = None) -> s
 
 
 def printable(text: str) -> str:
-    """``text`` without what a terminal would obey: models may write anything, and they learn from anyone."""
+    """Replace terminal control characters. Model output is untrusted, because any member can influence it."""
     return "".join(
         char if char.isprintable() or char in "\n\t" else "\N{REPLACEMENT CHARACTER}" for char in text
     )
 
 
 def one_line(text: str) -> str:
-    """``text``, some of which may be a peer's words, without anything that a terminal would obey."""
+    """Collapse ``text``, which may come from a peer, into one line without control characters."""
     return printable(" ".join(text.split()))
 
 
 def short(peer: str) -> str:
-    """The last eight characters of a peer id, which tell peers apart."""
+    """Abbreviate a peer id to its last eight characters. The first ones are the same for all peers."""
     return peer[-8:]
 
 
 def loss(value: float | None) -> str:
-    """A loss with four decimals, or a dash."""
+    """Format a loss with four decimals, or as a dash if it is unknown."""
     return "-" if value is None else f"{value:.4f}"
 
 
@@ -218,7 +223,7 @@ def _starting_lines(status: NodeStatus) -> list[tuple[str, str]]:
 
 
 def _waiting_lines(status: NodeStatus) -> list[tuple[str, str]]:
-    """The ready members and those still loading, while training is on hold."""
+    """List the members that are ready and those still loading, while training is on hold."""
     lines = []
     if (waiting := status.waiting) is not None:
         lines.append(("ready", f"{len(waiting.ready)} of {waiting.wanted} members{_listed(waiting.ready)}"))
@@ -237,7 +242,7 @@ def _rendezvous_lines(status: NodeStatus) -> list[tuple[str, str]]:
     return [
         (
             "run",
-            f"{_run_text(status)}  [bold]rendezvous[/]: holds no model, is no member",
+            f"{_run_text(status)}  [bold]rendezvous[/]: introduces members, does not train",
         ),
         *_network_lines(status),
     ]
@@ -267,7 +272,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
 
 def _run_text(status: NodeStatus) -> str:
     named = f" ({status.run_id[:16]})" if status.run_id else ""
-    # The README's run.toml makes a run called "run", which would read as a repetition of the label.
+    # Quote the name "run" (from the README's run.toml), which would look like a repeated label.
     name = '"run"' if status.run_name == "run" else escape(status.run_name)
     return f"{name}{named}" + ("  private" if status.private else "")
 
@@ -286,12 +291,12 @@ def _network_lines(status: NodeStatus) -> list[tuple[str, str]]:
 
 
 def reach_text(status: NodeStatus) -> str:
-    """Whether others can dial the node, and by which way where they cannot."""
+    """Describe whether peers can dial the node and, if not, which relays it uses."""
     if status.reach == "public":
         return "others can dial this node"
     if not status.relays:
-        return "nobody can dial this node, and no relay was found yet"
-    return f"nobody can dial this node; it is reached through {', '.join(map(short, status.relays))}"
+        return "no peer can dial this node, and no relay has been found yet"
+    return f"no peer can dial this node; it is reached through {', '.join(map(short, status.relays))}"
 
 
 def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
@@ -312,20 +317,23 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
     )
     forked = f", {records.forked} forked" if records.forked else ""
     alive = sum(peer.state == "alive" for peer in status.peers)
-    state = "on the way" if records.state is None else records.state[:16]
+    state = "pending" if records.state is None else records.state[:16]
     lines = [
-        ("records", f"{records.applied:,} applied{also}   {records.logs} logs{forked}"),
-        ("state", f"{state}   {records.agree} of {alive} other members alive hold the same"),
+        ("probes", f"{records.applied:,} applied{also}   {records.logs} logs{forked}"),
+        ("state", f"{state}   {records.agree} of {alive} other live members agree"),
     ]
     if records.ceiling is not None:
         lines.append(
-            ("ceiling", f"{records.ceiling:.0f} peers like this one, and applying takes as long as probing")
+            (
+                "ceiling",
+                f"with {records.ceiling:.0f} peers like this one, applying probes takes as long as probing",
+            )
         )
     return lines
 
 
 def arrival_text(arrival: Arrival) -> str:
-    """How much of a merge's weights is here, as a bar and in figures."""
+    """Show the download progress of a merge's weights as a bar with byte counts."""
     filled = ARRIVAL_CELLS * arrival.received // arrival.total
     return (
         f"{'█' * filled}{'░' * (ARRIVAL_CELLS - filled)}  {format_bytes(arrival.received)} of "

@@ -1,9 +1,6 @@
-"""What ``gossamer top`` shows: one node as it is, and how it came to that since the view was opened.
+"""Render ``gossamer top``: the status screen and peer table, plus the recent history of loss and traffic.
 
-Owns the history of loss and traffic, and the drawing. Lines and table are those of ``gossamer status`` and
-``gossamer peers`` (``cli.views.status``). Never touches a terminal or a socket.
-
-Relies on: the time between two snapshots is what the node's own uptime says, however late they arrive.
+This module does no I/O. Rates are computed from the node's own uptime, so late replies do not distort them.
 """
 
 from __future__ import annotations
@@ -34,20 +31,20 @@ from gossamer.node.home.config import format_bytes
 from gossamer.node.status import NodeStatus, members_by_state
 
 SAMPLES_MAX = 3600
-"""An hour, one sample a second."""
+"""One hour at one sample per second."""
 SPEED_SAMPLES = 5
-"""Over how many samples traffic is averaged; below that, it is bursts."""
+"""Traffic is averaged over this many samples to smooth out bursts."""
 CURVE_CELLS = 48
 CURVE_BESIDE_CELLS = 40
-"""What the label and the figures beside the curve take."""
+"""The width of the label and the numbers next to the curve."""
 SPEED_CELLS = 16
 LINES_BESIDE = 4
-"""Of the screen: above the status one, then an empty one, the table's head, and one below it."""
+"""Screen lines besides the status and the table rows: title, blank line, table header and footer."""
 BARS = "▁▂▃▄▅▆▇█"
 
 
 class Moment(msgspec.Struct, frozen=True, kw_only=True):
-    """The node at one refresh; what ``gossamer top --json`` prints."""
+    """The node's state at one refresh, as printed by ``gossamer top --json``."""
 
     members: dict[str, int]
     """Other members by state."""
@@ -64,13 +61,13 @@ class _Sample(NamedTuple):
 
 
 class History:
-    """What the node was at every refresh; at most SAMPLES_MAX of them."""
+    """Loss and traffic at the last SAMPLES_MAX refreshes."""
 
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
 
     def add(self, status: NodeStatus) -> Moment:
-        """Remember ``status``. A node that has been restarted begins a new history."""
+        """Add a sample and return the current state. A restart of the node clears the history."""
         if self._samples and status.uptime_s < self._samples[-1].uptime_s:
             self._samples.clear()
         self._samples.append(_Sample(status.uptime_s, status.loss, status.bytes_sent, status.bytes_received))
@@ -84,17 +81,17 @@ class History:
         )
 
     def seconds(self) -> float:
-        """The time it covers."""
+        """Return the time span of the history."""
         return self._samples[-1].uptime_s - self._samples[0].uptime_s
 
     def losses(self) -> list[float]:
-        """The losses, oldest first."""
+        """Return the losses, oldest first."""
         return [sample.loss for sample in self._samples if sample.loss is not None]
 
     def speeds(self, count: int) -> tuple[list[float], list[float]]:
-        """Bytes sent and received per second, from each of the last ``count`` samples to the next."""
-        found = [_speed(*pair) for pair in pairwise(list(self._samples)[-count - 1 :])]
-        return [sent for sent, _ in found], [received for _, received in found]
+        """Return the send and receive rates, in bytes per second, for the last ``count`` intervals."""
+        rates = [_speed(*pair) for pair in pairwise(list(self._samples)[-count - 1 :])]
+        return [sent for sent, _ in rates], [received for _, received in rates]
 
 
 def _speed(before: _Sample, after: _Sample) -> tuple[float, float]:
@@ -105,9 +102,9 @@ def _speed(before: _Sample, after: _Sample) -> tuple[float, float]:
 
 
 def curve(values: Sequence[float], cells: int, *, low: float | None = None) -> str:
-    """``values`` as bars of eight heights in at most ``cells`` cells, each the mean of as many values as must share it.
+    """Draw ``values`` as a sparkline of at most ``cells`` characters, averaging values that share a cell.
 
-    The lowest bar is ``low``, or else the least of what is shown.
+    The lowest bar stands for ``low``, which defaults to the smallest value shown.
     """
     count = min(len(values), cells)
     edges = [index * len(values) // count for index in range(count + 1)] if count else []
@@ -120,7 +117,7 @@ def curve(values: Sequence[float], cells: int, *, low: float | None = None) -> s
 
 
 def moment_line(moment: Moment) -> str:
-    """One line of plain text, for where there is no terminal."""
+    """Return one line of plain text, for output that is not a terminal."""
     status = moment.status
     problem = f"  ! {one_line(status.problem)}" if status.problem else ""
     if status.doing:
@@ -134,19 +131,19 @@ def moment_line(moment: Moment) -> str:
 
 
 def screen(moment: Moment, history: History, *, width: int, height: int, remark: str = "") -> RenderableType:
-    """The whole screen. ``remark``: why it is an old one; everything is dim then."""
+    """Render the whole screen. A ``remark`` explains why the data is stale, and dims everything else."""
     status = moment.status
-    courses = {"train": _loss_course(history, width), "net": _speed_course(moment, history)}
+    curves = {"train": _loss_curve(history, width), "net": _speed_curves(moment, history)}
     lines = []
     for label, text in status_lines(status):
         lines.append(labelled(label, text))
-        if course := courses.get(label):
-            lines.append(labelled("", course))
+        if graph := curves.get(label):
+            lines.append(labelled("", graph))
     rows = max(1, height - len(lines) - LINES_BESIDE)
     hidden = len({each.peer for each in status.peers} | {each.peer for each in status.newcomers}) - rows
     more = f"and {hidden} more: gossamer peers" if hidden > 0 else ""
     body = Group(
-        *(_cut(Text.from_markup(line)) for line in lines),
+        *(_truncate(Text.from_markup(line)) for line in lines),
         "",
         peers_table(status.peers, status.newcomers, steps_total=status.steps_total, rows_max=rows),
         Text(more, style="dim"),
@@ -158,18 +155,18 @@ def _head(status: NodeStatus, remark: str) -> Table:
     head = Table.grid(expand=True, padding=(0, 2))
     head.add_column(no_wrap=True)
     head.add_column(ratio=1)
-    said = Text(remark, "bold red") if remark else Text("q leaves", "dim")
+    note = Text(remark, "bold red") if remark else Text("q to quit", "dim")
     bar = ProgressBar(total=max(status.steps_total, 1), completed=status.step)
-    head.add_row(Text.assemble(("gossamer top", "bold"), "  ", said), bar)
+    head.add_row(Text.assemble(("gossamer top", "bold"), "  ", note), bar)
     return head
 
 
-def _cut(line: Text) -> Text:
+def _truncate(line: Text) -> Text:
     line.no_wrap, line.overflow = True, "ellipsis"
     return line
 
 
-def _loss_course(history: History, width: int) -> str:
+def _loss_curve(history: History, width: int) -> str:
     losses = history.losses()
     if len(losses) < 2:
         return ""
@@ -178,7 +175,7 @@ def _loss_course(history: History, width: int) -> str:
     return f"[cyan]{curve(losses, cells)}[/]  {span} in {duration(history.seconds())}"
 
 
-def _speed_course(moment: Moment, history: History) -> str:
+def _speed_curves(moment: Moment, history: History) -> str:
     sent, received = (curve(values, SPEED_CELLS, low=0.0) for values in history.speeds(SPEED_CELLS))
     return (
         f"[magenta]{sent}[/] {format_bytes(moment.bytes_sent_per_s)}/s up"
