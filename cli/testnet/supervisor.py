@@ -16,14 +16,7 @@ import msgspec
 import trio
 
 from gossamer.cli.testnet.dashboard import NodesShown
-from gossamer.cli.testnet.folder import (
-    Plan,
-    TestnetError,
-    lay_out,
-    place_for_merged,
-    probe_states,
-    supervisor_home,
-)
+from gossamer.cli.testnet.folder import Plan, TestnetError, held, lay_out, place_for_merged, supervisor_home
 from gossamer.cli.testnet.live_view import NodeRow, View
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.cli.testnet.report import Report, build_report, with_merged_loss
@@ -103,7 +96,7 @@ class Supervisor:
     async def run(self) -> Report | None:
         """Run the testnet and return its report, or None if it was stopped early."""
         report: Report | None = None
-        with probe_states(self._plan.folder):
+        with held(self._plan.folder):
             self._swarm, self._alone = lay_out(self._plan)
             self._began_s = trio.current_time() - self._prepared_s
             async with trio.open_nursery() as nursery:
