@@ -31,7 +31,7 @@ def read_pasted(is_complete: Callable[[str], bool]) -> str:
     if os.isatty(source):
         return _from_terminal(source, is_complete)
     data = b""
-    while len(data) < INPUT_BYTES_MAX and (chunk := os.chunk(source, READ_BYTES)):
+    while len(data) < INPUT_BYTES_MAX and (chunk := os.read(source, READ_BYTES)):
         data += chunk
         if is_complete(_text(data)):
             break
@@ -51,7 +51,7 @@ def _from_terminal(keyboard: int, is_complete: Callable[[str], bool]) -> str:
             may_be_all = enough or (not pasting and last.endswith((b"\n", b"\r")))
             if may_be_all and not select.select([keyboard], [], [], QUIET_S)[0]:
                 break
-            chunk = os.chunk(keyboard, READ_BYTES)
+            chunk = os.read(keyboard, READ_BYTES)
             if not chunk:
                 break
             data = (data + chunk)[:INPUT_BYTES_MAX]
