@@ -31,7 +31,7 @@ PANEL = "Global options"
 WIDTH_WITHOUT_TERMINAL = 160
 
 
-def named_path(text: str | Path) -> Path:
+def parse_path(text: str | Path) -> Path:
     """Parse a path argument. Raises BadParameter for an empty string, which ``Path`` would read as ``.``."""
     if isinstance(text, str) and not text.strip():
         raise typer.BadParameter("the path is empty; is a shell variable unset?")
@@ -48,7 +48,7 @@ HomeOption = Annotated[
         metavar="PATH",
         help="Folder for this node's key, settings, checkpoints and logs. Overrides GOSSAMER_HOME.",
         rich_help_panel=PANEL,
-        parser=named_path,
+        parser=parse_path,
     ),
 ]
 JsonFlag = Annotated[
@@ -122,12 +122,12 @@ class Common:
         timeout_s: float = 30.0,
     ) -> T:
         """Call a control-socket method of this home's node, waiting for the node if it is still starting."""
-        from gossamer.cli.unresponsive import naming_who_is_silent, once_started
+        from gossamer.cli.unresponsive import explain_unresponsive, retry_while_starting
         from gossamer.node.daemon.control.socket import call
 
         socket = self.home.control_socket
-        with naming_who_is_silent(self.home):
-            return once_started(
+        with explain_unresponsive(self.home):
+            return retry_while_starting(
                 self, lambda: call(socket, method, params, result_type=result_type, timeout_s=timeout_s)
             )
 
@@ -214,7 +214,7 @@ def command(app: typer.Typer, name: str | None = None, **settings: Any) -> Calla
     return register
 
 
-def remember_global_options(
+def store_global_options(
     ctx: typer.Context,
     home_path: HomeOption = None,
     json: JsonFlag = False,

@@ -21,7 +21,7 @@ from rich.console import Console
 from gossamer.cli.checks import doctor
 from gossamer.cli.commands import control, node, swarms, train
 from gossamer.cli.commands import home as home_commands
-from gossamer.cli.common import Common, remember_global_options
+from gossamer.cli.common import Common, store_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
 from gossamer.cli.help_flags import RootGroup
 from gossamer.cli.service import commands as service_commands
@@ -37,7 +37,7 @@ app = typer.Typer(
     help="Train neural networks over a peer-to-peer network with no central server.\n\n"
     "Try it on this machine: [bold]gossamer testnet up[/bold]",
     cls=RootGroup,
-    callback=remember_global_options,
+    callback=store_global_options,
     no_args_is_help=True,
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,

@@ -27,7 +27,7 @@ POLL_S = 0.25
 WAITING = "waiting for the node to start"
 
 
-def once_started(common: Common, request: Callable[[], T]) -> T:
+def retry_while_starting(common: Common, request: Callable[[], T]) -> T:
     """Return the result of ``request``, retrying while this home's node is still starting."""
     pause = threading.Event()
     with contextlib.ExitStack() as stack:
@@ -56,16 +56,16 @@ async def status_of(home: Home, *, timeout_s: float = 30.0) -> NodeStatus:
     """Return the status of the node in ``home``, even if it is still starting. Raises NoDaemon or ControlError."""
     # Read the startup marker first: a node removes it only after opening its control socket.
     note = read_start_note(home)
-    with naming_who_is_silent(home):
+    with explain_unresponsive(home):
         try:
             return await ask(home.control_socket, "status", result_type=NodeStatus, timeout_s=timeout_s)
         except NoDaemon:
             if note is None:
                 raise
-    return _status_from(note)
+    return _status_from_marker(note)
 
 
-def _status_from(note: Starting) -> NodeStatus:
+def _status_from_marker(note: Starting) -> NodeStatus:
     return replace(
         WITHOUT_MODEL,
         peer=note.peer,
@@ -79,7 +79,7 @@ def _status_from(note: Starting) -> NodeStatus:
 
 
 @contextlib.contextmanager
-def naming_who_is_silent(home: Home) -> Iterator[None]:
+def explain_unresponsive(home: Home) -> Iterator[None]:
     """If a request fails while a process holds ``home``, add that process's id to the error."""
     try:
         yield

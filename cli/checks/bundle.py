@@ -67,7 +67,7 @@ def write_bundle(
     return contents
 
 
-def check_free(file: Path) -> None:
+def check_bundle_path(file: Path) -> None:
     """Raise the error that ``write_bundle`` would raise if ``file`` exists, before the slow checks run."""
     if file.exists():
         raise _write_error(file, FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST)))

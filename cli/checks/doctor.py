@@ -16,7 +16,7 @@ from rich.markup import escape
 
 from gossamer.cli.common import Common, command
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.inputs.invites import given_invite
+from gossamer.cli.inputs.invites import read_invite
 from gossamer.common.errors import SwarmKeyError
 
 if TYPE_CHECKING:
@@ -60,13 +60,13 @@ def doctor(
     """
     import trio
 
-    from gossamer.cli.checks.bundle import check_free
+    from gossamer.cli.checks.bundle import check_bundle_path
     from gossamer.cli.checks.finding import CHECK_S_MAX, examine
     from gossamer.cli.checks.registry import CHECKS
     from gossamer.cli.checks.running import status_if_any
 
     if bundle is not None:
-        check_free(bundle)
+        check_bundle_path(bundle)
     subject = _subject(common, invite, bootstrap or [])
     common.err().print(f"running checks (up to {CHECK_S_MAX:g} s)")
     findings = [_adapt_commands(finding, common) for finding in trio.run(examine, subject, CHECKS)]
@@ -94,7 +94,7 @@ def _subject(common: Common, invite: str | None, bootstrap: Sequence[str]) -> Su
     from gossamer.node.home.config_file import load_config
 
     home = common.home
-    parsed, invited = (None, None) if invite is None else given_invite(common, invite)
+    parsed, invited = (None, None) if invite is None else read_invite(common, invite)
     try:
         config = load_config(home.config_file, os.environ).config
     except ConfigError:  # The settings check reports this.
@@ -107,11 +107,11 @@ def _subject(common: Common, invite: str | None, bootstrap: Sequence[str]) -> Su
         run=run,
         bootstrap=[*(parsed.addresses if parsed is not None else ()), *bootstrap],
         now_unix_s=_now_unix_s(),
-        swarm_key=(parsed and parsed.swarm_key) or _key_of(home, run),
+        swarm_key=(parsed and parsed.swarm_key) or _swarm_key_of(home, run),
     )
 
 
-def _key_of(home: Home, run: bytes | None) -> SwarmKey | None:
+def _swarm_key_of(home: Home, run: bytes | None) -> SwarmKey | None:
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
     try:

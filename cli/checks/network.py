@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 PEERS_DIALLED = 8
 REGISTERS_REQUESTED = 64
 DIAL_LIMITS = dataclasses.replace(DEFAULT_LIMITS, dial_timeout_s=8.0, call_timeout_s=8.0)
-CLOCK_S_OFF = 120.0
+CLOCK_TOLERANCE_S = 120.0
 """Tolerance of the clock check. Incarnation numbers start at the Unix time of a node's first start and grow
 by one per restart, so they can be slightly ahead of a correct clock.
 """
@@ -77,7 +77,7 @@ async def _is_own_node(subject: Subject, address: str) -> bool:
         async with open_libp2p(
             Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=key
         ) as transport:
-            await transport.connect(PeerRecord(own, (_dialled_from_here(address),)))
+            await transport.connect(PeerRecord(own, (_via_loopback(address),)))
     except NotAllowed:  # It authenticated, then rejected our throwaway key.
         return True
     except (PeerUnreachable, IdentityError, SwarmKeyError):
@@ -85,7 +85,7 @@ async def _is_own_node(subject: Subject, address: str) -> bool:
     return True
 
 
-def _dialled_from_here(address: str) -> str:
+def _via_loopback(address: str) -> str:
     return address.replace("/ip4/0.0.0.0/", "/ip4/127.0.0.1/").replace("/ip6/::/", "/ip6/::1/")
 
 
@@ -202,7 +202,7 @@ async def check_peers(subject: Subject) -> Sequence[Finding]:
             nursery.start_soon(_query_peer, transport, record, subject.run, replies)
         if own is not None:
             # Also ask this home's running node, which knows more members than are dialled here.
-            ours = PeerRecord(own, tuple(_dialled_from_here(address) for address in subject.config.listen))
+            ours = PeerRecord(own, tuple(_via_loopback(address) for address in subject.config.listen))
             nursery.start_soon(_query_peer, transport, ours, subject.run, own_replies)
     notices = {notice.author: notice for notice in (*replies.notices, *own_replies.notices)}
     own_register = notices.pop(own, None) if own is not None else None
@@ -362,7 +362,7 @@ def judge_clock(now_unix_s: float, incarnations: Sequence[int], own: int | None)
         if sys.platform == "darwin"
         else "sudo timedatectl set-ntp true"
     )
-    if own is not None and own - now_unix_s > CLOCK_S_OFF:
+    if own is not None and own - now_unix_s > CLOCK_TOLERANCE_S:
         return Finding(
             check="clock",
             level="fail",
@@ -371,7 +371,9 @@ def judge_clock(now_unix_s: float, incarnations: Sequence[int], own: int | None)
             fix=fix,
         )
     ahead = sorted(
-        incarnation - now_unix_s for incarnation in incarnations if incarnation - now_unix_s > CLOCK_S_OFF
+        incarnation - now_unix_s
+        for incarnation in incarnations
+        if incarnation - now_unix_s > CLOCK_TOLERANCE_S
     )
     if 2 * len(ahead) > len(incarnations):
         return Finding(

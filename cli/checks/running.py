@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from gossamer.cli.checks.finding import Finding, Subject
 from gossamer.cli.checks.software import DISTRIBUTION, installed_version
-from gossamer.cli.unresponsive import naming_who_is_silent
+from gossamer.cli.unresponsive import explain_unresponsive
 from gossamer.cli.views.status import reach_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, ask
@@ -18,7 +18,7 @@ ANSWER_S_MAX = 10.0
 async def check_node(subject: Subject) -> Sequence[Finding]:
     """Report the node's phase, problems and refusals, and check that it runs the installed version."""
     try:
-        with naming_who_is_silent(subject.home):
+        with explain_unresponsive(subject.home):
             status = await ask_status(subject)
     except NoDaemon as error:
         if subject.home.holder() is not None:

@@ -27,7 +27,7 @@ def check_python(_: Subject) -> Sequence[Finding]:
     try:
         needed = metadata(DISTRIBUTION)["Requires-Python"]
     except PackageNotFoundError:
-        return [_unknown("python")]
+        return [_not_installed("python")]
     running = platform.python_version()
     fits = Requirement(f"python{needed}").specifier.contains(running, prereleases=True)
     return [
@@ -46,7 +46,7 @@ def check_packages(_: Subject) -> Sequence[Finding]:
     try:
         required = list(_requirements())
     except PackageNotFoundError:
-        return [_unknown("packages")]
+        return [_not_installed("packages")]
     wrong = [
         (needed_by, requirement, version)
         for needed_by, requirement, version in required
@@ -104,7 +104,7 @@ def installed_version(name: str) -> str | None:
         return None
 
 
-def _unknown(check: str) -> Finding:
+def _not_installed(check: str) -> Finding:
     return Finding(
         check=check,
         level="warn",

@@ -17,7 +17,7 @@ from gossamer.cli.commands.dashboard import dashboard
 from gossamer.cli.commands.invite import invite
 from gossamer.cli.commands.log import WORK_TIMEOUT_S, log_app
 from gossamer.cli.commands.top import top
-from gossamer.cli.common import Common, command, named_path
+from gossamer.cli.common import Common, command, parse_path
 from gossamer.cli.views.status import peers_table, printable, status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
@@ -191,7 +191,7 @@ def export(
             "--out",
             metavar="PATH",
             help="Output path: a folder for a Hugging Face model, or a file named NAME.safetensors.",
-            parser=named_path,
+            parser=parse_path,
         ),
     ],
     dtype: Annotated[
@@ -218,7 +218,7 @@ def export(
 
     out = out.resolve()
     request = Export(path=str(out), dtype=dtype, which=which, merged=merged)
-    before = _written_ns(out)
+    before = _modified_ns(out)
     format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
     is_running = True
     with common.working("writing the model"):
@@ -226,7 +226,7 @@ def export(
             answer: dict[str, Any] = common.ask("export", request, timeout_s=WORK_TIMEOUT_S)
         except NoDaemon as error:
             answer, is_running = _export_last(common, request, error), False
-    if _written_ns(out) == before:
+    if _modified_ns(out) == before:
         flags = ["--which", which, *format_flags]
         place = common.home.data_folder / (out.name or "model")
         raise GossamerError(
@@ -268,7 +268,7 @@ def _export_last(common: Common, request: Export, no_daemon: NoDaemon) -> dict[s
         return trio.run(export_last, home, run, request)
 
 
-def _written_ns(out: Path) -> int | None:
+def _modified_ns(out: Path) -> int | None:
     """Return the modification time of ``out`` (for a folder, of its newest entry), or None if it is unreadable."""
     try:
         within = out.iterdir() if out.is_dir() else ()

@@ -55,7 +55,7 @@ def invite(
     from gossamer.p2p.identity.invite import utc_text
 
     expires_s = None if expires == "never" else parse_duration_s(expires)
-    answer = _settled_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
+    answer = _poll_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
     # Nodes of earlier releases do not report the audience.
     answer.setdefault("audience", widest_scope(re.findall(r"[?&]peer=([^&]+)", answer["invite"])))
     common.print(answer, escape(answer["invite"]))
@@ -71,7 +71,7 @@ def invite(
         common.hint("next     send it over a private channel; there: gossamer join -    and paste it")
 
 
-def _settled_invite(common: Common, request: MakeInvite) -> dict[str, Any]:
+def _poll_invite(common: Common, request: MakeInvite) -> dict[str, Any]:
     """Request an invite, polling until it works for anyone, no more addresses are pending, or time runs out."""
     answer: dict[str, Any] = common.ask("invite", request)
     for poll in range(POLLS_MAX):

@@ -18,12 +18,12 @@ from rich.markup import escape
 from gossamer.cli.commands.hangups import die_with
 from gossamer.cli.commands.node_options import NodeOptions
 from gossamer.cli.commands.startup import Start
-from gossamer.cli.commands.swarms import From, find, listed_for
+from gossamer.cli.commands.swarms import From, advertised_addresses, find
 from gossamer.cli.common import Common, command
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.inputs.invites import RUN_ID, given_invite
-from gossamer.cli.inputs.public_network import leads_nowhere, members_of, ways_in
-from gossamer.cli.inputs.swarm_keys import make_private, take_swarm_key
+from gossamer.cli.inputs.invites import RUN_ID, read_invite
+from gossamer.cli.inputs.public_network import find_public_members, no_members_error, split_bootstrap
+from gossamer.cli.inputs.swarm_keys import make_private, store_swarm_key
 from gossamer.common.errors import GossamerError
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def run(
     config = _config(common, options)
     if private and config.public:
         raise typer.BadParameter("a swarm cannot be both private and public: leave out --private or --public")
-    known, public_peers = ways_in(common, config, options.bootstrap)
+    known, public_peers = split_bootstrap(common, config, options.bootstrap)
     run_spec, run_id = _parse_run(spec)
     # Fail early: importing torch takes seconds.
     peer = Identity.load(home.identity_file).peer
@@ -140,9 +140,9 @@ def join(
     """
     home = common.home
     config = _config(common, options)
-    known, public_peers = ways_in(common, config, options.bootstrap)
+    known, public_peers = split_bootstrap(common, config, options.bootstrap)
     # Read the invite before showing any progress: the user may have to paste it.
-    given = None if re.fullmatch(NAME, invite) else given_invite(common, invite)
+    given = None if re.fullmatch(NAME, invite) else read_invite(common, invite)
     with Start(common, config, trains=not options.bootstrap_only) as start:
         start.note("looking for the swarm")
         with common.working("looking for the swarm"):
@@ -151,13 +151,17 @@ def join(
                 run_id, listed = find(common, invite, source, public_peers)
             else:
                 invited, run_id = given
-                listed = list(invited.addresses) if invited is not None else members_of(run_id, public_peers)
+                listed = (
+                    list(invited.addresses)
+                    if invited is not None
+                    else find_public_members(run_id, public_peers)
+                )
                 if invited is None and source:
-                    listed += listed_for(common, run_id, source)
+                    listed += advertised_addresses(common, run_id, source)
         addresses = [*listed, *known]
         peer, created, _ = prepare_home(home)
         if not addresses and not config.lan:
-            raise leads_nowhere(run_id, public_peers)
+            raise no_members_error(run_id, public_peers)
         err = common.err()
         err.print(f"identity  {peer}{' (new)' if created else ''}")
         err.print(
@@ -166,7 +170,7 @@ def join(
         key_note = None
         if invited is not None:
             with home.lock():
-                key_note = take_swarm_key(home, invited)
+                key_note = store_swarm_key(home, invited)
         if key_note is not None:
             err.print(f"private   {key_note}", soft_wrap=True)
         start.begin(peer)

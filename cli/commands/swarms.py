@@ -106,7 +106,7 @@ def advertise(
     )
 
 
-def listed_for(common: Common, run: bytes, source: Sequence[str]) -> list[str]:
+def advertised_addresses(common: Common, run: bytes, source: Sequence[str]) -> list[str]:
     """Return the member addresses that the lists in ``source`` advertise for ``run``."""
     adverts, _ = look_up(common, source)
     return [

@@ -19,7 +19,7 @@ from rich.live import Live
 from rich.markup import escape
 
 from gossamer.cli.common import Common
-from gossamer.cli.views.top import History, moment_line, screen
+from gossamer.cli.views.top import History, screen, snapshot_line
 
 if TYPE_CHECKING:
     import trio
@@ -57,7 +57,7 @@ async def _print_lines(common: Common) -> None:
     history = History()
     while True:
         moment = history.add(await _fetch_status(common))
-        common.print(moment, escape(moment_line(moment)))
+        common.print(moment, escape(snapshot_line(moment)))
         await trio.sleep(REFRESH_S)
 
 

@@ -17,8 +17,8 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import Common, command, named_path
-from gossamer.cli.inputs.data_files import Look, data_spec, holds_examples, labelled_run, look_at
+from gossamer.cli.common import Common, command, parse_path
+from gossamer.cli.inputs.data_files import Look, data_spec, inspect_data, is_labelled_file, labelled_run
 from gossamer.cli.inputs.invites import RUN_ID
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
@@ -45,7 +45,7 @@ ABOUT = {
     "merge": "How long a merge waits for stragglers. A crashed member is dropped after 3 x period_s.",
     "outer": "DiLoCo's outer optimizer: members send quantized pseudo-gradients; the mean is applied with momentum.",
 }
-ABOUT_OWN = {
+ABOUT_OWN_DATA = {
     "text": "Each member supplies its own text with --data PATH (a file or a folder). It never leaves the machine.",
     "jsonl": "Each member supplies its own examples with --data PATH. In chats, only the answers are trained on.",
 }
@@ -70,7 +70,7 @@ STEPS_MIN = 20
 MERGES_MIN = 5
 """Even a short run merges this often, so that members learn from each other before the end."""
 
-OPEN_KEYS = ('files = ""', "files_bytes = 0", "parameters = 0")
+DEFERRED_KEYS = ('files = ""', "files_bytes = 0", "parameters = 0")
 """Keys of a Hugging Face model that are left out of the file and filled in when the run starts."""
 
 
@@ -106,7 +106,7 @@ def new(
             "--data",
             metavar="PATH",
             help="Training data to inspect and fit the spec to: text, JSON Lines, CSV, Parquet or .npz.",
-            parser=named_path,
+            parser=parse_path,
         ),
     ] = None,
     public: Annotated[
@@ -120,9 +120,9 @@ def new(
     """Write a commented run spec for a model and your data."""
     if lora and model is None:
         raise typer.BadParameter("--lora needs a pretrained model: name one with --model")
-    check_new(file)
-    run_name = name or name_from(file)
-    if data is not None and model is None and holds_examples(data):
+    check_not_exists(file)
+    run_name = name or run_name_from(file)
+    if data is not None and model is None and is_labelled_file(data):
         _write_labelled(common, file, run_name, data, public=public)
         return
     with common.working("reading the data" if model is None else "inspecting the model and the data"):
@@ -143,12 +143,12 @@ def _write_new(
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.training.inner.memory_plan import work_of
 
-    data_info = None if data is None else look_at(data)
+    data_info = None if data is None else inspect_data(data)
     model_info = None if model is None else _inspect_model(common, model, data_info)
     if model_info is not None:
         _warn_of_unused_gpu(common)
     spec = _spec(run_name, model_info, data_info, lora=lora)
-    write_run(file, for_strangers(spec) if public else spec)
+    write_run(file, for_public_run(spec) if public else spec)
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
     if model_info is not None:
@@ -164,11 +164,11 @@ def _write_new(
     flags = [] if model_info is None or model_info.name is not None else ["--base", str(model)]
     if model_info is not None or data_info is not None:
         flags += ["--data", "PATH" if data is None else str(data)]
-    lines += next_lines(file, flags, alone=model_info is not None)
+    lines += next_step_lines(file, flags, alone=model_info is not None)
     return result, lines
 
 
-def for_strangers(spec: RunSpec) -> RunSpec:
+def for_public_run(spec: RunSpec) -> RunSpec:
     """Return ``spec`` with newcomers down-weighted, as a run that anyone can join needs."""
     return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, newcomers="light"))
 
@@ -178,9 +178,12 @@ def _write_labelled(common: Common, file: Path, name: str, data: Path, *, public
 
     spec = labelled_run(name, data)
     assert isinstance(spec.model, MlpSpec)
-    write_run(file, for_strangers(spec) if public else spec)
+    write_run(file, for_public_run(spec) if public else spec)
     description = f"examples with {spec.model.inputs:,} features, of {spec.model.classes:,} classes"
-    lines = [f'data     {description}: source = "npz"', *next_lines(file, ["--data", str(data)], alone=False)]
+    lines = [
+        f'data     {description}: source = "npz"',
+        *next_step_lines(file, ["--data", str(data)], alone=False),
+    ]
     result = {"file": str(file), "name": name, "source": "npz"}
     common.print(result, escape(common.place.typed("\n".join(lines))))
 
@@ -218,7 +221,7 @@ def continue_last(
     from gossamer.node.model.past_runs import past_run
     from gossamer.training.spec.sections import StdlibDataSpec
 
-    check_new(file)
+    check_not_exists(file)
     home = common.home
     past = past_run(home, home.last_run() if run is None else _run_id(run))
     if past is None or not past.step:
@@ -259,7 +262,7 @@ def _check_stopped(home: Home) -> None:
         )
 
 
-def check_new(file: Path) -> None:
+def check_not_exists(file: Path) -> None:
     """Raise GossamerError if ``file`` exists. Call this before any slow inspection."""
     if file.exists():
         raise GossamerError(
@@ -269,7 +272,7 @@ def check_new(file: Path) -> None:
         )
 
 
-def name_from(file: Path) -> str:
+def run_name_from(file: Path) -> str:
     """Derive a valid run name from a file name."""
     return re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
 
@@ -278,7 +281,7 @@ def write_run(file: Path, spec: RunSpec) -> None:
     """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
     from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 
-    text = commented(spec_as_toml(spec), about_of(spec))
+    text = commented(spec_as_toml(spec), section_comments(spec))
     parse_run_spec(text, origin=f"called {spec.name}")
     try:
         with file.open("x", encoding="utf-8") as out:
@@ -291,7 +294,7 @@ def write_run(file: Path, spec: RunSpec) -> None:
         ) from error
 
 
-def next_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
+def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
     """Return the output lines that suggest how to start the run in ``file``."""
     run = ["--run", str(file), *flags]
     compared = ["--alone", "1"] if alone else []
@@ -302,14 +305,14 @@ def next_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
     ]
 
 
-def about_of(spec: RunSpec) -> dict[str, str]:
+def section_comments(spec: RunSpec) -> dict[str, str]:
     """Return the comment for each section of ``spec``."""
     from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 
     about = dict(ABOUT)
     source = str(spec.data.__struct_config__.tag)
-    if source in ABOUT_OWN:
-        about["data"] = ABOUT_OWN[source]
+    if source in ABOUT_OWN_DATA:
+        about["data"] = ABOUT_OWN_DATA[source]
     if isinstance(spec.model, MlpSpec):
         about |= ABOUT_LABELLED
     if isinstance(spec.model, HuggingFaceSpec):
@@ -327,7 +330,7 @@ def commented(toml: str, about: dict[str, str]) -> str:
     for line in toml.splitlines():
         if (section := line.strip("[]")) in about and line.startswith("["):
             lines.append(f"# {about[section]}")
-        if line not in OPEN_KEYS:
+        if line not in DEFERRED_KEYS:
             lines.append(line)
     return "\n".join(lines) + "\n"
 

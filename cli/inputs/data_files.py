@@ -39,14 +39,14 @@ class Look:
     """The text size of the counted documents."""
 
 
-def look_at(path: Path) -> Look:
+def inspect_data(path: Path) -> Look:
     """Detect whether ``path`` holds text or structured examples, and count them. Raises DataError for neither."""
     from gossamer.training.data.documents import DataError, plain
     from gossamer.training.data.read_report import Account, shown
     from gossamer.training.data.structured_files import Records, format_of
     from gossamer.training.data.text_files import Texts, find_files
 
-    if holds_examples(path):
+    if is_labelled_file(path):
         raise DataError(
             f"{shown(path)} holds labelled examples, which a language model cannot train on",
             why="an .npz file is for an MLP",
@@ -75,7 +75,7 @@ def look_at(path: Path) -> Look:
     return Look(source, "; ".join([description, *remarks]), sample, sum(sizes))
 
 
-def holds_examples(path: Path) -> bool:
+def is_labelled_file(path: Path) -> bool:
     """Return whether ``path`` names a file of labelled examples."""
     return path.suffix.lower() == ".npz"
 
@@ -130,7 +130,7 @@ def _kind(document: Document) -> tuple[str, str]:
             return "text", "texts"
 
 
-def data_for(spec: RunSpec, given: Path | None, environ: Mapping[str, str]) -> Path | None:
+def resolve_data_path(spec: RunSpec, given: Path | None, environ: Mapping[str, str]) -> Path | None:
     """Return the path of the user's data, or None if the run uses built-in data. Raises GossamerError.
 
     As for a single node, ``given`` takes precedence over GOSSAMER_DATA_PATH.

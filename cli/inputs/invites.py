@@ -19,7 +19,7 @@ RUN_ID = "[0-9a-f]{64}"
 _BARE_RUN_ID = re.compile(rf"\W*({RUN_ID})\W*")
 
 
-def given_invite(common: Common, text: str) -> tuple[Invite | None, bytes]:
+def read_invite(common: Common, text: str) -> tuple[Invite | None, bytes]:
     """Return ``(invite, run id)`` for the argument ``text``; the invite is None for a bare id. Raises InviteError."""
     from gossamer.p2p.identity.invite import SCHEME, Invite
 

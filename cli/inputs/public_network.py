@@ -20,7 +20,7 @@ MEMBERS_MAX = 16
 """The most member addresses that a joining node starts with."""
 
 
-def ways_in(
+def split_bootstrap(
     common: Common, config: NodeConfig, bootstrap: Sequence[str] | None
 ) -> tuple[list[str], tuple[str, ...]]:
     """Return the bootstrap addresses as ``(Gossamer peers, public DHT peers)``. Raises AddressError.
@@ -30,7 +30,7 @@ def ways_in(
     named = list(bootstrap or ())
     if not config.public and not config.relays:
         for text in named:
-            _refuse_foreign(text)
+            _reject_non_gossamer_peer(text)
         return named, ()
     from gossamer.gossip.discovery.public.bootstrap import entrances
 
@@ -48,7 +48,7 @@ def ways_in(
     return [], entrances(named)
 
 
-def members_of(run: bytes, public_peers: Sequence[str]) -> list[str]:
+def find_public_members(run: bytes, public_peers: Sequence[str]) -> list[str]:
     """Look up member addresses of ``run`` in the public DHT. Raises PeerUnreachable."""
     if not public_peers:
         return []
@@ -59,7 +59,7 @@ def members_of(run: bytes, public_peers: Sequence[str]) -> list[str]:
     return trio.run(find_members, public_peers, run, MEMBERS_MAX)
 
 
-def leads_nowhere(run: bytes, public_peers: Sequence[str]) -> InviteError:
+def no_members_error(run: bytes, public_peers: Sequence[str]) -> InviteError:
     """Return the error for a run id for which no member address was found."""
     if public_peers:
         return InviteError(
@@ -74,7 +74,7 @@ def leads_nowhere(run: bytes, public_peers: Sequence[str]) -> InviteError:
     )
 
 
-def _refuse_foreign(text: str) -> None:
+def _reject_non_gossamer_peer(text: str) -> None:
     """Raise AddressError if ``text`` is the address of a libp2p node that cannot be a Gossamer node."""
     from gossamer.p2p.identity.keys import is_peer_id
 

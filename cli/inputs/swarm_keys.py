@@ -29,7 +29,7 @@ def make_private(common: Common, spec: RunSpec | None, run: bytes | None) -> Non
         common.hint("next      invite others while this node runs: gossamer invite")
 
 
-def take_swarm_key(home: Home, invite: Invite) -> str | None:
+def store_swarm_key(home: Home, invite: Invite) -> str | None:
     """Store the swarm key from ``invite``, and return a note for the user, if any."""
     from gossamer.p2p.identity.swarm_key import SwarmKey
 

@@ -23,7 +23,7 @@ import gossamer
 from gossamer.cli.commands.node_options import BootstrapOnly
 from gossamer.cli.common import Common, command
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.service.home import ServiceError, check_startable, name_of, own_program, sudo, typed
+from gossamer.cli.service.home import ServiceError, check_startable, name_of, program_path, sudo, typed
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, Unit
 
 if TYPE_CHECKING:
@@ -211,7 +211,7 @@ def uninstall(common: Common, system: System = False, name: Name = None) -> None
             fix="select a unit: --name N, --system"
             f"    list the units: {service.typed('list-unit-files', 'gossamer*')}",
         )
-    _check_ours(service)
+    _check_generated_by_us(service)
     service.run("disable", "--now", service.file.name)
     service.file.unlink()
     service.run("daemon-reload")
@@ -265,7 +265,7 @@ def _system_unit(common: Common, service: _Service, version: int) -> Unit:
         raise ServiceError(
             "only root can install a system unit",
             why=f"it is a file in {SYSTEM_UNITS}",
-            fix=f"{shlex.join(['sudo', own_program(), *sys.argv[1:]])}"
+            fix=f"{shlex.join(['sudo', program_path(), *sys.argv[1:]])}"
             "    or install a user unit: gossamer service install",
         )
     if common.home_path is None and not os.environ.get("GOSSAMER_HOME"):
@@ -338,7 +338,7 @@ def _is_running(home: Home) -> bool:
 
 def _write(service: _Service, text: str) -> None:
     if service.file.exists():
-        _check_ours(service)
+        _check_generated_by_us(service)
     service.folder.mkdir(parents=True, exist_ok=True)
     partial = service.file.with_suffix(".partial")
     partial.write_text(text)
@@ -346,7 +346,7 @@ def _write(service: _Service, text: str) -> None:
     partial.replace(service.file)
 
 
-def _check_ours(service: _Service) -> None:
+def _check_generated_by_us(service: _Service) -> None:
     if not service.file.read_text(errors="replace").startswith(MARK):
         raise ServiceError(
             f"{service.file} was not written by gossamer",

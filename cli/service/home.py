@@ -114,10 +114,10 @@ def typed(verb: str, home: Home, unit: Unit) -> str:
     named = [] if home.data_folder == default else ["--home", str(home.data_folder)]
     if not unit.system:
         return shlex.join(["gossamer", verb, *named])
-    return shlex.join([*(["sudo", "-u", unit.user] if unit.user else sudo()), own_program(), verb, *named])
+    return shlex.join([*(["sudo", "-u", unit.user] if unit.user else sudo()), program_path(), verb, *named])
 
 
-def own_program() -> str:
+def program_path() -> str:
     """Return the full path of ``gossamer`` if possible, because sudo does not search the user's PATH."""
     program = Path(sys.executable).with_name("gossamer")
     return str(program) if program.exists() else "gossamer"

@@ -14,7 +14,7 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from gossamer.cli.common import Common, command, named_path
+from gossamer.cli.common import Common, command, parse_path
 from gossamer.cli.views.status import duration
 
 if TYPE_CHECKING:
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 LATENCY_S = 0.03
 """Typical latency of a residential link."""
-NOT_TOGETHER = """\
+SPLIT_NOTE = """\
 *        did not end with one model: weights transfer so slowly at this bandwidth that members lose contact.
          Train a smaller model, or fine-tune with LoRA: gossamer train new --help"""
 
-TOO_SHORT = """\
+TOO_SHORT_NOTE = """\
 best     none: training ends before the members have found each other.
          Take more steps (--steps), or give the step time of your machines (--step-s SECONDS)"""
 
@@ -48,7 +48,7 @@ def compare(
     data: Annotated[
         Path | None,
         typer.Option(
-            "--data", metavar="PATH", help="File or folder with the training data.", parser=named_path
+            "--data", metavar="PATH", help="File or folder with the training data.", parser=parse_path
         ),
     ] = None,
     base: Annotated[
@@ -105,9 +105,9 @@ def compare(
     common.out().print(_table(rows, comparison.loss_before))
     lines = []
     if max(row.time_s for row in rows) < MEETING_S:
-        lines.append(TOO_SHORT)
+        lines.append(TOO_SHORT_NOTE)
     elif not all(row.together for row in rows):
-        lines.append(NOT_TOGETHER)
+        lines.append(SPLIT_NOTE)
     if best is not None:
         lines.append(f"best     {best.name}: the lowest loss among the runs that barely wait for the network")
     if best is not None and len(specs) == 1 and len(compared) > 1:

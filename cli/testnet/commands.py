@@ -16,9 +16,15 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.node import based_on
-from gossamer.cli.common import Common, command, named_path
-from gossamer.cli.inputs.data_files import data_for, data_spec, holds_examples, labelled_run, look_at
-from gossamer.cli.views.advice import TESTNET_FOLDER, Place, shown_from_here
+from gossamer.cli.common import Common, command, parse_path
+from gossamer.cli.inputs.data_files import (
+    data_spec,
+    inspect_data,
+    is_labelled_file,
+    labelled_run,
+    resolve_data_path,
+)
+from gossamer.cli.views.advice import TESTNET_FOLDER, Place, display_path
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.status import counted
@@ -36,7 +42,7 @@ testnet_app = typer.Typer(help="Run a swarm of real nodes on this machine.", no_
 Folder = Annotated[
     Path,
     typer.Option(
-        "--dir", metavar="FOLDER", help="Folder for the testnet's homes, logs and report.", parser=named_path
+        "--dir", metavar="FOLDER", help="Folder for the testnet's homes, logs and report.", parser=parse_path
     ),
 ]
 Number = Annotated[
@@ -93,7 +99,7 @@ def up(
             "--data",
             metavar="PATH",
             help="File or folder with the training data. Each node trains on its own part.",
-            parser=named_path,
+            parser=parse_path,
         ),
     ] = None,
     keep: Annotated[
@@ -113,7 +119,7 @@ def up(
     with common.working("preparing the run"):
         common.show_log()
         spec = _spec(run, seed, steps, base, nodes, data)
-        data_path = data_for(spec, data, os.environ)
+        data_path = resolve_data_path(spec, data, os.environ)
     folder = folder.resolve()
     folder.mkdir(parents=True, exist_ok=True)
     if detach:
@@ -131,13 +137,13 @@ def up(
         return
     import trio
 
-    from gossamer.cli.testnet.folder import Plan, as_begun_in
+    from gossamer.cli.testnet.folder import Plan, with_legacy_defaults
     from gossamer.cli.testnet.live_view import view_for
     from gossamer.cli.testnet.report import check_weights, report_view
     from gossamer.cli.testnet.supervisor import Supervisor
 
     if run is None and not fresh:
-        spec = as_begun_in(folder, spec)
+        spec = with_legacy_defaults(folder, spec)
     plan = Plan(folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path)
     err = common.err()
     err.print(
@@ -290,12 +296,12 @@ def _spec(
     from gossamer.training.spec.run_spec import check_startable, load_run_spec
     from gossamer.training.spec.schedules import check_fan_out
 
-    if run is None and data is not None and holds_examples(data):
+    if run is None and data is not None and is_labelled_file(data):
         spec = labelled_run("testnet", data)
     elif run is None:
         spec = default_run("testnet")
         if data is not None:
-            spec = msgspec.structs.replace(spec, data=data_spec(look_at(data)))
+            spec = msgspec.structs.replace(spec, data=data_spec(inspect_data(data)))
     else:
         spec = load_run_spec(run)
     if seed is not None:
@@ -317,7 +323,7 @@ def _spec(
 def _detach(common: Common, folder: Path, arguments: Sequence[str]) -> None:
     """Start ``testnet up`` in the background, and return once its nodes are running."""
     from gossamer.cli.testnet.folder import held, supervisor_home
-    from gossamer.cli.testnet.node_process import error_at_end
+    from gossamer.cli.testnet.node_process import parse_final_error
 
     home = supervisor_home(folder)
     with held(folder):
@@ -335,7 +341,7 @@ def _detach(common: Common, folder: Path, arguments: Sequence[str]) -> None:
 
     def started() -> bool:
         if process.poll() is not None:
-            raise error_at_end(log_file.read_text(errors="replace")) or GossamerError(
+            raise parse_final_error(log_file.read_text(errors="replace")) or GossamerError(
                 f"the testnet ended while starting (exit code {process.returncode})",
                 why="the reason is in its log",
                 fix=f"read it: {log_file}",
@@ -373,12 +379,12 @@ def _ask(folder: Path, method: str, params: Params | None = None, *, result_type
     except NoDaemon as error:
         if holder := supervisor_home(folder.resolve()).holder():
             raise NoDaemon(
-                f"the testnet in {shown_from_here(folder)} is starting or stopping (process {holder})",
+                f"the testnet in {display_path(folder)} is starting or stopping (process {holder})",
                 why="it responds once all of its nodes are running",
                 fix=f"try again in a minute    or stop it: kill {holder}",
             ) from error
         raise NoDaemon(
-            f"no testnet is running in {shown_from_here(folder)}",
+            f"no testnet is running in {display_path(folder)}",
             why="its supervisor is not responding",
             fix="start one: gossamer testnet up    or name its folder: --dir FOLDER",
         ) from error

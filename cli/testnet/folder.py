@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
-from gossamer.cli.views.advice import Place, shown_from_here
+from gossamer.cli.views.advice import Place, display_path
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import Measured
 from gossamer.node.home.folder import AlreadyRunning, Home
@@ -58,7 +58,7 @@ class Plan:
         return Place.of_testnet(self.folder).typed(text)
 
 
-def lay_out(plan: Plan) -> tuple[list[NodeProcess], list[NodeProcess]]:
+def prepare_nodes(plan: Plan) -> tuple[list[NodeProcess], list[NodeProcess]]:
     """Claim the folder and write the run specs. Return the swarm's nodes and the baseline nodes, not yet started.
 
     Losses that are equal on all nodes are measured once: the initial loss by one node, and the merged loss on
@@ -116,7 +116,7 @@ def _baseline_node(plan: Plan, number: int, port: int) -> NodeProcess:
     return node
 
 
-def place_for_merged(plan: Plan) -> Path:
+def prepare_export_path(plan: Plan) -> Path:
     """Return the path for the merged model, and delete an earlier export directory at that path."""
     if not isinstance(plan.spec.model, HuggingFaceSpec):
         return plan.folder / "merged.safetensors"
@@ -139,7 +139,7 @@ def held(folder: Path) -> Iterator[None]:
             stack.enter_context(supervisor_home(folder).lock())
         except AlreadyRunning as error:
             raise AlreadyRunning(
-                f"a testnet is already running in {shown_from_here(folder)}",
+                f"a testnet is already running in {display_path(folder)}",
                 why="its nodes are using the folder",
                 fix="show it: gossamer testnet status    stop it: gossamer testnet down"
                 "    or use another folder: --dir FOLDER",
@@ -147,7 +147,7 @@ def held(folder: Path) -> Iterator[None]:
         yield
 
 
-def as_begun_in(folder: Path, spec: RunSpec) -> RunSpec:
+def with_legacy_defaults(folder: Path, spec: RunSpec) -> RunSpec:
     """Return the built-in ``spec``, with the old merge defaults if an earlier release started it in ``folder``."""
     earlier = msgspec.structs.replace(spec, merge=MergeSpec())
     try:

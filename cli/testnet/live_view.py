@@ -119,7 +119,7 @@ class PlainView:
         return None
 
     def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:
-        names = names_of(rows)
+        names = names_by_peer(rows)
         first = [
             row for row in rows if row.status and row.status.loss is not None and row.name not in self._seen
         ]
@@ -142,7 +142,7 @@ class PlainView:
         self._console.print(text, markup=False, soft_wrap=True)
 
 
-def names_of(rows: Sequence[NodeRow]) -> dict[str, str]:
+def names_by_peer(rows: Sequence[NodeRow]) -> dict[str, str]:
     """Map peer ids to node names, for the nodes that have reported a status."""
     return {row.status.peer: row.name for row in rows if row.status is not None}
 
@@ -187,7 +187,7 @@ def nodes_table(rows: Sequence[NodeRow]) -> Table:
         right = title in ("step", "loss", speed, "peers", "up", "down")
         table.add_column(title, justify="right" if right else "left", no_wrap=title != "exchanged")
     for row in rows:
-        table.add_row(*_cells(row, names_of(rows)))
+        table.add_row(*_cells(row, names_by_peer(rows)))
     return table
 
 

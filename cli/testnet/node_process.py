@@ -160,7 +160,7 @@ class NodeProcess:
 
     def last_error(self) -> GossamerError | None:
         """Return the error that the process printed before it exited, if any."""
-        return error_at_end(self._log())
+        return parse_final_error(self._log())
 
     def last_words(self) -> str:
         """Return the last lines of the log, for an error message."""
@@ -171,7 +171,7 @@ class NodeProcess:
         return self.log_file.read_text(errors="replace") if self.log_file.exists() else ""
 
 
-def error_at_end(log: str) -> GossamerError | None:
+def parse_final_error(log: str) -> GossamerError | None:
     """Parse the error at the end of a command's output. Return None if there is none."""
     match = _LAST_ERROR.search(log)
     return (

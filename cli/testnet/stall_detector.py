@@ -28,7 +28,7 @@ class Patience:
         self._cpu_s: dict[int, float] = {}
         self._sampled_s = self._active_s = now_s
 
-    def without_sign_s(self, now_s: float) -> float:
+    def idle_s(self, now_s: float) -> float:
         """Return the seconds since any node last changed its state or step, or used the CPU."""
         states: list[object] = [
             (node.state, node.status and node.status.step, node.starts) for node in self._nodes

@@ -16,7 +16,14 @@ import msgspec
 import trio
 
 from gossamer.cli.testnet.dashboard import NodesShown
-from gossamer.cli.testnet.folder import Plan, TestnetError, held, lay_out, place_for_merged, supervisor_home
+from gossamer.cli.testnet.folder import (
+    Plan,
+    TestnetError,
+    held,
+    prepare_export_path,
+    prepare_nodes,
+    supervisor_home,
+)
 from gossamer.cli.testnet.live_view import NodeRow, View
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.cli.testnet.report import Report, build_report, with_merged_loss
@@ -97,7 +104,7 @@ class Supervisor:
         """Run the testnet and return its report, or None if it was stopped early."""
         report: Report | None = None
         with held(self._plan.folder):
-            self._swarm, self._alone = lay_out(self._plan)
+            self._swarm, self._alone = prepare_nodes(self._plan)
             self._began_s = trio.current_time() - self._prepared_s
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._handle_signals)
@@ -159,7 +166,7 @@ class Supervisor:
                     raise _startup_error(node)
             if all(node.state != "starting" for node in nodes):
                 return
-            if detector.without_sign_s(trio.current_time()) > STARTUP_S_MAX:
+            if detector.idle_s(trio.current_time()) > STARTUP_S_MAX:
                 silent = next(node for node in nodes if node.state == "starting")
                 raise TestnetError(
                     f"{silent.name} did not start: no activity for {STARTUP_S_MAX:.0f} s",
@@ -192,7 +199,7 @@ class Supervisor:
                 finished_s = finished_s or now_s
                 if _agree(swarm) or now_s - finished_s > AGREE_S_MAX:
                     return
-            elif detector.without_sign_s(now_s) > STALL_S_MAX:
+            elif detector.idle_s(now_s) > STALL_S_MAX:
                 raise TestnetError(
                     f"the testnet has stalled: no activity for {STALL_S_MAX:.0f} s",
                     why=_problems(swarm) or "no node reports a problem",
@@ -237,20 +244,20 @@ class Supervisor:
             return report
         self._view.say("all nodes have merged; measuring and writing the merged model")
         async with self._showing("writing the merged model"):
-            exported = await reporter.ask("export", Export(path=str(place_for_merged(plan))))
+            exported = await reporter.ask("export", Export(path=str(prepare_export_path(plan))))
         async with self._showing("measuring its held-out loss"):
             evaluation = await reporter.ask("evaluate", Evaluate(which="anchor"))
         async with self._showing("generating a sample"):
             tries = [
                 request.prompt + (await reporter.ask("sample", request))["text"]
-                for request in samples_of(plan.spec)
+                for request in sample_requests(plan.spec)
             ]
         return msgspec.structs.replace(
             with_merged_loss(report, evaluation["loss"]),
             seconds=trio.current_time() - self._began_s,
             held_out_bytes=evaluation["held_out_bytes"],
             held_out_digest=evaluation["held_out_digest"],
-            sample=fullest(tries),
+            sample=best_sample(tries),
             exported=exported["path"],
             exported_bytes=exported["bytes"],
         )
@@ -333,7 +340,7 @@ class Supervisor:
         return self._swarm[number - 1]
 
 
-def samples_of(spec: RunSpec) -> list[Sample]:
+def sample_requests(spec: RunSpec) -> list[Sample]:
     """Return the sampling requests for the report, or none if the model does not generate text."""
     prompt = prompt_of(spec)
     if prompt is None:
@@ -343,7 +350,7 @@ def samples_of(spec: RunSpec) -> list[Sample]:
     return [Sample(prompt=prompt, count=SAMPLE_BYTES, temperature=at, which="anchor") for at in TEMPERATURES]
 
 
-def fullest(texts: Sequence[str]) -> str | None:
+def best_sample(texts: Sequence[str]) -> str | None:
     """Return the text with the most non-whitespace characters, or None if there are no texts."""
     return max(texts, key=lambda text: len("".join(text.split())), default=None)
 

@@ -72,7 +72,7 @@ class Place:
 
     @classmethod
     def of_testnet(cls, folder: Path) -> Place:
-        shown = shown_from_here(folder)
+        shown = display_path(folder)
         return cls(testnet="" if shown == str(TESTNET_FOLDER) else shown)
 
     def typed(self, text: str) -> str:
@@ -101,7 +101,7 @@ class Place:
         return " ".join([program(), name, *map(shlex.quote, options)]) + rest
 
 
-def shown_from_here(folder: Path) -> str:
+def display_path(folder: Path) -> str:
     """Return ``folder`` relative to the working directory if it is inside it, and absolute otherwise."""
     here, folder = Path.cwd(), folder.resolve()
     return str(folder.relative_to(here)) if folder.is_relative_to(here) else str(folder)
@@ -110,7 +110,7 @@ def shown_from_here(folder: Path) -> str:
 @functools.cache
 def program() -> str:
     """Return how to invoke this program: ``gossamer`` if PATH leads to this installation, or else its path."""
-    own = _beside_python("gossamer")
+    own = _next_to_python("gossamer")
     on_path = shutil.which("gossamer")
     called = Path(sys.argv[0])
     is_module = called.name == "__main__.py" and called.parent == Path(gossamer.__file__).parent
@@ -124,7 +124,7 @@ def program() -> str:
 @functools.cache
 def pip() -> str:
     """Return the ``pip install`` command that installs into this program's environment."""
-    own, on_path = _beside_python("pip"), shutil.which("pip")
+    own, on_path = _next_to_python("pip"), shutil.which("pip")
     if own is not None and on_path is not None and os.path.samefile(on_path, own):
         return "pip install"
     if importlib.util.find_spec("pip") is None:  # Environments created by uv have no pip.
@@ -132,7 +132,7 @@ def pip() -> str:
     return f"{shlex.quote(sys.executable)} -m pip install"
 
 
-def _beside_python(name: str) -> Path | None:
+def _next_to_python(name: str) -> Path | None:
     path = Path(sys.executable).with_name(name)
     return path if path.exists() else None
 

@@ -35,10 +35,10 @@ SAMPLES_MAX = 3600
 SPEED_SAMPLES = 5
 """Traffic is averaged over this many samples to smooth out bursts."""
 CURVE_CELLS = 48
-CURVE_BESIDE_CELLS = 40
+CURVE_MARGIN_CELLS = 40
 """The width of the label and the numbers next to the curve."""
 SPEED_CELLS = 16
-LINES_BESIDE = 4
+EXTRA_LINES = 4
 """Screen lines besides the status and the table rows: title, blank line, table header and footer."""
 BARS = "▁▂▃▄▅▆▇█"
 
@@ -116,7 +116,7 @@ def curve(values: Sequence[float], cells: int, *, low: float | None = None) -> s
     return "".join(BARS[round((mean - low) / span * (len(BARS) - 1)) if span else 0] for mean in means)
 
 
-def moment_line(moment: Moment) -> str:
+def snapshot_line(moment: Moment) -> str:
     """Return one line of plain text, for output that is not a terminal."""
     status = moment.status
     problem = f"  ! {one_line(status.problem)}" if status.problem else ""
@@ -139,7 +139,7 @@ def screen(moment: Moment, history: History, *, width: int, height: int, remark:
         lines.append(labelled(label, text))
         if graph := curves.get(label):
             lines.append(labelled("", graph))
-    rows = max(1, height - len(lines) - LINES_BESIDE)
+    rows = max(1, height - len(lines) - EXTRA_LINES)
     hidden = len({each.peer for each in status.peers} | {each.peer for each in status.newcomers}) - rows
     more = f"and {hidden} more: gossamer peers" if hidden > 0 else ""
     body = Group(
@@ -171,7 +171,7 @@ def _loss_curve(history: History, width: int) -> str:
     if len(losses) < 2:
         return ""
     span = f"{loss(max(losses))} .. {loss(min(losses))}"
-    cells = max(1, min(CURVE_CELLS, width - CURVE_BESIDE_CELLS))
+    cells = max(1, min(CURVE_CELLS, width - CURVE_MARGIN_CELLS))
     return f"[cyan]{curve(losses, cells)}[/]  {span} in {duration(history.seconds())}"
 
 

@@ -1,4 +1,4 @@
-"""Fixtures for whole command lines: a home, a fake node in it, and the three things a command gives back."""
+"""Fixtures for running command lines against a home with a fake node."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -13,15 +13,15 @@ from tests.cli import fake_node
 
 
 @dataclass(frozen=True)
-class Outcome:
-    """What a command line gave back."""
+class CommandResult:
+    """The exit code, stdout and stderr of a command."""
 
     code: int
     out: str
     err: str
 
 
-Gossamer = Callable[..., Outcome]
+Gossamer = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -38,10 +38,10 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
 def gossamer(home: Home, capfd: pytest.CaptureFixture[str]) -> Gossamer:
     """Run one command line in this process."""
 
-    def run(*arguments: str) -> Outcome:
+    def run(*arguments: str) -> CommandResult:
         code = main(arguments)
         out, err = capfd.readouterr()
-        return Outcome(int(code), out, err)
+        return CommandResult(int(code), out, err)
 
     return run
 

@@ -1,4 +1,4 @@
-"""A node's control socket without the node: real socket, canned answers, in a thread of its own."""
+"""A fake node: a real control socket with canned answers, served from a separate thread."""
 
 import contextlib
 import threading
@@ -74,7 +74,7 @@ VERIFIED = Verification(
 
 
 def status_of(index: int, **changes: object) -> NodeStatus:
-    """The status of the ``index``-th of PEERS, half way through a run unless ``changes`` say otherwise."""
+    """Return a status for ``PEERS[index]`` halfway through a run, with ``changes`` applied."""
     values: dict[str, object] = {
         "peer": PEERS[index],
         "name": f"node-{index + 1}",
@@ -133,26 +133,26 @@ def _peer(peer: str) -> PeerStatus:
 
 
 class FakeNode:
-    """Answers like a node, and remembers what it was asked."""
+    """Answers control requests like a node, and records them."""
 
     def __init__(self) -> None:
         self.asked: list[object] = []
         self.logs: list[LogStatus] = []
         self.adverts: list[str] = []
         self.address = "/ip4/127.0.0.1/tcp/1"
-        self.has_a_tmp_of_its_own = False
+        self.has_private_tmp = False
         self.verification = VERIFIED
         self.foretold = Foretold(losses={PEERS[0]: 2.25, PEERS[1]: 2.75}, local=2.5, merged=2.25)
         self.status = status_of(0, refusals={"hash": 2}, problem="1 peer is banned: wait")
 
     def handlers(self) -> dict[str, Handler]:
-        """All methods but ``spec``."""
+        """Return handlers for all methods except ``spec``."""
         return {
             "status": self._get_status,
             "stop": self._record,
             "hand_over": self._hand_over,
             "merge_now": self._merge_now,
-            "foretell_merge": self._foretell,
+            "foretell_merge": self._preview,
             "export": self._export,
             "evaluate": self._evaluate,
             "sample": self._sample,
@@ -178,14 +178,14 @@ class FakeNode:
     async def _merge_now(self, _: object) -> object:
         return MERGE
 
-    async def _foretell(self, _: object) -> object:
+    async def _preview(self, _: object) -> object:
         return self.foretold
 
     async def _export(self, params: Export) -> object:
         if params.which == "anchor":
             raise GossamerError("there is no merged model yet", why="none was made", fix="gossamer merge now")
         self.asked.append(params)
-        if not self.has_a_tmp_of_its_own:
+        if not self.has_private_tmp:
             out = Path(params.path)
             (out / "model.safetensors" if out.is_dir() else out).write_bytes(b"weights")
         return {"path": params.path, "bytes": 5 << 20, "weights_hash": "ef" * 32}
@@ -229,15 +229,15 @@ class FakeNode:
 
 
 @contextlib.contextmanager
-def running(home: Home, instead: Mapping[str, Handler] = MappingProxyType({})) -> Iterator[FakeNode]:
-    """A FakeNode on ``home``'s control socket, with some methods ``instead`` of its own."""
+def running(home: Home, overrides: Mapping[str, Handler] = MappingProxyType({})) -> Iterator[FakeNode]:
+    """Serve a FakeNode on the control socket of ``home``. ``overrides`` replace some of its handlers."""
     node, ready, token, scope = FakeNode(), threading.Event(), [], trio.CancelScope()
 
     async def serve() -> None:
         token.append(trio.lowlevel.current_trio_token())
         with scope:
             async with trio.open_nursery() as nursery:
-                handlers = {**node.handlers(), **instead}
+                handlers = {**node.handlers(), **overrides}
                 await nursery.start(partial(serve_control, home.control_socket, handlers))
                 ready.set()
 

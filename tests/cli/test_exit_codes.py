@@ -1,4 +1,4 @@
-"""Every error has the exit code that is documented, wherever it was raised."""
+"""Errors map to their documented exit codes, whether raised locally or by the node."""
 
 from pathlib import Path
 

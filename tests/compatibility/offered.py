@@ -1,6 +1,6 @@
-"""What this version offers to people and programs, as plain data: ``python -m tests.compatibility.offered`` prints it.
+"""This version's public interface as plain data. ``python -m tests.compatibility.offered`` prints it.
 
-``offered.json`` is its stored output. Later versions may offer more, never less.
+``offered.json`` is a stored snapshot. Later versions may add to it, but never remove anything.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ANSWERS = {
     "log verify": Verification,
     "doctor": Finding,
 }
-"""What commands print with ``--json``, where it has a type."""
+"""The types of the ``--json`` output, for the commands that have one."""
 
 SPECS = (
     'name = "a"',
@@ -41,7 +41,7 @@ SPECS = (
     'name = "a"\nmodel = { kind = "mlp", inputs = 4, hidden = [4], classes = 2 }\ndata.source = "npz"',
     'name = "a"\ninit = "shared"\nmodel.kind = "huggingface"\ndata.source = "text"\none_byte = {}',
 )
-"""Whoever has the same file is in the same run, whatever the version: every default is in its id."""
+"""Specs whose run ids must never change. The id covers every default, and peers of all versions must agree on it."""
 
 
 def offered() -> dict[str, Any]:
@@ -58,34 +58,34 @@ def offered() -> dict[str, Any]:
 
 
 def commands(command: Any, path: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each command with its arguments and options; ``takes`` is how many words follow, 0 for a flag."""
+    """Yield each command with its arguments and options. ``takes`` is the number of values, or 0 for a flag."""
     for name, inner in getattr(command, "commands", {}).items():
         yield from commands(inner, f"{path} {name}")
     options, arguments = {}, []
     for each in command.params:
-        said = {"takes": 0 if getattr(each, "is_flag", False) else each.nargs}
+        description = {"takes": 0 if getattr(each, "is_flag", False) else each.nargs}
         if getattr(each, "multiple", False):
-            said["often"] = True
+            description["often"] = True
         if each.required:
-            said["required"] = True
+            description["required"] = True
         if choices := _choices(each):
-            said["choices"] = choices
+            description["choices"] = choices
         if each.param_type_name == "argument":
-            arguments.append({"name": each.name} | said)
+            arguments.append({"name": each.name} | description)
         else:
-            options |= dict.fromkeys([*each.opts, *each.secondary_opts], said)
+            options |= dict.fromkeys([*each.opts, *each.secondary_opts], description)
     yield path, {"arguments": arguments, "options": options}
 
 
 def _choices(parameter: Any) -> list[str]:
-    """Of a word that may only be one of some; typer keeps them in one place or another."""
+    """Return a parameter's choices, which typer stores in one of two places."""
     annotation = getattr(getattr(parameter, "type_descriptor", None), "annotation", None)
     named = get_args(annotation) if get_origin(annotation) is Literal else ()
     return [str(each) for each in getattr(getattr(parameter, "type", None), "choices", named)]
 
 
 def keys(struct: Any) -> dict[str, Any]:
-    """Every key of a struct by its path, with what it may hold; sections of several kinds as ``outer[pairs].rate``."""
+    """Return the allowed values of each key of a struct, by path. Tagged sections appear as ``outer[pairs].rate``."""
     return dict(_keys(inspect.type_info(struct), ""))
 
 
@@ -98,7 +98,7 @@ def _keys(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any]]]:
                 path = f"{path}[{node.tag}]"
             for field in node.fields:
                 inner = f"{path}.{field.encode_name}".lstrip(".")
-                yield inner, _holds(field.type) | ({"required": True} if field.required else {})
+                yield inner, _allowed_values(field.type) | ({"required": True} if field.required else {})
                 yield from _keys(field.type, inner)
         case inspect.UnionType(types=types):
             for each in types:
@@ -107,16 +107,16 @@ def _keys(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any]]]:
             yield from _keys(item, path)
 
 
-def _holds(node: Any) -> dict[str, Any]:
-    """Kinds of value, choices and bounds."""
+def _allowed_values(node: Any) -> dict[str, Any]:
+    """Return the types, choices and bounds of a field."""
     if isinstance(node, inspect.Metadata):
-        return _holds(node.type)
+        return _allowed_values(node.type)
     if isinstance(node, inspect.UnionType):
-        found: dict[str, Any] = {}
+        merged: dict[str, Any] = {}
         for each in node.types:
-            for key, value in _holds(each).items():
-                found[key] = sorted({*found.get(key, []), *value}) if isinstance(value, list) else value
-        return found
+            for key, value in _allowed_values(each).items():
+                merged[key] = sorted({*merged.get(key, []), *value}) if isinstance(value, list) else value
+        return merged
     if isinstance(node, inspect.LiteralType):
         return {"choices": [str(value) for value in node.values]}
     kind = type(node).__name__.removesuffix("Type").lower()
@@ -124,10 +124,10 @@ def _holds(node: Any) -> dict[str, Any]:
     return {"kinds": [kind]} | {key: value for key, value in bounds.items() if value is not None}
 
 
-def as_text(found: dict[str, Any]) -> str:
-    """JSON with a line for each entry, so that a difference can be read."""
+def as_text(interface: dict[str, Any]) -> str:
+    """Format JSON with one entry per line, to keep diffs readable."""
     sections = []
-    for name, entries in found.items():
+    for name, entries in interface.items():
         lines = [f"  {json.dumps(key)}: {json.dumps(value)}" for key, value in entries.items()]
         sections.append(f" {json.dumps(name)}: {{\n" + ",\n".join(lines) + "\n }")
     return "{\n" + ",\n".join(sections) + "\n}"

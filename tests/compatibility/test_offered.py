@@ -1,4 +1,4 @@
-"""Everything in offered.json is still offered: commands, options, settings, keys of specs and answers, run ids."""
+"""Everything in offered.json still exists: commands, options, settings, spec keys, JSON keys and run ids."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ import pytest
 from tests.compatibility.offered import offered
 
 BEFORE = json.loads((Path(__file__).parent / "offered.json").read_text())
-ANSWERED = {"json"}
-"""Sections of what is told, where fewer kinds of value surprise nobody; elsewhere that takes something away."""
+OUTPUT_SECTIONS = {"json"}
+"""Narrowing the values of an output is compatible. Narrowing those of an input is not."""
 
 
 @pytest.fixture(scope="module")
 def now() -> dict[str, Any]:
-    # As JSON has it: lists in the place of tuples.
+    # Round-trip through JSON to turn tuples into lists.
     return json.loads(json.dumps(offered()))  # type: ignore[no-any-return]
 
 
-def taken_away(before: Any, now: Any, path: str, *, answered: bool = False) -> Iterator[str]:
-    """What ``before`` has and ``now`` has not, by its path."""
+def breaking_changes(before: Any, now: Any, path: str, *, is_output: bool = False) -> Iterator[str]:
+    """Yield the path of everything that ``before`` allows and ``now`` does not."""
     if isinstance(before, dict):
         for key, value in before.items():
             inner = f"{path} > {key}"
-            if key == "kinds" and "kinds" not in now and answered:
-                continue  # only some words of what was any text
+            if key == "kinds" and "kinds" not in now and is_output:
+                continue  # A free-form string became a set of choices.
             if key in {"ge", "gt", "min_length"}:
                 if now.get(key, value) > value:
                     yield f"{inner}: {now[key]}, was {value}"
@@ -42,44 +42,49 @@ def taken_away(before: Any, now: Any, path: str, *, answered: bool = False) -> I
             elif key not in now:
                 yield inner
             else:
-                yield from taken_away(value, now[key], inner, answered=answered)
-        if now.get("required") is True and not before.get("required") and not answered:
-            yield f"{path}: has to be there now"
+                yield from breaking_changes(value, now[key], inner, is_output=is_output)
+        if now.get("required") is True and not before.get("required") and not is_output:
+            yield f"{path}: is now required"
     elif isinstance(before, list):
-        if not answered and (gone := [each for each in before if each not in now]):
+        if not is_output and (gone := [each for each in before if each not in now]):
             yield f"{path}: no {', '.join(map(str, gone))}"
     elif before != now:
         yield f"{path}: {now}, was {before}"
 
 
 def _arguments(before: list[dict[str, Any]], now: list[dict[str, Any]], path: str) -> Iterator[str]:
-    """They are told apart by their place, so their names may change."""
-    for place, argument in enumerate(now):
-        if place < len(before):
-            yield from taken_away(before[place] | {"name": argument["name"]}, argument, f"{path} {place + 1}")
+    """Compare positional arguments by position. Their names may change."""
+    for index, argument in enumerate(now):
+        if index < len(before):
+            yield from breaking_changes(
+                before[index] | {"name": argument["name"]}, argument, f"{path} {index + 1}"
+            )
         elif argument.get("required"):
-            yield f"{path}: {argument['name']} has to be there now"
+            yield f"{path}: {argument['name']} is now required"
     yield from (f"{path}: no {argument['name']}" for argument in before[len(now) :])
 
 
 @pytest.mark.parametrize("section", BEFORE)
-def test_nothing_was_taken_away(section: str, now: dict[str, Any]) -> None:
-    assert list(taken_away(BEFORE[section], now[section], section, answered=section in ANSWERED)) == []
+def test_no_breaking_changes(section: str, now: dict[str, Any]) -> None:
+    assert (
+        list(breaking_changes(BEFORE[section], now[section], section, is_output=section in OUTPUT_SECTIONS))
+        == []
+    )
 
 
-def test_what_is_taken_away_is_found() -> None:
+def test_breaking_changes_are_detected() -> None:
     before = {"a": {"takes": 1, "choices": ["x", "y"], "le": 5}, "b": {"takes": 0}}
-    assert list(taken_away(before, before, "s")) == []
-    assert list(taken_away(before, before | {"c": {"takes": 1}}, "s")) == []
-    for now, found in [
+    assert list(breaking_changes(before, before, "s")) == []
+    assert list(breaking_changes(before, before | {"c": {"takes": 1}}, "s")) == []
+    for now, expected in [
         ({"a": before["a"]}, "s > b"),
         (before | {"b": {"takes": 1}}, "s > b > takes: 1, was 0"),
-        (before | {"b": {"takes": 0, "required": True}}, "s > b: has to be there now"),
+        (before | {"b": {"takes": 0, "required": True}}, "s > b: is now required"),
         (before | {"a": {"takes": 1, "choices": ["x"], "le": 5}}, "s > a > choices: no y"),
         (before | {"a": {"takes": 1, "choices": ["x", "y"], "le": 4}}, "s > a > le: 4, was 5"),
     ]:
-        assert list(taken_away(before, now, "s")) == [found]
+        assert list(breaking_changes(before, now, "s")) == [expected]
     assert list(_arguments([{"name": "a", "takes": 1}], [], "s")) == ["s: no a"]
     assert list(_arguments([], [{"name": "a", "takes": 1, "required": True}], "s")) == [
-        "s: a has to be there now"
+        "s: a is now required"
     ]

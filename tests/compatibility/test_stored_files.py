@@ -1,4 +1,4 @@
-"""Files and lines that commit f45b162 wrote are read as it read them."""
+"""Files, invites and adverts written by commit f45b162 are still read the same way."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ async def test_a_run_that_starts_from_an_exported_model_has_the_same_id(tmp_path
     assert run_id(spec).hex() == "cfa9db88722d2531b7052a131159b3dd80dc49023f56d666c96423f955bba1f2"
 
 
-def test_labelled_examples_are_held_out_alike() -> None:
+def test_held_out_split_is_unchanged() -> None:
     data = LabelledData.load(HERE / "homes" / "examples.npz", inputs=4, classes=2)
     assert data.held_out_digest.hex() == ANSWERS["gossip: eval"]["held_out_digest"]
 
 
 def test_an_invite_is_read() -> None:
-    said, status = ANSWERS["gossip: invite"], ANSWERS["gossip: status"]
-    invite = Invite.parse(said["invite"], THEN_UNIX_S)
+    answer, status = ANSWERS["gossip: invite"], ANSWERS["gossip: status"]
+    invite = Invite.parse(answer["invite"], THEN_UNIX_S)
     assert invite.run.hex() == status["run_id"]
-    assert invite.expires_unix_s == said["expires_unix_s"]
+    assert invite.expires_unix_s == answer["expires_unix_s"]
     assert invite.swarm_key is not None
 
 

@@ -1,7 +1,7 @@
-"""Homes that commit f45b162 left behind open as their owner left them, and what they are asked is answered as before.
+"""Homes written by commit f45b162 still resume, and commands still print the same JSON keys for them.
 
-Each was written by two nodes of that commit on ``examples.npz``, and stopped in the middle of its run. ``answers.json``
-is what their commands printed with ``--json``.
+Each home comes from a two-node run of that commit on ``examples.npz`` that was stopped midway.
+``answers.json`` holds the ``--json`` output of that commit's commands.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ OFFLINE = (["config", "show"], ["config", "paths"], ["config", "limits"], ["keys
 ONLINE = (["status"], ["peers"], ["eval"], ["invite"], ["export"])
 
 
-class Left(NamedTuple):
-    """How a home was left."""
+class StoredHome(NamedTuple):
+    """The expected state of a stored home."""
 
     kind: str
     peer: str
@@ -42,15 +42,15 @@ class Left(NamedTuple):
     online: tuple[list[str], ...]
 
 
-LEFT = (
-    Left(
+STORED_HOMES = (
+    StoredHome(
         kind="gossip",
         peer="12D3KooWQZjxdNNUEHPPmxdpLjAnoqiNdVvsNwWSFz1T4xmwPGfd",
         run="5ebfc20d88503e2f55c5f43a35087c05d608462e0e921e104a2bacdf7166084f",
         step=30463,
         online=ONLINE,
     ),
-    Left(
+    StoredHome(
         kind="one_byte",
         peer="12D3KooWQKMzKWpK2SUBKPUngCUT1pRFqUe32UNLDFtc44wmDe6P",
         run="8f26683dbe3aa4fe0ef45b6602516c065e8e79f1ecf853cc76ca7524a07553a5",
@@ -59,27 +59,27 @@ LEFT = (
     ),
 )
 MERGE = (14, "d7061e65a53b64be883fdddce4c0770d34f395c1947c3b22e9fe04eb463b5f62")
-"""Height of the last one in the gossip home, and the hash of its weights."""
+"""The height and the weights hash of the last merge in the gossip home."""
 
 
 @pytest.fixture
 def ask(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> Any:
-    """What ``gossamer`` with some arguments prints as JSON for the home in ``tmp_path``."""
+    """A function that runs a command on the home in ``tmp_path`` and returns its JSON output."""
 
-    def asked(*arguments: str) -> Any:
+    def run(*arguments: str) -> Any:
         capfd.readouterr()
         code = main([*arguments, "--json", "--home", str(tmp_path / "home")])
-        said = capfd.readouterr()
-        assert code == 0, said.err
-        return json.loads(said.out)
+        captured = capfd.readouterr()
+        assert code == 0, captured.err
+        return json.loads(captured.out)
 
-    return asked
+    return run
 
 
 @contextlib.contextmanager
-def opened(left: Left, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A node of this version in a copy of the home."""
-    shutil.unpack_archive(HERE / "homes" / f"{left.kind}.zip", folder / "home")
+def opened(stored: StoredHome, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the current version in a copy of the stored home."""
+    shutil.unpack_archive(HERE / "homes" / f"{stored.kind}.zip", folder / "home")
     for path in (folder / "home").rglob("*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
     command = [
@@ -97,8 +97,8 @@ def opened(left: Left, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
         yield process
 
 
-def once_begun(process: subprocess.Popen[bytes], folder: Path, ask: Any) -> Any:
-    """Its status as soon as it has looked at what was left."""
+def wait_until_resumed(process: subprocess.Popen[bytes], folder: Path, ask: Any) -> Any:
+    """Return the node's status once it has loaded the stored state."""
     socket, end_s = Home.at(folder / "home").control_socket, time.perf_counter() + WAIT_S_MAX
     while process.poll() is None and time.perf_counter() < end_s:
         if (
@@ -112,40 +112,40 @@ def once_begun(process: subprocess.Popen[bytes], folder: Path, ask: Any) -> Any:
 
 
 def shape(value: Any) -> Any:
-    """The keys in ``value``, at every depth; those that are peers' names are data."""
+    """Return the nested keys of ``value``. Keys that are peer ids become a placeholder."""
     if isinstance(value, dict):
         return {"PEER" if key.startswith("12D3KooW") else key: shape(inner) for key, inner in value.items()}
     return [shape(value[0])] if isinstance(value, list) and value and isinstance(value[0], dict) else None
 
 
-def lacking(before: Any, now: Any, path: str = "") -> Iterator[str]:
-    """Keys of ``before`` that ``now`` has not; what is not there at the moment may be null or an empty list."""
+def missing_keys(before: Any, now: Any, path: str = "") -> Iterator[str]:
+    """Yield the keys of ``before`` that ``now`` lacks. A null or an empty list in ``now`` matches anything."""
     if isinstance(before, dict) and now is not None:
         for key, inner in before.items():
             if key not in now:
                 yield f"{path}.{key}"
             else:
-                yield from lacking(inner, now[key], f"{path}.{key}")
+                yield from missing_keys(inner, now[key], f"{path}.{key}")
     elif isinstance(before, list) and now:
-        yield from lacking(before[0], now[0], f"{path}[]")
+        yield from missing_keys(before[0], now[0], f"{path}[]")
 
 
-@pytest.mark.parametrize("left", LEFT, ids=[left.kind for left in LEFT])
-def test_a_stored_home_goes_on_where_it_was_left(left: Left, tmp_path: Path, ask: Any) -> None:
-    with opened(left, tmp_path) as process:
-        status = once_begun(process, tmp_path, ask)
-        assert (status["peer"], status["run_id"]) == (left.peer, left.run)
-        assert status["step"] >= left.step
-        if left.kind == "gossip":
+@pytest.mark.parametrize("stored", STORED_HOMES, ids=[stored.kind for stored in STORED_HOMES])
+def test_stored_home_resumes(stored: StoredHome, tmp_path: Path, ask: Any) -> None:
+    with opened(stored, tmp_path) as process:
+        status = wait_until_resumed(process, tmp_path, ask)
+        assert (status["peer"], status["run_id"]) == (stored.peer, stored.run)
+        assert status["step"] >= stored.step
+        if stored.kind == "gossip":
             assert status["private"]
             assert (status["last_merge"]["height"], status["last_merge"]["weights_hash"]) == MERGE
         else:
             check = ask("log", "verify")
             assert (check["counts_alike"], check["comes_back"], check["damaged"]) == (True, True, [])
-        for command in (*OFFLINE, *left.online):
-            before = ANSWERS[f"{left.kind}: {'-'.join(command)}"]
+        for command in (*OFFLINE, *stored.online):
+            before = ANSWERS[f"{stored.kind}: {'-'.join(command)}"]
             more = ["--out", str(tmp_path / "out.safetensors")] if command == ["export"] else []
-            assert list(lacking(shape(before), shape(ask(*command, *more)))) == [], command
+            assert list(missing_keys(shape(before), shape(ask(*command, *more)))) == [], command
         assert ask("eval")["held_out_digest"] == ANSWERS["gossip: eval"]["held_out_digest"]
         assert ask("stop") == ANSWERS["gossip: stop"]
         assert process.wait(60) == 0

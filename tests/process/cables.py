@@ -1,9 +1,8 @@
-"""Cables: the links between node processes of one machine, so that a test can pull the cable of one of them.
+"""TCP forwarders between local node processes, so that a test can unplug one node's network cable.
 
-Owns a forwarder for each node, which is the only address that others are told of, and the flows through them. While a
-node is cut off, nothing passes on any flow from or to it, and nothing is closed either: as when a cable is pulled, only
-the missing signs of life tell. A flow belongs to the process that dialled it, which the kernel knows by its two ports.
-A flow whose dialler cannot be told is not carried, or it might pass a cable that is pulled.
+Each node announces only its forwarder's address. While a node is cut off, its connections carry no data but
+stay open, so peers notice only the missing heartbeats. The dialling process of a connection is identified by
+its ports. If that fails, the connection is dropped, because it might otherwise bypass a cut.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from gossamer.cli.commands.node import prepare_home
 from gossamer.cli.testnet.node_process import NodeProcess
 
 CHUNK_BYTES_MAX = 1 << 16
-LOOKS_MAX = 3
-"""The kernel's table of connections is not read at one moment, so one that is there can be missing from it."""
+LOOKUPS_MAX = 3
+"""The kernel's connection table is not read atomically, so a lookup can miss an existing connection."""
 
 
 class Cables:
-    """Forwards between nodes."""
+    """The forwarders of all nodes."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -32,10 +31,10 @@ class Cables:
         self._addresses: dict[str, str] = {}
         self._mended: dict[str, trio.Event] = {}
         self.carried_bytes: dict[str, int] = {}
-        """By node: what all flows have brought it."""
+        """The bytes delivered to each node."""
 
     async def plug_in(self, node: NodeProcess, port: int) -> None:
-        """Let others find ``node``, which listens on ``port`` and was not started yet, through a forwarder only."""
+        """Put a forwarder in front of ``node``, which will listen on ``port``. Call this before starting the node."""
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         ours = listeners[0].socket.getsockname()[1]
         peer, _, _ = prepare_home(node.home)
@@ -50,19 +49,19 @@ class Cables:
         self._nursery.start_soon(trio.serve_listeners, forward, listeners)
 
     def address(self, node: NodeProcess) -> str:
-        """Where others reach ``node``."""
+        """Return the address of the node's forwarder."""
         return self._addresses[node.name]
 
     def cut(self, node: NodeProcess) -> None:
-        """Pull its cable."""
+        """Stall all traffic from and to ``node``."""
         self._mended[node.name] = trio.Event()
 
     def mend(self, node: NodeProcess) -> None:
-        """Put its cable back; what was on its way goes on, if anybody still waits for it."""
+        """Reconnect ``node``. Stalled data is delivered if its connection is still open."""
         self._mended.pop(node.name).set()
 
     async def _forward(self, inbound: trio.SocketStream, target: str, port: int, *, dialled: int) -> None:
-        with contextlib.suppress(OSError):  # It does not listen.
+        with contextlib.suppress(OSError):  # The node is not listening.
             async with inbound:
                 dialler = self._owner(inbound.socket.getpeername()[1], dialled)
                 if dialler is None:
@@ -82,7 +81,7 @@ class Cables:
         receiver: str,
         flow: trio.CancelScope,
     ) -> None:
-        with contextlib.suppress(trio.BrokenResourceError):  # An end that was killed.
+        with contextlib.suppress(trio.BrokenResourceError):  # One end was killed.
             while data := await source.receive_some(CHUNK_BYTES_MAX):
                 await self._intact(ends)
                 await sink.send_all(data)
@@ -95,24 +94,23 @@ class Cables:
             await broken[0].wait()
 
     def _owner(self, port: int, dialled: int) -> str | None:
-        """Who dialled from ``port`` to ``dialled``; in another process the same port may lead elsewhere."""
-        for _ in range(LOOKS_MAX):
+        """Return the node that dialled from ``port`` to ``dialled``. The source port alone is not unique."""
+        for _ in range(LOOKUPS_MAX):
             for name, node in self._nodes.items():
                 pid = node.row().pid
                 if pid is None:
                     continue
                 try:
-                    held = psutil.Process(pid).net_connections(kind="tcp4")
+                    connections = psutil.Process(pid).net_connections(kind="tcp4")
                 except psutil.Error:
                     continue
-                if any(c.laddr.port == port and c.raddr and c.raddr.port == dialled for c in held):
+                if any(c.laddr.port == port and c.raddr and c.raddr.port == dialled for c in connections):
                     return name
         return None
 
 
 @asynccontextmanager
 async def open_cables() -> AsyncIterator[Cables]:
-    """Cables for as long as the block lasts."""
     async with trio.open_nursery() as nursery:
         yield Cables(nursery)
         nursery.cancel_scope.cancel()

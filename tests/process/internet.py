@@ -1,4 +1,4 @@
-"""``benchmarks.internet`` for tests: a test is skipped, with the reason, where the network cannot be built."""
+"""Wrap ``benchmarks.internet`` so that a test is skipped if the network cannot be built."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["Host", "Place", "internet", "internet_hosts"]
 
 @contextlib.contextmanager
 def internet_hosts(places: Sequence[Place]) -> Iterator[list[Host]]:
-    """One host for each place, in order."""
+    """Yield one host for each place, in order."""
     with contextlib.ExitStack() as cleanup:
         try:
             hosts = cleanup.enter_context(namespaces.internet(places))
@@ -26,6 +26,6 @@ def internet_hosts(places: Sequence[Place]) -> Iterator[list[Host]]:
 
 @contextlib.contextmanager
 def internet(places: Sequence[Place]) -> Iterator[list[str]]:
-    """Like ``internet_hosts``, but only the names of the hosts' namespaces."""
+    """Like ``internet_hosts``, but yield only the names of the hosts' namespaces."""
     with internet_hosts(places) as hosts:
         yield [host.namespace for host in hosts]

@@ -1,6 +1,6 @@
-"""A local network of its own for a test: network namespaces on one switch.
+"""An isolated local network for a test: network namespaces connected by a bridge.
 
-Namespaces need root on Linux; where they are not to be had, tests are skipped and say so.
+Namespaces need root on Linux. Tests are skipped if they are unavailable.
 """
 
 from __future__ import annotations
@@ -15,13 +15,12 @@ import pytest
 
 
 def ip(*arguments: str) -> None:
-    """The command of that name."""
     subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True, timeout=10)
 
 
 @contextmanager
 def local_network(count: int) -> Iterator[list[str]]:
-    """The names of ``count`` namespaces on one network, the k-th at 10.77.0.k; they are gone after the block."""
+    """Create ``count`` temporary namespaces and yield their names. The k-th has the address 10.77.0.k."""
     switch = f"gs{os.getpid()}"
     names = [f"{switch}-{number}" for number in range(1, count + 1)]
     with contextlib.ExitStack() as undo:
@@ -52,5 +51,5 @@ def local_network(count: int) -> Iterator[list[str]]:
                 ip("-n", name, "link", "set", "eth0", "up")
         except (OSError, subprocess.CalledProcessError) as error:
             reason = error.stderr if isinstance(error, subprocess.CalledProcessError) else error
-            pytest.skip(f"network namespaces are not to be had here: {reason}")
+            pytest.skip(f"network namespaces are unavailable: {reason}")
         yield names

@@ -1,4 +1,4 @@
-"""One real node with options of its own, and other programs beside it; in a network namespace where one is named."""
+"""Run a real node with custom options, or another program, optionally in a network namespace."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gossamer.node.status import NodeStatus
 def running(
     command: Sequence[str], log_file: Path, *, namespace: str | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """``command`` of this Python for the length of the block; killed then."""
+    """Run this Python interpreter with the arguments ``command``, and kill it when the block ends."""
     within = [] if namespace is None else ["ip", "netns", "exec", namespace]
     environment = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     with log_file.open("ab") as log:
@@ -40,7 +40,7 @@ def running(
 
 
 class SingleNode:
-    """A home, and the ``gossamer run`` that lives in it; for ``until`` it is like a NodeProcess."""
+    """A home and its node process. ``until`` accepts it in place of a NodeProcess."""
 
     def __init__(self, folder: Path, name: str, *, namespace: str | None = None) -> None:
         self.name = name
@@ -53,26 +53,25 @@ class SingleNode:
 
     @contextmanager
     def running(self, *options: str, verb: str = "run") -> Iterator[None]:
-        """``gossamer run``, or join, with ``options`` for the length of the block."""
+        """Run ``gossamer run`` (or another ``verb``) with ``options`` during the block."""
         command = ["-m", "gossamer", verb, "--home", str(self.home.data_folder), *options]
         with running(command, self._log_file, namespace=self._namespace) as self.process:
             yield
 
     @property
     def up(self) -> bool:
-        """Whether the process runs."""
         return self.process is not None and self.process.poll() is None
 
     @property
     def state(self) -> str:
-        """Its phase; ``starting`` before it has answered."""
+        """The node's phase, or ``starting`` before its first response."""
         return "starting" if self.status is None else self.status.phase
 
     async def look(self) -> None:
-        """Ask it for its status; a unix socket knows no network namespaces."""
+        """Refresh ``status``. The Unix socket works across network namespaces."""
         with contextlib.suppress(GossamerError):
             self.status = await ask(self.home.control_socket, "status", result_type=NodeStatus, timeout_s=10)
 
     def last_words(self) -> str:
-        """The end of its log."""
+        """Return the last lines of the log."""
         return " / ".join(self._log_file.read_text(errors="replace").splitlines()[-5:])

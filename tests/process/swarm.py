@@ -1,4 +1,4 @@
-"""What the process tests share: one command, a swarm of real nodes on loopback, and how to wait for what it does."""
+"""Helpers for process tests: run a command, start a swarm on loopback, and wait for a condition."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.status import NodeStatus
 
 WAIT_S_MAX = 240.0
-"""Only what hangs takes so long: beside the other tests, on two cores, a node may need a minute to start."""
+"""Only a hang takes this long. On two busy cores, a node may need a minute just to start."""
 
 SPEC = """
 name = "process-test"
@@ -41,7 +41,7 @@ wait_s_max = 10
 
 
 def gossamer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """One command in a process of its own, to its end, which must come by itself."""
+    """Run a command in a subprocess and wait for it to exit."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     return subprocess.run(
         [sys.executable, "-P", "-m", "gossamer", *map(str, arguments)],
@@ -57,9 +57,9 @@ def gossamer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 async def small_swarm(
     folder: Path, *, nodes: int, steps: int, merges: int = 1, first_settings: str = ""
 ) -> AsyncIterator[list[NodeProcess]]:
-    """``nodes`` processes on their way, the first one everybody's bootstrap; none outlives the block.
+    """Start ``nodes`` processes that bootstrap from the first one, and kill them when the block ends.
 
-    ``first_settings``: what is in the first one's config.toml.
+    ``first_settings`` is the content of the first node's config.toml.
     """
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC.format(steps=steps, merges=merges))
@@ -87,7 +87,7 @@ async def until(
     *,
     seconds: float = WAIT_S_MAX,
 ) -> list[NodeStatus]:
-    """The statuses of ``nodes`` as soon as all answer and ``condition`` holds; fails loudly after ``seconds``."""
+    """Return the statuses of ``nodes`` once all respond and ``condition`` holds. Fails after ``seconds``."""
     statuses: list[NodeStatus] = []
     with trio.move_on_after(seconds):
         while True:
@@ -99,12 +99,12 @@ async def until(
                 if condition(statuses):
                     return statuses
             await trio.sleep(0.25)
-    words = "\n".join(f"{node.name} {node.state}: {node.status}\n{node.last_words()}" for node in nodes)
-    raise AssertionError(f"not within {seconds} s:\n{words}")
+    details = "\n".join(f"{node.name} {node.state}: {node.status}\n{node.last_words()}" for node in nodes)
+    raise AssertionError(f"not within {seconds} s:\n{details}")
 
 
 def merged_alike(statuses: Sequence[NodeStatus], height: int) -> bool:
-    """Whether all report one merge of at least ``height``, with equal weights."""
+    """Return whether all nodes report the same merge and weights, at ``height`` or later."""
     reports = [status.last_merge for status in statuses]
     if any(report is None or report.height < height for report in reports):
         return False

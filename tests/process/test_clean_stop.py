@@ -1,4 +1,4 @@
-"""Real nodes stop cleanly: the one that remains keeps merging, and the others come back without losing a step."""
+"""After a clean stop, the remaining node keeps merging, and the others resume without losing a step."""
 
 import re
 
@@ -13,7 +13,7 @@ def all_merged(statuses, height):
 
 
 @pytest.mark.process
-async def test_the_founder_and_a_friend_stop_at_once_and_the_third_member_merges_on(tmp_path):
+async def test_third_member_keeps_merging_after_two_stop_at_once(tmp_path):
     """The run waits 15 minutes for a crashed member, far longer than ``until`` does."""
     async with small_swarm(tmp_path, nodes=3, steps=48_000, merges=960) as swarm:
         leavers, stayer = swarm[:2], swarm[2]

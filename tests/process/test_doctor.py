@@ -1,4 +1,4 @@
-"""``gossamer doctor`` on faults that only a real machine has: full and read-only disks, a running node, a swarm."""
+"""``gossamer doctor`` with real full and read-only disks, and with a running node."""
 
 import json
 import os
@@ -24,13 +24,13 @@ DAY_S = 86_400.0
 
 
 def examined(ran: subprocess.CompletedProcess[str]) -> dict[str, Finding]:
-    """The findings that a doctor printed, by check."""
+    """Return the findings in the doctor's output, by check."""
     findings = [Finding(**finding) for finding in json.loads(ran.stdout)["findings"]]
     return {finding.check: finding for finding in findings}
 
 
 def in_a_mount_namespace(script: str) -> subprocess.CompletedProcess[str]:
-    """Run ``script`` where it may mount whatever it likes, seen by nobody else."""
+    """Run ``script`` in a private mount namespace."""
     return subprocess.run(
         ["unshare", "--map-root-user", "--mount", "sh", "-ec", script],
         capture_output=True,
@@ -49,7 +49,7 @@ def home(tmp_path: Path) -> Home:
 
 
 def doctor_in(home: Home) -> str:
-    """The command line."""
+    """Return the shell command that runs the doctor on ``home``."""
     return shlex.join(
         [sys.executable, "-P", "-m", "gossamer", "doctor", "--json", "--home", str(home.data_folder)]
     )
@@ -72,7 +72,7 @@ def doctor_in(home: Home) -> str:
     ],
     ids=["full", "read-only"],
 )
-def test_a_disk_that_takes_nothing_more(home: Home, mount: str, found: str, fix: str) -> None:
+def test_full_or_read_only_disk_fails(home: Home, mount: str, found: str, fix: str) -> None:
     quoted = shlex.quote(str(home.data_folder))
     ran = in_a_mount_namespace(f"{mount.format(home=quoted)}; {doctor_in(home)}")
     assert ran.returncode == ExitCode.CHECK_FAILED, ran.stderr
@@ -82,8 +82,8 @@ def test_a_disk_that_takes_nothing_more(home: Home, mount: str, found: str, fix:
     assert fix.format(home=quoted) in findings["disk"].fix
 
 
-def test_modules_of_the_same_names_do_no_harm(home: Home, tmp_path: Path) -> None:
-    """The folders of this package have common names, and people's own files are called so too."""
+def test_user_modules_with_the_same_names_do_no_harm(home: Home, tmp_path: Path) -> None:
+    """The subpackages have common names, which a user's own modules may have too."""
     elsewhere = tmp_path / "elsewhere"
     (elsewhere / "cli").mkdir(parents=True)
     for name in ("training.py", "node.py", "cli/__init__.py"):
@@ -93,8 +93,8 @@ def test_modules_of_the_same_names_do_no_harm(home: Home, tmp_path: Path) -> Non
     assert examined(ran)["modules"].level == "ok", ran.stderr
 
 
-async def test_a_swarm_that_is_there(home: Home, tmp_path: Path) -> None:
-    """A node's own doctor finds it well; a newcomer's finds it, and whose clock is wrong."""
+async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None:
+    """The node's own doctor passes. A newcomer's doctor reaches the node and detects a wrong clock or run."""
     spec = tmp_path / "run.toml"
     spec.write_text(SPEC.format(steps=100_000, merges=1))
     home.config_file.write_text('listen = ["/ip4/127.0.0.1/tcp/4391"]\ndevice = "cpu"\n')
@@ -141,4 +141,4 @@ async def test_a_swarm_that_is_there(home: Home, tmp_path: Path) -> None:
         assert "this peer is in run" in peers.found
         await trio.sleep(0.5)
         after = await status_when(home, lambda status: True)
-        assert (after.peers, after.refusals) == ([], {})  # It was looked at, and joined by nobody.
+        assert (after.peers, after.refusals) == ([], {})  # The doctor did not join the swarm.

@@ -1,4 +1,4 @@
-"""Two friends, from the first second of ``run`` to the export, as a script sees them."""
+"""A two-person run from start to export, observed through JSON output."""
 
 import json
 import shlex
@@ -25,19 +25,19 @@ LOCAL = ("--listen", "/ip4/127.0.0.1/tcp/0")
 
 
 async def logged(node, event):
-    """The first log line about ``event``, once there is one. Every line but those that ``join`` begins with is JSON."""
+    """Wait for the first log line about ``event``. All lines are JSON except the first ones of ``join``."""
     with trio.fail_after(WAIT_S_MAX):
         while True:
             lines = (node.home.logs_folder / "node.log").read_text().split("\n")[:-1]
             parsed = [json.loads(line) for line in lines if not line.startswith(("identity ", "run "))]
-            if found := [line for line in parsed if line["event"] == event]:
-                return found[0]
+            if matches := [line for line in parsed if line["event"] == event]:
+                return matches[0]
             assert node.up, node.last_words()
             await trio.sleep(0.1)
 
 
 @pytest.mark.timeout(300)
-async def test_a_run_waits_for_a_friend_and_explains_itself(tmp_path, monkeypatch):
+async def test_run_waits_for_a_friend_and_logs_next_steps(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "run.toml").write_text(SPEC)
     ada, bo = SingleNode(tmp_path, "ada"), SingleNode(tmp_path, "bo")

@@ -1,4 +1,4 @@
-"""27 kinds of garbage at a live node: it goes on training, keeps its peer, and counts what it refuses."""
+"""A live node that receives 27 kinds of garbage keeps training, keeps its peer and counts the refusals."""
 
 from pathlib import Path
 
@@ -12,23 +12,24 @@ from gossamer.p2p.transport import PeerId, PeerRecord
 from tests.p2p.garbage import GOSSAMER_PROTOCOLS, KINDS, Garbage, throw
 from tests.process.swarm import small_swarm, until
 
-PATIENCE_S = 5.0
-"""The victim hangs up by itself, and much sooner unless it is short of a processor."""
+HANG_UP_TIMEOUT_S = 5.0
+"""The victim closes the connection itself, much sooner unless it is starved of CPU."""
 COUNTED = {"empty stream": 0, "frame cut off": 1}
-"""Kinds that are not refused once by each protocol that reads what a stranger says. A stream that ends early blames
-nobody, except where a frame as long as the one it announced is never sent."""
+"""Exceptions to the rule of one refusal per protocol that is open to strangers. A stream that ends early does
+not count, unless the frame length that it announced is too large for the protocol.
+"""
 
 
 def refusals_due(garbage: Garbage) -> int:
-    """How often a node is to count one kind as malformed."""
-    # Members are compared with those alone who have said that they follow the same run.
+    """Return how many times a node should count this kind as malformed."""
+    # Membership sync is open only to peers that have declared the same run.
     return 0 if garbage.raw else COUNTED.get(garbage.name, len(GOSSAMER_PROTOCOLS) - 1)
 
 
 async def throw_as_a_stranger(garbage: Garbage, victim: PeerRecord) -> None:
-    """Throw one kind under a name of its own: a stranger already banned would not be listened to."""
+    """Send one kind of garbage with a new identity, because a banned peer would be ignored."""
     async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as attacker:
-        await throw(garbage, victim, attacker, patience_s=PATIENCE_S)
+        await throw(garbage, victim, attacker, patience_s=HANG_UP_TIMEOUT_S)
 
 
 def has_a_peer(status: NodeStatus) -> bool:
@@ -43,7 +44,7 @@ async def test_a_live_node_survives_all_kinds_of_garbage(tmp_path: Path) -> None
             lambda statuses: all(s.mixes > 0 and has_a_peer(s) for s in statuses),
         )
         target = PeerRecord(PeerId(before.peer), (before.addresses[0].partition("/p2p/")[0],))
-        told_before = len(victim.log_file.read_text())
+        log_offset = len(victim.log_file.read_text())
         for garbage in KINDS:
             await throw_as_a_stranger(garbage, target)
             (now,) = await until([victim], lambda s, step=before.step: s[0].step > step, seconds=20)
@@ -55,7 +56,7 @@ async def test_a_live_node_survives_all_kinds_of_garbage(tmp_path: Path) -> None
 
         assert set(after.refusals) == {"malformed"}
         assert after.problem == ""
-        log = victim.log_file.read_text()[told_before:]
+        log = victim.log_file.read_text()[log_offset:]
         assert "Traceback" not in log
         assert "[error" not in log
         assert not [

@@ -1,4 +1,4 @@
-"""kill -9 of real node processes: the rest go on, and who was killed comes back as itself."""
+"""After kill -9 of a node, the others continue, and the node comes back with its identity."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -11,25 +11,25 @@ from tests.process.swarm import merged_alike, small_swarm, until
 
 PAUSE_S_MAX = 5.0
 STEPS, MERGES = 48_000, 480
-"""More steps than anybody gets to take: whenever the kill comes, it is in the middle of the run."""
+"""More steps than the test has time for, so the kill always comes in the middle of the run."""
 
 
 class Pauses:
-    """How long ``peers`` have been seen to take no inner step, at the longest."""
+    """Tracks the longest time for which one of ``peers`` took no local step."""
 
     def __init__(self, peers: Sequence[str]) -> None:
         self.longest_s = 0.0
         self._moved = dict.fromkeys(peers, (-1, 0.0))
 
     def watching(self, condition: Callable[[list[NodeStatus]], bool]) -> Callable[[list[NodeStatus]], bool]:
-        """``condition``, which from now on also notes the steps of whatever it is asked about."""
+        """Wrap ``condition`` so that it also records the step of each status."""
 
-        def look(statuses: list[NodeStatus]) -> bool:
+        def observe(statuses: list[NodeStatus]) -> bool:
             for status in statuses:
                 self._note(status.peer, status.step)
             return condition(statuses)
 
-        return look
+        return observe
 
     def _note(self, peer: str, step: int) -> None:
         if peer in self._moved:
@@ -41,18 +41,16 @@ class Pauses:
 
 
 def merged(statuses: list[NodeStatus], *, contributors: int, height: int) -> bool:
-    """Whether all report one merge of at least ``height``, to which so many contributed."""
+    """Return whether all nodes report the same merge, at ``height`` or later, with this many contributors."""
     return merged_alike(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("victim", [0, pytest.param(2, marks=pytest.mark.slow)])
-async def test_a_killed_node_costs_no_pause_and_returns_to_the_next_merge(
-    tmp_path: Path, victim: int
-) -> None:
+async def test_killed_node_causes_no_pause_and_rejoins(tmp_path: Path, victim: int) -> None:
     async with small_swarm(tmp_path, nodes=4, steps=STEPS, merges=MERGES) as swarm:
         dead, rest = swarm[victim], [node for number, node in enumerate(swarm) if number != victim]
-        # Whoever adopts a merge writes a checkpoint: here that comes before the one that is due by the clock.
+        # Adopting a merge writes a checkpoint. Here that happens before the first periodic checkpoint.
         all_four = await until(
             swarm,
             lambda s: (

@@ -1,4 +1,4 @@
-"""One-byte mode among real processes: whatever happens on the way, who holds the same records holds the same model."""
+"""One-byte mode with real processes: despite faults, nodes with the same probes have the same model."""
 
 import hashlib
 from collections.abc import Callable, Sequence
@@ -32,30 +32,30 @@ batch_records = 8
 """
 
 CUT_S = 20.0
-"""Long enough that both sides give each other up."""
+"""Long enough for both sides to drop the connection."""
 AGREED_S_MAX = 10.0
-"""After the last record was made."""
+"""The time allowed for agreement after the last probe."""
 
 
-def alike(statuses: Sequence[NodeStatus]) -> bool:
-    """Whether all report one state hash of the same records, with nothing under way."""
+def states_agree(statuses: Sequence[NodeStatus]) -> bool:
+    """Return whether all nodes report the same probes and state hash, with nothing pending."""
     reports = [status.records for status in statuses]
     return len({(report.vector, report.state) for report in reports}) == 1 and reports[0].state is not None
 
 
 def met_and_applied(records: int) -> Callable[[list[NodeStatus]], bool]:
-    """Whether everybody knows everybody and holds so many records: on a busy machine the second can come first."""
+    """Return a condition: all nodes know each other and have applied enough probes. Either can happen first."""
     return lambda statuses: all(
         len(status.peers) == len(statuses) - 1 and status.records.applied >= records for status in statuses
     )
 
 
-def all_learned(statuses: Sequence[NodeStatus]) -> bool:
+def all_finished(statuses: Sequence[NodeStatus]) -> bool:
     return all(status.step == status.steps_total and status.records.unsent == 0 for status in statuses)
 
 
 class Swarm:
-    """Nodes that reach each other through ``cables`` only."""
+    """Nodes that reach each other only through ``cables``."""
 
     def __init__(self, folder: Path, cables: Cables) -> None:
         self._folder = folder
@@ -66,7 +66,7 @@ class Swarm:
         self.nodes: list[NodeProcess] = []
 
     async def add(self) -> NodeProcess:
-        """Start one more; it knows the first one's address."""
+        """Start another node that bootstraps from the first."""
         port = self._ports[len(self.nodes)]
         number = len(self.nodes) + 1
         node = NodeProcess(
@@ -84,7 +84,7 @@ class Swarm:
 
 @pytest.mark.process
 @pytest.mark.parametrize("returns", [True, pytest.param(False, marks=pytest.mark.slow)])
-async def test_one_killed_one_cut_off_and_one_late_end_with_equal_files(
+async def test_killed_disconnected_and_late_nodes_export_identical_files(
     tmp_path: Path, returns: bool
 ) -> None:
     async with open_cables() as cables:
@@ -97,39 +97,39 @@ async def test_one_killed_one_cut_off_and_one_late_end_with_equal_files(
 
             killed.kill()
             cables.cut(away)
-            there = [node for node in swarm.nodes if node not in (killed, away)]
+            reachable = [node for node in swarm.nodes if node not in (killed, away)]
             cut_s = trio.current_time()
             late = await swarm.add()
-            there.append(late)
-            began = await until(there, lambda s: s[-1].records is not None and s[-1].step > 0)
-            # It does not begin at nothing, and those who are there go on without those who are not.
+            reachable.append(late)
+            began = await until(reachable, lambda s: s[-1].records is not None and s[-1].step > 0)
+            # The late node catches up, and the reachable nodes continue without the others.
             assert began[-1].records.applied > 400
             await trio.sleep(max(0.0, cut_s + CUT_S - trio.current_time()))
             (alone,) = await until([away], lambda s: not any(p.connected for p in s[0].peers), seconds=10)
-            apart = await until(there, lambda s: True)
+            apart = await until(reachable, lambda s: True)
             assert alone.records.vector not in {status.records.vector for status in apart}
-            assert alone.step > met[3].step, "who is cut off goes on by itself"
+            assert alone.step > met[3].step, "a disconnected node keeps training"
             cables.mend(away)
             if returns:
                 swarm.start(killed)
             live = [node for node in swarm.nodes if node.up]
             assert len(live) == (5 if returns else 4)
 
-            await until(live, all_learned)
-            learned_s = trio.current_time()
-            last = await until(live, alike, seconds=AGREED_S_MAX)
-            print(f"equal {trio.current_time() - learned_s:.1f} s after the last record")
+            await until(live, all_finished)
+            finished_s = trio.current_time()
+            last = await until(live, states_agree, seconds=AGREED_S_MAX)
+            print(f"equal {trio.current_time() - finished_s:.1f} s after the last probe")
             assert last[0].records.applied >= len(live) * STEPS
             assert not any(status.refusals for status in last)
-            assert all(status.parameters_trained is None for status in last), "all are"
+            assert all(status.parameters_trained is None for status in last), "all parameters are trained"
 
             files = [tmp_path / f"{node.name}.safetensors" for node in live]
             for node, file in zip(live, files, strict=True):
                 await node.ask("export", Export(path=str(file)))
             assert len({hashlib.sha256(file.read_bytes()).hexdigest() for file in files}) == 1
-            # Two counts of the same bytes: the daemon's own, and the forwarder's.
-            told = last[0].bytes_received
-            assert cables.carried_bytes[first.name] == pytest.approx(told, rel=0.02)
+            # The daemon and the forwarder count the same bytes.
+            reported = last[0].bytes_received
+            assert cables.carried_bytes[first.name] == pytest.approx(reported, rel=0.02)
         finally:
             for node in swarm.nodes:
                 node.kill()

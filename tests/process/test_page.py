@@ -1,4 +1,4 @@
-"""The page of a real node in a real browser: others die, all merge, and it shows. With ``-s`` it says how soon."""
+"""A real node's dashboard shows merges and dead peers in a real browser. Run with ``-s`` to see the delays."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from tests.node.daemon.dashboard.chromium import browser, installed, window
 from tests.process.swarm import small_swarm, until
 
 STEPS, MERGES = 16_000, 64
-"""More steps than anybody gets to take."""
-LOOK_S = 0.05
+"""More steps than the test has time for."""
+POLL_S = 0.05
 
 
 def watch(node: NodeProcess, victim: NodeProcess) -> None:
-    """Raises where the page of ``node`` does not show what happens."""
+    """Check that the dashboard of ``node`` shows a merge, and then the death of ``victim``."""
     url = call(node.home.control_socket, "dashboard")["url"]
     with browser() as chromium, window(chromium, url) as page:
         before = merges_of(node)
         while (merges := merges_of(node)) == before:
-            threading.Event().wait(LOOK_S)
+            threading.Event().wait(POLL_S)
         merged_s = time.perf_counter()
         while merges_on(page) < merges:
-            page.wait_for_timeout(1000 * LOOK_S)
+            page.wait_for_timeout(1000 * POLL_S)
         print(f"\na merge shows after {time.perf_counter() - merged_s:.1f} s")
         assert page.locator("#loss .merge-mark").count() > 0
 
@@ -44,32 +44,32 @@ def watch(node: NodeProcess, victim: NodeProcess) -> None:
 
 
 def merges_of(node: NodeProcess) -> int:
-    """The height of its last merge."""
+    """Return the height of the node's last merge."""
     merge = call(node.home.control_socket, "status", result_type=NodeStatus).last_merge
     return 0 if merge is None else merge.height
 
 
 def merges_on(page: Any) -> int:
-    """How many the page says there were."""
-    told = re.search(r"(\d+) merge", page.locator("#loss small").inner_text())
-    return int(told[1]) if told else 0
+    """Return the number of merges that the page shows."""
+    match = re.search(r"(\d+) merge", page.locator("#loss small").inner_text())
+    return int(match[1]) if match else 0
 
 
 def wait_for_dots(page: Any, *, up: int, silent: int) -> None:
-    """Return once the picture has so many nodes that are up, and so many that are not heard of."""
+    """Wait until the swarm diagram shows this many live and silent nodes."""
     while (page.locator("#swarm g.up").count(), page.locator("#swarm g.silent").count()) != (up, silent):
-        page.wait_for_timeout(1000 * LOOK_S)
+        page.wait_for_timeout(1000 * POLL_S)
 
 
 @pytest.fixture
-def chromium_is_there() -> None:
-    """Skips the test where it is not, before any node is started."""
+def require_chromium() -> None:
+    """Skip the test before any node is started if Chromium is missing."""
     installed()
 
 
 @pytest.mark.process
-@pytest.mark.usefixtures("chromium_is_there")
-async def test_a_merge_and_a_killed_peer_show(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("require_chromium")
+async def test_dashboard_shows_a_merge_and_a_killed_peer(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=3, steps=STEPS, merges=MERGES) as swarm:
         await until(swarm, lambda statuses: all(len(status.peers) == 2 for status in statuses))
         await trio.to_thread.run_sync(watch, swarm[0], swarm[2])

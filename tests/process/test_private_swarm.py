@@ -1,4 +1,4 @@
-"""A private swarm of real processes: who was invited is in it, who was not is told why, and no log has the key."""
+"""A private swarm admits invited nodes, explains the rejection to others, and never logs its key."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from tests.process.swarm import SPEC, gossamer, until
 
 @pytest.mark.process
 @pytest.mark.slow
-async def test_who_was_invited_is_in_and_who_was_not_is_told(tmp_path: Path) -> None:
+async def test_invited_node_joins_and_stranger_is_rejected(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=100_000, merges=1))
     run = run_id(load_run_spec(spec_file))
     first, guest, stranger = (SingleNode(tmp_path, name) for name in ("first", "guest", "stranger"))
     here = ("--listen", "/ip4/127.0.0.1/tcp/0", "--threads", "1")
     with first.running("--run", str(spec_file), "--private", *here):
-        (begun,) = await until([first], lambda statuses: True)
+        (started,) = await until([first], lambda statuses: True)
         invited = gossamer("invite", "--home", first.home.data_folder)
-        line, address = invited.stdout.strip(), begun.addresses[0]
+        line, address = invited.stdout.strip(), started.addresses[0]
         assert "secret" in invited.stderr
         with (
             guest.running(line, *here, verb="join"),
@@ -46,5 +46,5 @@ async def test_who_was_invited_is_in_and_who_was_not_is_told(tmp_path: Path) -> 
         log = (node.home.logs_folder / "node.log").read_text()
         assert key.text not in log
         assert key.secret.hex() not in log
-        told = "swarm-key: refused who dialled" if node is first else "swarm-key at a peer"
-        assert (told in log) == (node is not guest)
+        expected = "swarm-key: refused who dialled" if node is first else "swarm-key at a peer"
+        assert (expected in log) == (node is not guest)

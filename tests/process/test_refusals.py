@@ -1,4 +1,4 @@
-"""What a real daemon does with a home, key, port, spec or checkpoint that is not right: it says so and exits."""
+"""A real daemon reports an invalid home, key, port, spec or checkpoint without a traceback."""
 
 import socket
 import subprocess
@@ -27,19 +27,19 @@ def spec_file(tmp_path: Path) -> Path:
 
 
 def refused(ran: subprocess.CompletedProcess[str], code: ExitCode, *words: str) -> None:
-    """The command ended with ``code``, said ``words`` and what to do, and showed no traceback."""
+    """Assert that the command exited with ``code`` and printed ``words`` but no traceback."""
     assert ran.returncode == code, ran.stderr
     for word in words:
         assert word in ran.stderr
     assert "Traceback" not in ran.stderr
 
 
-def test_a_key_that_others_can_read(home: Home, spec_file: Path) -> None:
+def test_world_readable_key_is_rejected(home: Home, spec_file: Path) -> None:
     home.identity_file.chmod(0o644)
     refused(gossamer("run", "--home", home.data_folder, "--run", spec_file), ExitCode.CONFIG, "chmod 600")
 
 
-def test_a_port_that_is_taken(home: Home, spec_file: Path) -> None:
+def test_port_in_use_is_reported(home: Home, spec_file: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -48,7 +48,7 @@ def test_a_port_that_is_taken(home: Home, spec_file: Path) -> None:
     refused(ran, ExitCode.TAKEN, address.rsplit("/", 1)[1])
 
 
-def test_a_port_for_metrics_that_is_taken(home: Home, spec_file: Path) -> None:
+def test_metrics_port_in_use_is_reported(home: Home, spec_file: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -58,28 +58,28 @@ def test_a_port_for_metrics_that_is_taken(home: Home, spec_file: Path) -> None:
     refused(ran, ExitCode.TAKEN, address.rpartition(":")[2], "metrics")
 
 
-def test_a_spec_with_a_misspelt_key(home: Home, spec_file: Path) -> None:
+def test_misspelt_spec_key_is_rejected(home: Home, spec_file: Path) -> None:
     spec_file.write_text(spec_file.read_text().replace("width", "widht"))
     refused(
         gossamer("run", "--home", home.data_folder, "--run", spec_file), ExitCode.CONFIG, "widht", "width"
     )
 
 
-def test_a_data_folder_with_nothing_in_it(home: Home, spec_file: Path, tmp_path: Path) -> None:
+def test_empty_data_folder_is_rejected(home: Home, spec_file: Path, tmp_path: Path) -> None:
     spec_file.write_text(spec_file.read_text().replace("[data]", '[data]\nsource = "text"'))
     (tmp_path / "empty").mkdir()
     ran = gossamer("run", "--home", home.data_folder, "--run", spec_file, "--data", tmp_path / "empty")
     refused(ran, ExitCode.CONFIG, "no text")
 
 
-def test_no_run_at_all(home: Home) -> None:
+def test_run_without_a_spec_suggests_join(home: Home) -> None:
     ran = gossamer("run", "--home", home.data_folder, "--listen", "/ip4/127.0.0.1/tcp/0")
     assert ran.returncode in (ExitCode.FAILED, ExitCode.USAGE)
     assert "gossamer join" in ran.stderr
 
 
-async def test_a_second_daemon_and_a_damaged_checkpoint(tmp_path: Path) -> None:
-    # A merge leaves a checkpoint, even one with nobody else: here they come faster than by the clock.
+async def test_second_daemon_is_rejected_and_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
+    # Every merge writes a checkpoint, even with one member. Here that is faster than the periodic ones.
     async with small_swarm(tmp_path, nodes=1, steps=19200, merges=192) as [node]:
         home = node.home
         first = (await until([node], lambda s: s[0].checkpoint_step > 0))[0]
@@ -94,6 +94,6 @@ async def test_a_second_daemon_and_a_damaged_checkpoint(tmp_path: Path) -> None:
         node.start([])
         back = (await until([node], lambda s: s[0].step > 0))[0]
         assert back.peer == first.peer
-        # The damaged generation is passed over; the one before it is not the beginning.
+        # The node skips the damaged checkpoint and resumes from the previous one, not from step 0.
         assert first.checkpoint_step <= back.step < second.checkpoint_step + 2000
         assert "damaged" in node.log_file.read_text()

@@ -1,4 +1,4 @@
-"""What a node that runs for weeks lives through: its log is rotated, and a newer version takes its place."""
+"""Log rotation and upgrades of a long-running node."""
 
 import contextlib
 import json
@@ -27,7 +27,7 @@ MANUAL = Path(__file__).parents[2] / "docs" / "OPERATING.md"
 
 @contextlib.contextmanager
 def running(home: Home, *arguments: str | Path, **settings: str) -> Iterator[subprocess.Popen[bytes]]:
-    """``gossamer run`` in ``home``, as a service manager starts it; it does not outlive the block."""
+    """Run ``gossamer run`` in ``home`` as a service manager would, and kill it when the block ends."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     process = subprocess.Popen(
         [sys.executable, "-P", "-m", "gossamer", "run", "--home", home.data_folder, *arguments],
@@ -42,7 +42,7 @@ def running(home: Home, *arguments: str | Path, **settings: str) -> Iterator[sub
 
 
 async def status_when(home: Home, condition: Callable[[NodeStatus], object]) -> NodeStatus:
-    """The status of the node in ``home`` as soon as it answers and ``condition`` holds for it."""
+    """Return the node's status once it responds and ``condition`` holds."""
     with trio.fail_after(WAIT_S_MAX):
         while True:
             with contextlib.suppress(GossamerError):
@@ -53,7 +53,7 @@ async def status_when(home: Home, condition: Callable[[NodeStatus], object]) -> 
 
 
 async def handed_over(home: Home, collect: Callable[[], object]) -> dict[str, object]:
-    """What ``gossamer stop --hand-over`` says; ``collect`` does the parent's part, as service managers do theirs."""
+    """Return the output of ``gossamer stop --hand-over``. ``collect`` reaps the node, as a service manager does."""
 
     async def keep_collecting() -> None:
         while True:
@@ -62,16 +62,16 @@ async def handed_over(home: Home, collect: Callable[[], object]) -> dict[str, ob
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(keep_collecting)
-        said = await trio.to_thread.run_sync(
+        result = await trio.to_thread.run_sync(
             lambda: gossamer("stop", "--hand-over", "--json", "--home", home.data_folder)
         )
         nursery.cancel_scope.cancel()
-    assert said.returncode == ExitCode.OK, said.stderr
-    return json.loads(said.stdout)
+    assert result.returncode == ExitCode.OK, result.stderr
+    return json.loads(result.stdout)
 
 
 def home_with_key(folder: Path, key: Path | None = None) -> Home:
-    """A new home, with a copy of ``key`` for its own."""
+    """Create a home, optionally with a copy of ``key`` as its identity."""
     assert gossamer("init", "--home", folder).returncode == ExitCode.OK
     home = Home.at(folder)
     if key is not None:
@@ -80,19 +80,19 @@ def home_with_key(folder: Path, key: Path | None = None) -> Home:
 
 
 def events(*files: Path) -> list[str]:
-    """What was logged, line by line; each is a whole one."""
+    """Return the logged events. Every line must be valid JSON."""
     return [json.loads(line)["event"] for file in files for line in file.read_text().splitlines()]
 
 
 def after_rotation(home: Home) -> None:
-    """What logrotate does, as the manual has it."""
+    """Run the logrotate script from the manual."""
     snippet = MANUAL.read_text().partition("postrotate\n")[2].partition("endscript")[0]
     script = snippet.replace("/home/ada/.local/state/gossamer", str(home.state_folder))
     assert str(home.lock_file) in script
     subprocess.run(["sh", "-ec", script], check=True, timeout=30)
 
 
-async def test_a_rotated_log_goes_on_in_a_new_file_and_no_line_is_lost(tmp_path: Path) -> None:
+async def test_log_rotation_loses_no_line(tmp_path: Path) -> None:
     home = home_with_key(tmp_path / "home")
     spec, logs = tmp_path / "run.toml", tmp_path / "logs"
     spec.write_text(SPEC.format(steps=100_000, merges=1))
@@ -104,48 +104,52 @@ async def test_a_rotated_log_goes_on_in_a_new_file_and_no_line_is_lost(tmp_path:
         await status_when(home, lambda status: status.step > 0)
         file.rename(old)
         assert gossamer("merge", "now", "--home", home.data_folder).returncode == ExitCode.OK
-        assert not file.exists()  # A file that was only moved is the same file.
+        assert not file.exists()  # The node still writes to the moved file.
         after_rotation(home)
         with trio.fail_after(WAIT_S_MAX):
             while not file.exists():
                 await trio.sleep(0.05)
         assert gossamer("merge", "now", "--home", home.data_folder).returncode == ExitCode.OK
         logs.rename(tmp_path / "away")
-        after_rotation(home)  # To no avail: the folder is gone.
+        after_rotation(home)  # Reopening fails, because the folder is gone.
         assert gossamer("merge", "now", "--home", home.data_folder).returncode == ExitCode.OK
         process.terminate()
         assert process.wait(WAIT_S_MAX) == ExitCode.OK
-    after_rotation(home)  # Nobody holds the home: whoever has that process id now is left alone.
+    after_rotation(home)  # With no node running, the script must not signal a reused pid.
     before, after = events(tmp_path / "away" / "node.log.1"), events(tmp_path / "away" / "node.log")
     assert (before.count("node up"), before.count("merged")) == (1, 1)
     assert (after[-1], after.count("merged")) == ("node down", 2)
 
 
-async def test_a_hand_over_changes_no_bit_of_what_is_learned(tmp_path: Path) -> None:
+async def test_hand_over_gives_bit_identical_weights(tmp_path: Path) -> None:
     spec, steps = tmp_path / "run.toml", 400
     spec.write_text(SPEC.format(steps=steps, merges=1))
     weights = []
-    whole = home_with_key(tmp_path / "whole")
-    parted = home_with_key(tmp_path / "parted", whole.identity_file)
+    uninterrupted = home_with_key(tmp_path / "whole")
+    interrupted = home_with_key(tmp_path / "parted", uninterrupted.identity_file)
     (port,) = free_ports(1)
     listen = ("--listen", f"/ip4/127.0.0.1/tcp/{port}")
 
-    with running(parted, "--run", spec, *listen) as process:
-        await status_when(parted, lambda status: status.step > 30)
-        assert await handed_over(parted, process.poll) == {"pid": process.pid, "settled": True}
+    with running(interrupted, "--run", spec, *listen) as process:
+        await status_when(interrupted, lambda status: status.step > 30)
+        assert await handed_over(interrupted, process.poll) == {"pid": process.pid, "settled": True}
         assert process.returncode == ExitCode.HANDED_OVER
-    with running(parted, *listen):  # Told nothing: it goes on with what the home remembers.
-        resumed = await status_when(parted, lambda status: status.phase != "starting")
+    with running(interrupted, *listen):  # Without --run, it resumes the home's last run.
+        resumed = await status_when(interrupted, lambda status: status.phase != "starting")
         assert 30 < resumed.step < steps
-        ended = await status_when(parted, lambda status: status.phase == "finished" and status.last_merge)
+        ended = await status_when(
+            interrupted, lambda status: status.phase == "finished" and status.last_merge
+        )
         weights.append(ended.last_merge.weights_hash)
-    with running(whole, "--run", spec, *listen):
-        ended = await status_when(whole, lambda status: status.phase == "finished" and status.last_merge)
+    with running(uninterrupted, "--run", spec, *listen):
+        ended = await status_when(
+            uninterrupted, lambda status: status.phase == "finished" and status.last_merge
+        )
         weights.append(ended.last_merge.weights_hash)
     assert weights[0] == weights[1]
 
 
-async def test_who_handed_over_is_the_same_member_to_the_others(tmp_path: Path) -> None:
+async def test_node_keeps_its_membership_after_a_hand_over(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=2, steps=16_000, merges=64) as (first, second):
         nodes = [first, second]
         before = (await until(nodes, lambda s: merged_alike(s, 1)))[1]

@@ -1,4 +1,4 @@
-"""``gossamer testnet`` as people type it: one command to a merged model, and what can be done on the way."""
+"""``gossamer testnet`` end to end, including the commands that control a running testnet."""
 
 import contextlib
 import os
@@ -27,19 +27,19 @@ from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer
 pytestmark = pytest.mark.process
 
 STEPS = 500
-"""Long enough that all have met before the first of them is done."""
+"""Enough for all nodes to meet before the first one finishes."""
 POLL_S = 0.2
 
 
 class Status(msgspec.Struct):
-    """What ``gossamer testnet status --json`` prints."""
+    """The output of ``gossamer testnet status --json``."""
 
     nodes: list[NodeRow]
     report: Report | None
 
 
 def ask(*arguments: str | Path, prints: Any) -> Any:
-    """What one ``gossamer testnet`` command prints as JSON, one line, when all goes well."""
+    """Run a ``gossamer testnet`` command that must succeed, and decode its one line of JSON."""
     ran = gossamer("testnet", *arguments, "--json", "--quiet")
     assert (ran.returncode, ran.stderr) == (ExitCode.OK, "")
     (line,) = ran.stdout.splitlines()
@@ -47,7 +47,7 @@ def ask(*arguments: str | Path, prints: Any) -> Any:
 
 
 def when(folder: Path, condition: Callable[[list[NodeRow]], bool]) -> list[NodeRow]:
-    """The nodes of a running testnet as soon as ``condition`` holds."""
+    """Return the nodes of a running testnet once ``condition`` holds."""
     rows: list[NodeRow] = []
     end_s = time.perf_counter() + WAIT_S_MAX
     while time.perf_counter() < end_s:
@@ -59,7 +59,7 @@ def when(folder: Path, condition: Callable[[list[NodeRow]], bool]) -> list[NodeR
 
 
 def is_up(home: Home) -> bool:
-    """Whether a process holds this home; the kernel lets go of it however the process ends."""
+    """Return whether a process holds this home's lock, which the kernel releases however the process ends."""
     try:
         with home.lock():
             return False
@@ -87,7 +87,7 @@ def test_four_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: 
     assert len({node.peer for node in report.nodes}) == 4
     for node in report.nodes:
         assert (node.state, node.contributed, node.restarts) == ("finished", True, 0)
-        assert node.steps >= STEPS  # Who is there first trains on until the others are.
+        assert node.steps >= STEPS  # Early nodes keep training until the others finish.
         assert min(node.bytes_sent, node.bytes_received) > 0
         assert 0 < node.loss_merged < 5
         assert 0 < node.loss_before < 5
@@ -96,11 +96,11 @@ def test_four_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: 
     assert alone.loss is not None
     assert len(report.sample) > 100
 
-    # The exported model by itself, without anything of ours ...
+    # The exported model loads with safetensors alone.
     tensors = load_file(report.exported)
     assert sum(tensor.numel() for tensor in tensors.values()) == spec.model.parameters
     assert report.exported_bytes == os.path.getsize(report.exported)
-    # ... and with ours: it is the model that was merged, as good on the same text as the report says.
+    # It is the merged model, and its held-out loss matches the report.
     corpus = Corpus.load("stdlib", None)
     trainer = Trainer(spec, corpus, run=run_id(spec), peer="judge", part=None, device="cpu")
     exported = load_exported(Path(report.exported).read_bytes(), trainer.layout)
@@ -109,14 +109,14 @@ def test_four_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: 
     assert trainer.task.held_out_digest.hex() == report.held_out_digest
     assert trainer.evaluate(exported.values) == pytest.approx(report.merged_loss, abs=1e-6)
 
-    # Nothing runs any more, and the outcome is still there to be asked for.
+    # The report is still available after the testnet has stopped.
     after = ask("status", "--dir", folder, prints=Status)
     assert after == Status(nodes=[], report=report)
 
 
 @contextlib.contextmanager
 def background(folder: Path, spec_file: Path) -> Iterator[int]:
-    """A testnet of two that trains longer than anybody waits, in the background; yields its supervisor's pid."""
+    """Start a detached two-node testnet that outlasts the test, and yield its supervisor's pid."""
     plan = ["--run", spec_file, "--nodes", "2", "--steps", "100000", "--dir", folder]
     pid = ask("up", "--detach", *plan, prints=dict)["pid"]
     try:
@@ -127,7 +127,7 @@ def background(folder: Path, spec_file: Path) -> Iterator[int]:
 
 
 def all_train(rows: list[NodeRow]) -> bool:
-    """Whether every node trains, and has mixed with another."""
+    """Return whether every node is training and has mixed with another."""
     return all(row.state == "training" and row.status.mixes > 0 for row in rows)
 
 
@@ -135,7 +135,7 @@ def homes(rows: list[NodeRow]) -> list[Home]:
     return [Home.at(Path(row.home)) for row in rows]
 
 
-def test_a_testnet_in_the_background_obeys(tmp_path: Path, spec_file: Path) -> None:
+def test_detached_testnet_obeys_kill_start_and_down(tmp_path: Path, spec_file: Path) -> None:
     folder = tmp_path / "swarm"
     with background(folder, spec_file):
         before = when(folder, all_train)
@@ -159,13 +159,11 @@ def test_a_testnet_in_the_background_obeys(tmp_path: Path, spec_file: Path) -> N
     assert "no testnet is running" in ran.stderr
 
 
-def test_nodes_end_with_their_supervisor_and_the_testnet_can_be_taken_up_again(
-    tmp_path: Path, spec_file: Path
-) -> None:
+def test_nodes_exit_with_their_supervisor_and_can_resume(tmp_path: Path, spec_file: Path) -> None:
     folder = tmp_path / "swarm"
     with background(folder, spec_file):
         first = when(folder, all_train)
-    # The supervisor was killed, and had no time to say anything.
+    # The supervisor was killed and could not stop its nodes.
     for _ in range(50):
         if not any(is_up(home) for home in homes(first)):
             break

@@ -1,4 +1,4 @@
-"""Watching a real node: a killed peer shows in its metrics and in ``gossamer top``, and strangers do no harm."""
+"""A killed peer appears in a real node's metrics and in ``gossamer top``, and slow clients do no harm."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.scraping import scrape
 
 SHOWN_S_MAX = 10.0
 STEPS, MERGES = 16_000, 64
-"""More steps than anybody gets to take."""
+"""More steps than the test has time for."""
 PAUSE_S_MAX = 5.0
 
 
 def acquainted(statuses: list[NodeStatus]) -> bool:
-    """Whether everybody sees everybody alive and has mixed with somebody."""
+    """Return whether every node sees all others as alive and has mixed at least once."""
     return all(
         [peer.state for peer in status.peers] == ["alive"] * (len(statuses) - 1) and status.mixes > 0
         for status in statuses
@@ -35,7 +35,7 @@ def acquainted(statuses: list[NodeStatus]) -> bool:
 
 @asynccontextmanager
 async def top_of(node: NodeProcess) -> AsyncIterator[AsyncIterator[Moment]]:
-    """What ``gossamer top --json`` prints about ``node``, as it comes."""
+    """Stream the output of ``gossamer top --json`` for ``node``."""
     command = [sys.executable, "-P", "-m", "gossamer", "top", "--json", "--home", str(node.home.data_folder)]
     process = await trio.lowlevel.open_process(command, stdout=subprocess.PIPE)
 
@@ -54,7 +54,7 @@ async def top_of(node: NodeProcess) -> AsyncIterator[AsyncIterator[Moment]]:
 
 
 async def hold_open(port: int, byte_every_s: float) -> None:
-    """Ask for the metrics for ever, a byte at a time, and again as soon as that is cut off."""
+    """Send a request one byte at a time forever, and reconnect whenever the server hangs up."""
     while True:
         try:
             async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
@@ -75,15 +75,15 @@ async def test_a_killed_peer_shows_within_ten_seconds(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=3, steps=STEPS, merges=MERGES, first_settings=settings) as swarm:
         watched, dead = swarm[0], swarm[2]
         before = (await until(swarm, acquainted))[0]
-        told = await scrape(port)
-        assert told["gossamer_members alive"] == told["gossamer_connections"] == 2
-        assert told["gossamer_step"] >= before.step
-        assert told["gossamer_received_bytes_total"] >= before.bytes_received > 0
-        assert told["gossamer_mixes_total"] >= before.mixes
-        assert told["process_open_fds"] < told["process_max_fds"]
+        metrics = await scrape(port)
+        assert metrics["gossamer_members alive"] == metrics["gossamer_connections"] == 2
+        assert metrics["gossamer_step"] >= before.step
+        assert metrics["gossamer_received_bytes_total"] >= before.bytes_received > 0
+        assert metrics["gossamer_mixes_total"] >= before.mixes
+        assert metrics["process_open_fds"] < metrics["process_max_fds"]
 
         async with top_of(watched) as moments, trio.open_nursery() as nursery:
-            # Twice as many as the endpoint has room for, all of them slow, until the end of the test.
+            # Keep twice as many slow clients connected as the endpoint allows.
             for _ in range(2 * CLIENTS_MAX):
                 nursery.start_soon(hold_open, port, 0.2)
             assert (await anext(moments)).members["alive"] == 2
@@ -93,12 +93,12 @@ async def test_a_killed_peer_shows_within_ten_seconds(tmp_path: Path) -> None:
                 async for moment in moments:
                     if moment.members["alive"] == 1:
                         break
-                while (told := await scrape(port))["gossamer_members alive"] == 2:
+                while (metrics := await scrape(port))["gossamer_members alive"] == 2:
                     await trio.sleep(0.2)
             (victim,) = [peer for peer in moment.status.peers if peer.state != "alive"]
             assert (victim.state, victim.connected) == ("suspect", False)
-            assert told["gossamer_members suspect"] == 1
+            assert metrics["gossamer_members suspect"] == 1
 
-            # The strangers at the endpoint hold up nobody's training.
+            # The slow clients do not block training.
             await until([watched], lambda s: s[0].step > moment.status.step, seconds=PAUSE_S_MAX)
             nursery.cancel_scope.cancel()

@@ -1,7 +1,6 @@
-"""Commands of ours inside texts and pages, held against the real command line.
+"""Validate the ``gossamer`` commands in messages and docs against the real CLI.
 
-Nothing is run: it is looked at whether the command is there, whether it has these flags, and whether what it cannot do
-without is named.
+Nothing is run. A command is valid if it exists, its flags exist, and its required parameters are given.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ import typer.main
 from gossamer.cli.main import app
 
 ENDS = re.compile(r"    |; |, |: |\)|`|\s#\s|\s[|>&]|\.$|\.\s|\n| \(| or | and ")
-"""Where a command in a text is over."""
+"""Ends a command in running text."""
 _BEGINS = re.compile(r"(?<![\w`'/.-])gossamer (?=[a-z-])(?!that )")
 _UNKNOWN = re.compile(r"(?<=[a-z])\{[^{}]*\}|(?P<word>\{[^{}]*\})")
-"""A value known only at run time: a word of its own, or more flags appended to the word before it."""
+"""A run-time value: either a word of its own, or flags appended to the preceding word."""
 
 
 def commands_in(text: str) -> Iterator[str]:
-    """The commands that ``text`` tells people to type."""
-    plain = _UNKNOWN.sub(lambda found: "X" if found["word"] else "", text)
+    """Yield the commands that ``text`` suggests."""
+    plain = _UNKNOWN.sub(lambda match: "X" if match["word"] else "", text)
     for begins in _BEGINS.finditer(plain):
         rest = plain[begins.end() :]
         ends = ENDS.search(rest)
@@ -33,7 +32,7 @@ def commands_in(text: str) -> Iterator[str]:
 
 
 def fault_of(command: str) -> str:
-    """What keeps ``command`` from being typed as it stands; nothing where it can be."""
+    """Return why ``command`` is invalid, or an empty string if it is valid."""
     words = shlex.split(command)[1:]
     node = _command_line()
     while hasattr(node, "commands") and words and not words[0].startswith("-"):
@@ -44,8 +43,8 @@ def fault_of(command: str) -> str:
     if words == ["--help"]:
         return ""
     if hasattr(node, "commands"):
-        return "" if not words else f"{words[0]} stands before a command"
-    return _fault_of_arguments(node, words)
+        return "" if not words else f"{words[0]} comes before a command"
+    return _argument_problem(node, words)
 
 
 @functools.cache
@@ -53,7 +52,7 @@ def _command_line() -> Any:
     return typer.main.get_command(app)
 
 
-def _fault_of_arguments(command: Any, words: list[str]) -> str:
+def _argument_problem(command: Any, words: list[str]) -> str:
     options = {name: option for option in command.params for name in (*option.opts, *option.secondary_opts)}
     given, values = set(), 0
     while words:

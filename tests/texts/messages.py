@@ -1,4 +1,4 @@
-"""Finds the string literals in the sources that users may be shown."""
+"""Find the string literals in the source that users may see."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Message:
 
 
 def all_messages() -> Iterator[Message]:
-    """Every string literal of the product, except docstrings and the help of options and settings."""
+    """Yield every string literal in the package, except docstrings and the help of options and settings."""
     for file in (file for package in PACKAGES for file in sorted((ROOT / package).rglob("*.py"))):
         tree = ast.parse(file.read_text(encoding="utf-8"))
         yield from _messages(tree, str(file.relative_to(ROOT)), _constants(tree), "other")
@@ -50,12 +50,12 @@ def _messages(node: ast.AST, file: str, constants: Mapping[str, str], role: Role
 
 
 def _constants(module: ast.Module) -> dict[str, str]:
-    found: dict[str, str] = {}
+    constants: dict[str, str] = {}
     for node in module.body:
         match node:
             case ast.Assign(targets=[ast.Name(id=name)], value=value) if _is_string(value):
-                found[name] = _text(value, found)
-    return found
+                constants[name] = _text(value, constants)
+    return constants
 
 
 def _is_string(node: ast.expr) -> bool:

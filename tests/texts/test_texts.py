@@ -13,7 +13,7 @@ from tests.texts.commands import commands_in, fault_of
 from tests.texts.messages import PACKAGES, ROOT, Message, all_messages
 
 NOT_INSTALLED = re.compile(r"\b(examples|docs|benchmarks|scripts|tests)/|Dockerfile|Makefile")
-"""What an installation lacks."""
+"""Paths that exist only in a checkout."""
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +22,7 @@ def messages() -> list[Message]:
 
 
 def _suggested_in(message: Message) -> list[str]:
-    """Outside a fix, a text that begins with the program's name is a sentence about it, not a command."""
+    """Return the commands in ``message``. Outside a fix, a leading "gossamer" starts a sentence, not a command."""
     if message.role == "explanation":
         return []
     return list(
@@ -42,20 +42,20 @@ def test_every_suggested_command_exists(messages: list[Message]) -> None:
     assert faults == []
 
 
-def test_no_error_or_hint_names_a_file_that_only_a_checkout_has(messages: list[Message]) -> None:
+def test_messages_do_not_name_checkout_only_files(messages: list[Message]) -> None:
     shown = [message for message in messages if message.role != "other" or _suggested_in(message)]
     assert [message for message in shown if NOT_INSTALLED.search(message.text)] == []
 
 
-def test_the_commands_on_our_pages_can_be_typed() -> None:
+def test_commands_in_the_docs_are_valid() -> None:
     pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
-    typed = [(page.name, command) for page in pages for command in _typed_on(page)]
-    assert len(typed) > 50
-    assert [(name, command, fault) for name, command in typed if (fault := fault_of(command))] == []
+    commands = [(page.name, command) for page in pages for command in _commands_on(page)]
+    assert len(commands) > 50
+    assert [(name, command, fault) for name, command in commands if (fault := fault_of(command))] == []
 
 
-def _typed_on(page: Path) -> Iterator[str]:
-    """The commands of ours in the shell blocks of a page."""
+def _commands_on(page: Path) -> Iterator[str]:
+    """Yield the ``gossamer`` commands in the shell blocks of a page."""
     for block in re.findall(r"^```sh\n(.*?)^```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL):
         for line in block.replace("\\\n", " ").splitlines():
             words = shlex.shlex(line, posix=True, punctuation_chars=True)
@@ -70,7 +70,7 @@ def _typed_on(page: Path) -> Iterator[str]:
                     command.append(word)
 
 
-def test_a_command_that_cannot_be_typed_is_noticed() -> None:
+def test_invalid_commands_are_detected() -> None:
     for text, fault in [
         ("see it: gossamer statu", "there is no command statu"),
         ("gossamer run --fast    or not", "run has no option --fast"),
@@ -84,5 +84,6 @@ def test_a_command_that_cannot_be_typed_is_noticed() -> None:
         assert fault_of(command) == fault
 
 
-def test_the_packages_are_those_that_are_installed() -> None:
-    assert set(PACKAGES) == {link.name for link in (ROOT / "gossamer").iterdir() if link.is_symlink()}
+def test_all_packages_are_scanned() -> None:
+    installed = {path.parent.resolve() for path in (ROOT / "gossamer").glob("*/__init__.py")}
+    assert {ROOT / package for package in PACKAGES} == installed

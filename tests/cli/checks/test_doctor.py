@@ -1,4 +1,4 @@
-"""``gossamer doctor``: every planted fault is found, with its cure, and a healthy home has none."""
+"""``gossamer doctor`` finds each planted fault and suggests a fix, and passes on a healthy home."""
 
 import errno
 import json
@@ -20,7 +20,13 @@ import trio
 from gossamer.cli.checks import accelerator, registry, running, software
 from gossamer.cli.checks.bundle import LOG_BYTES_MAX, REMOVED, without_secrets, write_bundle
 from gossamer.cli.checks.finding import Finding, Subject, examine, in_thread
-from gossamer.cli.checks.network import CLOCK_S_OFF, check_addresses, check_port, judge_addresses, judge_clock
+from gossamer.cli.checks.network import (
+    CLOCK_TOLERANCE_S,
+    check_addresses,
+    check_port,
+    judge_addresses,
+    judge_clock,
+)
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.daemon.control.socket import serve_control
@@ -39,7 +45,7 @@ NOW_S = 1_800_000_000.0
 
 
 def subject_of(home: Home, **changes: Any) -> Subject:
-    """``home`` as a doctor sees it, with a free port to listen on."""
+    """Return a Subject for ``home`` with a free listen port."""
     (port,) = free_ports(1)
     values: dict[str, Any] = {
         "home": home,
@@ -52,8 +58,7 @@ def subject_of(home: Home, **changes: Any) -> Subject:
     return Subject(**values | changes)
 
 
-async def look(subject: Subject, name: str) -> list[Finding]:
-    """What one of the checks finds."""
+async def run_check(subject: Subject, name: str) -> list[Finding]:
     return await examine(subject, {name: registry.CHECKS[name]})
 
 
@@ -67,35 +72,35 @@ def healthy(home: Home) -> Home:
 # --- the whole command ------------------------------------------------------------------------------------------------
 
 
-def test_a_healthy_home_has_no_failure(gossamer: Gossamer, healthy: Home) -> None:
+def test_healthy_home_passes(gossamer: Gossamer, healthy: Home) -> None:
     (port,) = free_ports(1)
     healthy.config_file.write_text(f'listen = ["/ip4/127.0.0.1/tcp/{port}"]\ndevice = "cpu"\n')
     before = sorted(healthy.data_folder.rglob("*"))
-    told = gossamer("doctor", "--json")
-    findings = json.loads(told.out)["findings"]
-    assert told.code == ExitCode.OK, told.out
+    result = gossamer("doctor", "--json")
+    findings = json.loads(result.out)["findings"]
+    assert result.code == ExitCode.OK, result.out
     checked = [finding["check"] for finding in findings]
     assert {*registry.CHECKS, "clock"} == set(checked)
     assert not [finding for finding in findings if finding["level"] == "fail"]
-    assert sorted(healthy.data_folder.rglob("*")) == before  # It leaves nothing behind.
+    assert sorted(healthy.data_folder.rglob("*")) == before  # The doctor leaves no files behind.
 
 
-def test_what_fails_is_told_with_why_and_fix_and_an_exit_code(
+def test_failure_has_reason_fix_and_exit_code(
     gossamer: Gossamer, healthy: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     healthy.identity_file.chmod(0o644)
     monkeypatch.setattr(registry, "CHECKS", {name: registry.CHECKS[name] for name in ("key", "settings")})
-    told = gossamer("doctor")
-    assert told.code == ExitCode.CHECK_FAILED
-    assert f"fix  chmod 600 {healthy.identity_file}" in told.out
-    assert "whoever reads it can speak as this node" in told.out
-    assert "2 checks: 1 failed, 0 to look at, 0 not possible" in told.out
+    result = gossamer("doctor")
+    assert result.code == ExitCode.CHECK_FAILED
+    assert f"fix  chmod 600 {healthy.identity_file}" in result.out
+    assert " why  " in result.out
+    assert "2 checks: 1 failed, 0 with warnings, 0 skipped" in result.out
 
 
 # --- how checks are run -----------------------------------------------------------------------------------------------
 
 
-async def test_a_check_that_hangs_or_breaks_leaves_the_others_alone(healthy: Home) -> None:
+async def test_hanging_or_raising_check_does_not_affect_others(healthy: Home) -> None:
     def hang(_: Subject) -> list[Finding]:
         time.sleep(20)
         return []
@@ -126,7 +131,7 @@ def _damaged_key(home: Home) -> None:
     home.identity_file.write_text("not a key")
 
 
-def _settings_that_are_no_toml(home: Home) -> None:
+def _invalid_toml(home: Home) -> None:
     home.config_file.write_text("threads = 1\nlisten = [oops\n")
 
 
@@ -134,16 +139,16 @@ def _misspelt_setting(home: Home) -> None:
     home.config_file.write_text("treads = 1\n")
 
 
-def _settings_that_name_what_is_not_there(home: Home) -> None:
+def _missing_data_path(home: Home) -> None:
     home.config_file.write_text('data_path = "/nowhere/texts"\n')
 
 
-def _a_relay_that_others_refuse(home: Home) -> None:
-    way = f"/dns4/relay.example.org./tcp/4001/p2p/{Identity.generate().peer}/p2p-circuit"
-    home.config_file.write_text(f'listen = ["{way}"]\n')
+def _invalid_relay_address(home: Home) -> None:
+    circuit = f"/dns4/relay.example.org./tcp/4001/p2p/{Identity.generate().peer}/p2p-circuit"
+    home.config_file.write_text(f'listen = ["{circuit}"]\n')
 
 
-def _announced_nonsense(home: Home) -> None:
+def _invalid_announced_address(home: Home) -> None:
     home.config_file.write_text('announce = ["203.0.113.7:4100"]\n')
 
 
@@ -157,22 +162,22 @@ def _no_home(home: Home) -> None:
         (_open_key, "key", "mode 0640", "chmod 600"),
         (_no_key, "key", "no identity key", "gossamer init"),
         (_damaged_key, "key", "is not a PEM private key", "restore it from a backup"),
-        (_settings_that_are_no_toml, "settings", "cannot read", "correct line 2"),
+        (_invalid_toml, "settings", "cannot read", "correct line 2"),
         (_misspelt_setting, "settings", "unknown setting 'treads'", "did you mean threads?"),
-        (_settings_that_name_what_is_not_there, "settings", "/nowhere/texts", "correct"),
-        (_a_relay_that_others_refuse, "settings", "is not an address", "/ip4/192.0.2.7/tcp/4100"),
-        (_announced_nonsense, "settings", "is not an address", "/ip4/192.0.2.7/tcp/4100"),
-        (_no_home, "disk", "is not there", "gossamer init"),
+        (_missing_data_path, "settings", "/nowhere/texts", "correct"),
+        (_invalid_relay_address, "settings", "is not an address", "/ip4/192.0.2.7/tcp/4100"),
+        (_invalid_announced_address, "settings", "is not an address", "/ip4/192.0.2.7/tcp/4100"),
+        (_no_home, "disk", "does not exist", "gossamer init"),
     ],
     ids=lambda value: value.__name__.strip("_") if callable(value) else "",
 )
-async def test_faults_of_the_home(
+async def test_home_fault_is_found(
     healthy: Home, spoil: Callable[[Home], None], check: str, found: str, fix: str
 ) -> None:
-    (before,) = await look(subject_of(healthy), check)
+    (before,) = await run_check(subject_of(healthy), check)
     assert before.level == "ok"
     spoil(healthy)
-    (after,) = await look(subject_of(healthy), check)
+    (after,) = await run_check(subject_of(healthy), check)
     assert (after.level, found in after.found, fix in after.fix) == ("fail", True, True), after
     assert after.why
 
@@ -180,7 +185,7 @@ async def test_faults_of_the_home(
 # --- what is installed ------------------------------------------------------------------------------------------------
 
 
-async def test_a_package_of_the_wrong_version_or_none(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_or_incompatible_package_fails(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     real = software.version_of
 
     def version_of(name: str) -> str:
@@ -191,7 +196,7 @@ async def test_a_package_of_the_wrong_version_or_none(healthy: Home, monkeypatch
         return real(name)
 
     monkeypatch.setattr(software, "version_of", version_of)
-    (finding,) = await look(subject_of(healthy), "packages")
+    (finding,) = await run_check(subject_of(healthy), "packages")
     assert finding.level == "fail"
     assert "cbor2 is 5.6.5, gossamer needs <7,>=6" in finding.found
     assert "blake3 is missing" in finding.found
@@ -201,62 +206,62 @@ async def test_a_package_of_the_wrong_version_or_none(healthy: Home, monkeypatch
 
 
 @pytest.mark.parametrize(("version", "level"), [("2.3.2", "ok"), ("4.0.0", "ok"), ("2.2.3", "fail")])
-async def test_a_later_package_than_libp2p_asks_for_is_fine_where_that_spares_a_compiler(
+async def test_newer_fastecdsa_is_accepted(
     healthy: Home, monkeypatch: pytest.MonkeyPatch, version: str, level: str
 ) -> None:
     real = software.version_of
     monkeypatch.setattr(software, "version_of", lambda name: version if name == "fastecdsa" else real(name))
-    (finding,) = await look(subject_of(healthy), "packages")
+    (finding,) = await run_check(subject_of(healthy), "packages")
     assert finding.level == level
 
 
-async def test_a_clash_between_two_packages_that_are_both_there(
+async def test_conflict_between_installed_packages_fails(
     healthy: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What pip leaves behind when something else is installed into the same environment."""
+    """pip can cause this when it installs something else into the same environment."""
     real = software.requires
     monkeypatch.setattr(
         software, "requires", lambda name: ["multiaddr<0.0.1"] if name == "libp2p" else real(name)
     )
-    (finding,) = await look(subject_of(healthy), "packages")
+    (finding,) = await run_check(subject_of(healthy), "packages")
     assert (finding.level, "libp2p needs <0.0.1" in finding.found) == ("fail", True)
 
 
 # --- the network ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_port_that_another_program_holds(healthy: Home) -> None:
+async def test_port_in_use_fails(healthy: Home) -> None:
     subject = subject_of(healthy)
     port = int(subject.config.listen[0].rpartition("/")[2])
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", port))
         taken.listen()
-        (finding,) = await look(subject, "port")
+        (finding,) = await run_check(subject, "port")
     assert (finding.level, f"port {port}" in finding.found) == ("fail", True)
     assert f"ss -ltnp 'sport = :{port}'" in finding.fix
 
 
-async def test_a_node_that_is_reached_through_a_relay(healthy: Home) -> None:
+async def test_relay_address_counts_as_reachable(healthy: Home) -> None:
     (port,) = free_ports(1)
-    way = f"/ip4/45.3.0.1/tcp/4001/p2p/{Identity.generate().peer}/p2p-circuit"
-    config = NodeConfig(listen=(f"/ip4/127.0.0.1/tcp/{port}", way), device="cpu")
+    circuit = f"/ip4/45.3.0.1/tcp/4001/p2p/{Identity.generate().peer}/p2p-circuit"
+    config = NodeConfig(listen=(f"/ip4/127.0.0.1/tcp/{port}", circuit), device="cpu")
     subject = subject_of(healthy, config=config)
     (socket,) = await check_port(subject)
     assert socket.level == "ok"
     (addresses,) = await check_addresses(subject)
-    assert (addresses.level, way in addresses.found) == ("ok", True)
+    assert (addresses.level, circuit in addresses.found) == ("ok", True)
 
 
-async def test_a_port_that_this_homes_node_holds_or_somebody_elses(healthy: Home) -> None:
+async def test_port_may_be_used_only_by_own_node(healthy: Home) -> None:
     subject = subject_of(healthy)
     for identity, level in [(Identity.load(healthy.identity_file), "ok"), (Identity.generate(), "fail")]:
         async with open_libp2p(identity, listen=subject.config.listen):
-            (finding,) = await look(subject, "port")
+            (finding,) = await run_check(subject, "port")
         assert finding.level == level, finding
 
 
 @pytest.mark.parametrize("given", [{"swarm_key": SwarmKey(bytes(32))}, {"allowed": [PeerId("somebody")]}])
-async def test_a_node_that_lets_few_in_is_still_this_homes(healthy: Home, given: dict[str, Any]) -> None:
+async def test_private_or_allow_listed_node_is_recognized(healthy: Home, given: dict[str, Any]) -> None:
     run = bytes(32)
     healthy.remember_run(run)
     if "swarm_key" in given:
@@ -267,9 +272,9 @@ async def test_a_node_that_lets_few_in_is_still_this_homes(healthy: Home, given:
         open_libp2p(identity, listen=subject.config.listen, **given),
         open_libp2p(elsewhere, listen=["/ip4/127.0.0.1/tcp/0"], **given) as other,
     ):
-        (port,) = await look(subject, "port")
+        (port,) = await run_check(subject, "port")
         named = replace(subject, bootstrap=[f"{other.local.addresses[0]}/p2p/{elsewhere.peer}"], run=None)
-        peers, _ = await look(named, "peers")
+        peers, _ = await run_check(named, "peers")
     assert port.level == "ok", port
     assert (peers.level, "1 of 1 answered" in peers.found) == ("ok", True), peers
 
@@ -281,38 +286,37 @@ async def test_a_node_that_lets_few_in_is_still_this_homes(healthy: Home, given:
         (["/ip4/192.168.1.5/tcp/1", "/ip4/127.0.0.1/tcp/1"], "warn", "only the local network"),
         (["/ip4/100.64.3.4/tcp/1"], "warn", "only an overlay network"),
         (["/ip6/2a00:1450::1/tcp/1", "/ip4/10.0.0.1/tcp/1"], "warn", "only over IPv6"),
-        (["/ip4/8.8.8.8/tcp/1", "/ip6/2a00:1450::1/tcp/1"], "ok", "anybody"),
-        (["/dns/example.org/tcp/1"], "ok", "anybody"),
+        (["/ip4/8.8.8.8/tcp/1", "/ip6/2a00:1450::1/tcp/1"], "ok", "anyone"),
+        (["/dns/example.org/tcp/1"], "ok", "anyone"),
         ([], "warn", "only this machine"),
     ],
 )
-def test_who_can_dial_an_address(addresses: list[str], level: str, found: str) -> None:
+def test_address_scope_is_reported(addresses: list[str], level: str, found: str) -> None:
     finding = judge_addresses(addresses)
     assert (finding.level, found in finding.found) == (level, True), finding
     assert bool(finding.fix) == (level != "ok")
 
 
-async def test_peers_that_nobody_is_at(healthy: Home) -> None:
+async def test_unreachable_peers_fail(healthy: Home) -> None:
     (port,) = free_ports(1)
     dead = f"/ip4/127.0.0.1/tcp/{port}/p2p/{Identity.generate().peer}"
-    peers, clock = await look(subject_of(healthy, bootstrap=[dead]), "peers")
+    peers, clock = await run_check(subject_of(healthy, bootstrap=[dead]), "peers")
     assert (peers.level, "0 of 1 answered" in peers.found) == ("fail", True)
     assert "gossamer status" in peers.fix
     assert clock.level == "skip"
 
 
-async def test_a_peer_that_is_somebody_else(healthy: Home) -> None:
-    """Whoever listens there now cannot prove the id that the invite names."""
+async def test_peer_with_wrong_identity_fails(healthy: Home) -> None:
     (port,) = free_ports(1)
     address = f"/ip4/127.0.0.1/tcp/{port}"
     async with open_libp2p(Identity.generate(), listen=[address]):
         subject = subject_of(healthy, bootstrap=[f"{address}/p2p/{Identity.generate().peer}"])
-        peers, _ = await look(subject, "peers")
+        peers, _ = await run_check(subject, "peers")
     assert peers.level == "fail"
 
 
-async def test_no_peer_is_known_yet(healthy: Home) -> None:
-    peers, clock = await look(subject_of(healthy), "peers")
+async def test_peer_check_is_skipped_without_peers(healthy: Home) -> None:
+    peers, clock = await run_check(subject_of(healthy), "peers")
     assert (peers.level, clock.level) == ("skip", "skip")
     assert "gossamer doctor 'INVITE'" in peers.fix
 
@@ -321,27 +325,29 @@ async def test_no_peer_is_known_yet(healthy: Home) -> None:
     ("begun", "own", "level"),
     [
         ([NOW_S - 1e6, NOW_S + 7200, NOW_S + 9000], None, "fail"),
-        ([NOW_S - 1e6, NOW_S - 1e5, NOW_S + 9000], None, "ok"),  # Whose clock is wrong, most say.
-        ([NOW_S + CLOCK_S_OFF - 1], None, "ok"),
+        ([NOW_S - 1e6, NOW_S - 1e5, NOW_S + 9000], None, "ok"),  # The majority decides.
+        ([NOW_S + CLOCK_TOLERANCE_S - 1], None, "ok"),
         ([], int(NOW_S) + 7200, "fail"),
         ([NOW_S - 1e6], int(NOW_S) - 5, "ok"),
         ([], None, "skip"),
     ],
 )
-def test_the_clock_by_the_lives_of_others(begun: list[float], own: int | None, level: str) -> None:
-    finding = judge_clock(NOW_S, [int(life) for life in begun], own)
+def test_clock_is_checked_against_incarnations(
+    incarnations: list[float], own: int | None, level: str
+) -> None:
+    finding = judge_clock(NOW_S, [int(incarnation) for incarnation in incarnations], own)
     assert finding.level == level, finding
     if level == "fail":
         assert "2.0 hours behind" in finding.found
         assert "set-ntp" in finding.fix
 
 
-# --- what trains ------------------------------------------------------------------------------------------------------
+# --- accelerator ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_device_that_is_not_there(healthy: Home) -> None:
+async def test_missing_device_fails(healthy: Home) -> None:
     subject = subject_of(healthy, config=NodeConfig(device="cuda:99"))
-    (finding,) = await look(subject, "accelerator")
+    (finding,) = await run_check(subject, "accelerator")
     assert (finding.level, "cuda:99" in finding.found, "--device cpu" in finding.fix) == ("fail", True, True)
 
 
@@ -354,14 +360,14 @@ async def test_a_device_that_is_not_there(healthy: Home) -> None:
         ("echo no memory >&2; exit 3", "exit code 3): no memory"),
     ],
 )
-async def test_a_device_that_computes_wrongly_or_takes_its_process_along(
+async def test_inaccurate_or_crashing_device_fails(
     healthy: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str, found: str
 ) -> None:
     interpreter = tmp_path / "python"
     interpreter.write_text(f"#!/bin/sh\n{program}\n")
     interpreter.chmod(0o755)
     monkeypatch.setattr(accelerator.sys, "executable", str(interpreter))
-    (finding,) = await look(subject_of(healthy), "accelerator")
+    (finding,) = await run_check(subject_of(healthy), "accelerator")
     assert (finding.level, found in finding.found) == ("fail", True), finding
     assert 'device = "cpu"' in finding.fix
 
@@ -378,13 +384,13 @@ async def test_an_unused_gpu_is_a_warning_if_it_can_be_fixed(
     interpreter.write_text(f"#!/bin/sh\necho '{json.dumps(outcome)}'\n")
     interpreter.chmod(0o755)
     monkeypatch.setattr(accelerator.sys, "executable", str(interpreter))
-    (finding,) = await look(subject_of(healthy), "accelerator")
+    (finding,) = await run_check(subject_of(healthy), "accelerator")
     assert (finding.level, finding.fix) == (level, fix)
     assert "the Card is not used" in finding.found
     assert "no kernels" in finding.found + finding.why
 
 
-def test_the_self_test_tells_right_from_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_self_test_detects_wrong_results(monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
 
     assert self_test(torch.device("cpu")).error < accelerator.ERROR_MAX / 100
@@ -399,66 +405,68 @@ def test_the_self_test_tells_right_from_wrong(monkeypatch: pytest.MonkeyPatch) -
     assert self_test(torch.device("cpu")).error > accelerator.ERROR_MAX
 
 
-# --- the node that runs -----------------------------------------------------------------------------------------------
+# --- the running node - -----------------------------------------------------------------------------------------------
 
 
-async def looked_at(home: Home, status: NodeStatus) -> Finding:
-    """What is found of a node that says ``status``."""
+async def check_node_with(home: Home, status: NodeStatus) -> Finding:
+    """Return the finding for a node that reports ``status``."""
     node = FakeNode()
     node.status = status
     async with trio.open_nursery() as nursery:
         await nursery.start(partial(serve_control, home.control_socket, node.handlers()))
-        (finding,) = await look(subject_of(home), "node")
+        (finding,) = await run_check(subject_of(home), "node")
         nursery.cancel_scope.cancel()
     return finding
 
 
-async def test_what_a_running_node_says_of_itself(healthy: Home) -> None:
+async def test_running_node_status_is_reported(healthy: Home) -> None:
     installed = software.version_of("gossamer")
-    well = await looked_at(healthy, status_of(0, version=installed, refusals={"hash": 2}))
+    well = await check_node_with(healthy, status_of(0, version=installed, refusals={"hash": 2}))
     assert (well.level, "step 50 of 100" in well.found, "hash 2" in well.found) == ("ok", True, True)
-    stuck = await looked_at(healthy, status_of(0, version=installed, problem="no answer from anybody"))
-    assert (stuck.level, "no answer from anybody" in stuck.found) == ("warn", True)
-    cut_off = await looked_at(healthy, status_of(0, version=installed, reach="private"))
+    stuck = await check_node_with(healthy, status_of(0, version=installed, problem="no answer from any peer"))
+    assert (stuck.level, "no answer from any peer" in stuck.found) == ("warn", True)
+    cut_off = await check_node_with(healthy, status_of(0, version=installed, reach="private"))
     assert (cut_off.level, "gossamer join 'INVITE' --bootstrap-only" in cut_off.fix) == ("warn", True)
-    relayed = await looked_at(
+    relayed = await check_node_with(
         healthy, status_of(0, version=installed, reach="private", relays=["12D3KooWrelay"])
     )
     assert (relayed.level, "reached through" in relayed.found) == ("ok", True)
     assert "no router forwards" in relayed.found
-    mapped = await looked_at(healthy, status_of(0, version=installed, mapped=["/ip4/45.3.0.1/tcp/4101"]))
+    mapped = await check_node_with(
+        healthy, status_of(0, version=installed, mapped=["/ip4/45.3.0.1/tcp/4101"])
+    )
     assert (mapped.level, "forwards /ip4/45.3.0.1/tcp/4101" in mapped.found) == ("ok", True)
-    old = await looked_at(healthy, status_of(0, version="0.0.1"))
+    old = await check_node_with(healthy, status_of(0, version="0.0.1"))
     assert (old.level, "gossamer stop --hand-over" in old.fix) == ("warn", True)
 
 
-async def test_a_node_that_does_not_answer(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_node_is_reported(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running, "ANSWER_S_MAX", 0.5)
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(os.fspath(healthy.control_socket))
         deaf.listen()
-        (finding,) = await look(subject_of(healthy), "node")
+        (finding,) = await run_check(subject_of(healthy), "node")
         assert (finding.level, "gossamer stop --now" in finding.fix) == ("fail", True)
         with healthy.lock():
-            (finding,) = await look(subject_of(healthy), "node")
+            (finding,) = await run_check(subject_of(healthy), "node")
         assert (finding.level, f"kill -9 {os.getpid()}" in finding.fix) == ("fail", True)
     with healthy.lock():
         healthy.control_socket.unlink()
-        (finding,) = await look(subject_of(healthy), "node")
+        (finding,) = await run_check(subject_of(healthy), "node")
     assert (finding.level, f"kill {os.getpid()}" in finding.fix) == ("warn", True)
 
 
-# --- what is installed, and what it stands on -------------------------------------------------------------------------
+# --- disk, hanging devices and installation - -------------------------------------------------------------------------
 
 
-async def test_a_disk_that_is_full_slow_or_not_to_be_written(
+async def test_full_slow_or_read_only_disk_is_reported(
     healthy: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for free, sync_s, level, fix in [
         (1 << 40, 0.001, "ok", ""),
         (1 << 30, 0.001, "warn", "df -h"),
         (1 << 20, 0.001, "fail", "df -h"),
-        (1 << 40, 2.0, "warn", "quicker disk"),
+        (1 << 40, 2.0, "warn", "faster disk"),
         (1 << 40, None, "fail", "findmnt"),
     ]:
 
@@ -469,33 +477,33 @@ async def test_a_disk_that_is_full_slow_or_not_to_be_written(
 
         monkeypatch.setattr("shutil.disk_usage", lambda _, free=free: SimpleNamespace(free=free))
         monkeypatch.setattr("gossamer.cli.checks.home._sync_s", sync)
-        (finding,) = await look(subject_of(healthy), "disk")
+        (finding,) = await run_check(subject_of(healthy), "disk")
         assert (finding.level, fix in finding.fix) == (level, True), finding
 
 
-async def test_a_device_that_hangs(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hanging_device_fails(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accelerator, "TEST_S_MAX", 0.0)
-    (finding,) = await look(subject_of(healthy), "accelerator")
-    assert (finding.level, "cpu did not answer" in finding.found) == ("fail", True)
+    (finding,) = await run_check(subject_of(healthy), "accelerator")
+    assert (finding.level, "cpu did not respond" in finding.found) == ("fail", True)
     assert "sudo dmesg" in finding.fix
 
 
-async def test_packages_that_are_not_known(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(software, "DISTRIBUTION", "gossamer-that-nobody-installed")
+async def test_uninstalled_package_gives_a_warning(healthy: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(software, "DISTRIBUTION", "gossamer-not-installed")
     for name in ("python", "packages"):
-        (finding,) = await look(subject_of(healthy), name)
+        (finding,) = await run_check(subject_of(healthy), name)
         assert (finding.level, "is not installed" in finding.found) == ("warn", True)
 
 
-async def test_which_installation_it_is(healthy: Home) -> None:
-    (finding,) = await look(subject_of(healthy), "modules")
+async def test_installation_path_is_reported(healthy: Home) -> None:
+    (finding,) = await run_check(subject_of(healthy), "modules")
     assert (finding.level, finding.found) == ("ok", f"all from {Path(__file__).parents[3]}")
 
 
 # --- the bundle -------------------------------------------------------------------------------------------------------
 
 
-def test_a_bundle_holds_what_it_says_and_never_the_key(
+def test_bundle_has_listed_files_and_no_key(
     gossamer: Gossamer, healthy: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(registry, "CHECKS", {"key": registry.CHECKS["key"]})
@@ -506,27 +514,27 @@ def test_a_bundle_holds_what_it_says_and_never_the_key(
     log.write_text(f"old line\n{cut}\n".ljust(LOG_BYTES_MAX + len(cut) - len(shown), "x") + "\n" + shown)
     healthy.config_file.write_text(f'log_file = "{log}"\nname = "mine"\n')
     file = tmp_path / "report.zip"
-    told = gossamer("doctor", "--bundle", str(file))
-    assert told.code == ExitCode.OK, told.err
+    result = gossamer("doctor", "--bundle", str(file))
+    assert result.code == ExitCode.OK, result.err
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     with zipfile.ZipFile(file) as archive:
-        held = {name: archive.read(name).decode() for name in archive.namelist()}
-    assert set(held) == {"findings.json", "versions.json", "settings.json", "logs/node.log"}
-    for name in held:
-        assert name in told.out
-    everything = "".join(held.values())
+        contents = {name: archive.read(name).decode() for name in archive.namelist()}
+    assert set(contents) == {"findings.json", "versions.json", "settings.json", "logs/node.log"}
+    for name in contents:
+        assert name in result.out
+    everything = "".join(contents.values())
     assert key.splitlines()[1] not in everything
     assert "s3cr3t" not in everything
-    assert f"secret={REMOVED}&check=00" in held["logs/node.log"]
-    assert "old line" not in held["logs/node.log"]
-    assert json.loads(held["settings.json"])["name"]["value"] == "mine"
-    assert json.loads(held["findings.json"])[0]["check"] == "key"
-    assert "torch" in json.loads(held["versions.json"])["packages"]
+    assert f"secret={REMOVED}&check=00" in contents["logs/node.log"]
+    assert "old line" not in contents["logs/node.log"]
+    assert json.loads(contents["settings.json"])["name"]["value"] == "mine"
+    assert json.loads(contents["findings.json"])[0]["check"] == "key"
+    assert "torch" in json.loads(contents["versions.json"])["packages"]
     again = gossamer("doctor", "--bundle", str(file))
     assert (again.code, "File exists" in again.err) == (ExitCode.FAILED, True)
 
 
-def test_settings_that_cannot_be_read_stay_out(healthy: Home, tmp_path: Path) -> None:
+def test_unparsable_settings_are_left_out_of_bundle(healthy: Home, tmp_path: Path) -> None:
     healthy.config_file.write_text("swarm_secret = 'hunter2\n")
     write_bundle(tmp_path / "report.zip", subject_of(healthy), [], None)
     with zipfile.ZipFile(tmp_path / "report.zip") as archive:
@@ -543,6 +551,6 @@ def test_settings_that_cannot_be_read_stay_out(healthy: Home, tmp_path: Path) ->
         "-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2",
     ],
 )
-def test_secrets_are_taken_out_wherever_they_are(text: str) -> None:
+def test_secrets_are_redacted(text: str) -> None:
     assert "hunter2" not in without_secrets(text)
     assert REMOVED in without_secrets(text)

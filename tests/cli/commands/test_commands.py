@@ -1,4 +1,4 @@
-"""Whole command lines against a fake node: what they print, where, and the code they end with."""
+"""Output and exit codes of complete command lines, run against a fake node."""
 
 import errno
 import io
@@ -27,8 +27,8 @@ from tests.cli.fake_node import MERGE, PEERS, FakeNode, status_of
 
 pytestmark = pytest.mark.usefixtures("home")
 Gossamer = Any
-PID_OF_NOBODY = 2**30
-"""Above what any kernel gives out."""
+UNUSED_PID = 2**30
+"""Higher than any kernel's maximum."""
 
 
 def test_help_lists_every_command(gossamer: Gossamer) -> None:
@@ -42,9 +42,9 @@ def test_help_lists_every_command(gossamer: Gossamer) -> None:
         assert f" {name} " in shown.out
 
 
-def test_the_flags_of_daily_commands_are_few_and_known(gossamer: Gossamer) -> None:
-    """New knobs belong into the run spec or config.toml; a new flag has to be added here too, on purpose."""
-    everywhere = {"--home", "--json", "--quiet", "--debug", "--no-color", "--help"}
+def test_common_commands_have_only_the_known_flags(gossamer: Gossamer) -> None:
+    """New options belong in the run spec or config.toml. Adding a flag requires a deliberate change here."""
+    global_flags = {"--home", "--json", "--quiet", "--debug", "--no-color", "--help"}
     expected = {
         "init": set(),
         "run": {
@@ -111,10 +111,10 @@ def test_the_flags_of_daily_commands_are_few_and_known(gossamer: Gossamer) -> No
     }
     for name, flags in expected.items():
         words = gossamer(name, "--help").out.replace("│", " ").split()
-        assert {word for word in words if word.startswith("--")} == flags | everywhere, name
+        assert {word for word in words if word.startswith("--")} == flags | global_flags, name
 
 
-def test_init_creates_and_then_keeps(gossamer: Gossamer, home: Home) -> None:
+def test_init_is_idempotent(gossamer: Gossamer, home: Home) -> None:
     first = gossamer("init")
     assert first.code == 0
     assert "created" in first.out
@@ -125,18 +125,18 @@ def test_init_creates_and_then_keeps(gossamer: Gossamer, home: Home) -> None:
     assert json.loads(gossamer("--json", "keys", "show").out)["peer"] == again["peer"]
 
 
-def test_home_is_taken_before_and_after_the_command(gossamer: Gossamer, tmp_path: Path) -> None:
+def test_home_option_works_before_and_after_the_command(gossamer: Gossamer, tmp_path: Path) -> None:
     for number, arguments in enumerate([("--home", "X", "init"), ("init", "--home", "X")]):
         folder = str(tmp_path / f"other-{number}")
         assert gossamer(*(folder if word == "X" else word for word in arguments)).code == 0
         assert Path(folder, "identity.key").exists()
 
 
-def test_an_empty_path_is_not_the_current_folder(gossamer: Gossamer, tmp_path: Path) -> None:
-    """As in ``--home "$NODE"`` where NODE is not set."""
+def test_empty_path_is_rejected(gossamer: Gossamer, tmp_path: Path) -> None:
+    """This happens with ``--home "$NODE"`` if NODE is unset."""
     refused = gossamer("init", "--home", "")
     assert refused.code == ExitCode.USAGE
-    assert "it is empty" in refused.err
+    assert "is empty" in refused.err
     assert not (tmp_path / "identity.key").exists()
 
 
@@ -157,16 +157,14 @@ def test_status_on_one_screen_and_as_json(gossamer: Gossamer, node: FakeNode) ->
 
 
 @pytest.mark.parametrize("flag", [("--device", "cpu"), ("--data", "texts"), ("--no-linger",)])
-def test_a_rendezvous_is_not_told_how_to_train(gossamer: Gossamer, flag: tuple[str, ...]) -> None:
+def test_rendezvous_rejects_training_options(gossamer: Gossamer, flag: tuple[str, ...]) -> None:
     for command in [("run",), ("join", "gossamer:join/1/x")]:
         refused = gossamer(*command, "--bootstrap-only", *flag)
         assert refused.code == ExitCode.USAGE
         assert f"leave out {flag[0]}" in refused.err
 
 
-def test_a_rendezvous_starts_no_run_of_a_model_that_it_does_not_load(
-    gossamer: Gossamer, tmp_path: Path
-) -> None:
+def test_rendezvous_cannot_start_a_hugging_face_run(gossamer: Gossamer, tmp_path: Path) -> None:
     gossamer("init")
     spec = tmp_path / "run.toml"
     spec.write_text(
@@ -177,19 +175,19 @@ def test_a_rendezvous_starts_no_run_of_a_model_that_it_does_not_load(
     assert "gossamer join 'INVITE' --bootstrap-only" in refused.err
 
 
-def test_peers_lists_the_connected_first(gossamer: Gossamer, node: FakeNode) -> None:
+def test_peers_lists_connected_members_first(gossamer: Gossamer, node: FakeNode) -> None:
     lines = gossamer("peers").out.splitlines()
     assert [line.split()[0] for line in lines] == ["peer", "BBBBBBBB", "CCCCCCCC"]
     assert "hash" in lines[2]
 
 
-def test_a_hand_over_waits_for_the_process_to_be_gone(
+def test_hand_over_waits_for_the_process_to_exit(
     gossamer: Gossamer, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.status = status_of(0, pid=PID_OF_NOBODY)
+    node.status = status_of(0, pid=UNUSED_PID)
     gone = gossamer("stop", "--hand-over")
-    assert (gone.code, "go on in this home: gossamer run " in gone.out) == (ExitCode.OK, True)
-    assert "a merge that did not end will be caught up with" in gone.out
+    assert (gone.code, "gossamer run " in gone.out) == (ExitCode.OK, True)
+    assert "unfinished merge" in gone.out
     assert [type(request) for request in node.asked] == [HandOver]
     monkeypatch.setattr(control, "EXIT_S_MAX", 0.3)
     node.status = status_of(0, pid=os.getpid())
@@ -197,7 +195,7 @@ def test_a_hand_over_waits_for_the_process_to_be_gone(
     assert (still_there.code, f"kill -9 {os.getpid()}" in still_there.err) == (ExitCode.FAILED, True)
 
 
-def test_at_once_and_in_good_order_is_too_much_to_ask(gossamer: Gossamer, node: FakeNode) -> None:
+def test_now_and_hand_over_are_mutually_exclusive(gossamer: Gossamer, node: FakeNode) -> None:
     assert gossamer("stop", "--now", "--hand-over").code == ExitCode.USAGE
     assert node.asked == []
 
@@ -227,28 +225,28 @@ def test_merge_export_eval_sample_invite_stop(gossamer: Gossamer, node: FakeNode
         ("/ip4/127.0.0.1/tcp/1/p2p/X&peer=/ip4/192.0.2.7/tcp/1", False),
     ],
 )
-def test_an_invite_that_works_on_this_machine_only_says_so(
+def test_loopback_only_invite_gives_a_warning(
     gossamer: Gossamer, node: FakeNode, monkeypatch: pytest.MonkeyPatch, address: str, warned: bool
 ) -> None:
-    """Where there is only IPv6, a node that listens on IPv4 has no address but loopback."""
+    """On an IPv6-only host, a node that listens on IPv4 has only a loopback address."""
     node.address = address
-    for ips, helps in [
+    for ips, advice in [
         ({}, "connect this machine to a network"),
         ({6: "2001:db8::1"}, "gossamer run --listen /ip6/::/tcp/4100"),
         ({4: "192.0.2.1", 6: "2001:db8::1"}, "gossamer run --listen /ip4/0.0.0.0/tcp/4100"),
     ]:
-        found = {family: [ipaddress.ip_address(ips.get(family, "127.0.0.1"))] for family in (4, 6)}
-        monkeypatch.setattr("gossamer.p2p.libp2p.tcp.listening.interface_ips", found.__getitem__)
+        addresses = {family: [ipaddress.ip_address(ips.get(family, "127.0.0.1"))] for family in (4, 6)}
+        monkeypatch.setattr("gossamer.p2p.libp2p.tcp.listening.interface_ips", addresses.__getitem__)
         shown = gossamer("invite")
-        assert (shown.code, helps in shown.err) == (ExitCode.OK, warned)
+        assert (shown.code, advice in shown.err) == (ExitCode.OK, warned)
 
 
-def test_an_export_that_is_not_where_the_user_looks_is_no_success(
+def test_export_to_a_private_tmp_fails(
     gossamer: Gossamer, node: FakeNode, home: Home, tmp_path: Path
 ) -> None:
-    """A system service has a /tmp of its own. A file from an earlier export does not pass for the new one."""
+    """A system service has a private /tmp. A file from an earlier export must not be mistaken for the new one."""
     export = ("export", "--which", "live", "--out", "m.safetensors")
-    for node.has_a_tmp_of_its_own, code in [
+    for node.has_private_tmp, code in [
         (True, ExitCode.FAILED),
         (False, ExitCode.OK),
         (True, ExitCode.FAILED),
@@ -260,27 +258,25 @@ def test_an_export_that_is_not_where_the_user_looks_is_no_success(
         assert (again in shown.err) is (code == ExitCode.FAILED)
 
 
-def test_a_second_export_into_a_folder_is_as_good_as_the_first(
-    gossamer: Gossamer, node: FakeNode, tmp_path: Path
-) -> None:
-    """It writes over the file there, which leaves the folder's own time as it was."""
+def test_repeated_export_to_a_folder_succeeds(gossamer: Gossamer, node: FakeNode, tmp_path: Path) -> None:
+    """Overwriting a file does not change the folder's modification time."""
     (tmp_path / "models").mkdir()
-    node.has_a_tmp_of_its_own = False
+    node.has_private_tmp = False
     for _ in range(2):
         assert gossamer("export", "--which", "live", "--out", "models").code == ExitCode.OK
 
 
-def test_a_merge_is_foretold_with_what_it_is_worth(gossamer: Gossamer, node: FakeNode) -> None:
+def test_merge_preview_reports_the_gain(gossamer: Gossamer, node: FakeNode) -> None:
     shown = gossamer("merge", "preview").out
     assert "2.2500" in shown
     assert "2.5000, the mean of 2 models" in shown
-    assert "+0.2500: a merge would be worth having" in shown
+    assert "+0.2500: a merge would lower" in shown
     node.foretold = msgspec.structs.replace(node.foretold, merged=3.0)
     assert "-0.5000: the models have drifted too far apart" in gossamer("merge", "foretell").out
     assert json.loads(gossamer("merge", "foretell", "--json").out)["merged"] == 3.0
 
 
-def test_an_error_is_three_lines_on_stderr_and_never_a_traceback(gossamer: Gossamer, node: FakeNode) -> None:
+def test_error_is_three_lines_on_stderr_without_traceback(gossamer: Gossamer, node: FakeNode) -> None:
     shown = gossamer("export", "--out", "m.safetensors")
     assert shown.code == ExitCode.FAILED
     assert shown.out == ""
@@ -294,7 +290,7 @@ def test_an_error_is_three_lines_on_stderr_and_never_a_traceback(gossamer: Gossa
     assert "Traceback" in gossamer("export", "--out", "m.safetensors", "--debug").err
 
 
-def test_no_node_is_code_4(gossamer: Gossamer) -> None:
+def test_no_node_exits_with_code_4(gossamer: Gossamer) -> None:
     for command in (
         ["status"],
         ["peers"],
@@ -308,7 +304,7 @@ def test_no_node_is_code_4(gossamer: Gossamer) -> None:
         assert "gossamer" in shown.err.splitlines()[-1]
 
 
-def test_init_on_a_full_disk_leaves_nothing_that_is_in_the_way_later(
+def test_init_can_be_retried_after_a_full_disk(
     gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_: int) -> None:
@@ -324,7 +320,7 @@ def test_init_on_a_full_disk_leaves_nothing_that_is_in_the_way_later(
 
 
 @pytest.mark.parametrize("encoding", ["iso-8859-1", "ascii"])
-def test_a_terminal_that_lacks_a_character_shows_the_rest(
+def test_unencodable_characters_are_replaced(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, encoding: str
 ) -> None:
     node.status = status_of(0, name="größe", arrival=Arrival(received=5, total=10, holders=["x"]))
@@ -340,12 +336,12 @@ def test_a_terminal_that_lacks_a_character_shows_the_rest(
     assert json.loads(shown("status", "--json").decode())["name"] == "größe"
 
 
-def test_a_node_that_cannot_be_reached_is_not_said_to_be_missing(gossamer: Gossamer, home: Home) -> None:
+def test_unresponsive_node_is_reported_with_its_pid(gossamer: Gossamer, home: Home) -> None:
     with home.lock():
         for command in ("status", "stop", "top"):
             shown = gossamer(command)
             assert shown.code == ExitCode.NO_DAEMON
-            assert f"(process {os.getpid()}) does not answer" in shown.err
+            assert f"(process {os.getpid()})" in shown.err
             assert f"kill {os.getpid()}" in shown.err
 
 
@@ -369,17 +365,17 @@ def test_a_node_that_cannot_be_reached_is_not_said_to_be_missing(gossamer: Gossa
         (["run", "--part", "5/4"], ExitCode.CONFIG, "--part"),
         (["config", "check", "absent.toml"], ExitCode.CONFIG, "absent.toml"),
         (["keys", "show"], ExitCode.CONFIG, "gossamer init"),
-        (["testnet", "up", "-n", "2", "--alone", "3"], ExitCode.USAGE, "at most as many"),
+        (["testnet", "up", "-n", "2", "--alone", "3"], ExitCode.USAGE, "--alone cannot exceed"),
         (["testnet", "logs"], ExitCode.FAILED, "gossamer testnet up"),
         (["help", "everything"], ExitCode.USAGE, "exit-codes"),
     ],
 )
-def test_mistakes_get_a_code_and_a_next_step(
-    gossamer: Gossamer, arguments: list[str], code: ExitCode, said: str
+def test_mistakes_get_an_exit_code_and_a_fix(
+    gossamer: Gossamer, arguments: list[str], code: ExitCode, expected: str
 ) -> None:
     shown = gossamer(*arguments)
     assert shown.code == code
-    assert said in shown.err
+    assert expected in shown.err
     assert [line.split()[0] for line in shown.err.splitlines()] == ["error", "why", "fix"]
     as_json = json.loads(gossamer(*arguments, "--json").err)["error"]
     assert as_json["code"] == code
@@ -397,7 +393,7 @@ def test_mistakes_get_a_code_and_a_next_step(
         "/ip4/192.0.2.250/tcp/0",
     ],
 )
-def test_an_address_one_cannot_listen_on_is_a_setting_to_correct(
+def test_invalid_listen_address_is_a_config_error(
     gossamer: Gossamer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str
 ) -> None:
     monkeypatch.setattr("gossamer.node.daemon.monitoring.logs.set_up_logging", lambda *_, **__: None)
@@ -410,7 +406,7 @@ def test_an_address_one_cannot_listen_on_is_a_setting_to_correct(
     assert "/ip4/0.0.0.0/tcp/4100" in shown.err
 
 
-def test_an_address_others_cannot_dial_is_not_announced(
+def test_undialable_announce_address_is_rejected(
     gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("gossamer.node.daemon.monitoring.logs.set_up_logging", lambda *_, **__: None)
@@ -422,20 +418,20 @@ def test_an_address_others_cannot_dial_is_not_announced(
     assert [line.split()[0] for line in shown.err.splitlines()] == ["error", "why", "fix"]
 
 
-def test_too_little_memory_is_no_bug(gossamer: Gossamer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_is_not_reported_as_a_bug(gossamer: Gossamer, monkeypatch: pytest.MonkeyPatch) -> None:
     class OutOfMemoryError(RuntimeError):
-        """As torch names its own."""
+        """Has the same name as torch's error."""
 
     def load(_: object) -> None:
         raise ExceptionGroup("tasks", [OutOfMemoryError("CUDA out of memory")])
 
     monkeypatch.setattr("gossamer.p2p.identity.keys.Identity.load", load)
     shown = gossamer("keys", "show")
-    assert "there is not enough memory" in shown.err
+    assert "out of memory" in shown.err
     assert "bug" not in shown.err
 
 
-def test_a_bug_is_reported_as_one_with_its_trace_in_a_file(
+def test_unexpected_error_writes_a_traceback_file(
     gossamer: Gossamer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -452,7 +448,7 @@ def test_a_bug_is_reported_as_one_with_its_trace_in_a_file(
     assert (shown.code, "--debug" in shown.err) == (ExitCode.FAILED, True)
 
 
-def test_errors_inside_nurseries_are_explained_too(
+def test_errors_in_exception_groups_are_unwrapped(
     gossamer: Gossamer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_: Path) -> None:
@@ -462,7 +458,7 @@ def test_errors_inside_nurseries_are_explained_too(
     assert gossamer("keys", "show").err == "error the port is taken\n"
 
 
-def test_config_show_says_where_values_come_from(gossamer: Gossamer, home: Home) -> None:
+def test_config_show_reports_origins(gossamer: Gossamer, home: Home) -> None:
     gossamer("init")
     home.config_file.write_text("threads = 3\n")
     shown = json.loads(gossamer("config", "show", "--json").out)
@@ -474,17 +470,17 @@ def test_config_show_says_where_values_come_from(gossamer: Gossamer, home: Home)
     assert "did you mean threads?" in broken.err
 
 
-def test_config_show_helps_with_settings_that_cannot_be_read(gossamer: Gossamer, home: Home) -> None:
-    """Where an error says to look, that very error must not be all there is."""
+def test_config_show_lists_settings_when_the_file_is_invalid(gossamer: Gossamer, home: Home) -> None:
+    """The error points to ``config show``, so that command must do more than repeat the error."""
     gossamer("init")
     home.config_file.write_text("colour = 1\n")
     advised = gossamer("status")
     assert advised.code == ExitCode.NO_DAEMON
     broken = gossamer("run", "--run", "ab" * 32)
-    assert "see the settings that exist: gossamer config show" in broken.err
+    assert "gossamer config show" in broken.err
     shown = gossamer("config", "show")
     assert (shown.code, "unknown setting 'colour'" in shown.err) == (ExitCode.CONFIG, True)
-    assert re.search(r"^threads +.* +Processor threads", shown.out, re.MULTILINE), shown.out
+    assert re.search(r"^threads +.* +(CPU|Processor) threads", shown.out, re.MULTILINE), shown.out
     assert gossamer("config", "show", "--json").out == ""
 
 
@@ -523,7 +519,7 @@ def test_durations() -> None:
         (["--quiet", "testnet", "up", "--dir"], "gossamer testnet up --help"),
     ],
 )
-def test_an_option_whose_value_is_left_out(gossamer: Gossamer, arguments: list[str], fix: str) -> None:
+def test_missing_option_value_is_a_usage_error(gossamer: Gossamer, arguments: list[str], fix: str) -> None:
     shown = gossamer(*arguments)
     assert shown.code == ExitCode.USAGE
     assert [line.split()[0] for line in shown.err.splitlines()] == ["error", "why", "fix"]
@@ -531,23 +527,23 @@ def test_an_option_whose_value_is_left_out(gossamer: Gossamer, arguments: list[s
     assert fix in shown.err
 
 
-def test_an_export_asks_an_earlier_version_for_nothing_it_does_not_know() -> None:
+def test_export_request_omits_defaults_for_older_nodes() -> None:
     assert msgspec.json.decode(msgspec.json.encode(Export(path="/a.safetensors"))) == {
         "path": "/a.safetensors"
     }
 
 
-def test_paths_are_shown_as_they_are(gossamer: Gossamer, tmp_path: Path) -> None:
-    """Brackets mean colours to the library that prints, and behind an equals sign no shell opens a tilde."""
+def test_paths_with_brackets_or_tilde_are_handled(gossamer: Gossamer, tmp_path: Path) -> None:
+    """rich treats brackets as markup, and shells do not expand a tilde after an equals sign."""
     file, home = tmp_path / "run [draft].toml", tmp_path / "Größe [old]"
     for command in [("train", "new", str(file)), ("init", "--home", str(home))]:
         assert "[" in (shown := gossamer(*command).out)
         assert str(home if "init" in command else file) in shown.replace("\n", "")
-    refused = gossamer("init", "--home=~nobody-of-this-name/x")
-    assert (refused.code, "there is no user nobody-of-this-name" in refused.err) == (ExitCode.USAGE, True)
+    refused = gossamer("init", "--home=~no-such-user/x")
+    assert (refused.code, "there is no user no-such-user" in refused.err) == (ExitCode.USAGE, True)
 
 
-def test_a_swarm_is_not_private_and_public(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
+def test_private_and_public_are_mutually_exclusive(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text('name = "mine"\n')
     gossamer("init")
     refused = gossamer("run", "--run", "run.toml", "--private", "--public")

@@ -1,4 +1,4 @@
-"""A home that was copied, key and all: it gets a key of its own, and keeps what it has trained."""
+"""A copied home is detected, and can get a new key without losing its training progress."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.cli.conftest import Gossamer
 from tests.gossip.world import heartbeat
 
 
-def test_a_copied_home_gets_a_key_of_its_own_and_loses_nothing(gossamer: Gossamer, home: Home) -> None:
+def test_renew_replaces_the_key_and_keeps_progress(gossamer: Gossamer, home: Home) -> None:
     former = json.loads(gossamer("init", "--json").out)["peer"]
     trained = home.run_folder(bytes(32)) / "checkpoints" / "one"
     trained.parent.mkdir(parents=True)
@@ -37,14 +37,14 @@ def test_a_copied_home_gets_a_key_of_its_own_and_loses_nothing(gossamer: Gossame
     home.remember_run(bytes(32))
     renewed = gossamer("keys", "renew", "--json")
     assert renewed.code == ExitCode.OK, renewed.err
-    told = json.loads(renewed.out)
-    assert told["peer"] == Identity.load(home.identity_file).peer != former
-    assert told["former"]["peer"] == former == Identity.load(Path(told["former"]["file"])).peer
+    result = json.loads(renewed.out)
+    assert result["peer"] == Identity.load(home.identity_file).peer != former
+    assert result["former"]["peer"] == former == Identity.load(Path(result["former"]["file"])).peer
     assert stat.S_IMODE(home.identity_file.stat().st_mode) == 0o600
     assert (trained.read_bytes(), home.remembered_run()) == (b"weights", bytes(32))
 
 
-def test_a_key_is_not_taken_from_a_node_that_runs(gossamer: Gossamer, home: Home) -> None:
+def test_renew_is_rejected_while_the_node_runs(gossamer: Gossamer, home: Home) -> None:
     gossamer("init")
     before = home.identity_file.read_bytes()
     with home.lock():
@@ -54,44 +54,44 @@ def test_a_key_is_not_taken_from_a_node_that_runs(gossamer: Gossamer, home: Home
     assert home.identity_file.read_bytes() == before
 
 
-def test_a_home_without_a_key_is_told_how_to_make_one(gossamer: Gossamer) -> None:
+def test_renew_without_a_key_suggests_init(gossamer: Gossamer) -> None:
     refused = gossamer("keys", "renew")
     assert refused.code == ExitCode.CONFIG
     assert "gossamer init" in refused.err
 
 
-def test_a_copy_cannot_join_by_an_invite_of_its_original(
-    gossamer: Gossamer, home: Home, tmp_path: Path
-) -> None:
+def test_copy_cannot_join_through_its_original(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
     peer = json.loads(gossamer("init", "--json").out)["peer"]
     copy = tmp_path / "copy"
     shutil.copytree(home.data_folder, copy)
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer}"
-    asked = ("--bootstrap", address, "--listen", "/ip4/127.0.0.1/tcp/0", "--home", str(copy))
-    refused = gossamer("join", "00" * 32, *asked)
+    options = ("--bootstrap", address, "--listen", "/ip4/127.0.0.1/tcp/0", "--home", str(copy))
+    refused = gossamer("join", "00" * 32, *options)
     assert refused.code == ExitCode.NO_PEERS
     assert "gossamer keys renew" in refused.err
 
 
 @pytest.mark.parametrize(
-    ("lives", "leaving", "found"), [(True, False, True), (False, False, False), (True, True, False)]
+    ("is_alive", "leaving", "detected"), [(True, False, True), (False, False, False), (True, True, False)]
 )
-async def test_the_doctor_of_a_home_whose_copy_runs_elsewhere_says_so(
-    home: Home, monkeypatch: pytest.MonkeyPatch, lives: bool, leaving: bool, found: bool
+async def test_doctor_detects_a_running_copy(
+    home: Home, monkeypatch: pytest.MonkeyPatch, is_alive: bool, leaving: bool, detected: bool
 ) -> None:
-    """A third node knows what the copy says; of one that was killed it knows the last word."""
-    monkeypatch.setattr(network, "KEY_LOOKS_S", (0.02, 0.02))
+    """A third node relays the copy's heartbeats. If the copy was killed, it keeps relaying the last one."""
+    monkeypatch.setattr(network, "KEY_POLL_PAUSES_S", (0.02, 0.02))
     home.create()
     identity, spec = Identity.create(home.identity_file), parse_run_spec('name = "copied"')
     copy = NoticeTable(signer=identity, run=run_id(spec), incarnation=7, limits=DEFAULT_LIMITS)
-    said = [encode(copy.publish("heartbeat", heartbeat(leaving=leaving), 0.0))]
+    heartbeats = [encode(copy.publish("heartbeat", heartbeat(leaving=leaving), 0.0))]
 
     async def answer(_: PeerId, request: WantSpec | WantPeers) -> SpecBytes | Notices:
         if isinstance(request, WantSpec):
             return SpecBytes(spec=canonical_bytes(spec))
-        if lives:
-            said.append(encode(copy.publish("heartbeat", heartbeat(leaving=leaving), trio.current_time())))
-        return Notices(notices=said[-1:])
+        if is_alive:
+            heartbeats.append(
+                encode(copy.publish("heartbeat", heartbeat(leaving=leaving), trio.current_time()))
+            )
+        return Notices(notices=heartbeats[-1:])
 
     async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as third:
         serve_calls(
@@ -111,7 +111,10 @@ async def test_the_doctor_of_a_home_whose_copy_runs_elsewhere_says_so(
             now_unix_s=0.0,
         )
         (finding,) = await network.check_key_use(subject)
-        assert (finding.level, "gossamer keys renew" in finding.fix) == ("fail" if found else "ok", found)
+        assert (finding.level, "gossamer keys renew" in finding.fix) == (
+            "fail" if detected else "ok",
+            detected,
+        )
         with home.lock():
             (finding,) = await network.check_key_use(subject)
         assert finding.level == "ok"

@@ -1,4 +1,4 @@
-"""``gossamer dashboard``: the address for programs, a browser for people, and a way there from another machine."""
+"""``gossamer dashboard`` prints the URL, opens a browser, or suggests an SSH tunnel."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from tests.cli.fake_node import PAGE, FakeNode
 
 @pytest.fixture
 def opened(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What a browser was told to open."""
+    """The URLs that were opened in a browser."""
     pages: list[str] = []
     monkeypatch.setattr(dashboard.webbrowser, "open", pages.append)
     return pages
 
 
-def test_a_program_gets_the_address(gossamer: Gossamer, node: FakeNode, opened: list[str]) -> None:
+def test_url_is_printed_without_a_terminal(gossamer: Gossamer, node: FakeNode, opened: list[str]) -> None:
     assert gossamer("dashboard").out == f"{PAGE}\n"
     assert json.loads(gossamer("dashboard", "--json").out) == {"url": PAGE}
     assert opened == []
 
 
 @pytest.mark.parametrize("screen", [True, False])
-def test_a_person_gets_a_browser_or_a_way_to_one(
+def test_terminal_opens_a_browser_or_suggests_a_tunnel(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], opened: list[str], screen: bool
 ) -> None:
     monkeypatch.setattr(Common, "out", lambda _: Console(force_terminal=True))
@@ -46,7 +46,7 @@ def test_a_person_gets_a_browser_or_a_way_to_one(
     assert ("ssh -L 4180:127.0.0.1:4180" in capfd.readouterr().err) is not screen
 
 
-def test_a_browser_needs_a_screen() -> None:
+def test_browser_needs_a_display() -> None:
     assert dashboard.has_browser({"WAYLAND_DISPLAY": "wayland-0"}, "linux")
     assert dashboard.has_browser({}, "darwin")
     assert not dashboard.has_browser({"SSH_CONNECTION": "192.0.2.1 1 192.0.2.2 22"}, "darwin")
@@ -54,7 +54,7 @@ def test_a_browser_needs_a_screen() -> None:
 
 
 @pytest.mark.parametrize("port", [0, 4180])
-async def test_a_node_says_where_its_page_is(tmp_path: Path, port: int) -> None:
+async def test_node_reports_its_dashboard_url(tmp_path: Path, port: int) -> None:
     home = Home.at(tmp_path)
     home.create()
     Identity.create(home.identity_file)
@@ -71,4 +71,4 @@ async def test_a_node_says_where_its_page_is(tmp_path: Path, port: int) -> None:
                 await ask(home.control_socket, "dashboard")
             assert "dashboard_port" in refused.value.fix
     keys = {url.split("/")[3] for url in urls}
-    assert len(keys) == len(urls[:1]), "a page that is open finds the node again after a restart"
+    assert len(keys) == len(urls[:1]), "the URL's key must survive a restart"

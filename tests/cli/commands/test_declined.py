@@ -1,4 +1,4 @@
-"""What a real node declines, as people read it: the handlers are the node's own, and there is no more of it."""
+"""How the CLI shows requests that a node rejects, using the real handlers on a stub node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.views.top import History, moment_line
+from gossamer.cli.views.top import History, snapshot_line
 from gossamer.node.daemon.handlers import Commands
 from gossamer.node.daemon.rendezvous_daemon import RendezvousCommands
 from gossamer.node.home.folder import Home
@@ -23,24 +23,24 @@ Gossamer = Any
 
 
 def commands_of(kind: type, **attributes: object) -> Commands:
-    """Those of a node of which there is nothing but ``attributes``."""
+    """Return the handlers of a stub node that has only ``attributes``."""
     node: Any = kind.__new__(kind)
     for name, value in attributes.items():
         setattr(node, name, value)
     return Commands(node, SimpleNamespace(), SimpleNamespace(), "")  # type: ignore[arg-type]
 
 
-def declined(gossamer: Gossamer, home: Home, method: str, handler: Any, *typed: str) -> str:
-    """The error of a command whose ``method`` a real handler answers; what it says to type can be typed."""
+def declined(gossamer: Gossamer, home: Home, method: str, handler: Any, *arguments: str) -> str:
+    """Run a command against ``handler`` and return its error, after checking that the suggested fix is valid."""
     with fake_node.running(home, {method: handler}):
-        told = gossamer(*typed)
-    assert told.code != ExitCode.OK
-    assert [line.split()[0] for line in told.err.splitlines()[-3:]] == ["error", "why", "fix"], told.err
-    assert [fault_of(command) for command in commands_in(told.err.splitlines()[-1])] in ([""], ["", ""], [])
-    return told.err
+        result = gossamer(*arguments)
+    assert result.code != ExitCode.OK
+    assert [line.split()[0] for line in result.err.splitlines()[-3:]] == ["error", "why", "fix"], result.err
+    assert [fault_of(command) for command in commands_in(result.err.splitlines()[-1])] in ([""], ["", ""], [])
+    return result.err
 
 
-def test_what_a_kind_of_node_does_not_have(gossamer: Gossamer, home: Home) -> None:
+def test_commands_of_the_other_mode_are_rejected(gossamer: Gossamer, home: Home) -> None:
     one_byte = commands_of(OneByteNode)
     assert "nothing to merge in one-byte mode" in declined(
         gossamer, home, "merge_now", one_byte.merge_now, "merge", "now"
@@ -51,12 +51,12 @@ def test_what_a_kind_of_node_does_not_have(gossamer: Gossamer, home: Home) -> No
     assert "still reading its records" in declined(gossamer, home, "logs", one_byte.logs, "log", "show")
 
 
-def test_a_rendezvous_holds_no_model(gossamer: Gossamer, home: Home) -> None:
+def test_rendezvous_rejects_model_commands(gossamer: Gossamer, home: Home) -> None:
     rendezvous = RendezvousCommands.__new__(RendezvousCommands)
     assert "it holds no model" in declined(gossamer, home, "sample", rendezvous.decline, "sample")
 
 
-def test_a_merge_that_nobody_else_wants(
+def test_merge_now_times_out_without_a_quorum(
     gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from gossamer.node.weights.merges import Merges
@@ -67,52 +67,52 @@ def test_a_merge_that_nobody_else_wants(
     merges._merger = SimpleNamespace(head_height=0, merge_now=lambda: None, problem="", waiting="")  # type: ignore[assignment]
     merges._progress = SimpleNamespace(wait=trio.sleep_forever)  # type: ignore[assignment]
     node = commands_of(GossipNode, merges=merges)
-    said = declined(gossamer, home, "merge_now", node.merge_now, "merge", "now")
-    assert "no merge was committed" in said
-    assert "too few members answered" in said
+    error = declined(gossamer, home, "merge_now", node.merge_now, "merge", "now")
+    assert "no merge was committed" in error
+    assert "too few members answered" in error
 
 
-def test_there_is_no_merged_model_before_the_first_merge(gossamer: Gossamer, home: Home) -> None:
+def test_merged_weights_are_unavailable_before_the_first_merge(gossamer: Gossamer, home: Home) -> None:
     node = commands_of(
         GossipNode,
         merge_host=SimpleNamespace(anchor=None),
         live=SimpleNamespace(beside=trio.to_thread.run_sync),
     )
-    said = declined(gossamer, home, "evaluate", node.evaluate, "eval", "--which", "anchor")
-    assert "there is no merged model yet" in said
+    error = declined(gossamer, home, "evaluate", node.evaluate, "eval", "--which", "anchor")
+    assert "there is no merged model yet" in error
 
 
-def test_runs_that_cannot_be_compared(gossamer: Gossamer, tmp_path: Path) -> None:
+def test_incomparable_runs_are_rejected(gossamer: Gossamer, tmp_path: Path) -> None:
     (tmp_path / "more").mkdir()
     one_byte = tmp_path / "a.toml"
     one_byte.write_text('name = "a"\ninit = "shared"\n[one_byte]\nstep_size = 1e-2\n')
     (tmp_path / "more" / "a.toml").write_text('name = "b"\n')
     twice = gossamer("sim", "compare", str(one_byte), str(tmp_path / "more" / "a.toml"))
-    assert (twice.code, "two of the files have one name" in twice.err) == (ExitCode.USAGE, True)
+    assert (twice.code, "the same name" in twice.err) == (ExitCode.USAGE, True)
     assert "no merges to schedule" in gossamer("sim", "compare", str(one_byte)).err
 
 
-def test_a_line_about_a_node_has_what_stands_in_its_way() -> None:
+def test_top_line_includes_the_problem() -> None:
     moment = History().add(fake_node.status_of(0, problem="the disk is full"))
-    assert moment_line(moment).endswith("! the disk is full")
+    assert snapshot_line(moment).endswith("! the disk is full")
 
 
-def test_a_control_socket_that_belongs_to_somebody_else(
+def test_control_socket_of_another_user_is_explained(
     gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse(_: str) -> None:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(trio, "open_unix_socket", refuse)
-    told = gossamer("status")
-    assert "cannot open the control socket" in told.err
-    assert "as that user, or as root" in told.err
+    result = gossamer("status")
+    assert "cannot open the control socket" in result.err
+    assert "as that user, or as root" in result.err
 
 
-def test_a_home_too_long_for_a_socket_or_gone(home: Home, tmp_path: Path) -> None:
+def test_unusable_socket_path_is_explained(home: Home, tmp_path: Path) -> None:
     from gossamer.common.errors import GossamerError
     from gossamer.node.daemon.control.socket import serve_control
 
-    with pytest.raises(GossamerError, match="cannot listen on") as said:
+    with pytest.raises(GossamerError, match="cannot listen on") as error:
         trio.run(serve_control, tmp_path / "nowhere" / "control.sock", {})
-    assert "--home PATH" in said.value.fix
+    assert "--home PATH" in error.value.fix

@@ -1,4 +1,4 @@
-"""``gossamer invite`` against a node that is still asking its router."""
+"""``gossamer invite`` with a node that is still querying its router."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ WAITING = answer("local-network", ["the router"])
 
 
 @pytest.mark.parametrize(
-    ("answers", "said"),
+    ("answers", "expected"),
     [
         ([WAITING, WAITING, answer("anyone", ["public relays"])], "anyone on the internet"),
         ([WAITING, answer("local-network", [])], "this local network only"),
         ([WAITING] * (invite_command.POLLS_MAX + 1), "try again in a moment"),
     ],
 )
-def test_it_waits_for_the_router_but_not_for_ever(gossamer, home, monkeypatch, answers, said):
+def test_invite_waits_a_limited_time_for_the_router(gossamer, home, monkeypatch, answers, expected):
     monkeypatch.setattr(invite_command, "POLL_S", 0)
-    left = list(answers)
+    remaining = list(answers)
 
     async def invite(_):
-        return left.pop(0)
+        return remaining.pop(0)
 
     with running(home, {"invite": invite}):
         shown = gossamer("invite", "--json")
-    assert (shown.code, json.loads(shown.out), left) == (0, answers[-1], [])
+    assert (shown.code, json.loads(shown.out), remaining) == (0, answers[-1], [])
     assert "waiting  for the router" in shown.err
-    assert said in shown.err
+    assert expected in shown.err

@@ -1,4 +1,4 @@
-"""``gossamer log show`` and ``gossamer log verify``: what they print, as text and as JSON, and how they end."""
+"""Output and exit codes of ``gossamer log show`` and ``gossamer log verify``."""
 
 import json
 from collections.abc import Callable
@@ -29,7 +29,7 @@ LOG = LogStatus(
 
 
 def test_show_prints_every_log(gossamer: Gossamer, node: FakeNode) -> None:
-    assert "no records yet" in gossamer("log", "show").out
+    assert "no probes yet" in gossamer("log", "show").out
     node.logs = [LOG, msgspec.structs.replace(LOG, author=PEERS[0], forked=False, records=9)]
     shown = gossamer("log", "show")
     assert shown.code == ExitCode.OK
@@ -39,16 +39,16 @@ def test_show_prints_every_log(gossamer: Gossamer, node: FakeNode) -> None:
     assert rows == msgspec.to_builtins(node.logs)
 
 
-def test_verify_says_what_was_checked(gossamer: Gossamer, node: FakeNode) -> None:
+def test_verify_reports_what_was_checked(gossamer: Gossamer, node: FakeNode) -> None:
     shown = gossamer("log", "verify")
     assert shown.code == ExitCode.OK
     for part in (
-        "12 checked again",
-        "300 records",
+        "12 verified",
+        "300 probes",
         "1f" * 32,
         "the same",
         "are the base weights",
-        "all whole",
+        "all intact",
     ):
         assert part in shown.out
     assert json.loads(gossamer("log", "verify", "--json").out) == msgspec.to_builtins(VERIFIED)
@@ -57,16 +57,16 @@ def test_verify_says_what_was_checked(gossamer: Gossamer, node: FakeNode) -> Non
 @pytest.mark.parametrize(
     ("change", "text", "what"),
     [
-        ({"counts_alike": False}, "DIFFERENT", "not what the records say"),
+        ({"counts_alike": False}, "DIFFERENT", "do not match"),
         (
             {"comes_back": False, "settled": 65_536},
             "ARE NOT the snapshot of 65,536",
-            "not what the records say",
+            "do not match",
         ),
         ({"damaged": ["records/1-ab.cbor"]}, "records/1-ab.cbor damaged", "are damaged"),
     ],
 )
-def test_verify_ends_with_another_code_when_something_is_wrong(
+def test_failed_verification_exits_with_check_failed(
     gossamer: Gossamer, home: Home, node: FakeNode, change: dict[str, Any], text: str, what: str
 ) -> None:
     home.remember_run(bytes(32))
@@ -78,7 +78,7 @@ def test_verify_ends_with_another_code_when_something_is_wrong(
     assert "fix" in shown.err
     as_json = gossamer("log", "verify", "--json")
     assert as_json.code == ExitCode.CHECK_FAILED
-    assert json.loads(as_json.out) == msgspec.to_builtins(node.verification), "the finding, for programs too"
+    assert json.loads(as_json.out) == msgspec.to_builtins(node.verification)
     error = json.loads(as_json.err)["error"]
     assert error["code"] == ExitCode.CHECK_FAILED
     assert what in error["what"]
@@ -86,8 +86,8 @@ def test_verify_ends_with_another_code_when_something_is_wrong(
 
 
 @pytest.mark.parametrize("name", ["show", "verify"])
-def test_without_a_running_node_they_say_so(gossamer: Gossamer, name: str) -> None:
-    """They ask the node: the home of one that is stopped is not read behind its back."""
+def test_log_commands_need_a_running_node(gossamer: Gossamer, name: str) -> None:
+    """They query the node, and do not read the files of a stopped one."""
     stopped = gossamer("log", name)
     assert stopped.code == ExitCode.NO_DAEMON
     assert stopped.out == ""

@@ -1,4 +1,4 @@
-"""What a home says of the run that it had before."""
+"""Hints about a home's previous run when a changed spec starts a new one."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from gossamer.cli.commands.node import _look_at_past
+from gossamer.cli.commands.node import _check_past_runs
 from gossamer.cli.common import Common
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.model.past_runs import past_run
@@ -18,8 +18,8 @@ OLD = RunSpec(name="notes", train=TrainSpec(steps=20))
 LONGER = msgspec.structs.replace(OLD, train=TrainSpec(steps=40))
 
 
-def leave(home: Home, spec: RunSpec, *steps: int) -> None:
-    """What a node of ``spec`` leaves behind, with checkpoints at ``steps``."""
+def store_run(home: Home, spec: RunSpec, *steps: int) -> None:
+    """Create the files of a run of ``spec``, with checkpoints at ``steps``."""
     folder = home.run_folder(run_id(spec))
     (folder / "checkpoints").mkdir(parents=True)
     (folder / SPEC_FILE).write_bytes(canonical_bytes(spec))
@@ -28,48 +28,48 @@ def leave(home: Home, spec: RunSpec, *steps: int) -> None:
     home.remember_run(run_id(spec))
 
 
-def said(folder: Path, spec: RunSpec, capfd: pytest.CaptureFixture[str]) -> str:
-    _look_at_past(Common(home_path=folder), spec)
+def hints(folder: Path, spec: RunSpec, capfd: pytest.CaptureFixture[str]) -> str:
+    _check_past_runs(Common(home_path=folder), spec)
     return capfd.readouterr().err
 
 
-def test_a_changed_file_is_a_new_run_and_the_old_one_is_told(
+def test_changed_spec_suggests_continuing_the_old_run(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    leave(Home.at(tmp_path), OLD, 15, 20)
-    text = said(tmp_path, LONGER, capfd)
-    assert "makes it another run: it begins at step 0" in text
+    store_run(Home.at(tmp_path), OLD, 15, 20)
+    text = hints(tmp_path, LONGER, capfd)
+    assert "starts at step 0" in text
     assert "had 20 of 20 steps" in text
     assert f"gossamer train continue --home {tmp_path} more.toml --run {run_id(OLD).hex()}" in text
     assert "gossamer run" not in text
 
 
-def test_of_an_unfinished_run_the_last_steps_can_be_taken(
+def test_changed_spec_suggests_finishing_an_unfinished_run(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    leave(Home.at(tmp_path), OLD, 15)
-    assert f"gossamer run --home {tmp_path} --run {run_id(OLD).hex()}" in said(tmp_path, LONGER, capfd)
+    store_run(Home.at(tmp_path), OLD, 15)
+    assert f"gossamer run --home {tmp_path} --run {run_id(OLD).hex()}" in hints(tmp_path, LONGER, capfd)
 
 
-def test_nothing_is_said_where_nothing_is_lost(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_no_hint_if_no_progress_is_lost(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     home = Home.at(tmp_path)
-    assert said(tmp_path, OLD, capfd) == ""
-    leave(home, OLD, 20)
-    assert said(tmp_path, OLD, capfd) == ""
-    assert said(tmp_path, msgspec.structs.replace(OLD, name="other"), capfd) == ""
-    assert said(tmp_path, msgspec.structs.replace(LONGER, init="shared", start="ab" * 32), capfd) == ""
-    leave(home, LONGER, 5)
+    assert hints(tmp_path, OLD, capfd) == ""
+    store_run(home, OLD, 20)
+    assert hints(tmp_path, OLD, capfd) == ""
+    assert hints(tmp_path, msgspec.structs.replace(OLD, name="other"), capfd) == ""
+    assert hints(tmp_path, msgspec.structs.replace(LONGER, init="shared", start="ab" * 32), capfd) == ""
+    store_run(home, LONGER, 5)
     home.remember_run(run_id(OLD))
-    assert said(tmp_path, LONGER, capfd) == "", "it goes on, and does not begin"
+    assert hints(tmp_path, LONGER, capfd) == "", "this run is resumed, not new"
 
 
-def test_a_damaged_spec_is_no_run(tmp_path: Path) -> None:
+def test_damaged_spec_is_ignored(tmp_path: Path) -> None:
     home = Home.at(tmp_path)
-    leave(home, OLD, 20)
+    store_run(home, OLD, 20)
     run = run_id(OLD)
-    found = past_run(home, run)
-    assert found is not None
-    assert (found.spec, found.step) == (OLD, 20)
+    past = past_run(home, run)
+    assert past is not None
+    assert (past.spec, past.step) == (OLD, 20)
     (home.run_folder(run) / SPEC_FILE).write_bytes(canonical_bytes(LONGER))
     assert past_run(home, run) is None
     assert past_run(home, None) is None

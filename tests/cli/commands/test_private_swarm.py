@@ -1,4 +1,4 @@
-"""Private swarms from the command line: where the key comes from, where it lies, and where it is never shown."""
+"""The CLI creates and stores the key of a private swarm, and never prints it outside an invite."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def invite(key: SwarmKey | None = KEY, expires_unix_s: int = SOON) -> str:
 
 @pytest.fixture
 def ran(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
-    """What nodes were started with; none is."""
+    """The arguments of each node start. No node is really started."""
     started: list[dict[str, Any]] = []
 
-    def live(home: Home, config: object, **given: Any) -> None:
-        started.append(given | {"config": config, "key": SwarmKey.load(home.swarm_key_file(RUN))})
+    def serve(home: Home, config: object, options: object, **arguments: Any) -> None:
+        started.append(arguments | {"config": config, "key": SwarmKey.load(home.swarm_key_file(RUN))})
 
-    monkeypatch.setattr(node_commands, "_live", live)
+    monkeypatch.setattr(node_commands, "_serve", serve)
     return started
 
 
@@ -48,7 +48,7 @@ def shown_nowhere(*keys: SwarmKey, text: str) -> bool:
     return not any(form in text for key in keys for form in (key.text, key.secret.hex()))
 
 
-def test_an_invite_brings_the_key_and_it_is_kept_for_its_owner_alone(
+def test_join_stores_the_swarm_key_privately(
     gossamer: Gossamer, home: Home, ran: list[dict[str, Any]]
 ) -> None:
     joined = gossamer("join", invite())
@@ -59,15 +59,15 @@ def test_an_invite_brings_the_key_and_it_is_kept_for_its_owner_alone(
     assert str(file) in joined.err
     assert "secret" in joined.err
     assert ran[0]["key"] == KEY
-    # Again, then with a new key, then with an invite that lost it.
-    assert "the one in the invite" in gossamer("join", invite()).err
-    assert "in place of another" in gossamer("join", invite(OTHER)).err
-    assert "the invite has none" in gossamer("join", invite(None)).err
+    # Join with the same key, with a new key, and with no key.
+    assert "matches" in gossamer("join", invite()).err
+    assert "(replaced," in gossamer("join", invite(OTHER)).err
+    assert "the invite has no key" in gossamer("join", invite(None)).err
     assert [each["key"] for each in ran] == [KEY, KEY, OTHER, OTHER]
     assert shown_nowhere(KEY, OTHER, text=joined.err + joined.out)
 
 
-def test_an_invite_is_read_from_standard_input_where_nobody_else_sees_it(
+def test_invite_is_read_from_standard_input(
     gossamer: Gossamer,
     home: Home,
     ran: list[dict[str, Any]],
@@ -81,7 +81,7 @@ def test_an_invite_is_read_from_standard_input_where_nobody_else_sees_it(
     assert SwarmKey.load(home.swarm_key_file(RUN)) == KEY
 
 
-def test_a_key_that_others_can_read_starts_nothing(
+def test_world_readable_swarm_key_is_rejected(
     gossamer: Gossamer, home: Home, ran: list[dict[str, Any]]
 ) -> None:
     gossamer("join", invite())
@@ -92,7 +92,7 @@ def test_a_key_that_others_can_read_starts_nothing(
 
 
 @pytest.mark.parametrize(
-    ("line", "said", "typed"),
+    ("line", "expected", "suggestion"),
     [
         (invite(expires_unix_s=LONG_AGO), "expired on 2001-09-09 01:46 UTC", "gossamer invite"),
         (invite()[:-20], "cut off", "gossamer invite"),
@@ -100,26 +100,26 @@ def test_a_key_that_others_can_read_starts_nothing(
         (invite().replace("secret=", "secret=a"), "mistyped", "gossamer invite"),
         (f"'{invite()}' ", "", ""),
     ],
-    ids=["expired", "cut off", "of another key", "with a letter more", "in quotes"],
+    ids=["expired", "cut off", "wrong key", "extra letter", "in quotes"],
 )
-def test_an_invite_that_is_of_no_use_is_explained_in_one_line_each(
-    gossamer: Gossamer, home: Home, ran: list[dict[str, Any]], line: str, said: str, typed: str
+def test_invalid_invite_is_explained(
+    gossamer: Gossamer, home: Home, ran: list[dict[str, Any]], line: str, expected: str, suggestion: str
 ) -> None:
     refused = gossamer("join", line)
-    if not said:
+    if not expected:
         assert refused.code == ExitCode.OK
         return
     assert refused.code == ExitCode.USAGE
     what, why, fix = refused.err.splitlines()
-    assert (what.startswith("error "), said in what) == (True, True)
+    assert (what.startswith("error "), expected in what) == (True, True)
     assert why.startswith("why ")
-    assert typed in fix
+    assert suggestion in fix
     assert shown_nowhere(KEY, OTHER, text=refused.err)
     assert not home.swarm_key_file(RUN).exists()
     assert ran == []
 
 
-def test_a_run_is_made_private_once(gossamer: Gossamer, home: Home, ran: list[dict[str, Any]]) -> None:
+def test_private_flag_creates_the_key_once(gossamer: Gossamer, home: Home, ran: list[dict[str, Any]]) -> None:
     gossamer("init")
     first = gossamer("run", "--run", RUN.hex(), "--private")
     assert "gossamer invite" in first.err
@@ -131,7 +131,7 @@ def test_a_run_is_made_private_once(gossamer: Gossamer, home: Home, ran: list[di
     assert json.loads(gossamer("config", "paths", "--json").out)["swarm key"] == str(home.swarm_key_file(RUN))
 
 
-def test_whom_to_allow_is_a_setting_and_an_option(
+def test_allow_list_comes_from_setting_or_option(
     gossamer: Gossamer, home: Home, ran: list[dict[str, Any]]
 ) -> None:
     gossamer("init")
@@ -140,23 +140,23 @@ def test_whom_to_allow_is_a_setting_and_an_option(
     gossamer("run", "--run", RUN.hex())
     gossamer("run", "--run", RUN.hex(), "--allow", friend)
     assert [each["config"].allow for each in ran] == [(PEER,), (friend,)]
-    wrong = gossamer("run", "--run", RUN.hex(), "--allow", "somebody")
+    wrong = gossamer("run", "--run", RUN.hex(), "--allow", "not-a-peer-id")
     assert (wrong.code, "gossamer keys show" in wrong.err) == (ExitCode.CONFIG, True)
 
 
-def test_the_commands_say_that_an_invite_is_a_secret(gossamer: Gossamer, node: FakeNode) -> None:
+def test_private_invite_is_marked_as_secret(gossamer: Gossamer, node: FakeNode) -> None:
     for private in (False, True):
         node.status = status_of(0, private=private)
-        told = gossamer("invite")
-        assert told.out.startswith("gossamer:join/1/")
-        assert ("secret" in told.err) == private
-        assert "expires  2030-03-17 17:46 UTC" in told.err
+        result = gossamer("invite")
+        assert result.out.startswith("gossamer:join/1/")
+        assert ("secret" in result.err) == private
+        assert "expires  2030-03-17 17:46 UTC" in result.err
         assert ("private" in gossamer("status").out) == private
     assert "expires  never" in gossamer("invite", "--expires", "never").err
     assert [request.expires_s for request in node.asked] == [7 * 86400, 7 * 86400, None]
 
 
-def test_a_bundle_and_the_settings_never_hold_the_secret(
+def test_swarm_key_is_not_in_bundle_or_settings(
     gossamer: Gossamer, home: Home, ran: list[dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checks = ("key", "settings", "peers", "node")
@@ -166,13 +166,13 @@ def test_a_bundle_and_the_settings_never_hold_the_secret(
     home.remember_run(RUN)
     log = home.logs_folder / "node.log"
     log.write_text(
-        f"somebody ran: gossamer join '{line}'\n" + json.dumps({"event": line, "secret": KEY.text}) + "\n"
+        f"user ran: gossamer join '{line}'\n" + json.dumps({"event": line, "secret": KEY.text}) + "\n"
     )
-    told = gossamer("doctor", line, "--bundle", str(tmp_path / "report.zip"))
+    result = gossamer("doctor", line, "--bundle", str(tmp_path / "report.zip"))
     with zipfile.ZipFile(tmp_path / "report.zip") as archive:
-        held = {name: archive.read(name).decode() for name in archive.namelist()}
-    assert "logs/node.log" in held
+        contents = {name: archive.read(name).decode() for name in archive.namelist()}
+    assert "logs/node.log" in contents
     shown = [gossamer("config", "show"), gossamer("config", "paths"), gossamer("config", "show", "--json")]
-    said = "".join([*held.values(), told.out, told.err, *(each.out + each.err for each in shown)])
-    assert shown_nowhere(KEY, OTHER, text=said)
-    assert str(home.swarm_key_file(RUN)) in held["findings.json"]
+    output = "".join([*contents.values(), result.out, result.err, *(each.out + each.err for each in shown)])
+    assert shown_nowhere(KEY, OTHER, text=output)
+    assert str(home.swarm_key_file(RUN)) in contents["findings.json"]

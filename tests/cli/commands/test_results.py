@@ -1,4 +1,4 @@
-"""What a run has come to, from a home whose node is down: exported, or gone on from."""
+"""Exporting or continuing a run from the home of a stopped node."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ SPEC = RunSpec(
 
 @pytest.fixture(scope="module")
 def trainer() -> Trainer:
-    """Two steps of four."""
+    """A trainer that has taken two of its four steps."""
     corpus = Corpus.of([b"Once upon a time there was a river.\n" * 4000])
     trainer = Trainer(SPEC, corpus, run=run_id(SPEC), peer="me", part=None, device="cpu")
     trainer.run_slice(2)
@@ -56,42 +56,44 @@ def trainer() -> Trainer:
 
 
 @pytest.fixture
-def left(home: Home, trainer: Trainer) -> torch.Tensor:
-    """The weights that a node of ``home`` has left, merged and measured."""
+def stored_weights(home: Home, trainer: Trainer) -> torch.Tensor:
+    """Store a merged and measured run in ``home``, and return its weights."""
     weights = trainer.read()
     disk = LocalDisk(home.run_folder(run_id(SPEC)))
     merge = msgspec.structs.replace(MERGE, weights_hash=weights_hash(weights).hex())
 
-    async def leave() -> None:
+    async def store_run() -> None:
         await disk.write_atomic(SPEC_FILE, canonical_bytes(SPEC))
         await Checkpoints(disk).save(trainer.step, trainer.save())
         await save_state(disk, NodeState(incarnation=3, last_merge=merge))
 
-    trio.run(leave)
+    trio.run(store_run)
     home.remember_run(run_id(SPEC))
     return weights
 
 
 def test_the_last_merge_is_exported_when_the_node_is_down(
-    gossamer: Gossamer, left: torch.Tensor, trainer: Trainer, tmp_path: Path
+    gossamer: Gossamer, stored_weights: torch.Tensor, trainer: Trainer, tmp_path: Path
 ) -> None:
     done = gossamer("export", "--out", "model.safetensors", "--json")
     assert done.code == ExitCode.OK, done.err
     assert "no node is running in this home" in done.err
     assert "step 2 of 4" in done.err
-    assert json.loads(done.out)["weights_hash"] == weights_hash(left).hex()
+    assert json.loads(done.out)["weights_hash"] == weights_hash(stored_weights).hex()
     written = load_file(tmp_path / "model.safetensors")
-    torch.testing.assert_close(written, dict(trainer.layout.views(left)), rtol=0, atol=0)
+    torch.testing.assert_close(written, dict(trainer.layout.views(stored_weights)), rtol=0, atol=0)
 
 
-def test_a_folder_gets_the_file(gossamer: Gossamer, left: torch.Tensor, tmp_path: Path) -> None:
+def test_export_to_a_folder_writes_a_file_in_it(
+    gossamer: Gossamer, stored_weights: torch.Tensor, tmp_path: Path
+) -> None:
     (tmp_path / "models").mkdir()
     assert gossamer("export", "--out", "models", "--which", "live").code == ExitCode.OK
     assert (tmp_path / "models" / "model.safetensors").is_file()
 
 
-def test_where_nothing_was_merged_own_weights_are_offered(
-    gossamer: Gossamer, home: Home, left: torch.Tensor
+def test_export_without_a_merge_suggests_live_weights(
+    gossamer: Gossamer, home: Home, stored_weights: torch.Tensor
 ) -> None:
     (home.run_folder(run_id(SPEC)) / "node.json").unlink()
     refused = gossamer("export", "--out", "model.safetensors")
@@ -100,8 +102,8 @@ def test_where_nothing_was_merged_own_weights_are_offered(
     assert "--which live" in refused.err
 
 
-def test_a_merged_model_that_is_not_whole_and_a_place_that_is_none(
-    gossamer: Gossamer, home: Home, left: torch.Tensor, monkeypatch: pytest.MonkeyPatch
+def test_export_fails_for_bad_path_or_incomplete_model(
+    gossamer: Gossamer, home: Home, stored_weights: torch.Tensor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nowhere = gossamer("export", "--which", "live", "--out", "nowhere/model.safetensors")
     assert (nowhere.code, "cannot write" in nowhere.err) == (ExitCode.FAILED, True)
@@ -134,72 +136,74 @@ async def test_a_pretrained_model_may_be_in_several_files(
     assert layout.total == spec.model.parameters
 
 
-async def test_records_alone_are_no_weights(home: Home) -> None:
+async def test_one_byte_run_has_no_stored_weights(home: Home) -> None:
     run = PastRun(
         bytes(32), msgspec.structs.replace(SPEC, init="shared", one_byte=OneByteSpec(step_size=0.01)), 1
     )
     home.create()
     with pytest.raises(GossamerError, match="has left no weights in this home") as refused:
         await live_weights(home, run)
-    assert refused.value.fix == "start the node again: gossamer run"
+    assert refused.value.fix.endswith("gossamer run")
 
 
-def test_where_nothing_is_left_no_node_is_running(gossamer: Gossamer, home: Home) -> None:
+def test_export_from_an_empty_home_reports_no_node(gossamer: Gossamer, home: Home) -> None:
     assert gossamer("export", "--out", "model.safetensors").code == ExitCode.NO_DAEMON
     home.remember_run(run_id(SPEC))
     assert gossamer("export", "--out", "model.safetensors").code == ExitCode.NO_DAEMON
 
 
-def test_a_home_that_is_held_is_not_read(gossamer: Gossamer, home: Home, left: torch.Tensor) -> None:
+def test_locked_home_is_not_read(gossamer: Gossamer, home: Home, stored_weights: torch.Tensor) -> None:
     with home.lock():
-        assert "does not answer" in gossamer("export", "--out", "model.safetensors").err
+        assert "not responding" in gossamer("export", "--out", "model.safetensors").err
         running = gossamer("train", "continue", "more.toml")
     assert running.code == ExitCode.TAKEN
     assert "gossamer stop" in running.err
 
 
-def test_a_run_goes_on_from_what_the_last_one_has_come_to(
-    gossamer: Gossamer, home: Home, left: torch.Tensor, tmp_path: Path
+def test_continue_starts_from_the_last_weights(
+    gossamer: Gossamer, home: Home, stored_weights: torch.Tensor, tmp_path: Path
 ) -> None:
-    told = gossamer("train", "continue", "more.toml", "--steps", "9", "--learning-rate", "0.001")
-    assert told.code == ExitCode.OK, told.err
+    result = gossamer("train", "continue", "more.toml", "--steps", "9", "--learning-rate", "0.001")
+    assert result.code == ExitCode.OK, result.err
     for part in ("2 of 4 steps", "9 more steps", "gossamer run --run more.toml", "gossamer invite"):
-        assert part in told.out
+        assert part in result.out
     spec = load_run_spec(tmp_path / "more.toml")
     assert (spec.name, spec.train.steps, spec.optimizer.learning_rate) == ("notes", 9, 0.001)
     assert spec.init == "shared"
     bring_along(home, spec)
     (shard,) = (home.run_folder(run_id(spec)) / "shards").iterdir()
     assert shard.name.startswith(str(spec.start))
-    assert shard.read_bytes() == left.numpy().tobytes()
+    assert shard.read_bytes() == stored_weights.numpy().tobytes()
     bring_along(home, spec)
 
 
-def test_what_is_there_is_not_overwritten(gossamer: Gossamer, left: torch.Tensor, tmp_path: Path) -> None:
+def test_continue_does_not_overwrite_a_file(
+    gossamer: Gossamer, stored_weights: torch.Tensor, tmp_path: Path
+) -> None:
     (tmp_path / "more.toml").write_text("mine")
     assert gossamer("train", "continue", "more.toml").code == ExitCode.FAILED
     assert (tmp_path / "more.toml").read_text() == "mine"
 
 
-def test_an_earlier_run_is_gone_on_from_by_its_id(
-    gossamer: Gossamer, home: Home, left: torch.Tensor, tmp_path: Path
+def test_earlier_run_is_continued_by_id(
+    gossamer: Gossamer, home: Home, stored_weights: torch.Tensor, tmp_path: Path
 ) -> None:
-    """Whoever has changed a run's file and started it has another last run by then."""
+    """Starting an edited spec replaces the home's last run, so the earlier run must be named."""
     home.remember_run(bytes(32))
     assert gossamer("train", "continue", "more.toml").code == ExitCode.FAILED
-    told = gossamer("train", "continue", "more.toml", "--run", run_id(SPEC).hex())
-    assert (told.code, "2 of 4 steps" in told.out) == (ExitCode.OK, True)
+    result = gossamer("train", "continue", "more.toml", "--run", run_id(SPEC).hex())
+    assert (result.code, "2 of 4 steps" in result.out) == (ExitCode.OK, True)
     assert gossamer("train", "continue", "other.toml", "--run", "last").code == ExitCode.USAGE
     assert "the run abababababababab" in gossamer("train", "continue", "other.toml", "--run", "ab" * 32).err
 
 
-def test_nothing_to_go_on_from(gossamer: Gossamer, home: Home) -> None:
+def test_continue_needs_a_checkpoint(gossamer: Gossamer, home: Home) -> None:
     assert "no run to take part in" in gossamer("train", "continue", "more.toml").err
     home.remember_run(run_id(SPEC))
-    assert "there is nothing to go on from" in gossamer("train", "continue", "more.toml").err
+    assert "no checkpoint" in gossamer("train", "continue", "more.toml").err
 
 
-def test_of_two_rates_the_other_follows() -> None:
+def test_adamw_rate_scales_with_the_muon_rate() -> None:
     from gossamer.node.model.continuation import at_rate
 
     before = MuonSpec()

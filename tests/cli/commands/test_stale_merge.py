@@ -33,7 +33,7 @@ async def step_beyond(home, step):
                 return status.step
 
 
-async def test_an_old_merge_is_exported_with_a_warning_that_names_the_newer_weights(gossamer, home, tmp_path):
+async def test_stale_merge_is_exported_with_a_warning(gossamer, home, tmp_path):
     def export(*flags):
         return trio.to_thread.run_sync(
             partial(gossamer, "export", "--out", "m.safetensors", "--json", *flags)

@@ -1,4 +1,4 @@
-"""Commands that are typed while a node is starting and does not listen yet."""
+"""Commands that run while a node is starting and has no control socket yet."""
 
 import contextlib
 import json
@@ -21,18 +21,18 @@ def note(home):
         yield note
 
 
-def test_status_says_what_the_node_is_doing(gossamer, note):
+def test_status_reports_startup_progress(gossamer, note):
     shown = gossamer("status")
     assert shown.code == ExitCode.OK
     assert "starting: loading the model" in shown.out
     assert json.loads(gossamer("status", "--json").out)["phase"] == "starting"
 
 
-def test_the_note_of_a_killed_process_is_ignored(gossamer, home, note):
+def test_marker_of_a_killed_process_is_ignored(gossamer, home, note):
     file = home.state_folder / "starting.json"
-    left = file.read_bytes()
+    content = file.read_bytes()
     note.close()
-    file.write_bytes(left)
+    file.write_bytes(content)
     assert gossamer("status").code == gossamer("invite").code == 4
 
 

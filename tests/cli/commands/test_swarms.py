@@ -1,4 +1,4 @@
-"""Lists of swarms: where they are read from, how they look, how one gets on them, and joining by name."""
+"""Listing swarms, advertising one, and joining by name."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def line(name: str, run: str, signer: Identity = ALICE, expires_unix_s: int = SO
 
 @pytest.fixture
 def listed(tmp_path: Path) -> Path:
-    """A list with two members of one swarm, another swarm, and two lines that are of no use."""
+    """A list with two adverts of one swarm, one of another swarm, and two unusable lines."""
     file = tmp_path / "swarms.jsonl"
     lines = [
         line("stdlib", RUN),
@@ -56,15 +56,15 @@ def listed(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def ran(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
-    """What nodes were started with; none is."""
+    """The arguments of each node start. No node is really started."""
     started: list[dict[str, Any]] = []
-    monkeypatch.setattr(node_commands, "_live", lambda home, config, **given: started.append(given))
+    monkeypatch.setattr(node_commands, "_serve", lambda *_, **arguments: started.append(arguments))
     return started
 
 
 @contextmanager
 def web(answer: bytes, status: int = 200) -> Iterator[str]:
-    """A page on a server of its own."""
+    """Serve ``answer`` on a local HTTP server, and yield its URL."""
 
     class Page(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -73,7 +73,7 @@ def web(answer: bytes, status: int = 200) -> Iterator[str]:
             self.wfile.write(answer)
 
         def log_message(self, *_: object) -> None:
-            """Nothing."""
+            """Suppress the request log."""
 
     with HTTPServer(("127.0.0.1", 0), Page) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -81,7 +81,7 @@ def web(answer: bytes, status: int = 200) -> Iterator[str]:
         server.shutdown()
 
 
-def test_what_is_on_a_list_is_shown_and_what_is_of_no_use_is_told(gossamer: Gossamer, listed: Path) -> None:
+def test_valid_adverts_are_listed_and_invalid_ones_reported(gossamer: Gossamer, listed: Path) -> None:
     shown = gossamer("swarms", "--from", str(listed))
     assert shown.code == ExitCode.OK, shown.err
     assert [row.split()[0] for row in shown.out.splitlines()] == ["name", "digits", "stdlib", "stdlib"]
@@ -89,13 +89,13 @@ def test_what_is_on_a_list_is_shown_and_what_is_of_no_use_is_told(gossamer: Goss
     assert "\x1b" not in shown.out + shown.err
     assert "line 4: it has expired" in shown.err
     assert "line 5: " in shown.err
-    told = [json.loads(row) for row in gossamer("swarms", "--from", str(listed), "--json").out.splitlines()]
-    assert [each["claim"]["run"] for each in told] == [OTHER, RUN, RUN]
+    adverts = [
+        json.loads(row) for row in gossamer("swarms", "--from", str(listed), "--json").out.splitlines()
+    ]
+    assert [each["claim"]["run"] for each in adverts] == [OTHER, RUN, RUN]
 
 
-def test_a_list_may_be_on_the_web_and_several_are_one(
-    gossamer: Gossamer, listed: Path, tmp_path: Path
-) -> None:
+def test_lists_from_files_and_urls_are_combined(gossamer: Gossamer, listed: Path, tmp_path: Path) -> None:
     more = tmp_path / "more.jsonl"
     more.write_text(line("third", "ef" * 32))
     with web(listed.read_bytes()) as url:
@@ -113,10 +113,10 @@ def test_a_list_may_be_on_the_web_and_several_are_one(
         (["--from", "missing.jsonl"], "No such file"),
         (["--from", "ftp://example.org/list"], "only http and https"),
         (["--from", "http://127.0.0.1:1/list"], "refused"),
-        (["--from", f"/ip4/127.0.0.1/tcp/1/p2p/{ALICE.peer}"], "did not tell which swarms it knows of"),
+        (["--from", f"/ip4/127.0.0.1/tcp/1/p2p/{ALICE.peer}"], "did not return a swarm list"),
     ],
 )
-def test_where_there_is_no_list_it_is_said(gossamer: Gossamer, source: list[str], why: str) -> None:
+def test_unreadable_list_is_explained(gossamer: Gossamer, source: list[str], why: str) -> None:
     refused = gossamer("swarms", *source)
     assert refused.code == ExitCode.USAGE
     assert why in refused.err
@@ -130,18 +130,16 @@ def test_a_swarm_is_joined_by_its_name(
     home.config_file.write_text(f'swarms = ["{listed}"]\n')
     joined = gossamer("join", "stdlib")
     assert joined.code == ExitCode.OK, joined.err
-    (given,) = ran
-    assert given["run"].hex() == RUN
-    assert given["bootstrap"] == [f"/ip4/45.1.0.7/tcp/4100/p2p/{each.peer}" for each in (ALICE, BOB)]
+    (arguments,) = ran
+    assert arguments["run"].hex() == RUN
+    assert arguments["bootstrap"] == [f"/ip4/45.1.0.7/tcp/4100/p2p/{each.peer}" for each in (ALICE, BOB)]
     refused = gossamer("join", "nothing")
     assert (refused.code, "no swarm called nothing" in refused.err) == (ExitCode.USAGE, True)
     assert len(gossamer("swarms").out.splitlines()) == 4
     assert gossamer("join", "digits", "--from", str(listed)).code == ExitCode.OK
 
 
-def test_a_name_that_two_swarms_have_is_not_chosen_for_anybody(
-    gossamer: Gossamer, tmp_path: Path, ran: list[dict[str, Any]]
-) -> None:
+def test_ambiguous_name_is_rejected(gossamer: Gossamer, tmp_path: Path, ran: list[dict[str, Any]]) -> None:
     file = tmp_path / "two.jsonl"
     file.write_text(line("stdlib", RUN) + "\n" + line("stdlib", OTHER, BOB))
     refused = gossamer("join", "stdlib", "--from", str(file))
@@ -151,7 +149,7 @@ def test_a_name_that_two_swarms_have_is_not_chosen_for_anybody(
     assert ran == []
 
 
-def test_the_node_here_is_asked_as_well_as_the_lists(
+def test_local_node_is_queried_too(
     gossamer: Gossamer, home: Home, node: FakeNode, listed: Path, ran: list[dict[str, Any]]
 ) -> None:
     assert "no swarm" in gossamer("swarms").out
@@ -162,19 +160,19 @@ def test_the_node_here_is_asked_as_well_as_the_lists(
     assert names == ["digits", "heard-of", "stdlib", "stdlib"]
     assert gossamer("join", "heard-of").code == ExitCode.OK
     assert ran[0]["run"].hex() == "ef" * 32
-    # Who names a list asks that and nobody else.
+    # With --from, only that list is used.
     assert "heard-of" not in gossamer("swarms", "--from", str(listed)).out
 
 
-def test_an_address_without_a_peer_is_explained(gossamer: Gossamer) -> None:
+def test_address_without_peer_id_is_rejected(gossamer: Gossamer) -> None:
     refused = gossamer("swarms", "--from", "/ip4/127.0.0.1/tcp/1")
     assert (refused.code, "does not end in /p2p/" in refused.err) == (ExitCode.CONFIG, True)
 
 
 def test_a_running_node_advertises_its_swarm(gossamer: Gossamer, node: FakeNode) -> None:
-    made = gossamer("advertise", "--about", "for everybody", "--expires", "2d")
+    made = gossamer("advertise", "--about", "for everyone", "--expires", "2d")
     assert made.out.strip() == '{"claim":{"name":"fake"}}'
-    assert node.asked == [MakeAdvert(about="for everybody", expires_s=172_800)]
+    assert node.asked == [MakeAdvert(about="for everyone", expires_s=172_800)]
 
 
 NODE = f"/ip4/127.0.0.1/tcp/1/p2p/{ALICE.peer}"
@@ -182,56 +180,56 @@ NODE = f"/ip4/127.0.0.1/tcp/1/p2p/{ALICE.peer}"
 
 @pytest.fixture
 def public(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What the public network was asked, which has one swarm; nothing leaves this machine."""
-    asked: list[Any] = []
+    """Fake a public network with one swarm, and return the queries made to it. Nothing leaves this machine."""
+    queries: list[Any] = []
 
     async def find_adverts(entrances: Any, *, now_unix_s: float) -> list[Any]:
-        asked.append(entrances)
+        queries.append(entrances)
         return [read_advert(line("world", RUN).encode(), now_unix_s)]
 
     async def find_members(entrances: Any, run: bytes, count: int) -> list[str]:
-        asked.append(entrances)
+        queries.append(entrances)
         return [f"/ip4/45.1.0.7/tcp/4100/p2p/{BOB.peer}"] if run.hex() == RUN else []
 
     monkeypatch.setattr(runs, "find_adverts", find_adverts)
     monkeypatch.setattr(runs, "find_members", find_members)
-    return asked
+    return queries
 
 
-def test_public_swarms_are_looked_for_where_a_person_asks_and_nowhere_else(
+def test_public_network_is_searched_only_on_request(
     gossamer: Gossamer, home: Home, listed: Path, ran: list[dict[str, Any]], public: list[Any]
 ) -> None:
     assert gossamer("swarms", "--from", str(listed)).code == ExitCode.OK
     assert gossamer("join", "stdlib", "--from", str(listed)).code == ExitCode.OK
     assert public == []
-    assert ran.pop()["entrances"] == ()
+    assert ran.pop()["public_peers"] == ()
     shown = gossamer("swarms", "--public", "--bootstrap", NODE)
     assert shown.out.splitlines()[1].startswith("world")
     assert "which see this machine's IP address" in shown.err
     joined = gossamer("join", "world", "--public", "--bootstrap", NODE)
     assert joined.code == ExitCode.OK, joined.err
-    assert "tells everybody this node's id and addresses" in joined.err
-    given = ran.pop()
-    assert given["run"].hex() == RUN
-    assert given["bootstrap"] == [f"/ip4/45.1.0.7/tcp/4100/p2p/{ALICE.peer}"]
-    assert given["entrances"] == (NODE,)
+    assert "this node's id and addresses" in joined.err
+    arguments = ran.pop()
+    assert arguments["run"].hex() == RUN
+    assert arguments["bootstrap"] == [f"/ip4/45.1.0.7/tcp/4100/p2p/{ALICE.peer}"]
+    assert arguments["public_peers"] == (NODE,)
     assert gossamer("join", RUN, "--public", "--bootstrap", NODE).code == ExitCode.OK
     assert ran.pop()["bootstrap"] == [f"/ip4/45.1.0.7/tcp/4100/p2p/{BOB.peer}"]
     assert public == [(NODE,)] * 3
 
 
-def test_relays_name_the_public_network_only_on_request(
+def test_relays_are_used_only_on_request(
     gossamer: Gossamer, listed: Path, ran: list[dict[str, Any]], public: list[Any]
 ) -> None:
     assert gossamer("join", "stdlib", "--from", str(listed), "--no-relays").code == ExitCode.OK
-    assert (ran.pop()["entrances"], public) == ((), [])
+    assert (ran.pop()["public_peers"], public) == ((), [])
     joined = gossamer("join", RUN, "--relays", "--bootstrap", NODE)
     assert "public libp2p relays see this node's id" in joined.err
     assert "swarm is public" not in joined.err
-    assert ran.pop()["entrances"] == (NODE,)
+    assert ran.pop()["public_peers"] == (NODE,)
 
 
-def test_what_is_wrong_about_the_public_network_is_said(
+def test_public_network_errors_are_explained(
     gossamer: Gossamer, ran: list[dict[str, Any]], public: list[Any]
 ) -> None:
     refused = gossamer("join", OTHER, "--public", "--bootstrap", NODE)
@@ -244,7 +242,7 @@ def test_what_is_wrong_about_the_public_network_is_said(
     assert ran == []
 
 
-def test_where_the_public_network_does_not_answer_an_error_is_all_that_is_printed(gossamer: Gossamer) -> None:
+def test_unreachable_public_network_prints_only_an_error(gossamer: Gossamer) -> None:
     refused = gossamer("swarms", "--public", "--bootstrap", NODE)
     assert refused.code != ExitCode.OK
     assert refused.out == ""

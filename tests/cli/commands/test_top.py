@@ -1,4 +1,4 @@
-"""``gossamer top``: what it draws, and how it behaves on a terminal, in a pipe, and when the node goes away."""
+"""``gossamer top``: rendering, and behaviour on a terminal, in a pipe and when the node stops."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ import pytest
 from rich.console import Console
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.views.top import BARS, SAMPLES_MAX, SPEED_SAMPLES, History, curve, moment_line, screen
+from gossamer.cli.views.top import BARS, SAMPLES_MAX, SPEED_SAMPLES, History, curve, screen, snapshot_line
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus, PeerStatus
 from tests.cli import fake_node
 from tests.cli.fake_node import RECORDS, FakeNode, status_of
 
 SECONDS_MAX = 60.0
-"""For what takes one or two, on a machine that does much else."""
+"""Generous, because the machine may be busy. Each wait normally takes a second or two."""
 ENTER_SCREEN, LEAVE_SCREEN = b"\x1b[?1049h", b"\x1b[?1049l"
 
 
 def drawn(statuses: list[NodeStatus], *, width: int = 110, height: int = 30, remark: str = "") -> list[str]:
-    """The lines of the screen after ``statuses``, as a terminal of that size shows them."""
+    """Return the screen's lines after ``statuses``, on a terminal of the given size."""
     history = History()
     moments = [history.add(status) for status in statuses]
     console = Console(width=width, height=height, record=True, file=io.StringIO(), emoji=False)
@@ -42,8 +42,8 @@ def drawn(statuses: list[NodeStatus], *, width: int = 110, height: int = 30, rem
     return [line.rstrip() for line in console.export_text().splitlines()]
 
 
-def course(length: int) -> list[NodeStatus]:
-    """A node each second: its loss falls, it sends a MiB and receives half of that."""
+def statuses_over(length: int) -> list[NodeStatus]:
+    """Return one status per second of a node whose loss falls, and that sends 1 MiB/s and receives half that."""
     return [
         status_of(
             0,
@@ -60,7 +60,7 @@ def member(number: int, **changes: object) -> PeerStatus:
     return msgspec.structs.replace(status_of(0).peers[0], peer=f"12D3KooW{number:044}", **changes)
 
 
-def test_a_curve_goes_from_the_lowest_bar_to_the_highest() -> None:
+def test_curve_spans_all_bar_heights() -> None:
     assert curve([0, 1, 2, 3, 4, 5, 6, 7], 8) == BARS
     assert curve([7, 0], 8) == BARS[-1] + BARS[0]
     assert curve([5, 5, 5], 8) == BARS[0] * 3
@@ -68,44 +68,44 @@ def test_a_curve_goes_from_the_lowest_bar_to_the_highest() -> None:
     assert curve([1, 2], 8, low=0.0) == BARS[4] + BARS[-1]
 
 
-def test_a_long_curve_shows_all_of_it_in_the_cells_there_are() -> None:
+def test_long_curve_is_compressed_to_fit() -> None:
     falling = [float(1000 - index) for index in range(1000)]
     assert curve(falling, 8) == BARS[::-1]
     assert len(curve(falling, 48)) == 48
     assert len(curve(falling[:49], 48)) == 48
 
 
-def test_traffic_is_what_the_last_seconds_came_to() -> None:
+def test_traffic_is_averaged_over_recent_samples() -> None:
     history = History()
-    for status in course(SPEED_SAMPLES + 10):
+    for status in statuses_over(SPEED_SAMPLES + 10):
         moment = history.add(status)
     assert moment.bytes_sent_per_s == pytest.approx(1 << 20)
     assert moment.bytes_received_per_s == pytest.approx(1 << 19)
     assert history.speeds(3) == ([1 << 20] * 3, [1 << 19] * 3)
-    # Two snapshots of one moment tell nothing, and divide nothing by nothing.
+    # Two samples with the same uptime must not cause a division by zero.
     assert history.add(status).bytes_sent_per_s > 0
     assert History().add(status).bytes_sent_per_s == 0
 
 
-def test_a_node_that_was_restarted_begins_a_new_history() -> None:
+def test_restart_clears_the_history() -> None:
     history = History()
-    for status in course(10):
+    for status in statuses_over(10):
         history.add(status)
     moment = history.add(status_of(0, uptime_s=1.0, bytes_sent=5, loss=3.0))
     assert (moment.bytes_sent_per_s, history.seconds(), history.losses()) == (0.0, 0.0, [3.0])
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_history_is_bounded() -> None:
     history = History()
-    for status in course(SAMPLES_MAX + 5):
+    for status in statuses_over(SAMPLES_MAX + 5):
         history.add(status)
     assert len(history.losses()) == SAMPLES_MAX
 
 
-def test_the_screen_shows_the_node_its_course_and_its_members() -> None:
-    text = "\n".join(drawn(course(60)))
+def test_screen_shows_status_history_and_members() -> None:
+    text = "\n".join(drawn(statuses_over(60)))
     for part in (
-        "q leaves",
+        "q to quit",
         "node-1 (AAAAAAAA)",
         "step 50 of 100",
         "loss 3.4100",
@@ -118,7 +118,7 @@ def test_the_screen_shows_the_node_its_course_and_its_members() -> None:
         assert part in text
 
 
-def test_who_has_just_fallen_silent_stands_first() -> None:
+def test_suspect_members_are_listed_first() -> None:
     members = [member(1), member(2, state="suspect", connected=False, last_problem="broken"), member(3)]
     lines = drawn([status_of(0, peers=members)])
     (head,) = [number for number, line in enumerate(lines) if line.startswith("peer")]
@@ -127,26 +127,28 @@ def test_who_has_just_fallen_silent_stands_first() -> None:
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (80, 12), (200, 60), (64, 24)])
-def test_a_large_swarm_fits_any_screen_and_says_what_is_left_out(width: int, height: int) -> None:
+def test_large_swarm_is_truncated_to_fit_the_screen(width: int, height: int) -> None:
     members = [member(number, last_problem="stall: " + "too slow " * 20) for number in range(300)]
-    lines = drawn([*course(50), status_of(0, uptime_s=200.0, peers=members)], width=width, height=height)
+    lines = drawn(
+        [*statuses_over(50), status_of(0, uptime_s=200.0, peers=members)], width=width, height=height
+    )
     above = [line for line in lines if not line.startswith("00000")]
     rows = len(lines) - len(above)
     assert rows >= 1
-    # Only where there is not even room for the lines above the table does it go over.
+    # The screen overflows only if the lines above the table do not fit.
     assert len(lines) <= max(height, len(above) + 1)
     assert f"and {300 - rows} more: gossamer peers" in lines[-1]
     assert max(map(len, lines)) <= width
 
 
-def test_a_peers_words_are_shown_and_not_obeyed() -> None:
+def test_control_characters_from_peers_are_replaced() -> None:
     hostile = "refused: \x1b[2J\x1b]0;owned\x07 [bold]x[/]\nsecond line"
     lines = drawn([status_of(0, peers=[member(1, last_problem=hostile)])], width=160)
     (row,) = [line for line in lines if line.startswith("00000001")]
     assert row.endswith("refused: �[2J�]0;owned� [bold]x[/] second line")
 
 
-def test_one_byte_mode_shows_records_and_who_holds_the_same() -> None:
+def test_one_byte_mode_shows_probes_and_agreement() -> None:
     members = [member(1, records=120, behind=3, influence=0.25, agrees=False)]
     lines = drawn([status_of(0, records=RECORDS, unit="token", peers=members)])
     assert "700 applied, 2 unsent, 3 waiting   3 logs, 1 forked" in "\n".join(lines)
@@ -154,27 +156,30 @@ def test_one_byte_mode_shows_records_and_who_holds_the_same() -> None:
     assert row[7:11] == ["120", "3", "25.0%", "NO"]
 
 
-def test_an_old_screen_says_why() -> None:
-    assert "no node is running in this home" in drawn(course(3), remark="no node is running in this home")[0]
+def test_stale_screen_shows_the_reason() -> None:
+    assert (
+        "no node is running in this home"
+        in drawn(statuses_over(3), remark="no node is running in this home")[0]
+    )
 
 
-def test_a_line_for_where_there_is_no_terminal() -> None:
+def test_plain_line_format() -> None:
     history = History()
-    for status in course(3):
+    for status in statuses_over(3):
         moment = history.add(status)
-    assert moment_line(moment) == (
+    assert snapshot_line(moment) == (
         " 1m17s  training  step 50/100  loss 3.9800  12,345 bytes/s  1 peer  up 2.0 MiB  down 1.0 MiB"
         "  1.0 MiB/s up  512.0 KiB/s down  2 alive"
     )
 
 
-def obey_ctrl_c() -> None:
-    """A shell starts what runs in its background with SIGINT ignored, and so would be what the tests start."""
+def restore_sigint() -> None:
+    """Shells start background jobs with SIGINT ignored, and the child process would inherit that."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def on_a_terminal() -> None:
-    obey_ctrl_c()
+    restore_sigint()
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
 
@@ -185,11 +190,11 @@ def started(*arguments: str, stdin: int, stdout: int) -> subprocess.Popen[bytes]
         stdout=stdout,
         stderr=subprocess.PIPE,
         start_new_session=True,
-        preexec_fn=obey_ctrl_c,
+        preexec_fn=restore_sigint,
     )
 
 
-def test_one_object_a_second_in_a_pipe(node: FakeNode) -> None:
+def test_json_objects_are_streamed_to_a_pipe(node: FakeNode) -> None:
     node.status = status_of(0, bytes_sent=7)
     with started("--json", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as top:
         moments = [json.loads(top.stdout.readline()) for _ in range(2)]
@@ -201,7 +206,7 @@ def test_one_object_a_second_in_a_pipe(node: FakeNode) -> None:
         assert moment["status"]["bytes_sent"] == 7
 
 
-def test_lines_without_a_terminal_end_with_their_reader(node: FakeNode) -> None:
+def test_closed_pipe_ends_top_without_a_traceback(node: FakeNode) -> None:
     with started(stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as top:
         assert b"step 50/100" in top.stdout.readline()
         top.stdout.close()
@@ -210,14 +215,14 @@ def test_lines_without_a_terminal_end_with_their_reader(node: FakeNode) -> None:
 
 
 @pytest.mark.parametrize("arguments", [(), ("--json",)])
-def test_no_node_no_view(home: Home, arguments: tuple[str, ...]) -> None:
+def test_top_without_a_node_exits_with_code_4(home: Home, arguments: tuple[str, ...]) -> None:
     with started(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as top:
         assert top.wait(SECONDS_MAX) == ExitCode.NO_DAEMON
         assert top.stdout.read() == b""
 
 
 class Terminal:
-    """A terminal with ``gossamer top`` on it."""
+    """A pseudo-terminal that runs ``gossamer top``."""
 
     def __init__(self) -> None:
         self._ours, theirs = pty.openpty()
@@ -236,7 +241,7 @@ class Terminal:
         )
 
     def read_until(self, words: bytes) -> None:
-        """Wait until ``words`` have been drawn since this was asked last."""
+        """Wait until ``words`` appear in the output since the last call."""
         deadline_s = time.perf_counter() + SECONDS_MAX
         while words not in self.shown:
             assert time.perf_counter() < deadline_s, self.shown
@@ -245,7 +250,7 @@ class Terminal:
         self.shown = self.shown.partition(words)[2]
 
     def press(self, keys: bytes) -> int:
-        """The exit code that ``keys`` lead to."""
+        """Type ``keys`` and return the exit code."""
         os.write(self._ours, keys)
         self.read_until(LEAVE_SCREEN)
         return self._top.wait(SECONDS_MAX)
@@ -267,15 +272,15 @@ def terminal(node: FakeNode) -> Iterator[Terminal]:
 
 
 @pytest.mark.parametrize(("keys", "code"), [(b"q", ExitCode.OK), (b"\x03", ExitCode.INTERRUPTED)])
-def test_q_and_ctrl_c_leave_the_terminal_as_it_was(terminal: Terminal, keys: bytes, code: ExitCode) -> None:
+def test_q_and_ctrl_c_restore_the_terminal(terminal: Terminal, keys: bytes, code: ExitCode) -> None:
     terminal.read_until(ENTER_SCREEN)
-    terminal.read_until(b"q leaves")
+    terminal.read_until(b"q to quit")
     assert terminal.mode_now() != terminal.mode
     assert terminal.press(keys) == code
     assert terminal.mode_now() == terminal.mode
 
 
-def test_a_node_that_goes_away_is_waited_for(home: Home) -> None:
+def test_top_waits_for_a_stopped_node_to_return(home: Home) -> None:
     with contextlib.ExitStack() as stack:
         with fake_node.running(home):
             terminal = stack.enter_context(contextlib.closing(Terminal()))

@@ -1,4 +1,4 @@
-"""``gossamer train new`` writes a run that people can read, change and start, and leaves what is there alone."""
+"""``gossamer train new`` writes a valid, commented run spec and never overwrites a file."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from gossamer.cli.commands.node import based_on
-from gossamer.cli.commands.train import OPEN_KEYS
+from gossamer.cli.commands.train import DEFERRED_KEYS
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
 from gossamer.cli.testnet.commands import _spec
@@ -24,7 +24,7 @@ from tests.node.model.hub_mock import COMMIT, NAME, open_hub
 from tests.training.tiny_models import CHATML, save_model
 
 
-def test_a_new_run_is_the_default_one_under_its_own_name(tmp_path: Path) -> None:
+def test_new_spec_is_the_default_run_named_after_the_file(tmp_path: Path) -> None:
     file = tmp_path / "My Run 1.toml"
     assert main(["train", "new", str(file)]) == ExitCode.OK
     assert load_run_spec(file) == default_run("my-run-1")
@@ -32,14 +32,14 @@ def test_a_new_run_is_the_default_one_under_its_own_name(tmp_path: Path) -> None
     assert load_run_spec(tmp_path / "b.toml").name == "other"
 
 
-def test_a_run_for_strangers_differs_only_in_what_newcomers_weigh(tmp_path: Path) -> None:
+def test_public_flag_changes_only_the_newcomer_weight(tmp_path: Path) -> None:
     for name, flags in (("for-us", []), ("for-all", ["--public"])):
         assert main(["train", "new", str(tmp_path / f"{name}.toml"), "--name", "mine", *flags]) == ExitCode.OK
     ours, all_welcome = ((tmp_path / f"{name}.toml").read_text() for name in ("for-us", "for-all"))
     assert all_welcome.replace('newcomers = "light"\n', "") == ours != all_welcome
 
 
-def test_every_section_says_what_it_decides(tmp_path: Path) -> None:
+def test_every_section_has_a_comment(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     main(["train", "new", str(file)])
     lines = file.read_text().splitlines()
@@ -48,41 +48,41 @@ def test_every_section_says_what_it_decides(tmp_path: Path) -> None:
     assert all(lines[number - 1].startswith("# ") for number in sections)
 
 
-def test_a_testnet_without_a_run_file_trains_the_same() -> None:
+def test_testnet_uses_the_same_default_run() -> None:
     assert _spec(None, None, None, None, nodes=4) == default_run("testnet")
 
 
-def test_what_is_there_is_left_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_existing_file_is_not_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "run.toml"
     file.write_text("mine")
     assert main(["train", "new", str(file)]) == ExitCode.FAILED
     assert file.read_text() == "mine"
-    assert "left alone" in capsys.readouterr().err
+    assert "it exists" in capsys.readouterr().err
 
 
-def test_a_folder_that_is_not_there(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_folder_is_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["train", "new", str(tmp_path / "nowhere" / "run.toml")]) == ExitCode.FAILED
-    assert "in a folder that is there" in capsys.readouterr().err
+    assert "existing folder" in capsys.readouterr().err
 
 
-def test_a_name_that_no_run_may_have_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+def test_invalid_name_writes_nothing(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     assert main(["train", "new", str(file), "--name", "No Spaces"]) != ExitCode.OK
     assert not file.exists()
 
 
-def test_for_machines(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "run.toml"
     main(["--json", "train", "new", str(file)])
     assert json.loads(capsys.readouterr().out) == {"file": str(file), "name": "run"}
 
 
-# --- a model that was trained before ----------------------------------------------------------------------------------
+# --- pretrained models ------------- ----------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A tiny one that chats, in a directory."""
+    """The directory of a tiny chat model."""
     folder = tmp_path_factory.mktemp("models") / "tiny"
     save_model(folder, "llama", chat=CHATML)
     return folder
@@ -101,11 +101,11 @@ def chats(tmp_path: Path) -> Path:
 
 def new(capsys: pytest.CaptureFixture[str], file: Path, *arguments: object) -> tuple[int, str, str]:
     code = main(["train", "new", str(file), *map(str, arguments)])
-    told = capsys.readouterr()
-    return code, told.out, told.err
+    captured = capsys.readouterr()
+    return code, captured.out, captured.err
 
 
-def test_a_model_of_the_hub_is_pinned_before_its_weights_are_here(
+def test_hub_model_is_pinned_without_downloading_weights(
     tmp_path: Path,
     model: Path,
     chats: Path,
@@ -123,19 +123,21 @@ def test_a_model_of_the_hub_is_pinned_before_its_weights_are_here(
     assert spec.model.lora == LoraSpec()
     assert isinstance(spec.data, JsonlDataSpec)
     assert "3 conversations" in out
-    assert (spec.train.steps, spec.exchange.every_steps) == (20, 4), "there is little to learn"
+    assert (spec.train.steps, spec.exchange.every_steps) == (20, 4), (
+        "little data gives the minimum number of steps"
+    )
     assert re.search(r"[\d,]+ of [\d,]+ parameters", out)
     assert f"gossamer testnet up --run {file} --data {chats} --alone 1" in out
     assert f"gossamer run --run {file} --data {chats}" in out
 
 
-def test_one_odd_conversation_does_not_stop_a_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_rejected_conversation_is_tolerated(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     strict = (
         "{% if messages[0].role != 'user' %}{{ raise_exception('begin with the user') }}{% endif %}" + CHATML
     )
     save_model(tmp_path / "model", chat=strict)
-    said = [{"role": "assistant", "content": "Hello."}, {"role": "user", "content": "Hello."}]
-    odd, usual = json.dumps({"messages": said}), json.dumps({"messages": said[::-1]})
+    turns = [{"role": "assistant", "content": "Hello."}, {"role": "user", "content": "Hello."}]
+    odd, usual = json.dumps({"messages": turns}), json.dumps({"messages": turns[::-1]})
     data = tmp_path / "chats.jsonl"
     for records, expected in (([odd, usual, usual], ExitCode.OK), ([odd], ExitCode.CONFIG)):
         data.write_text("\n".join(records))
@@ -145,7 +147,7 @@ def test_one_odd_conversation_does_not_stop_a_run(tmp_path: Path, capsys: pytest
         assert code == expected, err
 
 
-def test_every_section_of_such_a_run_says_what_it_decides(
+def test_every_section_of_a_fine_tuning_spec_has_a_comment(
     tmp_path: Path, model: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "run.toml"
@@ -154,10 +156,10 @@ def test_every_section_of_such_a_run_says_what_it_decides(
     sections = [number for number, line in enumerate(lines) if line.startswith("[")]
     assert "[model.lora]" in lines
     assert all(lines[number - 1].startswith("# ") for number in sections)
-    assert not any(line in lines for line in OPEN_KEYS)
+    assert not any(line in lines for line in DEFERRED_KEYS)
 
 
-def test_a_model_in_a_directory_is_named_when_the_run_starts(
+def test_local_model_is_passed_as_base_at_startup(
     tmp_path: Path, model: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "run.toml"
@@ -168,34 +170,34 @@ def test_a_model_in_a_directory_is_named_when_the_run_starts(
     assert isinstance(spec.model, HuggingFaceSpec)
     assert not spec.model.name
     assert not spec.model.lora
-    assert spec.model.context == 64, "it knows no more positions"
-    based = based_on(spec, NodeConfig(base_path=model), asked=True)
+    assert spec.model.context == 64, "the model's maximum context"
+    based = based_on(spec, NodeConfig(base_path=model), explicit=True)
     assert isinstance(based.model, HuggingFaceSpec)
     assert based.model.files
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
-        (["--lora"], "--lora adapts a model"),
+        (["--lora"], "--lora needs"),
         (["--model", "./nowhere"], "nowhere is not a directory"),
         (["--data", "nowhere.jsonl"], "nowhere.jsonl"),
-        (["--data", ""], "it is empty"),
+        (["--data", ""], "is empty"),
         (["--data", "digits.npz"], "cannot read examples from digits.npz"),
         (["--data", "digits.npz", "--model", "a/b"], "labelled examples"),
     ],
 )
-def test_what_cannot_be_trained_writes_nothing(
+def test_invalid_input_writes_nothing(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     arguments: list[str],
-    said: str,
+    expected: str,
 ) -> None:
     monkeypatch.chdir(tmp_path)
     code, _, err = new(capsys, Path("run.toml"), *arguments)
     assert code != ExitCode.OK
-    assert said in err
+    assert expected in err
     assert not Path("run.toml").exists()
 
 
@@ -210,7 +212,7 @@ def test_what_cannot_be_trained_writes_nothing(
     ],
     ids=["from 0", "from 1", "one-hot", "a column of floats", "of one class"],
 )
-def test_labelled_examples_choose_a_model_that_learns_them(
+def test_labelled_examples_get_a_matching_mlp(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], labels: np.ndarray, classes: int
 ) -> None:
     data = tmp_path / "digits.npz"
@@ -225,7 +227,7 @@ def test_labelled_examples_choose_a_model_that_learns_them(
     assert _spec(None, None, None, None, nodes=2, data=data).model == spec.model
 
 
-def test_a_model_is_named_by_the_option_that_this_command_has(
+def test_error_names_the_model_option_instead_of_base(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "model").mkdir()
@@ -236,7 +238,7 @@ def test_a_model_is_named_by_the_option_that_this_command_has(
     assert "--base" not in err
 
 
-def test_one_s_own_data_choose_the_source(
+def test_data_format_selects_the_source(
     tmp_path: Path, chats: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert new(capsys, tmp_path / "a.toml", "--data", chats)[0] == ExitCode.OK

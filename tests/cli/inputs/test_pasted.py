@@ -1,4 +1,4 @@
-"""What is pasted for a command is read to its end, so that no line of it is left for the shell."""
+"""A paste is read to its end, so that none of it is left for the shell to run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,14 @@ from typing import Any
 import pytest
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.inputs.pasted import ASK_FOR_MARKS, BEGINS, ENDS, KEPT_BYTES_MAX, NO_MORE_MARKS, read_pasted
+from gossamer.cli.inputs.pasted import (
+    BRACKETED_PASTE_OFF,
+    BRACKETED_PASTE_ON,
+    INPUT_BYTES_MAX,
+    PASTE_END,
+    PASTE_START,
+    read_pasted,
+)
 from gossamer.p2p.identity.invite import Invite, find_invite
 from gossamer.p2p.identity.keys import peer_id_of
 from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -29,49 +36,49 @@ INVITE = Invite(
 WRAPPED = "\n".join(INVITE.format()[at : at + 76] for at in range(0, len(INVITE.format()), 76))
 
 
-def is_whole(text: str) -> bool:
+def is_complete(text: str) -> bool:
     return find_invite(text) is not None
 
 
 @dataclass
 class Terminal:
-    """One that standard input is, and the side at which somebody sits."""
+    """A pseudo-terminal. The test types on ``master``, and ``slave`` is standard input."""
 
-    person: int
-    program: int
+    master: int
+    slave: int
 
     def paste(self, text: str | bytes) -> None:
         data = text if isinstance(text, bytes) else text.encode()
-        assert os.write(self.person, data) == len(data)
+        assert os.write(self.master, data) == len(data)
 
     def left_for_the_shell(self) -> bytes:
-        """What a program that reads on would get."""
-        mode = termios.tcgetattr(self.program)
+        """Return the input that the next program would read."""
+        mode = termios.tcgetattr(self.slave)
         mode[3] &= ~termios.ICANON
-        termios.tcsetattr(self.program, termios.TCSANOW, mode)
-        return os.read(self.program, 4096) if select.select([self.program], [], [], 0)[0] else b""
+        termios.tcsetattr(self.slave, termios.TCSANOW, mode)
+        return os.read(self.slave, 4096) if select.select([self.slave], [], [], 0)[0] else b""
 
     def shown(self) -> bytes:
-        return os.read(self.person, 1 << 16) if select.select([self.person], [], [], 0)[0] else b""
+        return os.read(self.master, 1 << 16) if select.select([self.master], [], [], 0)[0] else b""
 
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[Terminal]:
-    person, program = pty.openpty()
-    with open(program, closefd=False) as stdin:
+    master, slave = pty.openpty()
+    with open(slave, closefd=False) as stdin:
         monkeypatch.setattr(sys, "stdin", stdin)
         monkeypatch.setenv("TERM", "xterm")
-        yield Terminal(person, program)
-    os.close(person)
-    os.close(program)
+        yield Terminal(master, slave)
+    os.close(master)
+    os.close(slave)
 
 
-def marked(text: str) -> bytes:
-    """As terminals send what is pasted, to a program that has asked them to mark it."""
-    return BEGINS + text.replace("\n", "\r").encode() + ENDS
+def bracketed(text: str) -> bytes:
+    """Encode ``text`` as a terminal in bracketed paste mode does."""
+    return PASTE_START + text.replace("\n", "\r").encode() + PASTE_END
 
 
-@pytest.mark.parametrize("sent", [str.encode, marked], ids=["plain", "marked"])
+@pytest.mark.parametrize("sent", [str.encode, bracketed], ids=["plain", "bracketed"])
 @pytest.mark.parametrize(
     "pasted",
     [
@@ -81,67 +88,67 @@ def marked(text: str) -> bytes:
         f"{INVITE.format()[:-9]}\nsecret=aaaa\nls\n",
         "nonsense\n",
     ],
-    ids=["without a last line end", "wrapped", "a whole mail", "cut", "no invite"],
+    ids=["no final newline", "wrapped", "whole email", "cut", "no invite"],
 )
 def test_nothing_of_a_paste_is_left_for_the_shell(
     terminal: Terminal, sent: Callable[[str], bytes], pasted: str
 ) -> None:
-    mode = termios.tcgetattr(terminal.program)
-    # A marked paste that is no invite is followed by an Enter: there may be more to come.
-    terminal.paste(sent(pasted) + (b"" if is_whole(pasted) else b"\r"))
-    read = read_pasted(is_whole)
-    assert is_whole(read) == is_whole(pasted)
+    mode = termios.tcgetattr(terminal.slave)
+    # After an incomplete paste the reader waits for more, so press Enter.
+    terminal.paste(sent(pasted) + (b"" if is_complete(pasted) else b"\r"))
+    read = read_pasted(is_complete)
+    assert is_complete(read) == is_complete(pasted)
     assert terminal.left_for_the_shell() == b""
-    termios.tcsetattr(terminal.program, termios.TCSANOW, mode)
-    assert termios.tcgetattr(terminal.program) == mode
+    termios.tcsetattr(terminal.slave, termios.TCSANOW, mode)
+    assert termios.tcgetattr(terminal.slave) == mode
 
 
-def test_what_is_pasted_is_not_shown_and_its_marks_are_asked_for_while_it_is_read(terminal: Terminal) -> None:
+def test_paste_is_hidden_and_bracketed_mode_is_restored(terminal: Terminal) -> None:
     shown = []
 
-    def look(text: str) -> bool:
+    def check(text: str) -> bool:
         if not text:
-            terminal.paste(marked(WRAPPED))
+            terminal.paste(bracketed(WRAPPED))
         shown.append(terminal.shown())
-        return is_whole(text)
+        return is_complete(text)
 
-    read_pasted(look)
-    said = b"".join(shown) + terminal.shown()
-    assert said == ASK_FOR_MARKS + NO_MORE_MARKS
+    read_pasted(check)
+    output = b"".join(shown) + terminal.shown()
+    assert output == BRACKETED_PASTE_ON + BRACKETED_PASTE_OFF
 
 
 def test_an_invite_may_be_pasted_in_two_halves(terminal: Terminal) -> None:
-    halves = [marked(WRAPPED[:100]), marked(WRAPPED[100:])]
-    assert is_whole(_reading(terminal, halves))
+    halves = [bracketed(WRAPPED[:100]), bracketed(WRAPPED[100:])]
+    assert is_complete(_reading(terminal, halves))
 
 
-def test_a_paste_that_has_no_end_is_not_kept_whole(terminal: Terminal) -> None:
-    parts = [BEGINS, *[b"x" * 1000] * 70, ENDS + b"\r"]
-    assert len(_reading(terminal, parts)) <= KEPT_BYTES_MAX
+def test_oversized_paste_is_truncated(terminal: Terminal) -> None:
+    parts = [PASTE_START, *[b"x" * 1000] * 70, PASTE_END + b"\r"]
+    assert len(_reading(terminal, parts)) <= INPUT_BYTES_MAX
 
 
 def _reading(terminal: Terminal, parts: list[bytes]) -> str:
-    """What is read when each of ``parts`` comes once the one before it was."""
+    """Paste ``parts`` one at a time, each after the previous one was read, and return the result."""
     parts = parts[:]
 
-    def look(text: str) -> bool:
+    def check(text: str) -> bool:
         if parts:
             terminal.paste(parts.pop(0))
-        return is_whole(text)
+        return is_complete(text)
 
-    return read_pasted(look)
+    return read_pasted(check)
 
 
-def test_a_pipe_is_read_until_the_invite_is_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever writes to it may go on, and need not end a line."""
+def test_pipe_is_read_until_the_invite_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The writer may keep the pipe open, and may omit the final newline."""
     ours, theirs = os.pipe()
     with open(ours) as stdin, open(theirs, "wb", buffering=0) as out:
         monkeypatch.setattr(sys, "stdin", stdin)
         out.write(WRAPPED.encode())
-        assert is_whole(read_pasted(is_whole))
+        assert is_complete(read_pasted(is_complete))
 
 
-def test_an_invite_that_a_shell_cut_is_explained(gossamer: Gossamer) -> None:
+def test_invite_cut_by_the_shell_is_explained(gossamer: Gossamer) -> None:
     cut = INVITE.format().partition("&")[0]
     for command in ("join", "doctor"):
         refused = gossamer(command, cut)
@@ -150,7 +157,7 @@ def test_an_invite_that_a_shell_cut_is_explained(gossamer: Gossamer) -> None:
         assert "in quotes" in refused.err
 
 
-def test_quotes_are_advised_only_where_they_help(
+def test_quotes_are_not_suggested_for_a_pasted_invite(
     gossamer: Gossamer, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     terminal.paste(f"'{INVITE.format()[:-3]}'\n")

@@ -1,4 +1,4 @@
-"""``gossamer service``: what the unit says, what systemd thinks of it, and that nothing happens unasked."""
+"""``gossamer service`` writes valid units, and starts nothing unless asked to."""
 
 import dataclasses
 import json
@@ -39,7 +39,7 @@ esac
 
 
 class Systemd:
-    """A machine that systemd runs, or so it seems; remembers what was asked of it."""
+    """A fake systemd that records the ``systemctl`` calls."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._folder = folder
@@ -56,7 +56,7 @@ class Systemd:
         monkeypatch.setattr(service_commands, "STATE_FOLDERS", folder / "lib")
 
     def install(self, *, version: int = 252, enable: str = "true") -> None:
-        """A systemctl that answers like this."""
+        """Install a fake ``systemctl`` with this version and this behaviour for ``enable``."""
         program = self._folder / "bin" / "systemctl"
         program.write_text(
             SYSTEMCTL.format(
@@ -65,13 +65,13 @@ class Systemd:
         )
         program.chmod(0o755)
 
-    def asked(self) -> list[str]:
-        """What it was told to do, in order; looking does not count."""
+    def calls(self) -> list[str]:
+        """Return the calls that change state, in order."""
         lines = (self._folder / "log").read_text().splitlines()
         return [line for line in lines if "--version" not in line and "show" not in line]
 
     def fails(self) -> None:
-        """From now on the unit is dead."""
+        """Make the unit's state "failed"."""
         (self._folder / "state").write_text("ActiveState=failed\n")
 
 
@@ -82,31 +82,31 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Systemd:
 
 @pytest.fixture
 def ready(home: Home, gossamer: Gossamer) -> Home:
-    """A home with a key, that takes part in a run."""
+    """A home that has a key and has joined a run."""
     assert gossamer("init").code == ExitCode.OK
     home.remember_run(bytes(32))
     return home
 
 
 def directives(text: str) -> dict[str, list[str]]:
-    """What a unit file says, by key; comments and sections left out."""
-    found = defaultdict(list)
+    """Parse a unit file into values by key, ignoring comments and sections."""
+    values = defaultdict(list)
     for line in text.splitlines():
         if line and line[0] not in "#[":
             key, _, value = line.partition("=")
-            found[key].append(value)
-    return found
+            values[key].append(value)
+    return values
 
 
 def command_of(text: str) -> list[str]:
-    """The words that systemd would start, as its own quoting has it."""
+    """Return the arguments of ExecStart, with systemd's quoting removed."""
     (line,) = directives(text)["ExecStart"]
     return [word.replace("$$", "$").replace("%%", "%") for word in shlex.split(line)]
 
 
 def test_a_unit_is_written_and_nothing_is_started(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
-    told = gossamer("service", "install")
-    assert told.code == ExitCode.OK, told.err
+    result = gossamer("service", "install")
+    assert result.code == ExitCode.OK, result.err
     file = systemd.user_units / "gossamer.service"
     unit = directives(file.read_text())
     assert command_of(file.read_text()) == [
@@ -126,29 +126,29 @@ def test_a_unit_is_written_and_nothing_is_started(gossamer: Gossamer, systemd: S
         "loginctl enable-linger",
         "journalctl --user -fu gossamer",
     ):
-        assert line in told.out
-    assert systemd.asked() == []
+        assert line in result.out
+    assert systemd.calls() == []
 
 
-def test_now_starts_it_and_a_second_install_writes_it_anew(
+def test_now_starts_the_unit_and_install_can_be_repeated(
     gossamer: Gossamer, systemd: Systemd, ready: Home
 ) -> None:
     for _ in range(2):
-        told = json.loads(gossamer("service", "install", "--now", "--name", "two", "--json").out)
-        assert (told["unit"], told["started"]) == ("gossamer-two.service", True)
+        result = json.loads(gossamer("service", "install", "--now", "--name", "two", "--json").out)
+        assert (result["unit"], result["started"]) == ("gossamer-two.service", True)
     start = ["--user daemon-reload", "--user enable --now gossamer-two.service"]
-    assert systemd.asked() == 2 * start
+    assert systemd.calls() == 2 * start
 
 
-def test_what_systemd_refuses_is_told_in_its_words(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
+def test_systemctl_error_is_passed_on(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
     systemd.install(enable="echo Failed to connect to bus >&2; exit 1")
-    told = gossamer("service", "install", "--now")
-    assert told.code == ExitCode.FAILED
-    assert "Failed to connect to bus" in told.err
+    result = gossamer("service", "install", "--now")
+    assert result.code == ExitCode.FAILED
+    assert "Failed to connect to bus" in result.err
 
 
 @pytest.mark.parametrize(("version", "steps"), [(252, []), (254, ["6"])])
-def test_it_backs_off_where_systemd_can(
+def test_restart_backoff_depends_on_systemd_version(
     gossamer: Gossamer, systemd: Systemd, ready: Home, version: int, steps: list[str]
 ) -> None:
     systemd.install(version=version)
@@ -157,7 +157,7 @@ def test_it_backs_off_where_systemd_can(
     assert (unit["RestartSec"], unit["RestartSteps"], unit["StartLimitIntervalSec"]) == (["5"], steps, ["0"])
 
 
-def test_settings_of_this_shell_are_named_as_left_out(
+def test_environment_settings_are_reported_as_ignored(
     gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GOSSAMER_DEVICE", "cpu")
@@ -165,7 +165,7 @@ def test_settings_of_this_shell_are_named_as_left_out(
     assert "GOSSAMER_DEVICE" not in (systemd.user_units / "gossamer.service").read_text()
 
 
-def test_a_home_in_the_platforms_folders_takes_them_along(
+def test_xdg_directories_are_passed_to_the_unit(
     gossamer: Gossamer, systemd: Systemd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("GOSSAMER_HOME", raising=False)
@@ -178,27 +178,23 @@ def test_a_home_in_the_platforms_folders_takes_them_along(
     assert f'Environment="XDG_DATA_HOME={tmp_path}/my data"' in text
 
 
-def test_a_home_that_could_not_start_is_refused_with_the_cure(
-    gossamer: Gossamer, systemd: Systemd, home: Home
-) -> None:
-    told = gossamer("service", "install")
-    assert (told.code, "gossamer init" in told.err) == (ExitCode.CONFIG, True)
+def test_unprepared_home_is_rejected_with_a_fix(gossamer: Gossamer, systemd: Systemd, home: Home) -> None:
+    result = gossamer("service", "install")
+    assert (result.code, "gossamer init" in result.err) == (ExitCode.CONFIG, True)
     gossamer("init")
-    told = gossamer("service", "install")
-    assert (told.code, "gossamer join" in told.err) == (ExitCode.FAILED, True)
+    result = gossamer("service", "install")
+    assert (result.code, "gossamer join" in result.err) == (ExitCode.FAILED, True)
     assert not systemd.user_units.exists()
 
 
-def test_own_data_must_be_named_where_a_service_finds_them(
-    gossamer: Gossamer, systemd: Systemd, ready: Home
-) -> None:
-    """Who joined with ``--data`` has told that life of the node alone."""
+def test_data_path_must_be_in_the_settings(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
+    """A ``--data`` flag applies to one process only."""
     spec = parse_run_spec('name = "own"\n[data]\nsource = "text"')
     ready.run_folder(run_id(spec)).mkdir(parents=True)
     (ready.run_folder(run_id(spec)) / SPEC_FILE).write_bytes(canonical_bytes(spec))
     ready.remember_run(run_id(spec))
-    told = gossamer("service", "install")
-    assert (told.code, "data_path = " in told.err) == (ExitCode.FAILED, True)
+    result = gossamer("service", "install")
+    assert (result.code, "data_path = " in result.err) == (ExitCode.FAILED, True)
     assert not systemd.user_units.exists()
 
     assert gossamer("service", "install", "--bootstrap-only").code == ExitCode.OK
@@ -210,7 +206,7 @@ def test_own_data_must_be_named_where_a_service_finds_them(
     assert gossamer("service", "install").code == ExitCode.OK
 
 
-def test_a_service_of_the_machine_sees_no_home_folders(ready: Home) -> None:
+def test_system_service_cannot_read_data_in_home_directories(ready: Home) -> None:
     spec = parse_run_spec('name = "own"\n[data]\nsource = "text"')
     ready.run_folder(run_id(spec)).mkdir(parents=True)
     (ready.run_folder(run_id(spec)) / SPEC_FILE).write_bytes(canonical_bytes(spec))
@@ -222,21 +218,23 @@ def test_a_service_of_the_machine_sees_no_home_folders(ready: Home) -> None:
     assert "/srv" in refused.value.fix
 
 
-def test_a_node_that_runs_is_stopped_first(
+def test_running_node_must_be_stopped_first(
     gossamer: Gossamer, systemd: Systemd, ready: Home, node: FakeNode
 ) -> None:
     assert "gossamer stop --home" in gossamer("service", "install").out
-    told = gossamer("service", "install", "--now")
-    assert (told.code, "gossamer stop" in told.err) == (ExitCode.FAILED, True)
-    assert systemd.asked() == []
+    result = gossamer("service", "install", "--now")
+    assert (result.code, "gossamer stop" in result.err) == (ExitCode.FAILED, True)
+    assert systemd.calls() == []
 
 
-def test_no_systemd_no_service(gossamer: Gossamer, ready: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_fail_without_systemd(
+    gossamer: Gossamer, ready: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(service_commands, "BOOTED", Path("/nowhere"))
     for verb in ("install", "status", "uninstall"):
-        told = gossamer("service", verb)
-        assert (told.code, "systemd does not run this machine" in told.err) == (ExitCode.FAILED, True)
-        assert "gossamer run" in told.err
+        result = gossamer("service", verb)
+        assert (result.code, "systemd is not running" in result.err) == (ExitCode.FAILED, True)
+        assert "gossamer run" in result.err
 
 
 def test_status_and_uninstall(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
@@ -249,45 +247,45 @@ def test_status_and_uninstall(gossamer: Gossamer, systemd: Systemd, ready: Home)
     dead = gossamer("service", "status")
     assert (dead.code, "systemctl --user start gossamer.service" in dead.out) == (ExitCode.NO_DAEMON, True)
     assert gossamer("service", "uninstall").code == ExitCode.OK
-    assert systemd.asked() == ["--user disable --now gossamer.service", "--user daemon-reload"]
+    assert systemd.calls() == ["--user disable --now gossamer.service", "--user daemon-reload"]
     assert list(systemd.user_units.iterdir()) == []
     assert ready.identity_file.exists()
     assert gossamer("service", "uninstall").code == ExitCode.FAILED
 
 
-def test_somebody_elses_unit_is_left_alone(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
+def test_foreign_unit_is_not_modified(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
     systemd.user_units.mkdir(parents=True)
     file = systemd.user_units / "gossamer.service"
     file.write_text("[Service]\nExecStart=/bin/true\n")
     for verb in ("install", "uninstall"):
         assert "was not written by gossamer" in gossamer("service", verb).err
     assert "ExecStart=/bin/true" in file.read_text()
-    assert systemd.asked() == []
+    assert systemd.calls() == []
 
 
-def test_a_path_that_no_unit_can_hold() -> None:
+def test_path_with_control_characters_is_rejected() -> None:
     unit = Unit(name="gossamer", command=["gossamer", "run"], home=Path("/srv"), systemd_version=255)
     assert "ExecStart=gossamer run" in unit.text()
     with pytest.raises(GossamerError, match="cannot be written into a unit file"):
         dataclasses.replace(unit, command=["gossamer", "run", "--home", "/srv/a\nb"]).text()
 
 
-def test_a_name_that_is_no_name(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
+def test_invalid_unit_name_is_rejected(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
     assert gossamer("service", "install", "--name", "../ssh").code == ExitCode.USAGE
 
 
 class TestSystemUnits:
-    """Units of the machine, which only root may install."""
+    """System units, which only root can install."""
 
     @pytest.fixture(autouse=True)
     def root(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(os, "geteuid", lambda: 0)
 
-    def test_only_root(self, gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: Any) -> None:
+    def test_needs_root(self, gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: Any) -> None:
         monkeypatch.setattr(os, "geteuid", lambda: 1000)
         assert "sudo" in gossamer("service", "install", "--system").err
 
-    def test_a_user_of_its_own_that_sees_one_home(
+    def test_default_is_a_sandboxed_dynamic_user(
         self, gossamer: Gossamer, systemd: Systemd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.delenv("GOSSAMER_HOME", raising=False)
@@ -296,27 +294,27 @@ class TestSystemUnits:
         assert "gossamer init" in gossamer("service", "install", "--system").err
         gossamer("init", "--home", str(state))
         Home.at(state).remember_run(bytes(32))
-        told = gossamer("service", "install", "--system")
-        assert told.code == ExitCode.OK, told.err
-        assert "systemctl enable --now gossamer.service" in told.out
-        assert "linger" not in told.out
+        result = gossamer("service", "install", "--system")
+        assert result.code == ExitCode.OK, result.err
+        assert "systemctl enable --now gossamer.service" in result.out
+        assert "linger" not in result.out
         unit = directives((systemd.units / "gossamer.service").read_text())
         assert (unit["DynamicUser"], unit["StateDirectory"]) == (["yes"], ["gossamer"])
         assert (unit["ProtectSystem"], unit["ProtectHome"]) == (["strict"], ["yes"])
         assert unit["WantedBy"] == ["multi-user.target"]
         assert command_of((systemd.units / "gossamer.service").read_text())[-1] == str(state)
 
-    def test_a_program_that_it_could_not_see(
+    def test_program_in_a_home_directory_is_rejected(
         self, gossamer: Gossamer, systemd: Systemd, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.delenv("GOSSAMER_HOME", raising=False)
         monkeypatch.setattr(
             service_commands, "HIDDEN_FROM_SERVICES", (os.path.dirname(sys.executable) + "/",)
         )
-        told = gossamer("service", "install", "--system")
-        assert (told.code, "/opt/gossamer" in told.err) == (ExitCode.FAILED, True)
+        result = gossamer("service", "install", "--system")
+        assert (result.code, "/opt/gossamer" in result.err) == (ExitCode.FAILED, True)
 
-    def test_a_named_home_is_run_by_its_owner_who_is_not_root(
+    def test_explicit_home_runs_as_its_non_root_owner(
         self, gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         nobody = pwd.getpwnam("nobody")
@@ -328,17 +326,15 @@ class TestSystemUnits:
         assert (unit["User"], unit["DynamicUser"]) == (["nobody"], [])
         assert unit["ReadWritePaths"] == [str(ready.data_folder)]
 
-    def test_a_home_that_is_not_there_has_no_owner(
-        self, gossamer: Gossamer, systemd: Systemd, tmp_path: Path
-    ) -> None:
-        told = gossamer("service", "install", "--system", "--home", str(tmp_path / "nowhere"))
-        assert (told.code, "cannot look at" in told.err) == (ExitCode.FAILED, True)
-        assert f"install -d -m 700 -o SOMEBODY {tmp_path / 'nowhere'}" in told.err
+    def test_missing_home_is_rejected(self, gossamer: Gossamer, systemd: Systemd, tmp_path: Path) -> None:
+        result = gossamer("service", "install", "--system", "--home", str(tmp_path / "nowhere"))
+        assert (result.code, "cannot access" in result.err) == (ExitCode.FAILED, True)
+        assert f"install -d -m 700 -o USER {tmp_path / 'nowhere'}" in result.err
 
-    def test_what_is_typed_next_is_for_that_home_and_its_owner(
+    def test_suggested_commands_name_the_home_and_its_owner(
         self, gossamer: Gossamer, systemd: Systemd, home: Home, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Typed by root, or without --home, it would make a key elsewhere, or files that the service cannot open."""
+        """Run as root or without --home, they would create a key elsewhere, or files the service cannot open."""
         nobody = pwd.getpwnam("nobody")
         home.create()
         monkeypatch.setattr(Path, "stat", owned_by(home.data_folder, nobody.pw_uid))
@@ -347,40 +343,40 @@ class TestSystemUnits:
             rf"fix +sudo -u nobody \S*gossamer init --home {home.data_folder}\n", gossamer(*install).err
         )
         gossamer("init")
-        asked = gossamer(*install).err
-        assert re.search(rf"fix +sudo -u nobody \S*gossamer join --home {home.data_folder} 'INVITE' ", asked)
+        error = gossamer(*install).err
+        assert re.search(rf"fix +sudo -u nobody \S*gossamer join --home {home.data_folder} 'INVITE' ", error)
 
-    def test_files_that_the_service_could_not_open_are_found(
+    def test_files_of_another_owner_are_detected(
         self, gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         nobody = pwd.getpwnam("nobody")
         monkeypatch.setattr(Path, "stat", owned_by(ready.data_folder, nobody.pw_uid, but=ready.identity_file))
-        told = gossamer("service", "install", "--system")
-        assert told.code == ExitCode.FAILED
-        assert f"{ready.identity_file} belongs to" in told.err
-        assert f"chown -R nobody {ready.data_folder}" in told.err
+        result = gossamer("service", "install", "--system")
+        assert result.code == ExitCode.FAILED
+        assert f"{ready.identity_file} belongs to" in result.err
+        assert f"chown -R nobody {ready.data_folder}" in result.err
 
 
 def owned_by(folder: Path, owner: int, *, but: Path | None = None) -> Any:
-    """``Path.stat``, for which ``folder`` and all in it, ``but`` for one file, belongs to ``owner``."""
+    """Return a ``Path.stat`` that reports ``owner`` for everything in ``folder`` except the file ``but``."""
     real = Path.stat
 
     def stat(self: Path, **options: bool) -> os.stat_result:
-        found = real(self, **options)
+        result = real(self, **options)
         theirs = self.is_relative_to(folder) and self != but
-        return os.stat_result((*found[:4], owner, *found[5:10])) if theirs else found
+        return os.stat_result((*result[:4], owner, *result[5:10])) if theirs else result
 
     return stat
 
 
 needs_checker = pytest.mark.skipif(
-    shutil.which("systemd-analyze") is None, reason="systemd's own checker is not here"
+    shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed"
 )
 ODD = Path('/srv/a "quoted" 50% $HOME \\ home')
 
 
 @pytest.mark.parametrize("system", [False, True])
-def test_odd_paths_reach_the_program_as_they_are(system: bool) -> None:
+def test_special_characters_in_paths_are_quoted(system: bool) -> None:
     unit = Unit(
         name="gossamer",
         command=["/usr/bin/env", "--home", str(ODD)],
@@ -394,7 +390,7 @@ def test_odd_paths_reach_the_program_as_they_are(system: bool) -> None:
 
 @needs_checker
 @pytest.mark.parametrize("kind", ["user", "dynamic", "owner"])
-def test_systemd_itself_finds_nothing_wrong(tmp_path: Path, kind: str) -> None:
+def test_systemd_analyze_accepts_the_unit(tmp_path: Path, kind: str) -> None:
     unit = Unit(
         name="gossamer",
         command=[sys.executable, "-P", "-m", "gossamer", "run", "--home", "/srv/a home"],
@@ -420,7 +416,7 @@ def test_systemd_itself_finds_nothing_wrong(tmp_path: Path, kind: str) -> None:
 
 
 @needs_checker
-def test_the_checker_that_is_trusted_above_does_see_mistakes(tmp_path: Path) -> None:
+def test_systemd_analyze_detects_a_misspelt_key(tmp_path: Path) -> None:
     file = tmp_path / "gossamer.service"
     file.write_text("[Service]\nExecStart=/bin/true\nNoNewPrivilege=yes\n")
     checked = subprocess.run(

@@ -1,4 +1,4 @@
-"""Whole command lines of ``gossamer sim``, with swarms made of formulas: what they print, write, and end with."""
+"""Output, files and exit codes of ``gossamer sim``, with a fake runner."""
 
 import json
 import subprocess
@@ -31,7 +31,7 @@ def interrupt():
     os.killpg(0, signal.SIGINT)
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts what runs in its background without it
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore SIGINT
     commands.RUNNER = "tests.netsim.run.fake_runner"
     pathlib.Path("r.jsonl").touch()
     threading.Thread(target=interrupt, daemon=True).start()
@@ -98,9 +98,7 @@ def test_results_of_another_scenario_are_not_replaced(gossamer: Gossamer, tmp_pa
     assert sorted(scenario.nodes for scenario in scenarios) == [8, 9]
 
 
-def test_variants_without_a_criterion_are_shown_beside_each_other(
-    gossamer: Gossamer, experiment: Path
-) -> None:
+def test_variants_without_a_criterion_are_tabulated(gossamer: Gossamer, experiment: Path) -> None:
     experiment.write_text(EXPERIMENT.replace('criterion = "made-up"\n', ""))
     shown = gossamer("sim", "run", str(experiment))
     assert shown.code == 0
@@ -108,7 +106,7 @@ def test_variants_without_a_criterion_are_shown_beside_each_other(
     assert "REPRODUCED" not in shown.out
 
 
-def test_many_seeds_with_changes_that_are_in_the_header(gossamer: Gossamer, tmp_path: Path) -> None:
+def test_overrides_are_recorded_in_the_header(gossamer: Gossamer, tmp_path: Path) -> None:
     options = (
         "--seeds",
         "3:7",
@@ -139,7 +137,7 @@ def test_results_as_json(gossamer: Gossamer) -> None:
     ]
 
 
-def test_a_failed_seed_says_all_there_is_to_know_and_how_to_see_it_again(gossamer: Gossamer) -> None:
+def test_failed_seed_shows_details_and_a_replay_command(gossamer: Gossamer) -> None:
     changes = ("--set", "about=fail:1 die:2", "--nodes", "5")
     shown = gossamer("sim", "run", "churn", *SHORT, "--seeds", "0:4", *changes)
     assert shown.code == ExitCode.CHECK_FAILED
@@ -160,7 +158,7 @@ def test_a_failed_seed_says_all_there_is_to_know_and_how_to_see_it_again(gossame
     assert "equal-anchors at 180.5 s" in replayed.out
 
 
-def test_an_experiment_runs_every_variant_and_is_judged(
+def test_experiment_runs_every_variant_and_checks_its_criterion(
     gossamer: Gossamer, experiment: Path, tmp_path: Path
 ) -> None:
     shown = gossamer("sim", "run", str(experiment), "--out", "r.jsonl")
@@ -171,16 +169,16 @@ def test_an_experiment_runs_every_variant_and_is_judged(
     small = gossamer("sim", "run", str(experiment), "--small", "--seeds", "0:1", "--out", "s.jsonl")
     assert small.code == ExitCode.CHECK_FAILED
     assert "NOT REPRODUCED" in small.out
-    assert "compare does not show what it must" in small.err
+    assert "compare missed its criterion" in small.err
     assert parse_scenario(read_header(tmp_path / "s.jsonl").scenario).nodes == 3
 
 
-def test_a_variant_that_fails_is_replayed_by_its_name(gossamer: Gossamer, experiment: Path) -> None:
+def test_failed_variant_is_replayed_by_name(gossamer: Gossamer, experiment: Path) -> None:
     shown = gossamer("sim", "run", str(experiment), "--set", "about=fail:1")
     assert f"sim replay 1 {experiment} --variant 'mean rule' --set about=fail:1" in shown.out
     assert "REPRODUCED" not in shown.out
     assert gossamer("sim", "replay", "1", str(experiment), "--variant", "mean rule").code == 0
-    assert "--variant with one of ring, mean rule" in gossamer("sim", "replay", "1", str(experiment)).err
+    assert "--variant, one of: ring, mean rule" in gossamer("sim", "replay", "1", str(experiment)).err
 
 
 @pytest.mark.parametrize(
@@ -198,15 +196,15 @@ def test_a_variant_that_fails_is_replayed_by_its_name(gossamer: Gossamer, experi
         ),
         (["churn", "--duration", "soon"], ExitCode.USAGE, "is not a duration"),
         (["churn", "--seeds", "5"], ExitCode.USAGE, "write for example 0:100"),
-        (["churn", "--seeds", "7:7"], ExitCode.USAGE, "are no seeds"),
-        (["churn", "--seeds", "0:3", "--seed", "1"], ExitCode.USAGE, "give one of them"),
+        (["churn", "--seeds", "7:7"], ExitCode.USAGE, "not a range"),
+        (["churn", "--seeds", "0:3", "--seed", "1"], ExitCode.USAGE, "--seed and --seeds"),
         (["churn", "--seeds", "0:3", "--trace", "t"], ExitCode.USAGE, "--trace takes one seed"),
-        (["churn", "--small"], ExitCode.USAGE, "is no experiment"),
+        (["churn", "--small"], ExitCode.USAGE, "not an experiment"),
         (["churn", "--set", "about=refuse"], ExitCode.CONFIG, "the scenario is impossible"),
         (["churn", "--out", "nowhere/r.jsonl"], ExitCode.FAILED, "name a file that can be written"),
     ],
 )
-def test_what_is_told_before_anything_runs(
+def test_invalid_arguments_are_rejected_before_running(
     gossamer: Gossamer, arguments: list[str], code: int, expected: str
 ) -> None:
     shown = gossamer("sim", "run", *arguments)
@@ -215,8 +213,8 @@ def test_what_is_told_before_anything_runs(
     assert shown.out == ""
 
 
-def test_ctrl_c_keeps_what_was_finished(gossamer: Gossamer, tmp_path: Path) -> None:
-    """A process of its own, with all of its group interrupted, as a terminal does it."""
+def test_ctrl_c_keeps_completed_seeds(gossamer: Gossamer, tmp_path: Path) -> None:
+    """Interrupts a whole process group, as a terminal does."""
     script = tmp_path / "interrupted.py"
     script.write_text(INTERRUPTED)
     ended = subprocess.run(
@@ -230,7 +228,7 @@ def test_ctrl_c_keeps_what_was_finished(gossamer: Gossamer, tmp_path: Path) -> N
         check=False,
     )
     assert ended.returncode == ExitCode.INTERRUPTED, ended.stderr
-    assert "the seeds that had ended are in r.jsonl" in ended.stderr
+    assert "seeds are in r.jsonl" in ended.stderr
     assert "Traceback" not in ended.stderr
     assert seeds_in(tmp_path / "r.jsonl") == [("", 0)]
 
@@ -238,13 +236,13 @@ def test_ctrl_c_keeps_what_was_finished(gossamer: Gossamer, tmp_path: Path) -> N
 # --- replay, plot, ls ---------------------------------------------------------------------------------------------
 
 
-def test_replay_tells_what_happened_and_shows_the_swarm_then(gossamer: Gossamer) -> None:
+def test_replay_shows_events_and_state(gossamer: Gossamer) -> None:
     shown = gossamer("sim", "replay", "2", "churn", "--nodes", "3", *SHORT, "--until", "2m", "--trace", "t")
     assert shown.code == 0
     assert "60.00 s  commit      0  height 1" in shown.out
     assert "at 120.0 s: " in shown.out
     assert "240.00 s" not in shown.out
-    assert "seed 2 has nothing wrong up to 120 s" in shown.out
+    assert "seed 2 has no failures up to 120 s" in shown.out
     assert Path("t").read_text() == "trace of seed 2\n"
 
 
@@ -256,7 +254,7 @@ def test_replay_from_results_compares_the_trace(gossamer: Gossamer, tmp_path: Pa
     file.write_text(file.read_text().replace(trace, "0" * 32))
     shown = gossamer("sim", "replay", "1", "--results", "r.jsonl")
     assert shown.code == ExitCode.CHECK_FAILED
-    assert "seed 1 went another way than in r.jsonl" in shown.err
+    assert "seed 1 diverged from its trace in r.jsonl" in shown.err
     assert gossamer("sim", "replay", "1", "--results", "r.jsonl", "--until", "60").code == 0
 
 
@@ -267,17 +265,17 @@ def test_replay_as_json(gossamer: Gossamer) -> None:
     assert lines[-1] == "seed"
 
 
-def test_replay_needs_a_scenario_from_one_place(gossamer: Gossamer) -> None:
+def test_replay_needs_either_scenario_or_results(gossamer: Gossamer) -> None:
     for arguments in (["1"], ["1", "churn", "--results", "r.jsonl"]):
         shown = gossamer("sim", "replay", *arguments)
         assert shown.code == ExitCode.USAGE
-        assert "name either a scenario" in shown.err
+        assert "either a scenario" in shown.err
     shown = gossamer("sim", "replay", "1", "--results", "r.jsonl")
     assert shown.code == ExitCode.CONFIG
     assert "No such file" in shown.err
 
 
-def test_plot_draws_beside_the_results(gossamer: Gossamer, tmp_path: Path) -> None:
+def test_plot_is_written_next_to_the_results(gossamer: Gossamer, tmp_path: Path) -> None:
     gossamer("sim", "run", "churn", *SHORT, "--nodes", "3", "--out", "r.jsonl")
     assert "r.png" in gossamer("sim", "plot", "r.jsonl").out
     assert (tmp_path / "r.png").read_bytes().startswith(b"\x89PNG")
@@ -299,12 +297,12 @@ def test_ls(gossamer: Gossamer) -> None:
         assert row["about"] in shown
 
 
-def test_machines_in_a_few_characters() -> None:
+def test_machine_numbers_are_formatted_as_ranges() -> None:
     assert machines_text([]) == "none"
     assert machines_text([9, 0, 1, 2, 4]) == "0-2, 4, 9"
 
 
-def test_help_costs_no_simulator() -> None:
+def test_cli_does_not_import_the_simulator() -> None:
     code = "import sys, gossamer.cli.main; print(*sys.modules)"
     loaded = subprocess.run(
         [sys.executable, "-c", code], check=True, capture_output=True, text=True

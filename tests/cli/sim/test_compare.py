@@ -1,4 +1,4 @@
-"""``gossamer sim compare`` trains what it compares, and recommends what suits the lines."""
+"""``gossamer sim compare`` trains each run, and recommends a schedule for the bandwidth."""
 
 import math
 from pathlib import Path
@@ -58,7 +58,7 @@ def run(tmp_path: Path) -> Path:
     return file
 
 
-def test_the_schedules_of_one_run_are_trained_beside_a_node_alone(gossamer: Gossamer, run: Path) -> None:
+def test_schedules_are_compared_with_a_single_node(gossamer: Gossamer, run: Path) -> None:
     data = str(run.parent / "text")
     done = gossamer(
         "sim", "compare", str(run), "--data", data, "--nodes", "2", "--step-s", "2", "--json", "-q"
@@ -75,7 +75,7 @@ def test_the_schedules_of_one_run_are_trained_beside_a_node_alone(gossamer: Goss
 
 
 def compared(gossamer: Gossamer, *files: Path, line: float = 20.0) -> dict[str, Any]:
-    """What ``sim compare`` prints of runs on the text beside the first."""
+    """Return the JSON output of ``sim compare`` for ``files``, trained on the text next to the first."""
     names = [str(file) for file in files]
     plan = ["--data", str(files[0].parent / "text"), "--nodes", "2", "--line", str(line)]
     done = gossamer("sim", "compare", *names, *plan, "--json", "-q")
@@ -83,7 +83,7 @@ def compared(gossamer: Gossamer, *files: Path, line: float = 20.0) -> dict[str, 
     return msgspec.json.decode(done.out)  # type: ignore[no-any-return]
 
 
-def test_a_swarm_that_comes_apart_over_its_line_is_not_recommended(
+def test_swarm_that_splits_is_not_recommended(
     gossamer: Gossamer, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trained_swarm, "STUCK_PASSES", 0)
@@ -94,14 +94,14 @@ def test_a_swarm_that_comes_apart_over_its_line_is_not_recommended(
     assert "did not end with one model" in gossamer("sim", "compare", str(run), *plan).out
 
 
-def test_where_members_have_no_time_to_meet_nothing_is_recommended(gossamer: Gossamer, run: Path) -> None:
+def test_too_short_run_gets_no_recommendation(gossamer: Gossamer, run: Path) -> None:
     plan = ["--data", str(run.parent / "text"), "--nodes", "2", "--step-s", "0.01"]
     done = gossamer("sim", "compare", str(run), *plan)
-    assert "training is over before the members have met" in done.out
+    assert "best     none" in done.out
     assert "every_steps" not in done.out
 
 
-def test_each_run_takes_as_long_as_its_own_steps(
+def test_each_run_has_its_own_step_time(
     gossamer: Gossamer, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(comparison, "_measured_s", lambda trainer: 0.1 * trainer.spec.train.batch)
@@ -114,32 +114,32 @@ def test_each_run_takes_as_long_as_its_own_steps(
     assert rows["larger"]["time_s"] >= 6 * 0.8
 
 
-def test_a_run_that_goes_on_from_weights_does_so_here(gossamer: Gossamer, run: Path, home: Home) -> None:
-    """Equal weights know nothing: each byte is as likely to them as any other."""
+def test_continued_run_starts_from_its_weights(gossamer: Gossamer, run: Path, home: Home) -> None:
+    """A model whose weights are all equal predicts a uniform distribution over bytes."""
     weights = torch.full((load_run_spec(run).model.parameters,), 0.01)
 
     async def store() -> str:
         store = ShardStore(LocalDisk(home.run_folder(bytes(32))), quota_bytes=1 << 30)
         return (await store.put(FP32.encode(weights))).root.hex()
 
-    from_nothing = load_run_spec(run)
+    from_scratch = load_run_spec(run)
     run.write_text(f'start = "{trio.run(store)}"\n{RUN}')
-    going_on = load_run_spec(run)
+    continued = load_run_spec(run)
     place = Place(DataPlace(run.parent / "text"), None, 2, Line(1e6, 0.03), home)
-    knows_nothing = pytest.approx(math.log(256), abs=1e-3)
-    for first in (going_on, from_nothing):
+    uniform_loss = pytest.approx(math.log(256), abs=1e-3)
+    for first in (continued, from_scratch):
         both = Comparison(place, first, step_s=1.0)
-        assert both.trainer(going_on, 0).examine() == knows_nothing
-        assert both.trainer(from_nothing, 0).examine() != knows_nothing
+        assert both.trainer(continued, 0).examine() == uniform_loss
+        assert both.trainer(from_scratch, 0).examine() != uniform_loss
     done = gossamer("sim", "compare", str(run), "--data", str(run.parent / "text"), "--home", "elsewhere")
     assert "weights that this run goes on from are not here" in done.err
     assert "--home PATH" in done.err
 
 
-def test_a_base_for_a_model_that_begins_with_nothing_is_refused(gossamer: Gossamer, run: Path) -> None:
+def test_base_is_rejected_for_a_built_in_model(gossamer: Gossamer, run: Path) -> None:
     done = gossamer("sim", "compare", str(run), "--base", "gpt2")
     assert done.code == 2
-    assert "--base is a Hugging Face model" in done.err
+    assert "--base needs a Hugging Face model" in done.err
 
 
 def test_runs_of_different_models_are_not_compared(gossamer: Gossamer, run: Path) -> None:
@@ -150,7 +150,7 @@ def test_runs_of_different_models_are_not_compared(gossamer: Gossamer, run: Path
     assert "differ in [model] or [data]" in done.err
 
 
-def test_what_waits_for_the_line_is_not_recommended() -> None:
+def test_network_bound_run_is_not_recommended() -> None:
     def row(name: str, loss: float, time_s: float) -> Compared:
         return Compared(
             name=name,
@@ -172,12 +172,12 @@ def test_what_waits_for_the_line_is_not_recommended() -> None:
 def test_schedules_stay_within_the_run() -> None:
     spec = default_run("short")
     spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=40))
-    apart = [schedule.exchange.every_steps for schedule in schedules_of(spec).values()]
-    assert apart == sorted(set(apart))
-    assert apart[-1] <= 40
+    intervals = [schedule.exchange.every_steps for schedule in schedules_of(spec).values()]
+    assert intervals == sorted(set(intervals))
+    assert intervals[-1] <= 40
 
 
-def test_settings_that_come_to_one_schedule_are_tried_once() -> None:
+def test_equivalent_schedules_are_tried_once() -> None:
     spec = msgspec.structs.replace(default_run("short"), schedule=ScheduleSpec(preset="final-only"))
     (only,) = schedules_of(spec).values()
     assert only.exchange == spec.exchange

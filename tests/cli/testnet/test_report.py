@@ -1,4 +1,4 @@
-"""What a testnet shows and concludes, from canned statuses; real processes are in tests/process."""
+"""A testnet's views, report and folder, tested with canned statuses. tests/process uses real processes."""
 
 import dataclasses
 import io
@@ -20,11 +20,11 @@ from gossamer.cli.testnet.commands import _ask, _detach, _spec, _wait_until
 from gossamer.cli.testnet.folder import (
     Plan,
     TestnetError,
-    as_begun_in,
     claim_folder,
-    lay_out,
+    prepare_nodes,
     purge,
     supervisor_home,
+    with_legacy_defaults,
 )
 from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, view_for
 from gossamer.cli.testnet.node_process import free_ports
@@ -36,8 +36,8 @@ from gossamer.cli.testnet.report import (
     report_view,
     with_merged_loss,
 )
-from gossamer.cli.testnet.stall_detector import LOOK_EVERY_S, Patience
-from gossamer.cli.testnet.supervisor import fullest, samples_of
+from gossamer.cli.testnet.stall_detector import SAMPLE_EVERY_S, Patience
+from gossamer.cli.testnet.supervisor import best_sample, sample_requests
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, Sample
 from gossamer.node.status import NodeStatus
@@ -82,7 +82,7 @@ def drawn(renderable: object) -> str:
     return console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_plain_lines_show_a_first_loss_at_once_then_every_five_seconds_and_an_end_once() -> None:
+def test_plain_view_prints_first_loss_periodic_lines_and_final_state_once() -> None:
     out = io.StringIO()
     view = view_for(Console(file=out, width=200), "demo")
     assert isinstance(view, PlainView)
@@ -104,11 +104,11 @@ def test_plain_lines_show_a_first_loss_at_once_then_every_five_seconds_and_an_en
     assert [line.split()[1] for line in lines_after(15.3, finished(0), training)] == ["node-2"]
 
 
-def test_a_problem_is_on_the_line() -> None:
+def test_problem_is_appended_to_the_line() -> None:
     assert row_line(row(0, status_of(0, problem="no peer answers")), {}).endswith("! no peer answers")
 
 
-def test_speed_is_told_in_what_the_model_learns_from() -> None:
+def test_speed_uses_the_unit_of_the_model() -> None:
     assert "12,345 bytes/s" in row_line(row(0, status_of(0)), {})
     assert "12,345 tokens/s" in row_line(row(0, status_of(0, unit="token")), {})
 
@@ -124,7 +124,7 @@ def test_the_live_table_has_a_row_for_each_node_dead_or_alive() -> None:
         assert part in out.getvalue()
 
 
-def test_equal_hashes_are_a_success_that_says_how_much_was_gained() -> None:
+def test_equal_weights_are_reported_with_the_gain() -> None:
     report = build_report([finished(0), finished(1), finished(2), ALONE], run_id="0f" * 32, seconds=61.0)
     check_weights(report)
     assert report.weights_agree
@@ -146,7 +146,7 @@ def test_equal_hashes_are_a_success_that_says_how_much_was_gained() -> None:
     assert msgspec.json.decode(msgspec.json.encode(report), type=Report) == report
 
 
-def test_a_trained_model_is_shown_as_it_was_before() -> None:
+def test_initial_loss_is_shown_for_a_pretrained_model() -> None:
     started = row(0, status_of(0, phase="finished", step=100, last_merge=MERGE, loss_at_start=3.125))
     report = build_report([started, finished(1), ALONE], run_id="", seconds=1.0)
     assert report.start_loss == 3.125
@@ -157,30 +157,30 @@ def test_a_trained_model_is_shown_as_it_was_before() -> None:
     assert "before training" not in drawn(report_view(build_report([finished(0)], run_id="", seconds=1.0)))
 
 
-def test_the_merged_loss_is_that_of_everybody_who_holds_these_weights() -> None:
+def test_merged_loss_applies_to_nodes_with_the_merged_weights() -> None:
     rows = [finished(0, loss_merged=None), finished(1, loss_merged=None), finished(2, weights_hash="00" * 32)]
     report = with_merged_loss(build_report(rows, run_id="", seconds=1.0), 2.0)
     assert report.merged_loss == 2.0
     assert [node.loss_merged for node in report.nodes] == [2.0, 2.0, 2.25]
 
 
-def test_a_model_of_conversations_is_not_made_to_write_text() -> None:
+def test_chat_model_is_not_sampled() -> None:
     tuned = HuggingFaceSpec(files="ab" * 32, files_bytes=1, parameters=1)
     text = msgspec.structs.replace(SPEC, model=tuned, data=TextDataSpec(), init="shared")
-    assert {(asked.prompt, asked.count, asked.which) for asked in samples_of(SPEC)} == {
+    assert {(request.prompt, request.count, request.which) for request in sample_requests(SPEC)} == {
         ("def ", 300, "anchor")
     }
-    assert samples_of(text) == [Sample(prompt="", count=100, which="anchor")]
-    assert samples_of(msgspec.structs.replace(text, data=JsonlDataSpec())) == []
+    assert sample_requests(text) == [Sample(prompt="", count=100, which="anchor")]
+    assert sample_requests(msgspec.structs.replace(text, data=JsonlDataSpec())) == []
 
 
-def test_of_what_a_model_writes_the_fullest_is_shown() -> None:
-    assert fullest(["def a,\n" + " " * 100, "def a(b):\n    return b", ""]) == "def a(b):\n    return b"
-    assert fullest([]) is None
+def test_sample_with_most_text_is_chosen() -> None:
+    assert best_sample(["def a,\n" + " " * 100, "def a(b):\n    return b", ""]) == "def a(b):\n    return b"
+    assert best_sample([]) is None
 
 
 class Worker:
-    """A node process as ``Patience`` sees it, whose work is that of this process, or of none."""
+    """A stub node for the stall detector, with the CPU time of process ``pid``."""
 
     state, status, starts = "starting", None, 1
 
@@ -191,34 +191,34 @@ class Worker:
         return row(0, None, pid=self._pid)
 
 
-def test_patience_lasts_as_long_as_somebody_works(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_use_counts_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossamer.cli.testnet.stall_detector.BUSY_SHARE", 0.001)
-    patience = Patience([Worker(None), Worker(os.getpid())], 0.0)  # type: ignore[list-item]
-    patience.without_sign_s(0.0)
-    # This process has worked for longer than that in its life, and then does no more.
-    assert patience.without_sign_s(LOOK_EVERY_S) == 0.0
-    assert patience.without_sign_s(1e6) == 1e6 - LOOK_EVERY_S
+    detector = Patience([Worker(None), Worker(os.getpid())], 0.0)  # type: ignore[list-item]
+    detector.idle_s(0.0)
+    # The first sample counts all of this process's CPU time so far. After that it is idle.
+    assert detector.idle_s(SAMPLE_EVERY_S) == 0.0
+    assert detector.idle_s(1e6) == 1e6 - SAMPLE_EVERY_S
 
 
-def test_patience_begins_anew_with_every_change() -> None:
+def test_state_change_counts_as_activity() -> None:
     worker = Worker(None)
-    patience = Patience([worker], 0.0)  # type: ignore[list-item]
-    patience.without_sign_s(0.0)
-    assert patience.without_sign_s(500.0) == 500.0
+    detector = Patience([worker], 0.0)  # type: ignore[list-item]
+    detector.idle_s(0.0)
+    assert detector.idle_s(500.0) == 500.0
     worker.state = "training"
-    assert patience.without_sign_s(501.0) == 0.0
-    assert patience.without_sign_s(502.0) == 1.0
+    assert detector.idle_s(501.0) == 0.0
+    assert detector.idle_s(502.0) == 1.0
 
 
-def test_losses_that_are_alike_everywhere_are_measured_once(tmp_path: Path) -> None:
+def test_shared_losses_are_measured_once(tmp_path: Path) -> None:
     for alone in (0, 2):
         scratch = plan(tmp_path / f"scratch-{alone}", nodes=3, alone=alone)
-        assert not any("start" in node.measure for nodes in lay_out(scratch) for node in nodes)
+        assert not any("start" in node.measure for nodes in prepare_nodes(scratch) for node in nodes)
         spec = msgspec.structs.replace(scratch.spec, init="shared", start="ab" * 32)
-        swarm, apart = lay_out(
+        swarm, baseline = prepare_nodes(
             dataclasses.replace(plan(tmp_path / str(alone), nodes=3, alone=alone), spec=spec)
         )
-        measured = [loss for node in (*swarm, *apart) for loss in node.measure]
+        measured = [loss for node in (*swarm, *baseline) for loss in node.measure]
         assert measured.count("start") == 1
         assert measured.count("own") == 3 + alone
         assert "merged" not in measured
@@ -226,20 +226,22 @@ def test_losses_that_are_alike_everywhere_are_measured_once(tmp_path: Path) -> N
 
 def test_the_default_testnet_of_an_earlier_release_is_resumed(tmp_path: Path) -> None:
     spec = _spec(None, None, None, None, 4)
-    assert as_begun_in(tmp_path, spec) == spec
+    assert with_legacy_defaults(tmp_path, spec) == spec
     released = "be8c7944efd6aa0ed51110ed754a79b83038b645718f1ae44c1169cd5f21804a"
     (tmp_path / "testnet.json").write_text(json.dumps({"run_id": released, "nodes": 4, "alone": 0}))
-    claim_folder(Plan(tmp_path, as_begun_in(tmp_path, spec), 4, 0, keep=False, kill_demo=False, fresh=False))
+    claim_folder(
+        Plan(tmp_path, with_legacy_defaults(tmp_path, spec), 4, 0, keep=False, kill_demo=False, fresh=False)
+    )
 
 
-def test_every_node_learns_from_its_part_of_what_is_named(tmp_path: Path) -> None:
-    swarm, alone = lay_out(plan(tmp_path, nodes=2, alone=1, data=Path("/srv/texts")))
+def test_each_node_gets_its_part_of_the_data(tmp_path: Path) -> None:
+    swarm, alone = prepare_nodes(plan(tmp_path, nodes=2, alone=1, data=Path("/srv/texts")))
     commands = [" ".join(node.command([])) for node in (*swarm, *alone)]
     assert all("--data /srv/texts" in command for command in commands)
     assert ["--part 1/2" in command for command in commands] == [True, False, True]
 
 
-def test_different_hashes_are_a_loud_failure() -> None:
+def test_different_weights_are_a_failure() -> None:
     report = build_report(
         [finished(0), finished(1), finished(2, weights_hash="00" * 32)], run_id="", seconds=1.0
     )
@@ -256,7 +258,7 @@ def test_a_swarm_that_never_merged_has_failed() -> None:
         check_weights(report)
 
 
-def test_a_node_that_was_killed_for_good_does_not_spoil_the_others_agreement() -> None:
+def test_killed_node_does_not_affect_agreement() -> None:
     dead = row(2, status_of(2), state="killed")
     report = build_report([finished(0), finished(1), dead], run_id="", seconds=1.0)
     assert report.weights_agree
@@ -277,7 +279,7 @@ def plan(folder: Path, **changes: object) -> Plan:
     return Plan(**(values | changes))  # type: ignore[arg-type]
 
 
-def test_a_testnet_goes_on_in_its_own_folder_and_in_no_other(tmp_path: Path) -> None:
+def test_only_the_same_testnet_resumes_in_a_folder(tmp_path: Path) -> None:
     claim_folder(plan(tmp_path))
     (tmp_path / "node-1").mkdir()
     claim_folder(plan(tmp_path))
@@ -289,24 +291,24 @@ def test_a_testnet_goes_on_in_its_own_folder_and_in_no_other(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("needed", ["base", "data"])
-def test_what_a_testnet_needs_is_not_deleted_when_it_starts_afresh(tmp_path: Path, needed: str) -> None:
+def test_fresh_does_not_delete_base_or_data(tmp_path: Path, needed: str) -> None:
     claim_folder(plan(tmp_path))
     merged = tmp_path / "merged.safetensors"
     merged.write_text("hours of learning")
-    with pytest.raises(TestnetError, match="which is emptied first") as refused:
+    with pytest.raises(TestnetError, match="--fresh would empty") as refused:
         claim_folder(plan(tmp_path, nodes=3, fresh=True, **{needed: merged}))
     assert "--dir" in refused.value.fix
     assert merged.exists()
 
 
-def test_a_folder_with_other_things_is_left_alone(tmp_path: Path) -> None:
+def test_folder_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("years of work")
-    with pytest.raises(TestnetError, match="holds other things"):
+    with pytest.raises(TestnetError, match="do not belong to a testnet"):
         claim_folder(plan(tmp_path, fresh=True))
     assert (tmp_path / "thesis.tex").exists()
 
 
-def test_purging_leaves_only_the_supervisors_corner(tmp_path: Path) -> None:
+def test_purge_keeps_only_the_supervisor_files(tmp_path: Path) -> None:
     claim_folder(plan(tmp_path))
     supervisor_home(tmp_path).create()
     (tmp_path / "node-1" / "runs").mkdir(parents=True)
@@ -314,7 +316,7 @@ def test_purging_leaves_only_the_supervisors_corner(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["supervisor"]
 
 
-def test_a_testnet_that_is_still_starting_is_not_started_again(tmp_path: Path) -> None:
+def test_starting_testnet_is_not_reported_as_stopped(tmp_path: Path) -> None:
     with supervisor_home(tmp_path).lock(), pytest.raises(NoDaemon, match="starting or stopping") as refused:
         _ask(tmp_path, "status")
     assert f"kill {os.getpid()}" in refused.value.fix
@@ -322,14 +324,12 @@ def test_a_testnet_that_is_still_starting_is_not_started_again(tmp_path: Path) -
         _ask(tmp_path, "status")
 
 
-def test_a_testnet_in_the_background_passes_on_why_it_did_not_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_detached_testnet_reports_its_startup_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = tmp_path / "testnet.log"
 
-    def ended(said: str) -> GossamerError:
+    def ended(log_text: str) -> GossamerError:
         def start(*_: object, **__: object) -> SimpleNamespace:
-            log.write_text(said)
+            log.write_text(log_text)
             return SimpleNamespace(poll=lambda: 1, returncode=1)
 
         monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
@@ -337,12 +337,12 @@ def test_a_testnet_in_the_background_passes_on_why_it_did_not_start(
             _detach(Common(), tmp_path, [])
         return caught.value
 
-    said = ended("node-1 starting\nerror there is no text\nwhy   an error: none is there\nfix   add some\n")
-    assert (said.what, said.why, said.fix) == ("there is no text", "an error: none is there", "add some")
+    error = ended("node-1 starting\nerror there is no text\nwhy   an error: none is there\nfix   add some\n")
+    assert (error.what, error.why, error.fix) == ("there is no text", "an error: none is there", "add some")
     assert str(log) in ended("Killed\n").fix
 
 
-def test_a_testnet_in_the_background_says_how_to_see_and_stop_it(
+def test_detached_testnet_suggests_status_and_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -354,24 +354,24 @@ def test_a_testnet_in_the_background_says_how_to_see_and_stop_it(
     monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
     (tmp_path / "mine").mkdir()
     _detach(Common(), tmp_path / "mine", [])
-    told = capsys.readouterr().out
-    assert "gossamer testnet status --dir mine" in told
-    assert "gossamer testnet down --dir mine" in told
+    output = capsys.readouterr().out
+    assert "gossamer testnet status --dir mine" in output
+    assert "gossamer testnet down --dir mine" in output
 
 
-def test_a_testnet_says_where_its_logs_are_before_anything_can_go_wrong(
+def test_logs_command_is_printed_before_any_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "thesis.tex").write_text("years of work")
     assert main(["testnet", "up", "--dir", "mine"]) == ExitCode.FAILED
-    told = capsys.readouterr().err
-    assert "gossamer testnet logs --dir mine -f" in told
-    assert "holds other things" in told
+    output = capsys.readouterr().err
+    assert "gossamer testnet logs --dir mine -f" in output
+    assert "do not belong to a testnet" in output
 
 
-def test_a_run_that_goes_on_from_weights_needs_them(tmp_path: Path) -> None:
+def test_continued_run_needs_base_weights(tmp_path: Path) -> None:
     file = tmp_path / "more.toml"
     file.write_text(spec_as_toml(msgspec.structs.replace(SPEC, init="shared", start="ab" * 32)))
     with pytest.raises(GossamerError, match="weights that a testnet does not have") as caught:
@@ -379,7 +379,7 @@ def test_a_run_that_goes_on_from_weights_needs_them(tmp_path: Path) -> None:
     assert f"there: gossamer run --run {file}" in caught.value.fix
 
 
-def test_a_testnet_that_does_not_stop() -> None:
+def test_wait_times_out() -> None:
     with pytest.raises(GossamerError, match="the testnet is still stopping after 0 s"):
         _wait_until(lambda: False, 0.0, "the testnet is still stopping")
 
@@ -388,7 +388,7 @@ def test_free_ports_differ() -> None:
     assert len(set(free_ports(20))) == 20
 
 
-def test_asking_for_help_imports_nothing_heavy() -> None:
+def test_help_imports_nothing_heavy() -> None:
     program = (
         "import sys; from gossamer.cli.main import main; main(['--help']);"
         "print({'torch', 'libp2p', 'trio', 'numpy'} & set(sys.modules), file=sys.stderr)"

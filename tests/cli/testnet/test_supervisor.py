@@ -1,4 +1,4 @@
-"""What a testnet says when its nodes do not do what they should; the nodes are none, and time is virtual."""
+"""The supervisor's errors for misbehaving nodes, tested with fake processes in virtual time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 from rich.console import Console
 
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
-from gossamer.cli.testnet.folder import Plan, TestnetError, held, lay_out
+from gossamer.cli.testnet.folder import Plan, TestnetError, held, prepare_nodes
 from gossamer.cli.testnet.live_view import PlainView
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.cli.testnet.report import build_report
@@ -24,7 +24,7 @@ from tests.cli.fake_node import status_of
 
 
 class Process(NodeProcess):
-    """A node whose process is only said to run."""
+    """A node without a real process."""
 
     runs = True
     says: NodeStatus | None = None
@@ -41,27 +41,27 @@ class Process(NodeProcess):
         self.starts += 1
 
 
-class Told(PlainView):
-    """Remembers what is said."""
+class RecordingView(PlainView):
+    """Records the printed lines."""
 
     def __init__(self) -> None:
         super().__init__(Console(quiet=True))
-        self.said: list[str] = []
+        self.lines: list[str] = []
 
     def say(self, text: str) -> None:
-        self.said.append(text)
+        self.lines.append(text)
 
 
 @pytest.fixture
 def supervisor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Supervisor:
-    """Of two nodes."""
+    """A supervisor of two fake nodes."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("gossamer.cli.testnet.folder.NodeProcess", Process)
     folder = tmp_path / "mine"
     folder.mkdir()
     plan = Plan(folder, RunSpec(name="demo"), 2, 0, keep=False, kill_demo=False, fresh=False)
-    supervisor = Supervisor(plan, Told(), reported=lambda _: None)
-    supervisor._swarm, supervisor._alone = lay_out(plan)
+    supervisor = Supervisor(plan, RecordingView(), reported=lambda _: None)
+    supervisor._swarm, supervisor._alone = prepare_nodes(plan)
     return supervisor
 
 
@@ -70,68 +70,68 @@ def write_log(node: NodeProcess, text: str) -> None:
     node.log_file.write_text(text)
 
 
-async def test_what_a_node_ended_with_is_what_the_testnet_says(
-    supervisor: Supervisor, autojump_clock: object
-) -> None:
+async def test_startup_error_of_a_node_is_passed_on(supervisor: Supervisor, autojump_clock: object) -> None:
     first, _ = supervisor._swarm
     first.runs = False  # type: ignore[attr-defined]
     write_log(
         first, "12:00 info starting\nerror there is no text in texts\nwhy   it is empty\nfix   add some\n"
     )
-    with pytest.raises(TestnetError, match="node-1 ended while starting: there is no text in texts") as said:
-        await supervisor._wait_for_answers(supervisor._swarm)
-    assert (said.value.why, said.value.fix) == ("it is empty", "add some")
+    with pytest.raises(
+        TestnetError, match="node-1 ended while starting: there is no text in texts"
+    ) as raised:
+        await supervisor._wait_until_started(supervisor._swarm)
+    assert (raised.value.why, raised.value.fix) == ("it is empty", "add some")
     write_log(first, "12:00 info starting\nKilled\n")
-    with pytest.raises(TestnetError) as said:
-        await supervisor._wait_for_answers(supervisor._swarm)
-    assert "Killed" in said.value.why
-    assert str(first.log_file) in said.value.fix
+    with pytest.raises(TestnetError) as raised:
+        await supervisor._wait_until_started(supervisor._swarm)
+    assert "Killed" in raised.value.why
+    assert str(first.log_file) in raised.value.fix
 
 
-async def test_who_ends_last_while_starting_is_noticed(
+async def test_exit_of_the_last_starting_node_is_detected(
     supervisor: Supervisor, autojump_clock: object
 ) -> None:
     first, last = supervisor._swarm
     first.says = status_of(1)  # type: ignore[attr-defined]
 
     async def end() -> None:
-        await trio.sleep(0.1)  # While nobody looks.
+        await trio.sleep(0.1)  # Between two polls.
         last.runs = False  # type: ignore[attr-defined]
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(end)
         with pytest.raises(TestnetError, match="node-2 ended while starting"):
-            await supervisor._wait_for_answers(supervisor._swarm)
+            await supervisor._wait_until_started(supervisor._swarm)
 
 
-async def test_nodes_that_do_not_get_up(supervisor: Supervisor, autojump_clock: object) -> None:
-    with pytest.raises(TestnetError, match=f"nothing has moved for {STARTUP_S_MAX:.0f} s") as said:
-        await supervisor._wait_for_answers(supervisor._swarm)
-    assert said.value.fix == "start fewer, from the beginning: the same command with --fresh -n 1"
-    with pytest.raises(TestnetError) as said:
-        await supervisor._wait_for_answers(supervisor._swarm[:1])
-    assert "its whole log" in said.value.fix, "fewer than one node are none"
+async def test_startup_stall_is_an_error(supervisor: Supervisor, autojump_clock: object) -> None:
+    with pytest.raises(TestnetError, match=f"did not start.* {STARTUP_S_MAX:.0f} s") as raised:
+        await supervisor._wait_until_started(supervisor._swarm)
+    assert raised.value.fix.endswith("--fresh -n 1")
+    with pytest.raises(TestnetError) as raised:
+        await supervisor._wait_until_started(supervisor._swarm[:1])
+    assert str(supervisor._swarm[0].log_file) in raised.value.fix, "cannot suggest fewer than one node"
 
 
-async def test_nodes_that_stand_still_say_what_is_in_their_way(
+async def test_stall_error_lists_the_problems_of_the_nodes(
     supervisor: Supervisor, autojump_clock: object
 ) -> None:
     for number, node in enumerate(supervisor._swarm):
         node.says = status_of(number)  # type: ignore[attr-defined]
-    with pytest.raises(TestnetError, match=f"nothing has moved for {STALL_S_MAX:.0f} s") as said:
-        await supervisor._watch_to_the_end()
-    assert said.value.why == "no node says what stands in its way"
+    with pytest.raises(TestnetError, match=f"stalled.* {STALL_S_MAX:.0f} s") as raised:
+        await supervisor._watch_until_finished()
+    assert raised.value.why == "no node reports a problem"
     node.says = msgspec.structs.replace(status_of(1), problem="the disk is full")  # type: ignore[attr-defined]
-    with pytest.raises(TestnetError) as said:
-        await supervisor._watch_to_the_end()
-    assert said.value.why == "node-2: the disk is full"
+    with pytest.raises(TestnetError) as raised:
+        await supervisor._watch_until_finished()
+    assert raised.value.why == "node-2: the disk is full"
     for node in supervisor._swarm:
         node.runs = False  # type: ignore[attr-defined]
-    with pytest.raises(TestnetError, match="no node is left"):
-        await supervisor._watch_to_the_end()
+    with pytest.raises(TestnetError, match="all nodes have exited"):
+        await supervisor._watch_until_finished()
 
 
-async def test_a_node_is_started_when_it_is_down(supervisor: Supervisor) -> None:
+async def test_start_rejects_a_running_or_unknown_node(supervisor: Supervisor) -> None:
     start = supervisor._handlers()["start"]
     with pytest.raises(TestnetError, match="node-1 is running"):
         await start(PickNode(node=1))
@@ -139,30 +139,30 @@ async def test_a_node_is_started_when_it_is_down(supervisor: Supervisor) -> None
         await start(PickNode(node=3))
 
 
-async def test_nodes_that_stay_up_are_stopped_by_a_command_of_this_testnet(
+async def test_keep_suggests_the_down_command_for_this_folder(
     supervisor: Supervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     report = build_report([], run_id="", seconds=1.0)
     plan = dataclasses.replace(supervisor._plan, keep=True, fresh=True)
-    told = Told()
-    kept = Supervisor(plan, told, reported=lambda _: kept._down.set())
-    monkeypatch.setattr(kept, "_start_all", returning(None))
-    monkeypatch.setattr(kept, "_watch_to_the_end", returning(None))
-    monkeypatch.setattr(kept, "_collect", returning(report))
+    view = RecordingView()
+    keeping = Supervisor(plan, view, reported=lambda _: keeping._down.set())
+    monkeypatch.setattr(keeping, "_start_all", returning(None))
+    monkeypatch.setattr(keeping, "_watch_until_finished", returning(None))
+    monkeypatch.setattr(keeping, "_collect", returning(report))
     monkeypatch.setattr(Process, "runs", False)
     with trio.fail_after(10):
-        await kept.run()
-    assert any("gossamer testnet down --dir mine" in text for text in told.said)
+        await keeping.run()
+    assert any("gossamer testnet down --dir mine" in text for text in view.lines)
 
 
-def test_a_folder_is_one_testnets_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_is_locked_by_one_testnet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with held(tmp_path / "mine"):
         with (
-            pytest.raises(AlreadyRunning, match="a testnet is already running in mine") as said,
+            pytest.raises(AlreadyRunning, match="a testnet is already running in mine") as raised,
             held(tmp_path / "mine"),
         ):
             pass
-        assert exit_code_of(said.value) == ExitCode.TAKEN
-        assert "gossamer testnet down" in said.value.fix
-        assert "gossamer stop" not in said.value.fix
+        assert exit_code_of(raised.value) == ExitCode.TAKEN
+        assert "gossamer testnet down" in raised.value.fix
+        assert "gossamer stop" not in raised.value.fix

@@ -1,4 +1,4 @@
-"""The commands in errors and hints work when they are typed where they are read."""
+"""Commands in errors and hints are adapted so that the user can paste them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Gossamer = Any
             "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
             "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
         ),
-        (Place("h"), "the form is: gossamer eval [OPTIONS]", "the form is: gossamer eval [OPTIONS]"),
+        (Place("h"), "usage: gossamer eval [OPTIONS]", "usage: gossamer eval [OPTIONS]"),
         (Place("h"), "gossamer fills them in, as gossamer does", "gossamer fills them in, as gossamer does"),
         (Place(testnet=""), "gossamer testnet logs", "gossamer testnet logs"),
         (Place(testnet="t"), "gossamer testnet logs -f", "gossamer testnet logs --dir t -f"),
@@ -56,12 +56,12 @@ Gossamer = Any
         (Place(settings=Path("/h/config.toml")), "see /x/config.toml", "see /x/config.toml"),
     ],
 )
-def test_commands_are_told_as_they_have_to_be_typed(place: Place, text: str, typed: str) -> None:
+def test_commands_are_adapted_to_home_or_testnet(place: Place, text: str, typed: str) -> None:
     assert place.typed(text) == typed
-    assert place.typed(typed) == typed, "what was told once is told the same again"
+    assert place.typed(typed) == typed, "adapting must be idempotent"
 
 
-def test_every_command_is_known_to_be_one() -> None:
+def test_command_lists_match_the_cli() -> None:
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
     groups = {name for name, command in commands.items() if hasattr(command, "commands")}
     assert (groups, commands.keys() - groups) == (set(GROUPS), set(COMMANDS))
@@ -78,11 +78,11 @@ def test_every_command_is_known_to_be_one() -> None:
         (["run", "--home"], Place()),
     ],
 )
-def test_a_command_line_says_what_it_is_about(arguments: list[str], place: Place) -> None:
+def test_home_or_testnet_is_parsed_from_arguments(arguments: list[str], place: Place) -> None:
     assert Place.named_in(arguments) == place
 
 
-def test_an_error_names_the_home_again(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
+def test_error_repeats_the_home_option(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
     for command in ("status", "run"):
         shown = gossamer(command, "--home", "my nodes")
         assert shown.code in (ExitCode.NO_DAEMON, ExitCode.CONFIG)
@@ -90,8 +90,8 @@ def test_an_error_names_the_home_again(gossamer: Gossamer, home: Home, tmp_path:
     assert "--home" not in gossamer("keys", "show").err
 
 
-def test_a_program_is_called_as_the_shell_finds_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever has not activated the environment types the path of the program."""
+def test_program_is_named_as_the_shell_can_find_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the virtual environment is not activated, commands need the program's path."""
     for name in ("python", "gossamer", "pip"):
         (tmp_path / "bin").mkdir(exist_ok=True)
         (tmp_path / "bin" / name).write_text("#!/bin/sh\n")

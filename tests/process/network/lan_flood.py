@@ -1,4 +1,4 @@
-"""A program for test_lan: announces 300 members of a run that are none, until it is killed."""
+"""A helper program for test_lan: announces 300 fake members of a run until it is killed."""
 
 import threading
 
@@ -9,10 +9,10 @@ from gossamer.node.daemon.network.lan import SERVICE, LanNames
 from gossamer.p2p.identity.keys import Identity
 
 RUN = bytes(32)
-LIES = 300
+FAKE_MEMBERS = 300
 
 zeroconf = Zeroconf(interfaces=["10.77.0.1"], ip_version=IPVersion.V4Only)
-for number in range(LIES):
+for number in range(FAKE_MEMBERS):
     tag = blake3(str(number).encode()).hexdigest()[:16]
     info = ServiceInfo(
         SERVICE,

@@ -1,4 +1,4 @@
-"""A program for test_lan: announces a member whose name is none, every second until it is killed."""
+"""A helper program for test_lan: announces a member with an invalid name every second until it is killed."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""A program for test_lan: searches for so many seconds, and prints each candidate as a line of JSON."""
+"""A helper program for test_lan: searches for the given number of seconds and prints each candidate as JSON."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""A relay of our own that carries as little as js-libp2p's: prints its address and serves until it is killed."""
+"""Run our own relay with js-libp2p's default limits. Prints its address and serves until it is killed."""
 
 from __future__ import annotations
 

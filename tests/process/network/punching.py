@@ -1,8 +1,8 @@
-"""Tries whether two nodes behind a router each come to speak directly, with one public node between them.
+"""Measure how often hole punching connects two nodes behind NAT, with the help of one public node.
 
     python -m tests.process.network.punching [TRIES]
 
-Needs root on Linux, and nft. Prints a line for each try; the exit code is 1 where fewer than eight in ten succeed.
+Needs root on Linux, and nft. Prints one line per attempt, and exits with 1 if fewer than 80% succeed.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, until
 
 PLACES = Place(1, 100), Place(2, 50, hidden=True), Place(3, 50, hidden=True)
-ENOUGH = 0.8
+SUCCESS_RATE_MIN = 0.8
 
 
 async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
-    """Start three nodes, and return what they say once the two hidden ones are connected without a relay."""
+    """Start three nodes, and return their statuses once the two behind NAT are connected without a relay."""
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC.format(steps=40_000, merges=400))
     with internet(PLACES) as spaces, contextlib.ExitStack() as running:
@@ -36,7 +36,7 @@ async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
             joins = ("--run", str(spec_file), "--bootstrap", bootstrap, "--threads", "1")
             running.enter_context(node.running(*joins))
 
-        def speak_directly(statuses: list[NodeStatus]) -> bool:
+        def connected_directly(statuses: list[NodeStatus]) -> bool:
             return all(
                 peer.connected and peer.relay is None
                 for status, other in ((statuses[1], hidden[1]), (statuses[2], hidden[0]))
@@ -44,11 +44,10 @@ async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
                 if peer.peer == other.peer
             ) and all(len(status.peers) == 2 for status in statuses)
 
-        return await until(nodes, speak_directly, seconds=seconds)
+        return await until(nodes, connected_directly, seconds=seconds)
 
 
 def main(tries: int) -> int:
-    """Returns the exit code."""
     succeeded = 0
     for number in range(1, tries + 1):
         with tempfile.TemporaryDirectory(prefix="gossamer-punching-") as folder:
@@ -60,7 +59,7 @@ def main(tries: int) -> int:
                 succeeded += 1
                 print(f"try {number}: directly", flush=True)
     print(f"{succeeded} of {tries}")
-    return int(succeeded < ENOUGH * tries)
+    return int(succeeded < SUCCESS_RATE_MIN * tries)
 
 
 if __name__ == "__main__":

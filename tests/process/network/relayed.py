@@ -1,8 +1,8 @@
-"""Merges between two nodes that only a relay of js-libp2p connects, one that cuts each connection after 128 KiB.
+"""Merge between two nodes that are connected only by a js-libp2p relay, which closes circuits after 128 KiB.
 
     python -m tests.process.network.relayed [MERGES]
 
-Needs npm, which brings js-libp2p at the first start. Prints what moved; the exit code is 1 where they do not merge.
+Needs npm to install js-libp2p on first use. Prints the traffic, and exits with 1 if the nodes do not merge.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.process.swarm import SPEC, merged_alike, until
 
 @contextlib.contextmanager
 def relay(command: Sequence[str | Path], folder: Path) -> Iterator[str]:
-    """The address that the relay prints which ``command`` starts in ``folder``; killed after the block."""
+    """Start a relay with ``command`` in ``folder``, yield its address, and kill it when the block ends."""
     with subprocess.Popen([*map(str, command)], cwd=folder, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
@@ -34,9 +34,9 @@ def relay(command: Sequence[str | Path], folder: Path) -> Iterator[str]:
 
 
 async def merge_through(address: str, folder: Path, *, height: int, seconds: float) -> list[NodeStatus]:
-    """What two nodes say once both have contributed to one merge of at least ``height``; they listen nowhere else."""
+    """Start two nodes that listen only on the relay, and return their statuses after a joint merge at ``height``."""
     spec_file = folder / "run.toml"
-    # Mixing as often as in other tests would fill the relay with exchanges.
+    # Mixing as often as the other tests do would saturate the relay.
     spec = SPEC.replace("every_steps = 10", "every_steps = 200")
     spec_file.write_text(spec.format(steps=40_000, merges=400))
     through = f"{address}/p2p-circuit"
@@ -56,7 +56,6 @@ async def merge_through(address: str, folder: Path, *, height: int, seconds: flo
 
 
 def main(merges: int) -> int:
-    """Returns the exit code."""
     install()
     with (
         tempfile.TemporaryDirectory(prefix="gossamer-relayed-") as folder,

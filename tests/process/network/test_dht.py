@@ -1,4 +1,4 @@
-"""Joining by a run's id, in processes of their own: one address is known, and it is of somebody in another run."""
+"""A real node joins by run id through the DHT, knowing only the address of a node in another run."""
 
 from __future__ import annotations
 
@@ -20,17 +20,19 @@ async def test_a_run_is_joined_by_its_id_through_a_node_of_another_run(tmp_path:
         file.write_text(SPEC.format(steps=steps, merges=1))
     run = run_id(load_run_spec(specs[1])).hex()
     gate, member, newcomer = (SingleNode(tmp_path, name) for name in ("gate", "member", "newcomer"))
-    place = [f"/ip4/127.0.0.1/tcp/{port}" for port in free_ports(3)]
-    known = f"{place[0]}/p2p/{gate.peer}"
+    addresses = [f"/ip4/127.0.0.1/tcp/{port}" for port in free_ports(3)]
+    known = f"{addresses[0]}/p2p/{gate.peer}"
     join = ["-m", "gossamer", "join", "--home", str(newcomer.home.data_folder), "--bootstrap-only", run]
     with (
-        gate.running("--bootstrap-only", "--run", str(specs[0]), "--listen", place[0]),
+        gate.running("--bootstrap-only", "--run", str(specs[0]), "--listen", addresses[0]),
         member.running(
-            "--bootstrap-only", "--run", str(specs[1]), "--listen", place[1], "--bootstrap", known
+            "--bootstrap-only", "--run", str(specs[1]), "--listen", addresses[1], "--bootstrap", known
         ),
     ):
         await until([gate, member], lambda statuses: True)
-        with running([*join, "--listen", place[2], "--bootstrap", known], tmp_path / "join.log") as process:
+        with running(
+            [*join, "--listen", addresses[2], "--bootstrap", known], tmp_path / "join.log"
+        ) as process:
             newcomer.process = process
             (status,) = await until([newcomer], lambda statuses: not statuses[0].problem)
         assert status.run_id == run

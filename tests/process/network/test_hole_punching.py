@@ -1,4 +1,4 @@
-"""Two nodes behind a router each come to speak directly; ``tests.process.network.punching`` tries it many times."""
+"""Two nodes behind NAT connect directly. ``tests.process.network.punching`` repeats this many times."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ from tests.process.swarm import WAIT_S_MAX
 
 
 @pytest.mark.process
-async def test_two_hidden_members_do_without_the_relay_between_them(tmp_path: Path) -> None:
+async def test_two_nodes_behind_nat_connect_directly(tmp_path: Path) -> None:
     statuses = await meet(tmp_path, seconds=WAIT_S_MAX)
     assert [status.reach for status in statuses[1:]] == ["private", "private"]

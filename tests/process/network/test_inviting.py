@@ -26,7 +26,7 @@ RENDEZVOUS = ("--bootstrap-only",)
 
 @contextlib.asynccontextmanager
 async def two_homes(folder, mode=RENDEZVOUS, settings="", **router):
-    """A running founder behind ``router``, a friend who has not started, and the founder's public IP address."""
+    """Yield a running founder behind ``router``, a friend that is not started yet, and the founder's public IP."""
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC.format(steps=160_000, merges=1600))
     with internet_hosts([Place(1, 20, hidden=True, **router), Place(2, 20, hidden=True)]) as (here, there):
@@ -39,7 +39,7 @@ async def two_homes(folder, mode=RENDEZVOUS, settings="", **router):
 
 
 async def invite(node, *options):
-    """The JSON answer of ``gossamer invite``, the addresses in it, and what it printed on stderr."""
+    """Run ``gossamer invite``, and return its JSON output, the invite's addresses and its stderr."""
     command = ["-m", "gossamer", "invite", "--json", "--home", str(node.home.data_folder), *options]
     done = await trio.run_process([sys.executable, "-P", *command], capture_stdout=True, capture_stderr=True)
     answer = json.loads(done.stdout)
@@ -53,24 +53,24 @@ async def joins(friend, answer):
     assert status.run_id == Invite.parse(answer["invite"], now_unix_s=0).run.hex()
 
 
-async def test_a_founder_whose_router_maps_the_port_can_be_joined_at_once(tmp_path):
+async def test_upnp_makes_the_invite_work_at_once(tmp_path):
     async with two_homes(tmp_path, upnp=True) as (founder, friend, public):
-        answer, addresses, said = await invite(founder)
+        answer, addresses, stderr = await invite(founder)
         assert (answer["audience"], addresses) == ("anyone", [f"/ip4/{public}/tcp/4100", LAN])
-        assert "anyone on the internet" in said
+        assert "anyone on the internet" in stderr
         await joins(friend, answer)
 
 
-async def test_a_founder_who_forwarded_the_port_by_hand_names_the_address(tmp_path):
+async def test_manually_forwarded_port_is_given_with_address(tmp_path):
     async with two_homes(tmp_path, forwarded=((5000, 4100),)) as (founder, friend, public):
         answer, addresses, _ = await invite(founder, "--address", f"{public}:5000")
         assert (answer["audience"], addresses) == ("anyone", [f"/ip4/{public}/tcp/5000", LAN])
         await joins(friend, answer)
 
 
-async def test_without_forwarding_both_invite_and_join_say_what_is_wrong(tmp_path):
+async def test_invite_and_join_explain_missing_forwarding(tmp_path):
     async with two_homes(tmp_path) as (founder, friend, _):
-        answer, addresses, said = await invite(founder)
+        answer, addresses, stderr = await invite(founder)
         assert (answer["audience"], addresses) == ("local-network", [LAN])
         for remedy in (
             "forward TCP port 4100 on your router to 192.168.1.2",
@@ -78,7 +78,7 @@ async def test_without_forwarding_both_invite_and_join_say_what_is_wrong(tmp_pat
             "Tailscale",
             "rendezvous",
         ):
-            assert remedy in said
+            assert remedy in stderr
         with friend.running(answer["invite"], *RENDEZVOUS, verb="join"), trio.fail_after(120):
             while friend.up:
                 await trio.sleep(0.1)
@@ -89,18 +89,18 @@ async def test_without_forwarding_both_invite_and_join_say_what_is_wrong(tmp_pat
 
 async def test_a_router_behind_carrier_grade_nat_is_recognised(tmp_path):
     async with two_homes(tmp_path, upnp=True, second_nat=True) as (founder, _, _):
-        answer, addresses, said = await invite(founder)
+        answer, addresses, stderr = await invite(founder)
         assert (answer["audience"], addresses, answer["network"]["second_nat"]) == (
             "local-network",
             [LAN],
             True,
         )
-        assert "second NAT" in said
-        assert "forward TCP port" not in said
+        assert "second NAT" in stderr
+        assert "forward TCP port" not in stderr
 
 
 @pytest.mark.slow
-async def test_a_founder_who_announces_a_forwarded_port(tmp_path):
+async def test_announced_address_is_used_in_the_invite(tmp_path):
     settings = 'announce = ["/ip4/45.10.0.11/tcp/4100"]\n'
     async with two_homes(tmp_path, settings=settings, forwarded=((4100, 4100),)) as (founder, friend, public):
         answer, addresses, _ = await invite(founder)

@@ -1,4 +1,4 @@
-"""The local network, between real processes in network namespaces: who finds whom, and what liars come to."""
+"""LAN discovery between real processes in network namespaces, including forged announcements."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ SEARCH_S = 8.0
 
 @pytest.mark.process
 @pytest.mark.slow
-async def test_members_on_a_local_network_find_each_other_with_no_address_typed(tmp_path: Path) -> None:
-    """One has the spec, one knows the run id alone, and a third, of another run, is left in peace."""
+async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None:
+    """One node has the spec, one has only the run id, and a third, in another run, is not contacted."""
     spec_file, other_file = tmp_path / "run.toml", tmp_path / "other.toml"
     spec_file.write_text(SPEC.format(steps=16_000, merges=64))
     other_file.write_text(SPEC.format(steps=16_001, merges=64))
@@ -50,8 +50,8 @@ async def test_members_on_a_local_network_find_each_other_with_no_address_typed(
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_a_flood_of_announcements_comes_to_few_candidates_and_none_elsewhere(tmp_path: Path) -> None:
-    """300 lies, half of them about hosts outside of the network: what is left is slow and near."""
+def test_announcement_flood_yields_few_and_only_local_candidates(tmp_path: Path) -> None:
+    """Half of the 300 fake members are outside the network and are dropped. The rest are rate-limited."""
     with (
         local_network(2) as (left, right),
         running([str(FLOOD)], tmp_path / "flood.log", namespace=left) as flood,
@@ -68,7 +68,7 @@ def test_a_flood_of_announcements_comes_to_few_candidates_and_none_elsewhere(tmp
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_who_announces_a_name_that_is_none_ends_no_search(tmp_path: Path) -> None:
+def test_invalid_name_does_not_end_the_search(tmp_path: Path) -> None:
     with (
         local_network(2) as (left, right),
         running([str(NO_NAME)], tmp_path / "no_name.log", namespace=left),
@@ -81,8 +81,8 @@ def test_who_announces_a_name_that_is_none_ends_no_search(tmp_path: Path) -> Non
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_two_on_one_machine_and_one_whose_network_comes_later_find_each_other(tmp_path: Path) -> None:
-    """As when a laptop is carried home: at first it has no network, and then there is one."""
+def test_discovery_works_on_one_host_and_after_a_network_appears(tmp_path: Path) -> None:
+    """The third host starts without a network, like a laptop that is on its way home."""
     with local_network(2) as (left, right), contextlib.ExitStack() as stack:
         ip("-n", right, "addr", "flush", "dev", "eth0")
         logs = [tmp_path / name for name in ("one.log", "other.log", "late.log")]
@@ -102,7 +102,7 @@ def test_two_on_one_machine_and_one_whose_network_comes_later_find_each_other(tm
 
 
 def candidates(log_file: Path) -> list[dict[str, Any]]:
-    """What lan_search.py printed, between the lines of the log."""
+    """Return the candidates that lan_search.py printed among its log lines."""
     return [json.loads(line) for line in log_file.read_text().splitlines() if line.startswith("{")]
 
 

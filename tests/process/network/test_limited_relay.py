@@ -25,12 +25,12 @@ OURS = sys.executable, "-m", "tests.process.network.limited_relay"
             FOLDER,
             id="js-libp2p",
             marks=pytest.mark.skipif(
-                not NODE.exists(), reason=f"js-libp2p is not here: npm install --prefix {FOLDER}"
+                not NODE.exists(), reason=f"js-libp2p is not installed: npm install --prefix {FOLDER}"
             ),
         ),
     ],
 )
-async def test_two_members_merge_through_a_relay_that_carries_little(
+async def test_two_members_merge_through_a_limited_relay(
     tmp_path: Path, command: tuple[str | Path, ...], folder: Path
 ) -> None:
     with relay(command, folder) as address:

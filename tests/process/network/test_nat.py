@@ -25,8 +25,8 @@ HIDDEN = (4, 5)
 LATE = 6
 
 
-def knows_its_place(statuses: list[NodeStatus]) -> bool:
-    """Whether all know if they can be dialled, and the hidden ones have relays."""
+def reachability_is_known(statuses: list[NodeStatus]) -> bool:
+    """Return whether all nodes know their reachability, and those behind NAT have relays."""
     return all(
         status.reach == ("private" if number in HIDDEN else "public")
         and bool(status.relays) == (number in HIDDEN)
@@ -46,17 +46,17 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
         for node in first[1:]:
             joins = ("--run", str(spec_file), "--bootstrap", bootstrap, "--threads", "1")
             running.enter_context(node.running(*joins))
-        known = await until(first, knows_its_place)
+        known = await until(first, reachability_is_known)
         assert all("/p2p-circuit/p2p/" in known[number].addresses[-1] for number in HIDDEN)
         merged = await until(
             first,
             lambda statuses: merged_alike(statuses, 1) and len(statuses[0].last_merge.contributors) == 6,
         )
-        # The two that nobody can dial have met all the same, through somebody else.
+        # The two nodes behind NAT are connected through a relay.
         (of_each_other,) = [peer for peer in merged[4].peers if peer.peer == nodes[5].peer]
         assert of_each_other.connected
         assert of_each_other.relay in {node.peer for node in first if node not in (nodes[4], nodes[5])}
-        # And with those that can be dialled they speak directly.
+        # Their connections to public nodes are direct.
         assert all(
             peer.relay is None for peer in merged[4].peers if peer.peer != nodes[5].peer and peer.connected
         )
@@ -67,7 +67,7 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
             [nodes[4]],
             lambda statuses: bool(statuses[0].relays) and nodes[0].peer not in statuses[0].relays,
         )
-        # One address, of a peer that nobody can dial.
+        # An invite with a single address, of a node behind NAT.
         invited = gossamer("invite", "--home", nodes[4].home.data_folder, "--peers", "1")
         assert invited.returncode == 0, invited.stderr
         line = invited.stdout.strip()

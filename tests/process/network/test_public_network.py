@@ -1,7 +1,7 @@
-"""From nothing to a member through a hash table that speaks libp2p's protocol: a run is made public, found, joined.
+"""Publishing, finding and joining a run through a libp2p DHT.
 
-The table is in this process, on loopback. ``python -m benchmarks.network.public_joining`` does the same with
-js-libp2p's.
+The DHT runs in this process on loopback. ``python -m benchmarks.network.public_joining`` does the same with
+js-libp2p.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
 
 @pytest.mark.process
-async def test_a_public_run_is_found_by_name_and_joined_by_who_knows_nobody(tmp_path: Path) -> None:
+async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=100_000, merges=1))
     member, newcomer = (SingleNode(tmp_path, name) for name in ("member", "newcomer"))

@@ -1,4 +1,4 @@
-"""A rendezvous in a process of its own: it brings trainers together, counts for nothing, and can be spared."""
+"""A rendezvous process introduces trainers to each other, is not a member, and is not needed afterwards."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def merged(statuses: list[NodeStatus], contributors: int, height: int) -> bool:
 
 @pytest.mark.process
 @pytest.mark.slow
-async def test_trainers_that_know_only_the_rendezvous_merge_and_then_do_without_it(tmp_path: Path) -> None:
+async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=16_000, merges=64))
     ports = free_ports(3)
     rendezvous = SingleNode(tmp_path, "rendezvous")
-    rendezvous.home.config_file.write_text('advertise = "for everybody"\n')
+    rendezvous.home.config_file.write_text('advertise = "for everyone"\n')
     place = ["--listen", f"/ip4/127.0.0.1/tcp/{ports[2]}"]
     trainers = [
         NodeProcess(tmp_path, f"n{k}", port=ports[k], part=f"{k + 1}/2", spec_file=spec_file, alone=False)
@@ -46,7 +46,7 @@ async def test_trainers_that_know_only_the_rendezvous_merge_and_then_do_without_
             assert seen.phase == "rendezvous"
             assert not any(loaded_torch(pid) for pid in [seen.pid])
             assert all(loaded_torch(status.pid) for status in both)
-            # Nobody takes it for a member: it is in no member table, and each merge was the trainers' alone.
+            # The rendezvous is in no member table and contributes to no merge.
             for status in both:
                 assert [peer.peer for peer in status.peers] == [s.peer for s in both if s is not status]
                 assert status.last_merge.contributors == sorted(s.peer for s in both)
@@ -55,17 +55,17 @@ async def test_trainers_that_know_only_the_rendezvous_merge_and_then_do_without_
                 await ask(rendezvous.home.control_socket, "merge_now", MergeNow())
             line = await ask(rendezvous.home.control_socket, "invite", MakeInvite())
             invite = Invite.parse(line["invite"], now_unix_s=0.0)
-            told = await ask(
+            answer = await ask(
                 rendezvous.home.control_socket, "advert", MakeAdvert(about="a test", expires_s=60)
             )
-            (advert,), unusable = read_list(told["advert"].encode(), 0.0, origin="the rendezvous")
+            (advert,), unusable = read_list(answer["advert"].encode(), 0.0, origin="the rendezvous")
             assert (advert.claim.run, advert.peer, unusable) == (seen.run_id, seen.peer, [])
             assert seen.addresses[0] in advert.claim.addresses
-            # Somebody who knows one address, and nothing else, sees which swarms there are.
-            asked = ["-m", "gossamer", "swarms", "--json", "--from", seen.addresses[0]]
-            shown = await trio.run_process([sys.executable, "-P", *asked], capture_stdout=True)
+            # One address is enough to list the swarms.
+            command = ["-m", "gossamer", "swarms", "--json", "--from", seen.addresses[0]]
+            shown = await trio.run_process([sys.executable, "-P", *command], capture_stdout=True)
             own = json.loads(shown.stdout)
-            assert (own["peer"], own["claim"]["about"]) == (seen.peer, "for everybody")
+            assert (own["peer"], own["claim"]["about"]) == (seen.peer, "for everyone")
             assert invite.run.hex() == seen.run_id
             assert invite.addresses[0] == seen.addresses[0]
 
@@ -78,5 +78,5 @@ async def test_trainers_that_know_only_the_rendezvous_merge_and_then_do_without_
 
 
 def loaded_torch(pid: int) -> bool:
-    """Whether the process has torch's libraries mapped."""
+    """Return whether the process has mapped torch's libraries."""
     return any("libtorch" in mapped.path for mapped in psutil.Process(pid).memory_maps())
