@@ -160,7 +160,7 @@ def _write_new(
         lines += [f"model    {model}: {parameters_text(parameters, work.trained)}", _memory_line(work)]
     if data_info is not None:
         result["source"] = data_info.source
-        lines.append(f'data     {data_info.said}: source = "{data_info.source}"')
+        lines.append(f'data     {data_info.description}: source = "{data_info.source}"')
     flags = [] if model_info is None or model_info.name is not None else ["--base", str(model)]
     if model_info is not None or data_info is not None:
         flags += ["--data", "PATH" if data is None else str(data)]
@@ -353,7 +353,7 @@ def _inspect_model(common: Common, model: str, data_info: Look | None) -> ModelL
         raise
     if data_info is not None:
         with contextlib.closing(ModelEncoder(model_info.pretrained)) as encoder:
-            _check_readable(data_info.some, encoder)
+            _check_readable(data_info.sample, encoder)
     return model_info
 
 

@@ -322,7 +322,7 @@ async def test_peer_check_is_skipped_without_peers(healthy: Home) -> None:
 
 
 @pytest.mark.parametrize(
-    ("begun", "own", "level"),
+    ("incarnations", "own", "level"),
     [
         ([NOW_S - 1e6, NOW_S + 7200, NOW_S + 9000], None, "fail"),
         ([NOW_S - 1e6, NOW_S - 1e5, NOW_S + 9000], None, "ok"),  # The majority decides.

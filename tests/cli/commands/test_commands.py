@@ -346,7 +346,7 @@ def test_unresponsive_node_is_reported_with_its_pid(gossamer: Gossamer, home: Ho
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "said"),
+    ("arguments", "code", "expected"),
     [
         (["statu"], ExitCode.USAGE, "Did you mean 'status'"),
         (["merge", "noww"], ExitCode.USAGE, "gossamer merge --help"),
