@@ -50,7 +50,7 @@ PublicBootstrap = Annotated[
     typer.Option(
         "--bootstrap",
         metavar="ADDR",
-        help="Enter the public network through this peer instead of the default ones. Needs --public. Can be repeated.",
+        help="With --public enabled, enter that network through this peer instead of the defaults. Can be repeated.",
     ),
 ]
 

@@ -313,7 +313,7 @@ def _check_visible_to_services() -> None:
             raise ServiceError(
                 f"a system service cannot run {path}",
                 why="it runs as a dynamic user, which cannot see home directories",
-                fix="install gossamer elsewhere, for example: python3 -m venv /opt/gossamer"
+                fix="install the program elsewhere, for example: python3 -m venv /opt/gossamer"
                 "    or name a home that one of your users owns: --home PATH",
             )
 
