@@ -1,4 +1,4 @@
-"""``python -m gossamer``: the same as ``gossamer``, for starting nodes with this very interpreter."""
+"""Entry point for ``python -m gossamer``, which runs the CLI with a specific interpreter."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Who peers are and how bytes move: identity, the Transport seam, frames, request/response, invites.
+"""Peer identity and networking: keys, invites, the Transport interface, framing and RPC.
 
-This package never knows what a message means and never sees a tensor.
+This package does not interpret application messages and never handles tensors.
 """

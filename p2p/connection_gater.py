@@ -1,7 +1,7 @@
-"""Whom a node connects with at all: its allow-list, and what is told of those who were turned away.
+"""The allow-list, and counting and logging of refused connections.
 
-Owns the list, the count of refusals by reason, and how often the log tells of them. Closes nothing: a transport asks
-once it knows who a peer is. Strangers can provoke what is told here, so each reason gets one line in LOG_PAUSE_S.
+The transport consults the gater once it knows a peer's id, and closes the connection itself. Any stranger can
+trigger a refusal, so each reason is logged at most once per LOG_PAUSE_S.
 """
 
 from __future__ import annotations
@@ -19,47 +19,47 @@ from gossamer.p2p.transport import PeerId
 LOG_PAUSE_S = 60.0
 DETAIL_CHARS_MAX = 300
 
-Reason = Literal["swarm-key", "not-allowed", "own-key"]
-"""``swarm-key``: who dialled has not proved the key of our private swarm. ``not-allowed``: it is not on our list.
-``own-key``: it is another process with our own key."""
+RefusalReason = Literal["swarm-key", "not-allowed", "own-key"]
+"""Why a connection was refused: the dialler did not prove the swarm key (``swarm-key``), is not on the
+allow-list (``not-allowed``), or is another process with this node's key (``own-key``).
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class ConnectionGater:
-    """``allowed``: the peers that may be connected; none named means all."""
+    """Decides which peers may connect. An empty ``allowed`` admits every peer."""
 
     def __init__(self, allowed: Collection[PeerId] = ()) -> None:
         self._allowed = frozenset(allowed)
-        self._said_s: dict[str, float] = {}
-        self._unsaid: Counter[str] = Counter()
+        self._logged_s: dict[str, float] = {}
+        self._suppressed: Counter[str] = Counter()
         self.refusals: Counter[str] = Counter()
-        """Connections that others made and were refused, by Reason, since the start."""
+        """Number of inbound connections refused since the start, by Reason."""
         self.refused_s: dict[str, float] = {}
-        """When the last of each was."""
+        """Time of the latest refusal, by Reason."""
 
     def allows(self, peer: PeerId) -> bool:
-        """Whether a connection with ``peer`` may be."""
         return not self._allowed or peer in self._allowed
 
-    def refuse(self, reason: Reason, detail: str) -> None:
-        """Count and tell that somebody was turned away."""
+    def refuse(self, reason: RefusalReason, detail: str) -> None:
+        """Count and log a refused connection."""
         self.refusals[reason] += 1
         self.refused_s[reason] = trio.current_time()
         self.tell(logging.WARNING, reason, detail)
 
     def tell(self, level: int, topic: str, detail: str) -> None:
-        """Log ``detail``, unless there was a line about ``topic``, one of a few names, in the last LOG_PAUSE_S."""
+        """Log ``detail`` unless ``topic`` was logged within the last LOG_PAUSE_S. Topics must come from a small set."""
         now_s = trio.current_time()
-        if now_s - self._said_s.get(topic, -math.inf) < LOG_PAUSE_S:
-            self._unsaid[topic] += 1
+        if now_s - self._logged_s.get(topic, -math.inf) < LOG_PAUSE_S:
+            self._suppressed[topic] += 1
             return
-        self._said_s[topic] = now_s
-        more = self._unsaid.pop(topic, 0)
+        self._logged_s[topic] = now_s
+        suppressed = self._suppressed.pop(topic, 0)
         _log.log(
             level,
             "%s: %s%s",
             topic,
             detail[:DETAIL_CHARS_MAX],
-            f" ({more} more like this before)" if more else "",
+            f" ({suppressed} similar messages suppressed)" if suppressed else "",
         )

@@ -1,7 +1,7 @@
-"""Who gives way when there are more than there is room for: one of those who come from where most come from.
+"""Chooses which connection to evict when all slots are taken.
 
-Owns the rule that makes a range of an IP address, and the choice among connections. Pure functions. Anybody can have a
-thousand peer ids; addresses in many ranges are harder to come by.
+The evicted peer comes from the most crowded IP range. This resists Sybil and eclipse attacks: peer ids are
+free, but addresses in many ranges are hard to obtain.
 """
 
 from __future__ import annotations
@@ -20,10 +20,7 @@ LOCAL = "local"
 
 @functools.lru_cache(maxsize=RANGES_REMEMBERED)
 def range_of_host(host: str) -> str:
-    """The range of an IP address: its /16 for version 4, its /32 for version 6.
-
-    All that are not routed on the internet are one range, since they are on one's own network.
-    """
+    """Return the /16 of an IPv4 address or the /32 of an IPv6 address. All non-public addresses form one range."""
     ip = ipaddress.ip_address(host)
     if not ip.is_global:
         return LOCAL
@@ -31,14 +28,15 @@ def range_of_host(host: str) -> str:
     return str(ipaddress.ip_network((ip, bits), strict=False))
 
 
-def gives_way(present: Sequence[tuple[PeerId, str]], newcomer: str) -> PeerId | None:
-    """Who of ``present``, each with its range and the longest here first, makes room for one from ``newcomer``.
+def choose_eviction(present: Sequence[tuple[PeerId, str]], newcomer: str) -> PeerId | None:
+    """Return the peer to evict for a newcomer from the range ``newcomer``, or None to refuse the newcomer.
 
-    The one that came last from the most crowded range; None where the newcomer's own is as crowded, itself included.
-    So a swarm within one range keeps to who came first, and whoever fills a node from one range keeps nobody else out.
+    ``present`` lists (peer, range) pairs, oldest first. The newest peer of the most crowded range is evicted,
+    unless the newcomer's own range would be just as crowded. A swarm within one range is therefore first
+    come, first served, and an attacker who fills a node from one range cannot keep other peers out.
     """
-    crowd = Counter(each for _, each in present)
-    most = max(crowd.values(), default=0)
-    if most <= crowd[newcomer] + 1:
+    counts = Counter(ip_range for _, ip_range in present)
+    largest = max(counts.values(), default=0)
+    if largest <= counts[newcomer] + 1:
         return None
-    return next(peer for peer, each in reversed(present) if crowd[each] == most)
+    return next(peer for peer, ip_range in reversed(present) if counts[ip_range] == largest)

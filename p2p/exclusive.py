@@ -1,4 +1,4 @@
-"""One task at a time in each direction of a stream, as trio's contract asks."""
+"""Enforces trio's rule that only one task at a time may use each direction of a stream."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import trio
 
 
 class Exclusive:
-    """Holds the attribute ``flag`` of ``stream``; a second task gets BusyResourceError."""
+    """Context manager that sets the attribute ``flag`` of ``stream``. Raises BusyResourceError if it is already set."""
 
     __slots__ = ("_flag", "_message", "_stream")
 

@@ -1,7 +1,7 @@
-"""Who is connected, and the news of it, for every implementation of Transport.
+"""The set of connected peers and subscriptions to its changes.
 
-Owns the set of connected peers and the subscriptions to it, so that both networks publish the same events in
-the same order: PeerUp once, then PeerDown once, for each stay of a peer.
+Both transports use this class, so they publish the same events in the same order: one PeerUp when a peer
+connects, then one PeerDown when its last connection ends.
 """
 
 from __future__ import annotations
@@ -12,30 +12,29 @@ from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerUp
 
 
 class PeerEvents:
-    """The connected peers, and channels that hear of every change; a full channel loses its oldest event."""
+    """The connected peers and their event subscribers. A full subscriber channel drops its oldest event."""
 
     def __init__(self, events_max: int) -> None:
         self._events_max = events_max
         self.connected: frozenset[PeerId] = frozenset()
-        """The peers connected right now."""
         self._subscribers: list[
             tuple[trio.MemorySendChannel[PeerEvent], trio.MemoryReceiveChannel[PeerEvent]]
         ] = []
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """A new channel of events from now on; closing it ends the subscription."""
+        """Return a channel of future events. Closing it ends the subscription."""
         send, receive = trio.open_memory_channel[PeerEvent](self._events_max)
         self._subscribers.append((send, receive.clone()))
         return receive
 
     def up(self, peer: PeerId, *, outbound: bool) -> None:
-        """A connection to ``peer`` is usable; silent when another one already was."""
+        """Record a new connection. Publishes PeerUp unless ``peer`` was already connected."""
         if peer not in self.connected:
             self.connected |= {peer}
             self._publish(PeerUp(peer, outbound))
 
     def down(self, peer: PeerId, reason: str, *, broken: bool) -> None:
-        """The last connection to ``peer`` is gone."""
+        """Record that the last connection to ``peer`` has ended."""
         if peer in self.connected:
             self.connected -= {peer}
             self._publish(PeerDown(peer, reason, broken))

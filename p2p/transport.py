@@ -1,30 +1,28 @@
-"""The only door to other machines: the Transport interface and the value types that pass through it.
+"""The Transport interface, through which all communication with other machines passes.
 
-Owns no behaviour. Two implementations exist, ``p2p.libp2p.transport`` (real sockets) and
-``netsim.world.network`` (virtual time); ``tests/conformance`` holds both to the same contract.
+It is implemented by ``p2p.libp2p.transport`` (real sockets) and ``netsim.world.network`` (virtual time).
+``tests/conformance`` checks both against this contract:
 
-The contract, beyond the types:
-
-* Streams are FlowStreams, and so ``trio.abc.HalfCloseableStream``: bytes, ordered, authenticated to ``PeerId``,
-  encrypted on the real network. ``receive_some`` returns ``b""`` at the peer's end of file. A stream that breaks raises
-  ``trio.BrokenResourceError``; one closed here raises ``trio.ClosedResourceError``; nothing else escapes, but for
-  what follows.
-* A stream costs no round trip of its own. It may be written to at once; whether the peer speaks its protocol is known
-  by the first read, which raises ProtocolUnsupported otherwise, as does every write once the refusal is here. Whoever
-  only writes asks ``FlowStream.wait_agreed``.
-* A handler runs as one task per inbound stream, at most ``Limits.streams_per_peer_max`` per peer. An
-  exception in a handler resets that stream and is logged; it never reaches the daemon. The stream is
-  closed when the handler returns.
-* A peer that sends past its receive window, or stops answering for ``Limits.peer_silence_s``, is
-  disconnected, and a ``PeerDown`` with the reason is published.
-* At most ``Limits.peers_max`` peers are connected, of whom at most ``Limits.peers_inbound_max`` have dialled us.
-* In a private swarm nobody is connected who has not its key, and with an allow-list nobody who is not on it.
-* All waits are bounded: ``connect`` by ``Limits.dial_timeout_s``, ``wait_agreed`` and every wait of a write for the
-  peer to take more by ``Limits.stream_timeout_s``, reads by the caller's own deadline.
-* A connection may be carried by a third peer, its relay, if the network has such a thing (``relay_of``). It ends when
-  the relay's does, and by itself once there is a direct one and nothing is under way on it.
-* ``aclose`` is graceful for what was sent before and abrupt for what the other side still sends. What has
-  arrived before a stream broke can still be read.
+* Streams are FlowStreams: ordered, half-closeable, authenticated to a ``PeerId``, and encrypted on the real
+  network. ``receive_some`` returns ``b""`` at end of file. A broken stream raises
+  ``trio.BrokenResourceError`` and a locally closed one ``trio.ClosedResourceError``. The only other error is
+  ProtocolUnsupported.
+* Opening a stream takes no round trip, and it may be written to immediately. If the peer does not support the
+  protocol, the first read raises ProtocolUnsupported, as does every write after the rejection has arrived. A
+  caller that only writes must call ``FlowStream.wait_agreed``.
+* Each inbound stream is handled in its own task, up to ``Limits.streams_per_peer_max`` per peer, and is
+  closed when the handler returns. An exception in a handler resets the stream and is logged; it never reaches
+  the daemon.
+* A peer that exceeds its receive window or is silent for ``Limits.peer_silence_s`` is disconnected, and a
+  ``PeerDown`` with the reason is published.
+* At most ``Limits.peers_max`` peers are connected, at most ``Limits.peers_inbound_max`` of them inbound.
+* A private swarm admits only peers with its key, and an allow-list only the peers on it.
+* All waits are bounded: ``connect`` by ``Limits.dial_timeout_s``, ``wait_agreed`` and a stalled write by
+  ``Limits.stream_timeout_s``, and reads by the caller's deadline.
+* A connection may run through a relay (``relay_of``). It ends when the connection to the relay ends, or when
+  it is idle and a direct connection exists.
+* ``aclose`` delivers what was sent and discards what the peer still sends. Data that arrived before a stream
+  broke can still be read.
 """
 
 from __future__ import annotations
@@ -54,7 +52,7 @@ class PeerRecord:
 
 @dataclass(frozen=True, slots=True)
 class PeerUp:
-    """A connection to ``peer`` is usable; ``outbound`` when we dialled it."""
+    """Event: ``peer`` is now connected. ``outbound`` is True if we dialled it."""
 
     peer: PeerId
     outbound: bool
@@ -62,9 +60,9 @@ class PeerUp:
 
 @dataclass(frozen=True, slots=True)
 class PeerDown:
-    """The last connection to ``peer`` is gone, and why, as a short sentence for people.
+    """Event: the last connection to ``peer`` has ended, for the human-readable ``reason``.
 
-    ``broken``: neither side closed it on purpose, so the peer may well be gone too.
+    ``broken`` is True if neither side closed it on purpose, which suggests that the peer is down.
     """
 
     peer: PeerId
@@ -78,95 +76,95 @@ StreamHandler = Callable[[PeerId, FlowStream], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """Bytes moved since the transport opened, with all that carrying them takes, and streams open now."""
+    """Transport counters. Byte counts are totals since the transport opened and include protocol overhead."""
 
     bytes_sent: int
     bytes_received: int
     streams_open: int
     streams_refused: int
     connections_refused: Mapping[str, int]
-    """Made by others, by reason: ``swarm-key``, ``not-allowed``, ``own-key``."""
+    """Refused inbound connections by reason: ``swarm-key``, ``not-allowed``, ``own-key``."""
     refused_s: Mapping[str, float] = field(default_factory=dict)
-    """When the last of each was refused."""
+    """Time of the latest refusal for each reason."""
 
 
 class Company(Protocol):
-    """Peers that come and go: all that are connected, or those of them that something is to be done with."""
+    """A changing set of peers: all connected peers, or a subset of them."""
 
     def peers(self) -> frozenset[PeerId]:
-        """The peers that are here right now."""
+        """Return the current peers."""
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """A new subscription to their coming and going; on overflow the oldest event is dropped."""
+        """Subscribe to peers being added and removed. On overflow the oldest event is dropped."""
 
 
 class Transport(Company, Protocol):
-    """What a node may ask of the network. Bounded, and allowed to lose, delay and disconnect."""
+    """A node's interface to the network. Any operation may be delayed, and any connection may drop."""
 
     @property
     def local(self) -> PeerRecord:
         """Our own id and the addresses others can dial."""
 
     def peers(self) -> frozenset[PeerId]:
-        """The peers connected right now."""
+        """Return the connected peers."""
 
     def announce(self, addresses: Sequence[str], relayed: Sequence[str] = ()) -> None:
-        """Tell others of ``addresses`` before our own, and of ``relayed`` after them; ``local`` names them too."""
+        """Announce ``addresses`` before our own and ``relayed`` after them. ``local`` includes both."""
 
     def idle_peers(self) -> list[PeerId]:
-        """The connected peers with whom no stream is open, sorted."""
+        """Return the connected peers that have no open stream, sorted."""
 
     def dialled(self, peer: PeerId) -> str | None:
-        """The address at which we have dialled a connected peer; None where it has dialled us, or is not connected."""
+        """Return the address at which we dialled ``peer``, or None if it dialled us or is not connected."""
 
     def host_of(self, peer: PeerId) -> str | None:
-        """The IP address that a connected peer's packets come from; None where a relay stands between."""
+        """Return the remote IP address of a connected peer, or None if the connection is relayed."""
 
     def relay_of(self, peer: PeerId) -> PeerId | None:
-        """Who carries the connection to ``peer``; None for a direct one, and where there is none."""
+        """Return the relay of the connection to ``peer``, or None if it is direct or does not exist."""
 
     def relays(self) -> frozenset[PeerId]:
-        """The connected peers through which others are connected with us, or may be: needed, whatever else they are."""
+        """Return the peers that relay our connections or hold our reservations. They must stay connected."""
 
     async def portion(self, peer: PeerId) -> int | None:
-        """How many bytes to ask ``peer`` for at a time, where a relay cuts connections after little; None elsewhere.
+        """Return how many bytes to request from ``peer`` at a time, or None unless its relay has low limits.
 
-        Waits, for a few seconds at most, while such a connection is about to be cut and another one is made.
+        If the circuit is about to reach its limit, waits a few seconds at most for its replacement.
         """
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """A new subscription to connections coming and going; on overflow the oldest event is dropped."""
+        """Subscribe to connects and disconnects. On overflow the oldest event is dropped."""
 
     async def connect(self, record: PeerRecord, *, direct: bool = False) -> None:
-        """Connect to a peer, trying its addresses; returns at once when already connected.
+        """Connect to a peer by trying its addresses. Returns immediately if it is already connected.
 
-        ``direct``: also where a relay carries the connection that there is, and then not through one again. Raises
-        PeerUnreachable, which is SwarmKeyMismatch or NotAllowed where that is why.
+        With ``direct``, try to replace a relayed connection with a direct one. Raises PeerUnreachable, or its
+        subclass SwarmKeyMismatch or NotAllowed.
         """
 
     async def answers_at(self, peer: PeerId, address: str) -> None:
-        """Whether ``peer`` answers at ``address``, on a connection made for that alone. Raises PeerUnreachable.
+        """Check with a probe dial that ``peer`` answers at ``address``. Raises PeerUnreachable if it does not.
 
-        Asked for our own id, whether another process with our key does: this node itself does not count.
+        If ``peer`` is our own id, only another process with our key counts as an answer.
         """
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
-        """Be reachable through ``relay``, a connected peer, until this fails or is cancelled; ``held`` once it is so.
+        """Hold a reservation at the connected peer ``relay`` until cancelled. Calls ``held`` once it is granted.
 
-        Raises CallRefused where the relay declines, another TransportError where it is gone or relays nothing.
+        Raises CallRefused if the relay declines, or another TransportError if it disconnects or is not a relay.
         """
 
     def offer_relay(self, offered: bool) -> None:
-        """Whether to carry connections for peers that cannot be dialled, if this one is willing to at all."""
+        """Start or stop relaying for peers that cannot be dialled. Has no effect if relaying is disabled."""
 
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
-        """Open a stream to a connected peer, without waiting for it. Raises PeerUnreachable or StreamBroken."""
+        """Open a stream to a connected peer without waiting for its reply. Raises PeerUnreachable or StreamBroken."""
 
     def serve(self, protocol: ProtocolName, handler: StreamHandler) -> None:
-        """Answer inbound streams of ``protocol`` with ``handler``; to be called once per protocol."""
+        """Register ``handler`` for inbound streams of ``protocol``. Each protocol may be registered once."""
 
     async def disconnect(self, peer: PeerId, reason: str) -> None:
-        """Close every connection to ``peer``; a no-op when there is none."""
+        """Close every connection to ``peer``, if there is any."""
 
     def traffic(self) -> Traffic:
-        """Counters for status and metrics."""
+        """Return counters for status and metrics."""

@@ -1,4 +1,4 @@
-"""A nursery for the background tasks of a block of code. Owns how such a block ends, and nothing else."""
+"""A nursery for background tasks that end with the enclosing block."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import trio
 
 @contextlib.asynccontextmanager
 async def open_service_nursery() -> AsyncIterator[trio.Nursery]:
-    """A nursery whose tasks are cancelled when the block ends.
+    """Open a nursery whose tasks are cancelled when the block ends.
 
-    An exception of the block itself comes out as it is; only failures of the tasks come out as a group.
+    An exception from the block propagates unwrapped. Only exceptions from the tasks are raised as an
+    exception group.
     """
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:

@@ -1,14 +1,10 @@
-"""Messages to canonical CBOR bytes and back, safe against any input.
+"""Canonical CBOR encoding and strict decoding of messages, safe against untrusted input.
 
-Owns the one way messages become bytes. A message is a frozen msgspec struct; its wire form is the canonical
-CBOR of its builtin form (RFC 8949 section 4.2.3: shortest integers, sorted keys, definite lengths). ``decode``
-accepts exactly the bytes that ``encode`` would have produced for some value of the type, and nothing else: no
-tags, no indefinite lengths, no duplicate keys, no trailing bytes, no NaN.
+A message is a frozen msgspec struct, encoded as canonical CBOR (RFC 8949 section 4.2.3: shortest integers,
+sorted keys, definite lengths). ``decode`` accepts only bytes that ``encode`` could have produced, so it
+rejects tags, indefinite lengths, duplicate keys, trailing bytes and NaN.
 
-Sorting keys is most of the work of a canonical encoder. A ``WireMessage`` keeps its fields in the order of their keys
-from the beginning, so that nothing is left to sort.
-
-Relies on: cbor2 for parsing, msgspec for types and ``Meta`` bounds.
+Sorting keys is most of the cost of canonical encoding, so ``WireMessage`` sorts its fields once, at class creation.
 """
 
 from __future__ import annotations
@@ -26,22 +22,33 @@ from msgspec import inspect
 from gossamer.common.errors import MalformedMessage
 
 DEPTH_MAX = 8
-"""Nesting allowed in any message."""
+"""Maximum nesting depth of a message."""
 
 T = TypeVar("T")
 
 
 def _sorted(keys: Iterable[str]) -> list[str]:
-    """Keys in canonical order: by the length of their bytes, then bytewise."""
+    """Sort keys canonically: by encoded length, then bytewise."""
     return sorted(keys, key=lambda key: (len(key.encode()), key.encode()))
 
 
+_FIELD_TYPE = type(msgspec.field())
+
+
+def _wire_name(field: str, default: Any) -> str:
+    """Return the key of ``field`` on the wire, which ``msgspec.field(name=...)`` can override."""
+    return (default.name or field) if isinstance(default, _FIELD_TYPE) else field
+
+
 class _InWireOrder(msgspec.StructMeta):
-    """Sorts the fields of a struct by their keys, whatever order they are written in."""
+    """Metaclass that puts the fields of a struct in canonical key order."""
 
     def __new__(mcls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
         annotations = namespace.get("__annotations__", {})
-        namespace["__annotations__"] = {key: annotations[key] for key in _sorted(annotations)}
+        keys = {field: _wire_name(field, namespace.get(field)) for field in annotations}
+        order = _sorted(keys.values())
+        fields = sorted(annotations, key=lambda field: order.index(keys[field]))
+        namespace["__annotations__"] = {field: annotations[field] for field in fields}
         return super().__new__(mcls, name, bases, namespace, **options)
 
 
@@ -54,21 +61,21 @@ class WireMessage(
     tag_field="t",
     metaclass=_InWireOrder,
 ):
-    """Base of all that peers say: immutable, named fields, and under ``t`` its name, so that unions can be decoded."""
+    """Base class of all messages between peers. The key ``t`` holds the type tag, so that unions can be decoded."""
 
 
 class Broadcast(WireMessage, frozen=True, dict=True):
-    """Base of large messages that go to many: encoded once for all of them."""
+    """Base class of large messages that are sent to many peers. The encoding is cached."""
 
 
 def encode(message: msgspec.Struct) -> bytes:
-    """The canonical CBOR bytes of ``message``."""
+    """Return the canonical CBOR encoding of ``message``."""
     if not isinstance(message, Broadcast):
         return _encode(message)
-    kept = vars(message)
-    if "encoded" not in kept:
-        kept["encoded"] = _encode(message)
-    return kept["encoded"]  # type: ignore[no-any-return]
+    cache = vars(message)
+    if "encoded" not in cache:
+        cache["encoded"] = _encode(message)
+    return cache["encoded"]  # type: ignore[no-any-return]
 
 
 def _encode(message: msgspec.Struct) -> bytes:
@@ -78,22 +85,22 @@ def _encode(message: msgspec.Struct) -> bytes:
 
 @functools.cache
 def _is_in_wire_order(message_type: type[msgspec.Struct]) -> bool:
-    """Whether values of this type are canonical as they come: keys sorted, and no float that could be shorter."""
-    return _comes_canonical(inspect.type_info(message_type))
+    """Return whether this type is canonical without extra work: its keys are sorted and it has no floats to shorten."""
+    return _is_always_canonical(inspect.type_info(message_type))
 
 
-def _comes_canonical(kind: inspect.Type) -> bool:
+def _is_always_canonical(kind: inspect.Type) -> bool:
     match kind:
         case inspect.StructType():
             config = kind.cls.__struct_config__
             keys = [field.encode_name for field in kind.fields]
             if config.tag_field is not None:
                 keys.insert(0, config.tag_field)
-            return keys == _sorted(keys) and all(_comes_canonical(field.type) for field in kind.fields)
+            return keys == _sorted(keys) and all(_is_always_canonical(field.type) for field in kind.fields)
         case inspect.UnionType():
-            return all(_comes_canonical(one) for one in kind.types)
+            return all(_is_always_canonical(member) for member in kind.types)
         case inspect.ListType():
-            return _comes_canonical(kind.item_type)
+            return _is_always_canonical(kind.item_type)
         case _:
             return isinstance(
                 kind,
@@ -102,10 +109,10 @@ def _comes_canonical(kind: inspect.Type) -> bool:
 
 
 def decode(data: bytes, message_type: type[T], *, bytes_max: int) -> T:
-    """The message that ``data`` canonically encodes.
+    """Decode ``data`` as ``message_type``, a struct or a tagged union of structs.
 
-    ``message_type`` is a struct or a tagged union of structs. Raises MalformedMessage for anything else than
-    the canonical encoding of one value of that type within ``bytes_max`` bytes.
+    Raises MalformedMessage unless ``data`` is the canonical encoding of one such value and has at most
+    ``bytes_max`` bytes.
     """
     if len(data) > bytes_max:
         raise MalformedMessage(f"message of {len(data)} bytes, the limit is {bytes_max}")
@@ -138,8 +145,7 @@ def decode(data: bytes, message_type: type[T], *, bytes_max: int) -> T:
 
 
 def _encodes_to(message: msgspec.Struct, data: bytes) -> bool:
-    """The whole canonical check: trailing bytes, wide integers, unsorted keys and unknown fields all come back as
-    different bytes."""
+    """Check canonical form by re-encoding, which exposes trailing bytes, wide integers and unsorted or unknown keys."""
     return encode(message) == data
 
 
@@ -156,7 +162,7 @@ _NO_TAGS = dict.fromkeys(
 
 
 _NOT_FINITE = re.compile(rb"\xf9[\x7c-\x7f\xfc-\xff]")
-"""How infinities and NaN begin in canonical CBOR. Other bytes may look the same, but few messages have any."""
+"""Prefix of infinity and NaN in canonical CBOR. A cheap pre-filter: other data matches too, but rarely."""
 
 
 def _finite(plain: Any) -> bool:
@@ -170,4 +176,6 @@ def _finite(plain: Any) -> bool:
 
 
 def _name(message_type: Any) -> str:
-    return " or ".join(kind.__name__ for kind in get_args(message_type) or (message_type,))
+    """Name a message type, or each member of a union, by its wire tag."""
+    kinds = get_args(message_type) or (message_type,)
+    return " or ".join(str(kind.__struct_config__.tag or kind.__name__) for kind in kinds)

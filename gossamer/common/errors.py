@@ -1,31 +1,31 @@
-"""The errors a peer's code may raise, from the root that every package shares down to one cause each.
+"""The exception hierarchy that all packages share.
 
     GossamerError                 what happened, why it matters, what to do next
-    ├── IdentityError             the key file is missing, unreadable or open to others
-    ├── SwarmKeyError             the file of a private swarm's key is damaged or open to others
-    ├── InviteError               an invite line is mangled, expired or for another version
-    ├── AdvertError               a list of swarms cannot be used, or does not have what was asked for
-    ├── AddressError              text is not an address, or not one that serves the purpose here
-    ├── PortInUse                 another program, or another node, holds the listening port
-    ├── MalformedMessage          bytes from a peer are not the canonical form of an allowed message
-    └── TransportError            the network let us down
+    ├── IdentityError             the key file is missing, unreadable or readable by others
+    ├── SwarmKeyError             the swarm key file is damaged or readable by others
+    ├── InviteError               an invite is damaged, expired or for another version
+    ├── AdvertError               a list of swarms is unusable or lacks the requested swarm
+    ├── AddressError              an address is malformed or unsuitable
+    ├── PortInUse                 another process holds the listening port
+    ├── MalformedMessage          a peer sent an invalid or non-canonical message
+    └── TransportError            a network operation failed
         ├── PeerUnreachable       no address of the peer answered in time
-        │   ├── SwarmKeyMismatch  one side is in a private swarm, and the other has not its key
-        │   ├── NotAllowed        the peer is there, and hung up when it knew who dials
-        │   └── OtherRun          all who answered take part in another run
-        ├── ProtocolUnsupported   the peer is there but does not speak the protocol
-        ├── StreamBroken          a stream ended, was reset or stalled in the middle
+        │   ├── SwarmKeyMismatch  the two sides do not have the same swarm key
+        │   ├── NotAllowed        the peer closed the connection after learning our id
+        │   └── OtherRun          every peer that answered belongs to another run
+        ├── ProtocolUnsupported   the peer does not support the protocol
+        ├── StreamBroken          a stream ended early, was reset or stalled
         ├── CallTimeout           a request got no reply before its deadline
-        └── CallRefused           the peer answered, and said no
+        └── CallRefused           the peer declined the request
 
-Every user-facing error says three things; the command line prints them and never a traceback.
+The CLI prints the three parts of a GossamerError instead of a traceback.
 """
 
 from __future__ import annotations
 
 
 class GossamerError(Exception):
-    """An error made to be read: ``what`` happened, ``why`` it matters, ``fix``: what to type or do next."""
+    """A user-facing error: ``what`` happened, ``why`` it matters, and the ``fix`` to type or do next."""
 
     def __init__(self, what: str, *, why: str = "", fix: str = "") -> None:
         super().__init__(what)
@@ -47,11 +47,11 @@ class InviteError(GossamerError):
 
 
 class AdvertError(GossamerError):
-    """A list of swarms cannot be read, or has no swarm of the name that was asked for, or several."""
+    """A list of swarms cannot be read, or the requested name matches no swarm or several."""
 
 
 class AddressError(GossamerError):
-    """Text that is not an address, or not one that a peer can be dialled at or that this machine can listen on."""
+    """An address is malformed, cannot be dialled, or cannot be listened on by this machine."""
 
 
 class PortInUse(GossamerError):
@@ -59,11 +59,11 @@ class PortInUse(GossamerError):
 
 
 class MalformedMessage(GossamerError):
-    """Bytes from a peer that are not the canonical encoding of an allowed message within its bounds."""
+    """A peer sent bytes that are not the canonical encoding of an allowed message within its limits."""
 
 
 class TransportError(GossamerError):
-    """The network let us down; retrying elsewhere or later is the caller's decision."""
+    """A network operation failed. The caller decides whether to retry."""
 
 
 class PeerUnreachable(TransportError):
@@ -71,15 +71,15 @@ class PeerUnreachable(TransportError):
 
 
 class SwarmKeyMismatch(PeerUnreachable):
-    """One of the two sides is in a private swarm, and the other has another key than that swarm's, or none."""
+    """One side is in a private swarm, and the other has a different swarm key or none."""
 
 
 class NotAllowed(PeerUnreachable):
-    """The peer proved its id and hung up when it knew ours, as who keeps an allow-list does."""
+    """The peer closed the connection after learning our id, probably because of its allow-list."""
 
 
 class OtherRun(PeerUnreachable):
-    """Whoever answered takes part in another run than the one that was asked for."""
+    """Every peer that answered belongs to a different run than the requested one."""
 
 
 class ProtocolUnsupported(TransportError):

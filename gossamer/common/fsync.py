@@ -1,7 +1,7 @@
-"""Has what was written to a file outlast a power cut.
+"""An fsync that survives power loss on macOS too.
 
-On a Mac ``os.fsync`` leaves it in the cache of the drive, from which it comes to the medium late and in any order; the
-system has a call of its own for all the way.
+On macOS ``os.fsync`` leaves data in the drive's cache, which writes it late and in any order. F_FULLFSYNC
+flushes it.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import os
 
 
 def sync(descriptor: int) -> None:
-    """Return once all of an open file, or of an open folder's list of names, is on the medium. Raises OSError."""
-    if (all_the_way := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
-        with contextlib.suppress(OSError):  # A file system on the network, perhaps, that does not know it.
-            fcntl.fcntl(descriptor, all_the_way)
+    """Flush an open file or directory to stable storage. Raises OSError."""
+    if (full_fsync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        with contextlib.suppress(OSError):  # Network file systems may not support it.
+            fcntl.fcntl(descriptor, full_fsync)
             return
     os.fsync(descriptor)

@@ -1,7 +1,7 @@
-"""Waits that start anew with every sign of progress, without paying for each of them.
+"""Idle timeouts that are cheap to reset.
 
-Owns the rule when a deadline is worth moving. Moving one costs trio a push on its heap of deadlines now and a pop when
-the old one passes, about as much as moving a small frame, and a transfer makes thousands of steps a second.
+Moving a deadline costs trio a heap push and a later pop, about as much as sending a small frame. A transfer
+makes progress thousands of times a second, so the deadline only moves when the change is significant.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import math
 import trio
 
 SLACK = 0.1
-"""A wait may end this share of its time early."""
+"""The fraction by which a timeout may expire early."""
 
 
 def renew(scope: trio.CancelScope, timeout_s: float, *, latest_s: float = math.inf) -> None:
-    """Let ``scope`` wait ``timeout_s`` from now, or up to SLACK less; never beyond ``latest_s`` on trio's clock."""
+    """Reset ``scope`` to expire in ``timeout_s`` (or up to SLACK earlier), but no later than trio time ``latest_s``."""
     deadline_s = min(latest_s, trio.current_time() + timeout_s)
     if deadline_s - scope.deadline > SLACK * timeout_s:
         scope.deadline = deadline_s

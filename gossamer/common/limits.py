@@ -1,7 +1,6 @@
-"""Every bound on what a peer may make us hold, send or wait for, with its unit, in one place.
+"""All limits on what a peer can make a node store, send or wait for.
 
-``gossamer config limits`` prints this table. A test or a scenario lowers values by building another ``Limits``;
-nothing reads a bound from anywhere else.
+``gossamer config limits`` prints them. They are not settings: only tests and scenarios use other values.
 """
 
 from __future__ import annotations
@@ -11,107 +10,124 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Bounds, each named with its unit last. One instance is handed to every part that needs one."""
+    """Resource limits and timeouts. One instance is passed to every component that needs them."""
 
     # connections and streams
     peers_max: int = 64
-    """Connections kept at once."""
+    """Maximum number of connected peers."""
     peers_inbound_max: int = 56
-    """Those of them that others have made: whoever dials here cannot keep this node from dialling. Once they are
-    taken, address ranges share them (``p2p.eviction``)."""
+    """Maximum number of peers with inbound connections, which leaves slots for the node's own dials. When they are
+    all taken, a peer from the most crowded IP range is evicted."""
     streams_per_peer_max: int = 32
-    """Inbound streams one peer may hold open."""
+    """Maximum number of inbound streams that one peer may have open."""
     dial_timeout_s: float = 10.0
+    """Seconds allowed to establish a connection, including its handshake."""
     handshakes_max: int = 128
-    """Inbound connections that have not proved their identity yet."""
+    """Maximum number of inbound connections whose handshake has not finished."""
     handshakes_per_address_max: int = 32
-    """The same, from one IP address: a stranger cannot hold every slot."""
+    """Maximum number of unfinished inbound handshakes from one IP address, so that one host cannot take every slot."""
     stream_timeout_s: float = 15.0
-    """Opening a stream, and any single write."""
+    """Seconds allowed to negotiate a stream's protocol, and for a write to make progress."""
     peer_silence_s: float = 12.0
-    """A peer that answers no ping for this long is disconnected."""
+    """Seconds without any data or ping reply after which a peer is disconnected."""
     receive_window_bytes: int = 1 << 20
-    """Unread bytes one stream may hold (at least 256 KiB); a peer that sends past it loses its connection. That of
-    a fetch grows by 12 MiB on a quick line."""
+    """Maximum unread bytes per stream (at least 256 KiB). A peer that sends more is disconnected. On a fast link
+    the window of a blob fetch grows by 12 MiB."""
     peer_events_max: int = 256
-    """Connection events one subscriber may leave unread before the oldest is dropped."""
+    """Maximum number of unread connection events per subscriber. Beyond it the oldest is dropped."""
 
     # relays
     relay_reservations_max: int = 64
-    """Peers that cannot be dialled and are reached through this one."""
+    """Maximum number of peers that may hold a reservation at this node's relay."""
     relay_reservation_s: float = 3600.0
-    """How long a reservation holds before it has to be asked for again."""
+    """Seconds until a relay reservation expires unless it is renewed."""
     relay_circuits_max: int = 64
-    """Connections carried at once."""
+    """Maximum number of circuits that this node relays at a time."""
     relay_circuits_per_peer_max: int = 16
-    """Those of them that one peer is at an end of."""
+    """Maximum number of relayed circuits that have the same peer as source or target."""
     relay_circuit_bytes_max: int = 4 << 30
-    """What one connection may carry in both directions together; then it ends, and may be made again."""
+    """Bytes, in both directions together, after which a relayed circuit is closed. It may be reopened."""
     relay_circuit_s_max: float = 6 * 3600.0
+    """Seconds after which a relayed circuit is closed. It may be reopened."""
 
     # messages
     frame_bytes_max: int = 1 << 20
-    """The largest message, before it is parsed."""
+    """Maximum size of one message in bytes, checked before it is parsed."""
     cbor_depth_max: int = 8
+    """Maximum nesting depth of a message."""
     call_timeout_s: float = 15.0
-    """A request and its reply, unless the caller names a shorter deadline."""
+    """Seconds allowed for a request and its reply, unless the caller sets a shorter deadline."""
 
-    # membership and notices
+    # membership and registers
     members_max: int = 1024
+    """Maximum number of members that a node tracks, including itself."""
     notice_bytes_max: int = 16 << 10
-    """One signed notice, body included."""
+    """Maximum size in bytes of one signed register, such as a heartbeat, including its body."""
     notices_per_author_max: int = 8
+    """Maximum number of signed registers stored per member."""
     notices_per_swap_max: int = 256
+    """Maximum number of signed registers requested in one anti-entropy exchange."""
     addresses_per_peer_max: int = 8
+    """Maximum number of addresses that are announced, stored or dialled per peer."""
     address_chars_max: int = 256
+    """Maximum length of a multiaddr in characters."""
     address_book_max: int = 4096
+    """Maximum number of peers in the address book."""
     links_target: int = 8
-    """Neighbours a node tries to stay connected to."""
+    """Number of neighbours that a node tries to stay connected to."""
 
-    # shards
+    # blobs
     shard_bytes_max: int = 1 << 30
+    """Maximum size of one blob in bytes."""
     chunks_in_flight_per_peer: int = 4
+    """Number of 1 MiB chunks requested ahead from one provider, or more if the receive window has grown to fit more."""
     chunk_turn_s: float = 300.0
-    """The longest wait for a chunk's turn at a holder that others ask too, which says every few seconds that it is
-    there: a line of 250 kB/s serves ``peers_inbound_max`` once in that time."""
+    """Seconds to wait in the queue of a busy provider, which sends a keep-alive every few seconds. A 250 kB/s link
+    serves one chunk to each of ``peers_inbound_max`` peers in this time."""
     chunk_timeout_s: float = 30.0
-    """One chunk of 1 MiB from its turn to its last byte: the minimum rate of a holder, and of a reader, is 34 KiB/s.
-    Who fetches a model in eight pieces at once needs 280 kB/s."""
+    """Seconds allowed to transfer one 1 MiB chunk once its turn has come. This sets a minimum rate of 34 KiB/s for
+    both sides, or 280 kB/s for a node that fetches eight blobs at once."""
     chunk_stall_s: float = 8.0
-    """No byte of a chunk that is due."""
+    """Seconds without any data after which the transfer of a chunk counts as stalled."""
     kept_chunks_bytes_max: int = 1 << 30
-    """Chunks of fetches that failed, for the next one of the same shard: as much as the largest shard has."""
+    """Maximum bytes of chunks cached from failed fetches, so that a retry can resume. Fits the largest blob."""
     kept_chunks_s: float = 120.0
-    """How long they are kept: whoever needs a shard tries again within seconds, and most are never asked for again."""
+    """Seconds for which the chunks of a failed fetch are cached. A retry comes within seconds or usually not at all."""
     fetches_max: int = 16
-    """Shards fetched at the same time."""
+    """Maximum number of blobs fetched at the same time."""
 
     # merges
     merge_participants_max: int = 1024
+    """Maximum number of participants in one merge."""
     merge_fragments_max: int = 1024
+    """Maximum number of fragments in one merge."""
     merge_frame_bytes_max: int = 4 << 20
-    """The largest message of a merge: its record names the shards of every contributor."""
+    """Maximum size of one merge message in bytes. A merge record lists the blobs of every contributor."""
     merge_records_kept: int = 64
-    """Committed records a node keeps at least: how far behind a member may be and still verify every link it missed."""
+    """Minimum number of committed merge records that a node retains. A member that is at most this many merges
+    behind can verify every merge that it missed."""
     merge_records_kept_max: int = 1024
-    """As many as it keeps while they take no more than ``merge_records_bytes_max``: in a small swarm, days."""
+    """Maximum number of merge records retained, subject to ``merge_records_bytes_max``. Covers days in a small
+    swarm."""
     merge_records_bytes_max: int = 8 << 20
+    """Maximum total bytes of retained merge records, once there are more than ``merge_records_kept``."""
     merge_call_timeout_s: float = 10.0
-    """The longest a proposer waits for promises and contributions."""
+    """Maximum seconds that a proposer waits for promises and contributions."""
     merge_transfer_timeout_s: float = 600.0
-    """The longest it waits for sums, or for acknowledgements, however large the model."""
+    """Maximum seconds that a proposer waits for partition sums or for acknowledgements, whatever the model size."""
     merge_bytes_per_s_min: int = 1 << 20
-    """The rate that transfers of a merge are given time for, until they have been observed."""
+    """Transfer rate in bytes per second that merge timeouts assume until a rate has been measured."""
     merge_turn_s: float = 1.0
-    """Between the turns of successive proposers."""
+    """Seconds between the turns of successive proposers."""
     merge_retry_s_max: float = 30.0
-    """The longest pause of a proposer whose attempts keep failing."""
+    """Maximum backoff in seconds of a proposer whose attempts keep failing."""
 
     # control socket
     control_line_bytes_max: int = 4 << 20
-    """One request or one reply: the status of a swarm of ``members_max`` with full address lists fits."""
+    """Maximum size in bytes of one control-socket request or reply. Fits the status of a swarm of ``members_max``
+    members with full address lists."""
     control_clients_max: int = 16
+    """Maximum number of control-socket clients served at the same time."""
 
 
 DEFAULT_LIMITS = Limits()
-"""The bounds of an ordinary node."""

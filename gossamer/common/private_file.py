@@ -1,7 +1,4 @@
-"""Files that only their owner may read: keys, and settings.
-
-Owns the mode they are made with, and the refusal to read one that others can read too. Never looks at what is in them.
-"""
+"""Files that only their owner may read, such as keys and settings."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from gossamer.common.fsync import sync
 
 
 def create_private(path: Path, data: bytes) -> None:
-    """Write ``data`` durably to ``path`` with mode 0600. Raises FileExistsError for a file that is there."""
+    """Write ``data`` durably to a new file with mode 0600. Raises FileExistsError if ``path`` exists."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -23,27 +20,27 @@ def create_private(path: Path, data: bytes) -> None:
             file.flush()
             sync(file.fileno())
     except OSError:
-        # Half a key would be in the way of a whole one.
+        # A partial file would block the next attempt.
         path.unlink()
         raise
 
 
 def cure_for_refusal(folder: Path) -> str:
-    """What to type where this user may not open ``folder``, or what is in it."""
+    """Return the fix to suggest when this user has no permission to open ``folder`` or its contents."""
     owner = _owner_of(folder)
     if owner is None:
-        return "type the same as root    or name a home of your own: --home PATH"
+        return "run the command as root    or use a home of your own: --home PATH"
     if owner in (0, os.getuid()):
-        return f"make it yours: sudo chown -R {os.getuid()} {shlex.quote(str(folder))}"
-    # Of a service, perhaps: whoever took it away would end that.
-    return f"type the same as its owner, user {owner}, or as root    or name a home of your own: --home PATH"
+        return f"take ownership: sudo chown -R {os.getuid()} {shlex.quote(str(folder))}"
+    # It may belong to a service, which would break if the owner changed.
+    return f"run the command as the owner, user {owner}, or as root    or use a home of your own: --home PATH"
 
 
 def _owner_of(path: Path) -> int | None:
-    """The user whose ``path`` is, or what there is of the way to it; None where this user may not look."""
-    for place in (path, *path.parents):
+    """Return the uid that owns ``path`` or its nearest existing parent, or None if permission is denied."""
+    for candidate in (path, *path.parents):
         try:
-            return place.stat().st_uid
+            return candidate.stat().st_uid
         except PermissionError:
             return None
         except OSError:
@@ -52,9 +49,9 @@ def _owner_of(path: Path) -> int | None:
 
 
 def read_private(path: Path, error_type: type[GossamerError], *, use: str, risk: str) -> bytes:
-    """The bytes of ``path``. Raises FileNotFoundError, or ``error_type`` where it cannot be read, or others can too.
+    """Read ``path``. Raises FileNotFoundError, or ``error_type`` if it is unreadable or other users can read it.
 
-    ``use``: what it is needed for; ``risk``: what somebody else could do with it.
+    For the error message, ``use`` says what the file is needed for and ``risk`` what another user could do with it.
     """
     try:
         mode = stat.S_IMODE(path.stat().st_mode)

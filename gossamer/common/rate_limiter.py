@@ -1,4 +1,4 @@
-"""A rate that several transfers share. Owns when the next may begin; never moves a byte."""
+"""A bandwidth limit that several transfers share."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import trio
 
 
 class Pacer:
-    """Spaces out transfers so that together they stay below ``bytes_per_s_max``; shared by all it shall bind.
+    """Schedules transfers so that their combined rate stays below ``bytes_per_s_max``.
 
-    Work may start once everything started before it would be done at exactly the rate. Who comes no later than
-    ``late_s_max`` after that, because this machine was busy, loses nothing by it; a longer pause is nobody's credit.
+    A transfer may start once all earlier ones would have finished at exactly that rate. A caller that is at
+    most ``late_s_max`` late, because the machine was busy, keeps its slot. Longer idle time earns no burst
+    credit.
     """
 
     def __init__(self, bytes_per_s_max: float, *, late_s_max: float = 0.0) -> None:
@@ -18,20 +19,20 @@ class Pacer:
         self._free_s = 0.0
 
     def worth(self, seconds: float) -> int:
-        """Bytes that may go in so much time."""
+        """Return how many bytes the rate allows in ``seconds``."""
         return int(seconds / self._seconds_per_byte)
 
     def delay_s(self) -> float:
-        """Seconds until the next transfer may start; 0 when it may start now."""
+        """Return the seconds until the next transfer may start, or 0 if it may start now."""
         return max(0.0, self._free_s - trio.current_time())
 
     def spend(self, size: int) -> float:
-        """Start a transfer of ``size`` bytes; returns when it may begin, on trio's clock."""
+        """Reserve a slot for ``size`` bytes and return its start time on trio's clock."""
         now_s = trio.current_time()
         begin_s = self._free_s if now_s - self._free_s <= self._late_s_max else now_s
         self._free_s = begin_s + size * self._seconds_per_byte
         return begin_s
 
     async def wait_to_spend(self, size: int) -> None:
-        """Queue up for ``size`` bytes."""
+        """Reserve a slot for ``size`` bytes and wait until it starts."""
         await trio.sleep_until(self.spend(size))

@@ -1,8 +1,7 @@
-"""What msgspec found wrong with a file, as a person would say it: which key, what it holds, what is allowed or nearest.
+"""Turns msgspec validation errors into readable messages that name the key and suggest a valid value.
 
-Works for every ``msgspec.Struct`` whose keys are all known (``forbid_unknown_fields``): nested ones, lists of them, and
-unions of them told apart by a tag. Owns wording only: ``explain`` says what is wrong, the caller with what and raises
-its own error.
+Supports any ``msgspec.Struct`` with ``forbid_unknown_fields``, including nested structs, lists and tagged
+unions. The caller raises its own error from the result of ``explain``.
 """
 
 from __future__ import annotations
@@ -20,24 +19,24 @@ import msgspec
 from msgspec import inspect
 
 Step: TypeAlias = str | int
-"""One step down into a file: a key, or a place in a list."""
+"""One component of a path into a document: a key or a list index."""
 
 _AT_PATH = re.compile(r" - at `\$\.?([^`]*)`$")
 _STEP = re.compile(r"([^.\[\]]+)|\[(\d+)\]|\[\.\.\.\]")
 _UNKNOWN = re.compile(r"unknown field `([^`]*)`")
 _MISSING = re.compile(r"missing required field `([^`]*)`")
 _PATTERNS = {
-    r"^[a-z0-9][a-z0-9._-]{0,47}\Z": 'of up to 48 small letters, digits, dots and dashes, for example "my-run"',
+    r"^[a-z0-9][a-z0-9._-]{0,47}\Z": 'of up to 48 lowercase letters, digits, dots and dashes, for example "my-run"',
     r"^[0-9a-f]{64}\Z": "of 64 hexadecimal digits",
     r"^([0-9a-f]{64})?\Z": "of 64 hexadecimal digits, or empty",
     r"^[0-9a-f]{40}\Z": "of 40 hexadecimal digits",
 }
-"""What patterns say, in words."""
+"""Descriptions of the regular expressions that schemas use."""
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """One finding, as the three parts of an error made to be read."""
+    """The three parts of a GossamerError for one validation failure."""
 
     what: str
     why: str
@@ -46,12 +45,12 @@ class Explanation:
 
 @cache
 def fields_of(schema: type[msgspec.Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
-    """The keys of a section; msgspec works them out anew each time, which takes longer than reading a file."""
+    """Return the fields of ``schema``. Cached, because msgspec takes longer to compute them than to parse a file."""
     return msgspec.structs.fields(schema)
 
 
 def explain(error: msgspec.ValidationError, data: object, schema: Any) -> Explanation:
-    """What ``error`` says about ``data``, which ``msgspec.convert`` could not make a ``schema`` of."""
+    """Explain the ``error`` that ``msgspec.convert(data, schema)`` raised."""
     message = str(error)
     at = _AT_PATH.search(message)
     path = at.group(1) if at else ""
@@ -61,19 +60,20 @@ def explain(error: msgspec.ValidationError, data: object, schema: Any) -> Explan
         return _unknown_key(unknown.group(1), path, node, schema)
     if missing := _MISSING.search(reason):
         return _missing_key(missing.group(1), path, node)
-    if isinstance(node, inspect.StructType) and isinstance(value, dict):  # its own __post_init__ objects
+    # raised by the struct's __post_init__
+    if isinstance(node, inspect.StructType) and isinstance(value, dict):
         return Explanation(
             f"{_section(path)}: {reason}", "these values cannot be used together", f"correct {_section(path)}"
         )
     return Explanation(
-        f"{path} = {_shown(value)} is not allowed" if path else reason,
+        f"{path} = {_format_value(value)} is not allowed" if path else reason,
         f"{path or 'the file'} must be {_allowed(node)}",
-        (_meant(node, path, value) if isinstance(value, str) else "") or f"correct {path or 'the file'}",
+        (_suggestion(node, path, value) if isinstance(value, str) else "") or f"correct {path or 'the file'}",
     )
 
 
 def with_default_kinds(data: dict[str, Any], schema: type[msgspec.Struct]) -> dict[str, Any]:
-    """``data`` with the default's tag in every section that comes in several kinds and does not say which it is."""
+    """Return a copy of ``data`` in which every tagged-union section without a tag has the tag of its default."""
     filled = dict(data)
     for field in fields_of(schema):
         section = data.get(field.encode_name)
@@ -92,12 +92,12 @@ def with_default_kinds(data: dict[str, Any], schema: type[msgspec.Struct]) -> di
 
 
 def nearest(name: str, known: Sequence[str]) -> str:
-    """The one of ``known`` that ``name`` was probably meant to be, or nothing."""
+    """Return the entry of ``known`` that is closest to ``name``, or "" if none is close."""
     return next(iter(difflib.get_close_matches(name, known, n=1)), "")
 
 
-def _meant(node: inspect.Type | None, path: str, value: str) -> str:
-    """What to write in the place of ``value``, where that can be guessed."""
+def _suggestion(node: inspect.Type | None, path: str, value: str) -> str:
+    """Suggest a replacement for ``value``, or return "" if there is no good guess."""
     plain = unicodedata.normalize("NFKC", value).strip().casefold()
     near = nearest(plain, _choices(node))
     if isinstance(node, inspect.StrType) and node.pattern:
@@ -108,14 +108,16 @@ def _meant(node: inspect.Type | None, path: str, value: str) -> str:
     if kind := kinds.get(type(node)):
         with contextlib.suppress(msgspec.ValidationError):
             bare: object = msgspec.convert(plain, kind, strict=False)
-            return f"write it without quotes: {path.rpartition('.')[2]} = {_shown(bare)}"
+            return f"write it without quotes: {path.rpartition('.')[2]} = {_format_value(bare)}"
     return f"did you mean {near}?" if near else ""
 
 
 def _unknown_key(key: str, path: str, node: inspect.Type | None, schema: Any) -> Explanation:
     known = _keys(node)
     near = nearest(key, known)
-    elsewhere = [found for found in _paths(inspect.type_info(schema)) if found.rpartition(".")[2] == key]
+    elsewhere = [
+        candidate for candidate in _paths(inspect.type_info(schema)) if candidate.rpartition(".")[2] == key
+    ]
     if not near and elsewhere:
         near = " or ".join(elsewhere[:3])
     return Explanation(
@@ -132,40 +134,40 @@ def _missing_key(key: str, path: str, node: inspect.Type | None) -> Explanation:
 
 
 def _steps(path: str) -> tuple[Step | None, ...]:
-    """The steps of a path as msgspec writes it; None stands for some value of a table, whose key it does not tell."""
+    """Split a msgspec error path. None stands for a dict value, because msgspec does not report its key."""
     return tuple(
-        found[1] if found[1] else int(found[2]) if found[2] else None for found in _STEP.finditer(path)
+        match[1] if match[1] else int(match[2]) if match[2] else None for match in _STEP.finditer(path)
     )
 
 
 def _walk(
     node: inspect.Type | None, value: object, steps: Sequence[Step | None]
 ) -> tuple[inspect.Type | None, object]:
-    """The type and the value at the end of ``steps``; a type of None where the schema says nothing of it."""
-    found = node
+    """Return the type and the value at the end of ``steps``. The type is None if the schema has no such path."""
+    current = node
     for step in steps:
-        found = _descend(found, value, step)
+        current = _descend(current, value, step)
         if isinstance(value, dict):
             value = value.get(step)
         elif isinstance(value, list | tuple) and isinstance(step, int) and step < len(value):
             value = value[step]
         else:
             value = None
-    if isinstance(found, inspect.UnionType) and (chosen := _chosen(found, value)):
-        found = chosen
-    return found, value
+    if isinstance(current, inspect.UnionType) and (member := _tagged_member(current, value)):
+        current = member
+    return current, value
 
 
 def _descend(node: inspect.Type | None, value: object, step: Step | None) -> inspect.Type | None:
     match node:
         case inspect.UnionType(types=types):
-            if chosen := _chosen(node, value):
-                return _descend(chosen, value, step)
+            if member := _tagged_member(node, value):
+                return _descend(member, value, step)
             structs = [option for option in types if isinstance(option, inspect.StructType)]
             if any(step == option.tag_field for option in structs):
                 return inspect.LiteralType(_choices(node))
             inner = (_descend(option, value, step) for option in types)
-            return next((found for found in inner if found is not None), None)
+            return next((child for child in inner if child is not None), None)
         case inspect.StructType(fields=fields):
             return next((field.type for field in fields if field.encode_name == step), None)
         case inspect.VarTupleType(item_type=item) | inspect.ListType(item_type=item):
@@ -175,8 +177,8 @@ def _descend(node: inspect.Type | None, value: object, step: Step | None) -> ins
     return None
 
 
-def _chosen(union: inspect.UnionType, value: object) -> inspect.StructType | None:
-    """The member of a tagged union that ``value`` says it is."""
+def _tagged_member(union: inspect.UnionType, value: object) -> inspect.StructType | None:
+    """Return the member of a tagged union that the tag in ``value`` selects."""
     if not isinstance(value, dict):
         return None
     structs = [option for option in union.types if isinstance(option, inspect.StructType)]
@@ -191,7 +193,7 @@ def _keys(node: inspect.Type | None) -> list[str]:
 
 
 def _choices(node: inspect.Type | None) -> tuple[str, ...]:
-    """The words that are allowed, where only some are."""
+    """Return the allowed values of a literal type or the tags of a union."""
     match node:
         case inspect.LiteralType(values=values):
             return tuple(str(value) for value in values)
@@ -201,7 +203,7 @@ def _choices(node: inspect.Type | None) -> tuple[str, ...]:
 
 
 def _paths(node: inspect.Type | None, prefix: str = "") -> Iterator[str]:
-    """Every dotted key of the sections under ``node``; lists are not entered."""
+    """Yield the dotted path of every key under ``node``, without descending into lists."""
     if isinstance(node, inspect.StructType):
         for field in node.fields:
             yield prefix + field.encode_name
@@ -209,10 +211,10 @@ def _paths(node: inspect.Type | None, prefix: str = "") -> Iterator[str]:
 
 
 def _allowed(node: inspect.Type | None) -> str:
-    """What may be written, in words."""
+    """Describe the values that ``node`` allows."""
     match node:
         case inspect.LiteralType(values=values):
-            return "one of " + ", ".join(_shown(value) for value in values)
+            return "one of " + ", ".join(_format_value(value) for value in values)
         case inspect.BoolType():
             return "true or false"
         case inspect.IntType():
@@ -222,10 +224,10 @@ def _allowed(node: inspect.Type | None) -> str:
         case inspect.StrType(pattern=pattern):
             return f"text {_PATTERNS.get(pattern, f'that matches {pattern}')}" if pattern else "text"
         case (
-            inspect.VarTupleType(item_type=item, min_length=least, max_length=most)
-            | inspect.ListType(item_type=item, min_length=least, max_length=most)
+            inspect.VarTupleType(item_type=item, min_length=min_length, max_length=max_length)
+            | inspect.ListType(item_type=item, min_length=min_length, max_length=max_length)
         ):
-            return f"a list{_count(least, most)}, each {_allowed(item)}"
+            return f"a list{_count(min_length, max_length)}, each {_allowed(item)}"
         case inspect.UnionType(types=types):
             if choices := _choices(node):
                 return "a section of the kind " + ", ".join(choices)
@@ -253,19 +255,19 @@ def _range_of(number: inspect.IntType | inspect.FloatType) -> str:
     return "".join(parts)
 
 
-def _count(least: int | None, most: int | None) -> str:
-    if least and least == most:
-        return f" of {least}"
-    if most is not None:
-        return f" of up to {most}" if not least else f" of {least} to {most}"
-    return f" of at least {least}" if least else ""
+def _count(min_length: int | None, max_length: int | None) -> str:
+    if min_length and min_length == max_length:
+        return f" of {min_length}"
+    if max_length is not None:
+        return f" of up to {max_length}" if not min_length else f" of {min_length} to {max_length}"
+    return f" of at least {min_length}" if min_length else ""
 
 
 def _section(path: str) -> str:
     return f"[{path}]" if path else "the file"
 
 
-def _shown(value: object) -> str:
-    """A value as TOML has it, shortened."""
+def _format_value(value: object) -> str:
+    """Format a value as it would appear in TOML, truncated to 60 characters."""
     text = msgspec.json.encode(value, enc_hook=str).decode()
     return text if len(text) <= 60 else text[:57] + "..."

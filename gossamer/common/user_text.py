@@ -1,7 +1,7 @@
-"""Text as people type and save it: its encoding, its line ends, and what is usually wrong with TOML.
+"""Decodes hand-edited text and explains common TOML mistakes.
 
-Owns how a file's first bytes tell its encoding, and what to type in the place of a line that is no TOML: whatever is
-proposed was parsed first. Knows no files and no settings: whoever reads one names it in an error of its own.
+The encoding is detected from a file's first bytes. A correction is only suggested after it has been checked
+to parse. Errors do not name the file; the caller adds that.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import tomllib
 from collections.abc import Callable
 from typing import Any
 
-_MARKS = {
+_BYTE_ORDER_MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -20,9 +20,9 @@ _MARKS = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _WIDE = {"x000": "utf-32-le", "000x": "utf-32-be", "x0x0": "utf-16-le", "0x0x": "utf-16-be"}
-"""Encodings by which of four bytes are mostly zero in western text."""
+"""Encodings without a byte order mark, keyed by which of every four bytes are mostly zero in Latin text."""
 
-_TYPEWRITER = (
+_TO_ASCII = (
     dict.fromkeys(map(ord, "“”„‟″«»＂"), '"')
     | dict.fromkeys(map(ord, "‘’‚‛′´＇"), "'")
     | dict.fromkeys(map(ord, "‐‑‒–—−"), "-")
@@ -30,15 +30,15 @@ _TYPEWRITER = (
     | dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"), "")
     | {ord("＝"): "=", ord("＃"): "#", ord("…"): "..."}
 )
-"""Characters of word processors and web pages, and those that programs know."""
+"""Maps typographic characters from word processors and web pages to ASCII."""
 
-_PLACE = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
+_POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _ASSIGNMENT = re.compile(r"([\w.\"'-]+)\s*[=:]\s*(.+?)\s*")
-_WORDS = {"True": "true", "False": "false", "TRUE": "true", "FALSE": "false", "yes": "true", "no": "false"}
+_BOOLEANS = {"True": "true", "False": "false", "TRUE": "true", "FALSE": "false", "yes": "true", "no": "false"}
 
 
 class UnreadableText(ValueError):
-    """Bytes that are no text, or text that is no TOML; ``fix`` says what to type or do instead."""
+    """The input is not valid text or not valid TOML. ``fix`` says how to correct it."""
 
     def __init__(self, what: str, fix: str) -> None:
         super().__init__(what)
@@ -46,16 +46,16 @@ class UnreadableText(ValueError):
 
 
 def likeliest_encoding(head: bytes) -> str:
-    """What a file that begins with ``head`` is written in, if it is text."""
-    for mark, encoding in _MARKS.items():
+    """Guess the encoding of a text file from its first bytes."""
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
         if head.startswith(mark):
             return encoding
-    zeros = "".join("0" if head[place::4].count(0) * 8 > len(head) else "x" for place in range(4))
+    zeros = "".join("0" if head[offset::4].count(0) * 8 > len(head) else "x" for offset in range(4))
     return _WIDE.get(zeros, "utf-8")
 
 
 def text_of(data: bytes) -> str:
-    """The text in ``data``, with line breaks as they are on Unix. Raises UnreadableText."""
+    """Decode ``data`` and normalize its line endings. Raises UnreadableText."""
     encoding = likeliest_encoding(data[:4096])
     try:
         text = data.decode(encoding)
@@ -64,63 +64,69 @@ def text_of(data: bytes) -> str:
         where = f"line {line} is" if encoding.startswith("utf-8") else "it is"
         raise UnreadableText(
             f"{where} not {encoding.removesuffix('-sig').upper()} text",
-            "save the file as UTF-8; editors offer it where a file is saved under a name",
+            "save the file as UTF-8; most editors offer this under Save As",
         ) from error
-    return _as_on_unix(text)
+    return _normalize_newlines(text)
 
 
 def lines_of(data: bytes) -> list[str]:
-    """The lines in ``data``, of which some may be damaged."""
-    return _as_on_unix(data.decode(likeliest_encoding(data[:4096]), "replace")).removesuffix("\n").split("\n")
-
-
-def parse_toml(text: str) -> dict[str, Any]:
-    """The table that ``text`` is. Raises UnreadableText."""
-    try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise _mistake(text, str(error)) from error
-
-
-def straightened(text: str) -> str:
-    """``text`` with the quotes, dashes and spaces that a typewriter has, in the place of those that look like them."""
-    return text.translate(_TYPEWRITER)
-
-
-def _as_on_unix(text: str) -> str:
-    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n").rstrip("\x00\x1a")
-
-
-def _mistake(text: str, said: str) -> UnreadableText:
-    lines = text.split("\n")
-    number = _line_of(said) or len(text.rstrip().split("\n"))
-    line = lines[number - 1].strip(" \t")
-    reason = _PLACE.sub("", said)
-    if "overwrite" in reason or "twice" in reason:
-        return UnreadableText(
-            f"line {number}, {_shown(line)}, sets again what is set above", "remove one of the two"
-        )
-    for cause, repair in _REPAIRS:
-        better = repair(line)
-        if better != line and _gets_further([*lines[: number - 1], better, *lines[number:]], number):
-            fix = (
-                f"write in line {number}: {_printable(better.strip())}" if better else f"remove line {number}"
-            )
-            return UnreadableText(f"line {number}, {_shown(line)}: {cause}", fix)
-    return UnreadableText(
-        f"line {number}, {_shown(line)}, is not TOML: {reason}",
-        f'correct line {number}; a line of TOML is for example: name = "mine"',
+    """Decode ``data`` into lines, replacing invalid bytes."""
+    return (
+        _normalize_newlines(data.decode(likeliest_encoding(data[:4096]), "replace"))
+        .removesuffix("\n")
+        .split("\n")
     )
 
 
-def _line_of(said: str) -> int:
-    """The line that a parser complains of, or 0 for the end of the text."""
-    place = _PLACE.search(said)
-    return int(place[1] or 0) if place else 0
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse ``text`` as TOML. Raises UnreadableText with a suggested correction."""
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise _explain_error(text, str(error)) from error
 
 
-def _gets_further(lines: list[str], number: int) -> bool:
-    """Whether nothing is wrong with ``lines``, or only after line ``number``."""
+def normalize_typography(text: str) -> str:
+    """Replace typographic quotes, dashes and spaces with their ASCII equivalents."""
+    return text.translate(_TO_ASCII)
+
+
+def _normalize_newlines(text: str) -> str:
+    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n").rstrip("\x00\x1a")
+
+
+def _explain_error(text: str, message: str) -> UnreadableText:
+    lines = text.split("\n")
+    number = _line_of(message) or len(text.rstrip().split("\n"))
+    line = lines[number - 1].strip(" \t")
+    reason = _POSITION.sub("", message)
+    if "overwrite" in reason or "twice" in reason:
+        return UnreadableText(
+            f"line {number}, {_excerpt(line)}, sets a key that is already set above", "remove one of the two"
+        )
+    for cause, repair in _REPAIRS:
+        repaired = repair(line)
+        if repaired != line and _parses_through([*lines[: number - 1], repaired, *lines[number:]], number):
+            fix = (
+                f"change line {number} to: {_printable(repaired.strip())}"
+                if repaired
+                else f"remove line {number}"
+            )
+            return UnreadableText(f"line {number}, {_excerpt(line)}: {cause}", fix)
+    return UnreadableText(
+        f"line {number}, {_excerpt(line)}, is not TOML: {reason}",
+        f'correct line {number}; a valid line looks like this: name = "mine"',
+    )
+
+
+def _line_of(message: str) -> int:
+    """Return the line number in a parser error, or 0 for the end of the document."""
+    position = _POSITION.search(message)
+    return int(position[1] or 0) if position else 0
+
+
+def _parses_through(lines: list[str], number: int) -> bool:
+    """Return whether ``lines`` parse without an error up to and including line ``number``."""
     try:
         tomllib.loads("\n".join(lines))
     except tomllib.TOMLDecodeError as error:
@@ -128,28 +134,28 @@ def _gets_further(lines: list[str], number: int) -> bool:
     return True
 
 
-def _assigned(change: Callable[[str], str]) -> Callable[[str], str]:
-    """``change`` to the value of a line that sets one."""
+def _on_value(change: Callable[[str], str]) -> Callable[[str], str]:
+    """Return a repair function that applies ``change`` to the value of a ``key = value`` line."""
 
     def changed(line: str) -> str:
-        found = _ASSIGNMENT.fullmatch(line)
-        return f"{found[1]} = {change(found[2])}" if found else line
+        match = _ASSIGNMENT.fullmatch(line)
+        return f"{match[1]} = {change(match[2])}" if match else line
 
     return changed
 
 
-def _number(value: str) -> str:
+def _repair_number(value: str) -> str:
     value = re.sub(
-        r"^(-?\d{1,3})((?:,\d{3}){2,})$", lambda found: found[1] + found[2].replace(",", ""), value
+        r"^(-?\d{1,3})((?:,\d{3}){2,})$", lambda match: match[1] + match[2].replace(",", ""), value
     )
     value = re.sub(r"^(-?\d*),(\d+)$", r"\1.\2", value)
-    return re.sub(r"^(-?)0*(\d*)\.(\d*)$", lambda found: f"{found[1]}{found[2] or 0}.{found[3] or 0}", value)
+    return re.sub(r"^(-?)0*(\d*)\.(\d*)$", lambda match: f"{match[1]}{match[2] or 0}.{match[3] or 0}", value)
 
 
-def _text(value: str) -> str:
-    """``value`` in quotes, or each part of a list, unless it may have been meant for something else than text."""
+def _quote(value: str) -> str:
+    """Quote ``value``, or each item of a list, unless it may have been meant as something other than a string."""
     if re.fullmatch(r"\[[^\"'\[\]]*\]", value):
-        return f"[{', '.join(_text(item.strip()) for item in value[1:-1].split(',') if item.strip())}]"
+        return f"[{', '.join(_quote(item.strip()) for item in value[1:-1].split(',') if item.strip())}]"
     bare = value.strip("\"'")
     if not re.search(r"[^\W\d_]|/", bare) or bare[:1] in "[{" or {'"', "'"} & set(bare):
         return value
@@ -157,30 +163,33 @@ def _text(value: str) -> str:
 
 
 _REPAIRS: tuple[tuple[str, Callable[[str], str]], ...] = (
-    ("it has typographic quotes, dashes or spaces", straightened),
-    ("it belongs to the page that this was copied from", lambda line: re.sub(r"^```.*$", "", line)),
+    ("it has typographic quotes, dashes or spaces", normalize_typography),
+    ("it is a Markdown code fence", lambda line: re.sub(r"^```.*$", "", line)),
     ("a comment begins with #", lambda line: re.sub(r"^(//|;|--|%)", "#", line)),
-    ("between name and value stands =", _assigned(lambda value: value)),
-    ("true and false are written in small letters", _assigned(lambda value: _WORDS.get(value, value))),
-    ("what has no value is left out", lambda line: re.sub(r"^(.*=\s*(None|null|nil)?)$", r"# \1", line)),
-    ("nothing follows a value", _assigned(lambda value: value.rstrip(",; "))),
+    ("a key and its value are separated by =", _on_value(lambda value: value)),
+    ("true and false are written in lowercase", _on_value(lambda value: _BOOLEANS.get(value, value))),
     (
-        "a thousand is written 1000, and one 1.0",
-        _assigned(lambda value: re.sub(r"^([1-9]\d{0,2}),(\d{3})$", r"\1\2", value)),
+        "a key without a value must be left out",
+        lambda line: re.sub(r"^(.*=\s*(None|null|nil)?)$", r"# \1", line),
     ),
-    ("numbers are written like 1000, 0.5 or 1e-3", _assigned(_number)),
-    ("text stands in quotes, in single ones where it has a backslash", _assigned(_text)),
+    ("no comma or semicolon may follow a value", _on_value(lambda value: value.rstrip(",; "))),
+    (
+        "numbers have no commas: write 1000 or 1.0",
+        _on_value(lambda value: re.sub(r"^([1-9]\d{0,2}),(\d{3})$", r"\1\2", value)),
+    ),
+    ("numbers are written like 1000, 0.5 or 1e-3", _on_value(_repair_number)),
+    ("text needs quotes, single ones if it contains a backslash", _on_value(_quote)),
 )
-"""What people write, as a cause, and what turns it into TOML. The first that helps is told."""
+"""Common mistakes, each with a function that repairs the line. The first repair that works is reported."""
 
 
 def _printable(line: str) -> str:
-    """``line`` with what nobody sees spelled out."""
+    """Escape the non-printable characters in ``line``."""
     return "".join(
-        each if each.isprintable() else each.encode("unicode_escape").decode() for each in line.expandtabs()
+        char if char.isprintable() else char.encode("unicode_escape").decode() for char in line.expandtabs()
     )
 
 
-def _shown(line: str) -> str:
+def _excerpt(line: str) -> str:
     line = _printable(line)
     return line if len(line) <= 80 else line[:77] + "..."

@@ -1,8 +1,8 @@
-"""An advert: a member's signed word that a run is there, for lists that anybody may keep and pass on.
+"""Adverts: a member's signed announcement of a run, for lists that anyone may host and share.
 
-Owns the text form, one line of JSON for each, and its checks. A list is a file of such lines, or what a peer holds.
-Whoever holds the key of ``peer`` has said what is in the line, and nobody has changed it since; whether it is true, and
-worth joining, a signature cannot tell. An advert is no secret: private swarms have invites (``p2p.identity.invite``).
+An advert is one line of JSON, and a list is a file of such lines or the adverts that a peer holds. The
+signature proves that ``peer`` wrote the advert and that it is unmodified, not that its content is true.
+Adverts are public; private swarms use invites (``p2p.identity.invite``).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from gossamer.common.cbor import WireMessage, encode
 from gossamer.common.errors import AdvertError
-from gossamer.common.user_text import lines_of, straightened
+from gossamer.common.user_text import lines_of, normalize_typography
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import PeerId
 
@@ -27,20 +27,20 @@ ADVERTS_MAX = 1000
 ADDRESSES_MAX = 8
 ABOUT_CHARS_MAX = 200
 EXPIRES_UNIX_S_MAX = 1 << 36
-"""In a year of four digits, which is what people are shown."""
+"""Keeps the displayed year within four digits."""
 _VERIFIER = Identity.generate()
 
 CHOICES_MAX = 3
-"""Runs of one name that a person is shown the commands for."""
+"""Maximum number of join commands to suggest when several runs have the same name."""
 
 RunName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,47}\Z")]
 RunId = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 FullAddress = Annotated[str, Meta(pattern=r"^/\S{1,255}/p2p/[1-9A-HJ-NP-Za-km-z]{40,64}\Z")]
-"""As long as any that peers tell each other, with ``/p2p/`` and the peer at its end."""
+"""A multiaddr of up to the length that peers exchange, followed by ``/p2p/`` and the peer id."""
 
 
 class Claim(WireMessage, frozen=True):
-    """What is signed."""
+    """The signed content of an advert."""
 
     name: RunName
     about: Annotated[str, Meta(max_length=ABOUT_CHARS_MAX)]
@@ -51,26 +51,26 @@ class Claim(WireMessage, frozen=True):
 
 
 class Advert(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A claim, who makes it, and the signature, in base64."""
+    """A claim, its author, and the author's signature in base64."""
 
     claim: Claim
     peer: Annotated[str, Meta(min_length=40, max_length=64)]
     signature: Annotated[str, Meta(min_length=88, max_length=88)]
 
     def line(self) -> str:
-        """The text form."""
+        """Return the advert as one line of JSON."""
         return msgspec.json.encode(self).decode()
 
 
 class Unusable(msgspec.Struct, frozen=True):
-    """A line of a list that is no advert, or not any more."""
+    """A line of a list that is not a valid advert or has expired."""
 
     line: int
     why: str
 
 
 class AdvertRefused(ValueError):
-    """A line is no advert that holds now; ``reason``: "malformed", "signature", or "expired", which is no offence."""
+    """An advert is invalid. ``reason`` is "malformed", "signature" or "expired"; expiry is not the sender's fault."""
 
     def __init__(self, reason: str, text: str) -> None:
         super().__init__(text)
@@ -78,13 +78,12 @@ class AdvertRefused(ValueError):
 
 
 def sign_advert(signer: Signer, claim: Claim) -> Advert:
-    """``claim``, as the word of ``signer``."""
     signature = base64.b64encode(signer.sign(PURPOSE, encode(claim))).decode()
     return Advert(claim, signer.peer, signature)
 
 
 def read_list(data: bytes, now_unix_s: float, *, origin: str) -> tuple[list[Advert], list[Unusable]]:
-    """The adverts in a list that hold now, and the other lines. Raises AdvertError for a list that is too long."""
+    """Parse a list into its valid adverts and its unusable lines. Raises AdvertError if the list is too long."""
     lines = _entries(data)
     if len(data) > LIST_BYTES_MAX or len(lines) > ADVERTS_MAX:
         raise AdvertError(
@@ -99,30 +98,31 @@ def read_list(data: bytes, now_unix_s: float, *, origin: str) -> tuple[list[Adve
             continue
         try:
             adverts.append(_read_line(line, now_unix_s))
-        except AdvertRefused as refused:
-            unusable.append(Unusable(number, str(refused)))
+        except AdvertRefused as error:
+            unusable.append(Unusable(number, str(error)))
     return adverts, unusable
 
 
 def _entries(data: bytes) -> list[str]:
-    """The lines of a list, or what is in it where somebody made it one JSON array."""
+    """Split a list into lines, or into its elements if it was saved as one JSON array."""
     lines = lines_of(data)
     if lines[0].startswith("["):
         with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
             return [
-                bytes(each).decode() for each in msgspec.json.decode("\n".join(lines), type=list[msgspec.Raw])
+                bytes(element).decode()
+                for element in msgspec.json.decode("\n".join(lines), type=list[msgspec.Raw])
             ]
     return lines
 
 
 def _read_line(line: str, now_unix_s: float) -> Advert:
-    """The advert in a line to which mail and word processors have done what they do. Raises AdvertRefused."""
+    """Parse an advert, undoing changes made by mail clients and word processors. Raises AdvertRefused."""
     try:
         return read_advert(line.encode(), now_unix_s)
     except AdvertRefused as refused:
         if "\N{REPLACEMENT CHARACTER}" in line:
             raise AdvertRefused("malformed", "it is not UTF-8 text: save the list as UTF-8") from refused
-        plain = straightened(line)
+        plain = normalize_typography(line)
         inner = plain[plain.find("{") : plain.rfind("}") + 1]
         if refused.reason != "malformed" or inner == line:
             raise
@@ -131,13 +131,13 @@ def _read_line(line: str, now_unix_s: float) -> Advert:
         except AdvertRefused as other:
             if other.reason == "signature":
                 raise AdvertRefused(
-                    "signature", "its quotes or dashes are not those that were signed"
+                    "signature", "its quotes or dashes were changed after it was signed"
                 ) from other
             raise (refused if other.reason == "malformed" else other) from other
 
 
 def read_advert(line: bytes, now_unix_s: float, verifier: Signer = _VERIFIER) -> Advert:
-    """The advert in ``line``. Raises AdvertRefused unless it holds now."""
+    """Parse and verify the advert in ``line``. Raises AdvertRefused if it is invalid or has expired."""
     try:
         advert = msgspec.json.decode(line, type=Advert)
         signature = base64.b64decode(advert.signature, validate=True)
@@ -151,19 +151,19 @@ def read_advert(line: bytes, now_unix_s: float, verifier: Signer = _VERIFIER) ->
 
 
 def chosen_by_name(adverts: Sequence[Advert], name: str) -> list[Advert]:
-    """All adverts of the one run that has this name. Raises AdvertError where there is none, or more than one."""
+    """Return all adverts of the run called ``name``. Raises AdvertError unless exactly one run has that name."""
     named = [advert for advert in adverts if advert.claim.name == name]
     runs = sorted({advert.claim.run for advert in named})
     if not runs:
         raise AdvertError(
             f"no swarm called {name} is on the lists",
-            why="a name is looked up in the lists that you keep, and with the node that runs here",
-            fix="see what is on them: gossamer swarms    or join by an invite or a run id",
+            why="names are looked up in your lists and among the adverts that the running node has received",
+            fix="list the known swarms: gossamer swarms    or join by an invite or a run id",
         )
     if len(runs) > 1:
         raise AdvertError(
             f"{len(runs)} swarms are called {name}",
-            why="anybody may give a run any name; its id is its own",
+            why="run names are not unique; only run ids are",
             fix="join one by its id: "
             + "    or ".join(
                 f"gossamer join {run} --bootstrap {_address_of(named, run)}" for run in runs[:CHOICES_MAX]

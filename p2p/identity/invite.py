@@ -1,14 +1,14 @@
-"""An invite: one line that holds all a newcomer needs, found again in whatever mail and chat programs make of it.
+"""Invites: one line of text with everything that a new member needs to join a run.
 
-Owns the text form. ``gossamer:join/1/<run id>?peer=<multiaddr>&...&check=<8 hex digits>``: the run id in
-lower-case base32 without padding, one ``peer`` per bootstrap address, each percent-encoded where it must be,
-optionally ``secret`` (the key of a private swarm, in the same base32) and ``expires`` (unix seconds), and last a
-checksum (CRC-32) of everything before it.
+The format is ``gossamer:join/1/<run id>?peer=<multiaddr>&...&check=<8 hex digits>``. The run id is lower-case
+base32 without padding. There is one percent-encoded ``peer`` per bootstrap address, then optionally
+``secret`` (the swarm key, in the same base32) and ``expires`` (Unix seconds), and finally a CRC-32 of
+everything before it.
 
-The checksum finds typing errors, and tells which way of reading a wrapped or quoted invite is the right one: no
-character of an invite is white space, a quote or a bracket, so all of these are passed over. An invite is not signed,
-since who gets one knows no key yet that a signature could be checked by: whoever can change it on its way can as well
-write another. So it is as good as the way it came.
+Parsing tolerates wrapping and quoting by mail and chat programs. An invite contains no whitespace, quotes or
+brackets, so these are skipped, and the checksum identifies the correct reading and catches typos. Invites are
+not signed, because the recipient has no key to verify a signature with yet. An invite is therefore only as
+trustworthy as the channel that delivered it.
 """
 
 from __future__ import annotations
@@ -32,35 +32,35 @@ RUN_ID_BYTES = 32
 PEERS_MAX = 8
 INVITE_CHARS_MAX = 1024
 EXPIRES_UNIX_S_MAX = 1 << 36
-"""In a year of four digits, which is what people are shown."""
+"""Keeps the displayed year within four digits."""
 
 TEXT_CHARS_MAX = 1 << 16
-"""Of what an invite is looked for in: a mail around it, say."""
+"""Maximum length of the text, such as an email, that is searched for an invite."""
 
-_WHY = "a run can only be joined with an invite that arrived whole"
+_WHY = "a run can only be joined with a complete, unmodified invite"
 _FIX = f"copy it again, from {SCHEME} to the 8 characters after check=    or ask for a new one; there: gossamer invite"
-_FOREIGN = re.compile(r"[^A-Za-z0-9:/.~_%?&=-]+")
-"""What no invite has in it."""
+_INVALID_CHARS = re.compile(r"[^A-Za-z0-9:/.~_%?&=-]+")
+"""Characters that never occur in an invite."""
 _BEGINNING = re.compile(re.escape(SCHEME), re.IGNORECASE)
 _CHECKED = re.compile(
     rf"(?i:{re.escape(SCHEME)})(?P<rest>.{{0,{INVITE_CHARS_MAX}}}?)&check=(?P<check>[0-9a-f]{{8}})"
 )
 _QUOTED_BY = re.compile(r"^.{0,60}[>|][^\S\n]*(?=\S)", re.MULTILINE)
-"""``Ada> `` or ``[12:03] <ada> `` before a line."""
+"""Matches a quoting prefix such as ``Ada> `` or ``[12:03] <ada> ``."""
 _DASHES = str.maketrans({"\u2010": "-", "\u2011": "-", "\u2013": "--", "\u2014": "--"})
-"""Typographic ones, which word processors put in the place of what was typed."""
+"""Undoes the substitution of typographic dashes by word processors."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Invite:
-    """How to join one run."""
+    """The information needed to join one run."""
 
     run: bytes
     """The run id: 32 bytes."""
     addresses: tuple[str, ...]
-    """Full multiaddrs of bootstrap peers, each ending in ``/p2p/<peer id>``; one to PEERS_MAX, the best first."""
+    """Between 1 and PEERS_MAX bootstrap multiaddrs, each ending in ``/p2p/<peer id>``, best first."""
     swarm_key: SwarmKey | None = None
-    """Of a private swarm. Whoever reads the invite learns it, and can use it when the invite has long expired."""
+    """The key of a private swarm. Anyone who reads the invite can keep using the key after the invite expires."""
     expires_unix_s: int | None = None
 
     def __post_init__(self) -> None:
@@ -74,12 +74,12 @@ class Invite:
                     f"{address!r} is not a full address like /ip4/192.0.2.7/tcp/4100/p2p/12D3..."
                 )
         if self.expires_unix_s is not None and not 0 <= self.expires_unix_s <= EXPIRES_UNIX_S_MAX:
-            raise ValueError("it expires in no year that there is")
+            raise ValueError("its expiry time is out of range")
         if len(self._line(1)) > INVITE_CHARS_MAX:
             raise ValueError(f"{self.addresses[0]!r} is too long for an invite")
 
     def format(self) -> str:
-        """One line of at most INVITE_CHARS_MAX characters; the last peers, if they do not fit, are left out."""
+        """Return the invite as a line of at most INVITE_CHARS_MAX characters, dropping the last peers if necessary."""
         lines = (self._line(peers) for peers in range(len(self.addresses), 0, -1))
         return next(line for line in lines if len(line) <= INVITE_CHARS_MAX)
 
@@ -95,12 +95,12 @@ class Invite:
 
     @classmethod
     def parse(cls, text: str, now_unix_s: float) -> Invite:
-        """The invite in ``text``, which may be wrapped, quoted and have words around it. Raises InviteError."""
+        """Parse an invite that may be wrapped, quoted or surrounded by other text. Raises InviteError."""
         line = find_invite(text)
         if line is None:
-            raise _damage(text)
-        if (other := _other_version(line)) is not None:
-            raise other
+            raise _diagnose(text)
+        if (version_error := _version_error(line)) is not None:
+            raise version_error
         checked = _CHECKED.fullmatch(line)
         assert checked is not None
         try:
@@ -109,10 +109,10 @@ class Invite:
             raise _error(f"the invite is not valid: {error}") from error
         if invite.expires_unix_s is not None and now_unix_s >= invite.expires_unix_s:
             raise InviteError(
-                f"the invite expired on {utc_text(invite.expires_unix_s)}, and here it is {utc_text(int(now_unix_s))}",
-                why="its maker limited how long it may be used",
+                f"the invite expired on {utc_text(invite.expires_unix_s)}; the time is now {utc_text(int(now_unix_s))}",
+                why="it was created with an expiry time",
                 fix="ask for a new one; there: gossamer invite"
-                "    or, if that is not the time, set this machine's clock",
+                "    or, if the time is wrong, set this machine's clock",
             )
         return invite
 
@@ -139,25 +139,25 @@ class Invite:
 
 
 def find_invite(text: str) -> str | None:
-    """The first invite in ``text`` whose checksum fits, as one line; None while there is none."""
-    for reading in _readings(text[:TEXT_CHARS_MAX]):
-        for beginning in _BEGINNING.finditer(reading):
-            checked = _CHECKED.match(reading, beginning.start())
+    """Return the first invite in ``text`` that has a valid checksum, as one line, or None."""
+    for candidate in _candidates(text[:TEXT_CHARS_MAX]):
+        for beginning in _BEGINNING.finditer(candidate):
+            checked = _CHECKED.match(candidate, beginning.start())
             if checked is not None and checked["check"] == _checksum(SCHEME + checked["rest"]):
                 return f"{SCHEME}{checked['rest']}&check={checked['check']}"
     return None
 
 
-def _readings(text: str) -> Iterator[str]:
-    """What ``text`` may have been before a program wrapped, quoted or encoded it; without what no invite has in it."""
+def _candidates(text: str) -> Iterator[str]:
+    """Yield each way to undo wrapping, quoting and encoding of ``text``, with invalid characters removed."""
     texts = [text.translate(_DASHES)]
     for undo in (html.unescape, _from_quoted_printable, _without_names, _without_hyphens):
-        texts += [undo(each) for each in texts]
-    return (_FOREIGN.sub("", each) for each in dict.fromkeys(texts))
+        texts += [undo(variant) for variant in texts]
+    return (_INVALID_CHARS.sub("", variant) for variant in dict.fromkeys(texts))
 
 
 def _from_quoted_printable(text: str) -> str:
-    """The source of a mail: ``=3D`` for an equals sign, and one at the end of a line that goes on."""
+    """Decode raw email source, which has ``=3D`` for an equals sign and ``=`` before a soft line break."""
     return quopri.decodestring(text.encode()).decode(errors="replace") if "=3D" in text else text
 
 
@@ -169,25 +169,25 @@ def _without_hyphens(text: str) -> str:
     return re.sub(r"-[^\S\n]*\n", "", text)
 
 
-def _damage(text: str) -> InviteError:
-    """What keeps ``text`` from being an invite."""
-    line = _FOREIGN.sub("", text[:TEXT_CHARS_MAX])
+def _diagnose(text: str) -> InviteError:
+    """Return the error that explains why ``text`` contains no valid invite."""
+    line = _INVALID_CHARS.sub("", text[:TEXT_CHARS_MAX])
     beginning = _BEGINNING.search(line)
     if beginning is None:
         return InviteError(
             f"this is not an invite: there is no {SCHEME} in it",
             why=_WHY,
-            fix="take the line that a member's machine prints; there: gossamer invite",
+            fix="ask a member for an invite; there: gossamer invite",
         )
     line = SCHEME + line[beginning.end() :]
-    if (other := _other_version(line)) is not None:
-        return other
+    if (version_error := _version_error(line)) is not None:
+        return version_error
     if _CHECKED.match(line) is None:
         return _error("the invite is cut off: its checksum at the end is missing")
-    return _error("the invite was mistyped, or changed on its way: its checksum does not fit")
+    return _error("the invite was mistyped or changed in transit: its checksum does not match")
 
 
-def _other_version(line: str) -> InviteError | None:
+def _version_error(line: str) -> InviteError | None:
     version = line.removeprefix(SCHEME).partition("/")[0]
     if version == VERSION or not version.isdigit():
         return None
@@ -199,7 +199,7 @@ def _other_version(line: str) -> InviteError | None:
 
 
 def utc_text(unix_s: int) -> str:
-    """A moment for people: ``2026-12-06 17:00 UTC``."""
+    """Format a Unix time like ``2026-12-06 17:00 UTC``."""
     return f"{datetime.datetime.fromtimestamp(unix_s, datetime.UTC):%Y-%m-%d %H:%M} UTC"
 
 

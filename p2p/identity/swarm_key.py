@@ -1,10 +1,8 @@
-"""The key of a private swarm: 32 secret bytes that all of its members hold and nobody else.
+"""The pre-shared key of a private swarm: 32 secret bytes that only its members hold.
 
-Owns the key's file, its text in an invite, and the keys that are derived from it, one for each use, so that no two uses
-can be played against each other. Never prints or logs it. It is always drawn at random: what a stranger is told would
-let one who guesses try a pass phrase against it.
-
-The file has the form that other libp2p programs use for such keys (``/key/swarm/psk/1.0.0/``).
+The key is never printed or logged. A separate key is derived for each use, so that one use cannot be turned
+against another. It is always random, never a passphrase, because the handshake would allow an offline
+dictionary attack. The key file has libp2p's standard format (``/key/swarm/psk/1.0.0/``).
 """
 
 from __future__ import annotations
@@ -24,15 +22,15 @@ from gossamer.common.user_text import lines_of
 
 KEY_BYTES = 32
 TEXT_CHARS = 52
-"""Of base32 without padding."""
+"""Length of the key in unpadded base32."""
 
 _FILE = "/key/swarm/psk/1.0.0/\n/base16/\n{}\n"
-_FILE_FORM = re.compile(_FILE.format(r"(?P<key>[0-9a-fA-F]{64})").removesuffix("\n") + r"\s*")
+_FILE_PATTERN = re.compile(_FILE.format(r"(?P<key>[0-9a-fA-F]{64})").removesuffix("\n") + r"\s*")
 
 
 @dataclass(frozen=True, slots=True)
 class SwarmKey:
-    """The key of one private swarm. Compares by its bytes, and does not show them."""
+    """The key of a private swarm. Its ``repr`` omits the secret."""
 
     secret: bytes = field(repr=False)
 
@@ -42,35 +40,35 @@ class SwarmKey:
 
     @classmethod
     def generate(cls) -> SwarmKey:
-        """A new random key, not stored anywhere."""
+        """Generate a random key without storing it."""
         return cls(secrets.token_bytes(KEY_BYTES))
 
     @classmethod
     def load(cls, path: Path) -> SwarmKey | None:
-        """The key stored in ``path``; None without such a file. Raises SwarmKeyError for one that cannot be used."""
+        """Load the key, or return None if ``path`` does not exist. Raises SwarmKeyError if it is unusable."""
         try:
             data = read_private(
                 path,
                 SwarmKeyError,
                 use="without its key a node cannot connect to its private swarm",
-                risk="whoever reads it can join the private swarm",
+                risk="anyone who reads it can join the private swarm",
             )
         except FileNotFoundError:
             return None
-        if (found := _FILE_FORM.fullmatch("\n".join(lines_of(data)))) is None:
+        if (match := _FILE_PATTERN.fullmatch("\n".join(lines_of(data)))) is None:
             raise SwarmKeyError(
                 f"{path} holds no swarm key",
                 why="the file is damaged or of another kind",
                 fix="move it away and join again with an invite: gossamer join 'INVITE'",
             )
-        return cls(bytes.fromhex(found["key"]))
+        return cls(bytes.fromhex(match["key"]))
 
     def store(self, path: Path) -> None:
-        """Write the key to ``path`` with mode 0600, in place of whatever is there. Raises SwarmKeyError."""
+        """Atomically write the key to ``path`` with mode 0600, replacing any existing file. Raises SwarmKeyError."""
         partial = path.with_name(path.name + ".partial")
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with contextlib.suppress(FileNotFoundError):  # of a process that died in here
+            with contextlib.suppress(FileNotFoundError):  # left over from a crash
                 partial.unlink()
             create_private(partial, _FILE.format(self.secret.hex()).encode())
             partial.replace(path)
@@ -83,7 +81,7 @@ class SwarmKey:
 
     @classmethod
     def from_text(cls, text: str) -> SwarmKey:
-        """The key that ``text`` gives. Raises ValueError for anything but what a key's own ``text`` is."""
+        """Parse a key. Raises ValueError unless ``text`` is exactly what the ``text`` property produces."""
         if len(text) != TEXT_CHARS:
             raise ValueError(f"a swarm key has {TEXT_CHARS} characters")
         key = cls(base64.b32decode(text.upper() + "=" * (-len(text) % 8)))
@@ -93,9 +91,9 @@ class SwarmKey:
 
     @property
     def text(self) -> str:
-        """As an invite has it: lower-case base32 without padding."""
+        """The key as it appears in an invite: lower-case base32 without padding."""
         return base64.b32encode(self.secret).decode().rstrip("=").lower()
 
     def derived(self, use: str) -> bytes:
-        """32 bytes for one ``use`` alone (BLAKE3's key derivation)."""
+        """Derive a 32-byte key for ``use`` with BLAKE3's key derivation mode."""
         return blake3(self.secret, derive_key_context=use).digest()

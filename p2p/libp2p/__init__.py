@@ -1,1 +1,1 @@
-"""Connections over real sockets, as libp2p peers speak them."""
+"""The libp2p transport over real sockets."""

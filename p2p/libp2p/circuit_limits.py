@@ -1,7 +1,7 @@
-"""What a relay lets one connection carry before it cuts it: the limit in its messages, and how much of it is used.
+"""Tracks how much of a relay's data and duration limit a circuit has used.
 
-Owns when a connection counts as worn, which is while there is still room for what is under way on it, and in which
-portions to ask for much. Never makes or ends a connection (``connections``).
+A circuit counts as nearly exhausted while enough of the limit remains for transfers in flight.
+``connections`` then replaces it. Large transfers are split into requests that fit the remaining limit.
 """
 
 from __future__ import annotations
@@ -14,85 +14,85 @@ import trio
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 
-WORN = 0.75
-"""The share of a limit after which another connection is made."""
-PORTION_SHARE_MIN = 1 / 16
-"""Of what a connection may carry. A portion is half of what is left until it is worn, since the other side may ask for
-as much at the same moment, or this share if that is more."""
-PORTION_BYTES_MAX = 64 << 10
-RENEWED_BYTES_MIN = 64 << 10
-"""A relay that allows less is not worth the handshakes."""
+RENEW_AT_FRACTION = 0.75
+"""The fraction of a limit after which the circuit is replaced."""
+REQUEST_FRACTION_MIN = 1 / 16
+"""Minimum request size, as a fraction of the data limit. Normally a request is half of what remains before
+renewal, because the peer may request the same amount at the same time.
+"""
+REQUEST_BYTES_MAX = 64 << 10
+RENEW_BYTES_MIN = 64 << 10
+"""A circuit with a lower data limit is not worth another handshake."""
 AMPLE_BYTES, AMPLE_SECONDS = 64 << 20, 3600
-"""A connection that may carry as much is cut so rarely that nothing has to be asked for in portions."""
+"""With limits this high, circuits are closed so rarely that requests need not be split."""
 MILLISECONDS_FROM = 86_400
-"""js-libp2p states its two minutes in milliseconds, where the specification has seconds."""
+"""Durations from this value up are read as milliseconds: js-libp2p sends those, though the specification says
+seconds.
+"""
 
 
-class Allowance:
-    """Of one connection, from now on. What the relay does not limit is infinite."""
+class CircuitBudget:
+    """The remaining limit of one circuit, counted from its creation. A limit that the relay omits is infinite."""
 
     def __init__(self, limit: Any) -> None:
-        """``limit``: the ``Limit`` of a HopMessage or StopMessage."""
+        """``limit`` is the ``Limit`` field of a HopMessage or StopMessage."""
         seconds = limit.duration if limit.duration < MILLISECONDS_FROM else limit.duration / 1000
         self._bytes_max = limit.data or math.inf
         self._seconds_max = seconds or math.inf
-        self._worn_s = trio.current_time() + WORN * self._seconds_max
+        self._renew_at_s = trio.current_time() + RENEW_AT_FRACTION * self._seconds_max
         self._used = 0
-        self._used_up = trio.Event()
+        self._exhausted = trio.Event()
 
     @property
-    def worn(self) -> bool:
-        """Whether another connection is to take the place of this one."""
-        return self._used_up.is_set() or trio.current_time() >= self._worn_s
+    def nearly_exhausted(self) -> bool:
+        """True if the circuit is nearly exhausted and should be replaced."""
+        return self._exhausted.is_set() or trio.current_time() >= self._renew_at_s
 
-    async def wait_worn(self) -> None:
-        """Return once it is."""
-        with trio.move_on_at(self._worn_s):
-            await self._used_up.wait()
+    async def wait_nearly_exhausted(self) -> None:
+        with trio.move_on_at(self._renew_at_s):
+            await self._exhausted.wait()
 
     def use(self, count: int) -> None:
-        """``count`` bytes more have passed, in whichever direction."""
+        """Count bytes transferred in either direction."""
         self._used += count
-        if self._used >= WORN * self._bytes_max:
-            self._used_up.set()
+        if self._used >= RENEW_AT_FRACTION * self._bytes_max:
+            self._exhausted.set()
 
     def end(self) -> None:
-        """The connection is over."""
-        self._used_up.set()
+        """Mark the circuit as closed."""
+        self._exhausted.set()
 
     @property
     def portion(self) -> int | None:
-        """How many bytes to ask for at a time; None where that is no matter."""
+        """The number of bytes to request at a time, or None if the limits are too high to matter."""
         if self._bytes_max >= AMPLE_BYTES and self._seconds_max >= AMPLE_SECONDS:
             return None
-        half = (WORN * self._bytes_max - self._used) / 2
-        return int(max(1, min(max(PORTION_SHARE_MIN * self._bytes_max, half), PORTION_BYTES_MAX)))
+        half = (RENEW_AT_FRACTION * self._bytes_max - self._used) / 2
+        return int(max(1, min(max(REQUEST_FRACTION_MIN * self._bytes_max, half), REQUEST_BYTES_MAX)))
 
     @property
     def worth_renewing(self) -> bool:
-        """Whether another connection would carry anything."""
-        return self._bytes_max >= RENEWED_BYTES_MIN
+        """True if a replacement circuit could carry a useful amount of data."""
+        return self._bytes_max >= RENEW_BYTES_MIN
 
 
-def allowance_of(stream: trio.abc.Stream) -> Allowance | None:
-    """Of a circuit; None for a socket."""
-    return stream.allowance if isinstance(stream, CircuitStream) else None
+def budget_of(stream: trio.abc.Stream) -> CircuitBudget | None:
+    """Return the budget of a circuit, or None for a socket."""
+    return stream.budget if isinstance(stream, CircuitStream) else None
 
 
 class CircuitStream(MeteredStream):
-    """One end of a circuit, which uses up its allowance."""
+    """One end of a circuit. Counts its traffic against the relay's limit."""
 
     def __init__(self, stream: FlowStream, limit: Any) -> None:
         super().__init__(stream, Meter())
-        self.allowance = Allowance(limit)
+        self.budget = CircuitBudget(limit)
 
     async def send_all(self, data: bytes | memoryview) -> None:
-        """As of the stream."""
-        self.allowance.use(len(data))
+        self.budget.use(len(data))
         await super().send_all(data)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """As of the stream."""
         data = await super().receive_some(max_bytes)
-        self.allowance.use(len(data))
+        self.budget.use(len(data))
         return data

@@ -1,8 +1,8 @@
-"""The connections of a transport: who is connected, by which ways, and who gives way in a crowd.
+"""The table of a transport's established connections.
 
-Owns them from the end of their handshakes to their own. Two peers may be connected twice for a while: by a circuit and
-directly, or because both have dialled. Where a relay limits a circuit, whoever has dialled makes another one before the
-relay cuts it, and the first ends when nothing is under way on it.
+A peer may temporarily have two connections: a circuit and a direct one, or one dialled by each side. If a
+relay limits a circuit, the dialler opens a replacement before the limit is reached, and the old circuit
+closes once it is idle.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
-from gossamer.p2p.eviction import gives_way, range_of_host
-from gossamer.p2p.libp2p.circuit_limits import Allowance
-from gossamer.p2p.libp2p.mux.yamux import Session
+from gossamer.p2p.eviction import choose_eviction, range_of_host
+from gossamer.p2p.libp2p.circuit_limits import CircuitBudget
+from gossamer.p2p.libp2p.mux.yamux import YamuxSession
 from gossamer.p2p.libp2p.security.bulk_cipher import has_aes_instructions
 from gossamer.p2p.libp2p.security.noise_stream import NoiseStream
-from gossamer.p2p.libp2p.tcp.port_reuse import End
+from gossamer.p2p.libp2p.tcp.port_reuse import Endpoint
 from gossamer.p2p.peer_events import PeerEvents
 from gossamer.p2p.streams.protocols import Protocols
 from gossamer.p2p.transport import PeerId
@@ -29,52 +29,52 @@ from gossamer.p2p.transport import PeerId
 CONNECTIONS_PER_PEER_MAX = 2
 """Two, because two peers may dial each other at the same moment, and a restarted peer replaces a stale one."""
 CIRCUITS_PER_PEER_MAX = 8
-"""Of those that relays cut after little: a call may wait on one while transfers use up others."""
-RETIRE_LOOK_S = 1.0
-RENEWED_AFTER_S = 0.05
-"""A circuit lives for so long at least before another one is made: relays may allow as little as they like."""
+"""Applies to limited circuits: a call may be pending on one while transfers exhaust others."""
+RETIRE_POLL_S = 1.0
+RENEW_DELAY_S = 0.05
+"""Minimum age of a circuit before it is replaced, because a relay may set arbitrarily low limits."""
 
 
 @dataclass(eq=False, slots=True)
 class Connection:
-    """One connection to a peer; there may be a direct one and a circuit."""
+    """One direct or relayed connection to a peer."""
 
     peer: PeerId
-    session: Session
+    session: YamuxSession
     dialled: str | None
-    """At which address, if by us."""
+    """The address that we dialled, or None for an inbound connection."""
     seen_at: tuple[str, int] | None
-    """IP address and port of the other end, as its packets name them; None for a circuit."""
+    """The remote IP address and port, or None for a circuit."""
     relay: PeerId | None
-    """Through whom, if not directly."""
-    allowance: Allowance | None
-    """What that relay lets it carry."""
-    own_end: End | None = None
-    """Where our packets leave this machine, on a direct connection that we have dialled."""
+    """The relay, or None for a direct connection."""
+    budget: CircuitBudget | None
+    """The relay's limit on this circuit."""
+    local_endpoint: Endpoint | None = None
+    """The local endpoint of a direct outbound connection."""
     observed: str | None = None
     """Our address as the other end sees it, once identify has reported it."""
     replaced: bool = False
-    """Whether we have made another circuit in its place."""
+    """True once we have opened a replacement for this circuit."""
     gone: trio.Event = field(default_factory=trio.Event)
 
     @property
     def host(self) -> str | None:
-        """The IP address of the other end; None for a circuit."""
+        """The remote IP address, or None for a circuit."""
         return self.seen_at[0] if self.seen_at is not None else None
 
     @property
     def limited(self) -> bool:
-        """Whether this is a circuit that its relay cuts after little data or time."""
-        return self.allowance is not None and self.allowance.portion is not None
+        """True if this is a circuit with a low data or duration limit."""
+        return self.budget is not None and self.budget.portion is not None
 
 
 class Connections:
-    """Those of one transport, by peer."""
+    """The connections of one transport, by peer."""
 
     def __init__(
         self, protocols: Protocols, limits: Limits, redial: Callable[[PeerId, str], Awaitable[None]]
     ) -> None:
-        """``redial`` makes one more connection to a peer at an address, and raises as an attempt of a race does."""
+        """``redial(peer, address)`` opens another connection. It raises OSError, ValueError or GossamerError."""
         self.events = PeerEvents(limits.peer_events_max)
         self.on_direct: Callable[[PeerId], None] = lambda peer: None
         """Called for each new direct connection."""
@@ -92,180 +92,177 @@ class Connections:
 
     @property
     def streams_open(self) -> int:
-        """On all of them."""
-        return sum(link.session.streams_open for links in self._by_peer.values() for link in links)
+        return sum(conn.session.streams_open for conns in self._by_peer.values() for conn in conns)
 
     def best(self, peer: PeerId) -> Connection | None:
-        """The one to open a stream on: the latest direct one, or else the latest."""
-        links = self._by_peer.get(peer, [])
-        return next((link for link in reversed(links) if link.relay is None), links[-1] if links else None)
+        """Return the connection for new streams: the newest direct one, otherwise the newest."""
+        conns = self._by_peer.get(peer, [])
+        return next((conn for conn in reversed(conns) if conn.relay is None), conns[-1] if conns else None)
 
     def idle_peers(self) -> list[PeerId]:
-        """The connected peers with whom no stream is open, sorted."""
         return sorted(
             peer
-            for peer, links in self._by_peer.items()
-            if not any(link.session.streams_open for link in links)
+            for peer, conns in self._by_peer.items()
+            if not any(conn.session.streams_open for conn in conns)
         )
 
     def dialled(self, peer: PeerId) -> str | None:
-        """The address at which we have dialled a connected peer; None where it has dialled us."""
-        links = self._by_peer.get(peer, [])
-        return next((link.dialled for link in links if link.dialled is not None), None)
+        conns = self._by_peer.get(peer, [])
+        return next((conn.dialled for conn in conns if conn.dialled is not None), None)
 
     def host_of(self, peer: PeerId) -> str | None:
-        """The IP address that a connected peer's packets come from; None where a relay stands between."""
         seen = self.seen_at(peer)
         return seen[0] if seen is not None else None
 
     def seen_at(self, peer: PeerId) -> tuple[str, int] | None:
-        """The IP address and port that a connected peer's packets come from; None where a relay stands between."""
-        links = self._by_peer.get(peer, [])
-        return next((link.seen_at for link in links if link.seen_at is not None), None)
+        """Return the remote IP address and port of a connected peer, or None if it is relayed."""
+        conns = self._by_peer.get(peer, [])
+        return next((conn.seen_at for conn in conns if conn.seen_at is not None), None)
 
     def relay_of(self, peer: PeerId) -> PeerId | None:
-        """Who carries the connection to ``peer``; None for a direct one, and where there is none."""
-        links = self._by_peer.get(peer, [])
-        return None if any(link.relay is None for link in links) else next((li.relay for li in links), None)
+        conns = self._by_peer.get(peer, [])
+        if any(conn.relay is None for conn in conns):
+            return None
+        return conns[0].relay if conns else None
 
     def is_limited(self, peer: PeerId) -> bool:
-        """Whether ``peer`` is connected, and new streams to it would use a limited circuit."""
-        return (link := self.best(peer)) is not None and link.limited
+        """Return whether ``peer`` is connected and new streams to it would use a limited circuit."""
+        return (conn := self.best(peer)) is not None and conn.limited
 
-    def own_end(self, peer: PeerId) -> End | None:
-        """Where our packets to ``peer``, whom we have dialled directly, leave this machine."""
-        links = self._by_peer.get(peer, [])
-        return next((link.own_end for link in links if link.own_end is not None), None)
+    def local_endpoint(self, peer: PeerId) -> Endpoint | None:
+        """Return the local endpoint of our direct outbound connection to ``peer``, if there is one."""
+        conns = self._by_peer.get(peer, [])
+        return next((conn.local_endpoint for conn in conns if conn.local_endpoint is not None), None)
 
-    def called_through_relay(self, peer: PeerId) -> bool:
-        """Whether ``peer`` has made a connection with us through a relay."""
-        links = self._by_peer.get(peer, [])
-        return any(link.relay is not None and link.dialled is None for link in links)
+    def has_inbound_circuit(self, peer: PeerId) -> bool:
+        """Return whether ``peer`` has dialled us through a relay."""
+        conns = self._by_peer.get(peer, [])
+        return any(conn.relay is not None and conn.dialled is None for conn in conns)
 
     async def close(self, reason: str, peer: PeerId | None = None) -> None:
-        """Say goodbye to ``peer``, or to everybody."""
-        links = [link for of, links in self._by_peer.items() if peer in (None, of) for link in links]
+        """Gracefully close the connections to ``peer``, or all connections if it is None."""
+        conns = [conn for of, conns in self._by_peer.items() if peer in (None, of) for conn in conns]
         async with trio.open_nursery() as nursery:
-            for link in links:
-                nursery.start_soon(link.session.aclose, reason)
-        for link in links:
-            await link.gone.wait()
+            for conn in conns:
+                nursery.start_soon(conn.session.aclose, reason)
+        for conn in conns:
+            await conn.gone.wait()
 
-    def make_room_for(self, peer: PeerId, host: str | None, relay: PeerId | None) -> bool:
-        """Whether ``peer``, who has dialled from there, may stay, if need be in place of somebody else."""
-        living = {each: links for each in self._by_peer if (links := self._living(each))}
+    def claim_inbound_slot(self, peer: PeerId, host: str | None, relay: PeerId | None) -> bool:
+        """Return whether an inbound ``peer`` can be admitted, evicting another peer if necessary."""
+        alive = {other: conns for other in self._by_peer if (conns := self._open_connections(other))}
         inbound = [
-            (each, _range_of(links[-1].host, links[-1].relay))
-            for each, links in living.items()
-            if self.dialled(each) is None
+            (other, _range_of(conns[-1].host, conns[-1].relay))
+            for other, conns in alive.items()
+            if self.dialled(other) is None
         ]
-        full = len(living) >= self._limits.peers_max or len(inbound) >= self._limits.peers_inbound_max
-        if peer in living or not full:
+        full = len(alive) >= self._limits.peers_max or len(inbound) >= self._limits.peers_inbound_max
+        if peer in alive or not full:
             return True
-        if (displaced := gives_way(inbound, _range_of(host, relay))) is None:
+        if (evicted := choose_eviction(inbound, _range_of(host, relay))) is None:
             return False
-        for link in living[displaced]:
-            link.session.end("its place went to a peer from elsewhere")
+        for conn in alive[evicted]:
+            conn.session.end("evicted for a peer from another IP range")
         return True
 
-    def _living(self, peer: PeerId) -> list[Connection]:
-        """The connections with ``peer``, without those that were ended and are about to go: many may come at once."""
-        return [link for link in self._by_peer.get(peer, ()) if not link.session.reason]
+    def _open_connections(self, peer: PeerId) -> list[Connection]:
+        """Return the connections to ``peer``, without ended ones that are not removed yet (as in a burst of dials)."""
+        return [conn for conn in self._by_peer.get(peer, ()) if not conn.session.reason]
 
     def register(
         self,
         peer: PeerId,
-        carrier: NoiseStream,
+        secure: NoiseStream,
         *,
         initiator: bool,
         dialled: str | None,
         seen_at: tuple[str, int] | None,
         relay: PeerId | None,
-        allowance: Allowance | None,
+        budget: CircuitBudget | None,
     ) -> Connection:
-        """A connection that was just made, to be ``run``."""
-        session = Session(
-            carrier,
+        """Add a new connection to the table. The caller must ``run`` it."""
+        session = YamuxSession(
+            secure,
             initiator=initiator,
             limits=self._limits,
             admit=partial(self._protocols.admit, peer),
-            arrived=carrier.arrived,
+            arrived=secure.arrived,
             bulk=relay is None and has_aes_instructions(),
         )
-        link = Connection(peer, session, dialled, seen_at, relay, allowance)
-        living = self._living(peer)
-        if len(living) >= (CIRCUITS_PER_PEER_MAX if link.limited else CONNECTIONS_PER_PEER_MAX):
-            # The oldest of those that are missed least.
-            spare = min(living, key=lambda each: (each.relay is None, each.session.streams_open > 0))
-            spare.session.end("replaced by a newer connection")
-        self._by_peer.setdefault(peer, []).append(link)
+        conn = Connection(peer, session, dialled, seen_at, relay, budget)
+        alive = self._open_connections(peer)
+        if len(alive) >= (CIRCUITS_PER_PEER_MAX if conn.limited else CONNECTIONS_PER_PEER_MAX):
+            # Close the oldest connection, preferring relayed and then idle ones.
+            victim = min(alive, key=lambda other: (other.relay is None, other.session.streams_open > 0))
+            victim.session.end("replaced by a newer connection")
+        self._by_peer.setdefault(peer, []).append(conn)
         self._changed.unpark_all()
         self.events.up(peer, outbound=dialled is not None)
         if relay is None:
             self.on_direct(peer)
-        return link
+        return conn
 
-    async def run(self, link: Connection) -> None:
-        """Carry its streams until it ends."""
+    async def run(self, conn: Connection) -> None:
+        """Serve the connection's streams until it ends."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._accept_streams, link)
-                if link.relay is not None:
-                    nursery.start_soon(self._retire, link)
-                await link.session.run()
+                nursery.start_soon(self._accept_streams, conn)
+                if conn.relay is not None:
+                    nursery.start_soon(self._retire, conn)
+                await conn.session.run()
         finally:
-            links = self._by_peer[link.peer]
-            links.remove(link)
-            if link.allowance is not None:
-                link.allowance.end()
+            conns = self._by_peer[conn.peer]
+            conns.remove(conn)
+            if conn.budget is not None:
+                conn.budget.end()
             self._changed.unpark_all()
-            if not links:
-                del self._by_peer[link.peer]
-                self.events.down(link.peer, link.session.reason, broken=link.session.broken)
-            link.gone.set()
+            if not conns:
+                del self._by_peer[conn.peer]
+                self.events.down(conn.peer, conn.session.reason, broken=conn.session.broken)
+            conn.gone.set()
 
     async def _retire(self, circuit: Connection) -> None:
-        """End a circuit once there is something better as well and nothing is under way on the circuit."""
+        """Close a circuit once it is idle and has been replaced by a direct connection or a newer circuit."""
         session = circuit.session
         while session.streams_open or not (circuit.replaced or self.relay_of(circuit.peer) is None):
-            with trio.move_on_after(RETIRE_LOOK_S):
+            with trio.move_on_after(RETIRE_POLL_S):
                 return await session.closed.wait()
-        await session.aclose("another connection has taken its place")
+        await session.aclose("replaced by a better connection")
         return None
 
     async def renew(self, circuit: Connection) -> None:
-        """Make another circuit before the relay cuts this one, which we have made, if it is still in use then."""
-        if circuit.allowance is None or circuit.dialled is None:
+        """Replace an outbound circuit before it reaches the relay's limit, if it is still in use by then."""
+        if circuit.budget is None or circuit.dialled is None:
             return
-        await trio.sleep(RENEWED_AFTER_S)
-        await circuit.allowance.wait_worn()
-        if self.best(circuit.peer) is circuit and circuit.allowance.worth_renewing:
-            # Where that fails, this one serves until it is cut.
+        await trio.sleep(RENEW_DELAY_S)
+        await circuit.budget.wait_nearly_exhausted()
+        if self.best(circuit.peer) is circuit and circuit.budget.worth_renewing:
+            # If redialling fails, keep using this circuit until the relay closes it.
             with contextlib.suppress(OSError, ValueError, GossamerError):
                 with trio.move_on_after(self._limits.dial_timeout_s):
                     await self._redial(circuit.peer, circuit.dialled)
-                    # What the other side has begun on this one meanwhile arrives before the next look.
-                    await trio.sleep(RETIRE_LOOK_S)
+                    # Give streams that the peer has just opened on the old circuit time to arrive.
+                    await trio.sleep(RETIRE_POLL_S)
                     circuit.replaced = True
 
     def relays(self) -> frozenset[PeerId]:
-        """Who carries connections of ours."""
-        links = (link for links in self._by_peer.values() for link in links)
-        return frozenset(link.relay for link in links if link.relay is not None)
+        """Return the relays of all current circuits."""
+        conns = (conn for conns in self._by_peer.values() for conn in conns)
+        return frozenset(conn.relay for conn in conns if conn.relay is not None)
 
     async def portion(self, peer: PeerId) -> int | None:
-        """As of Transport: waits while a connection is worn, as long as a dial may take."""
+        """See ``Transport.request_size``. Waits up to the dial timeout for a circuit to be replaced."""
         with trio.move_on_after(self._limits.dial_timeout_s):
-            while (link := self.best(peer)) and link.allowance and link.allowance.worn:
+            while (conn := self.best(peer)) and conn.budget and conn.budget.nearly_exhausted:
                 await self._changed.park()
-        return link.allowance.portion if link and link.allowance else None
+        return conn.budget.portion if conn and conn.budget else None
 
-    async def _accept_streams(self, link: Connection) -> None:
+    async def _accept_streams(self, conn: Connection) -> None:
         with contextlib.suppress(trio.EndOfChannel):
             while True:
-                self._protocols.answer(link.peer, await link.session.accept_stream())
+                self._protocols.answer(conn.peer, await conn.session.accept_stream())
 
 
 def _range_of(host: str | None, relay: PeerId | None) -> str:
-    """Where a peer counts as being in a crowd; all who come through one relay are in one place."""
+    """Return the range that a peer counts towards for eviction. All peers behind one relay share a range."""
     return str(relay) if host is None else range_of_host(host)

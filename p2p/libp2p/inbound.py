@@ -1,8 +1,4 @@
-"""Connections that others make: from their first byte until they are registered, or refused.
-
-Owns how many handshakes run at once, and what is said of those that fail. Whom to let in is ``connection_gater``'s to
-decide, and who gives way in a crowd ``connections``'s.
-"""
+"""Upgrades inbound connections: limits concurrent handshakes, applies the gater, and logs failures."""
 
 from __future__ import annotations
 
@@ -14,17 +10,17 @@ import trio
 from gossamer.common.errors import GossamerError, SwarmKeyMismatch
 from gossamer.common.limits import Limits
 from gossamer.p2p.connection_gater import ConnectionGater
-from gossamer.p2p.libp2p.circuit_limits import allowance_of
+from gossamer.p2p.libp2p.circuit_limits import budget_of
 from gossamer.p2p.libp2p.connections import Connection, Connections
-from gossamer.p2p.libp2p.mux.negotiation import agreed_on_multiplexer
-from gossamer.p2p.libp2p.probe_dials import Looks
+from gossamer.p2p.libp2p.mux.negotiation import accept_multiplexer
+from gossamer.p2p.libp2p.probe_dials import ProbeDialler
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 from gossamer.p2p.transport import PeerId
 
 
-class Inbound:
-    """Those of one transport."""
+class InboundUpgrader:
+    """Admits the inbound connections of one transport."""
 
     def __init__(
         self,
@@ -34,24 +30,26 @@ class Inbound:
         *,
         limits: Limits,
         meter: Meter,
-        looks: Looks,
+        prober: ProbeDialler,
     ) -> None:
         self._connections = connections
         self._handshake = handshake
         self._gater = gater
         self._limits = limits
         self._meter = meter
-        self._looks = looks
+        self._prober = prober
         self._handshakes: Counter[str] = Counter()
-        """By address, or relay."""
+        """Handshakes in progress, by IP address or relay."""
 
     async def accept(self, socket: trio.SocketStream) -> None:
-        """Take one inbound connection from its first byte to its end."""
-        if (seen_at := other_end(socket)) is None:
+        """Run an inbound connection from its handshake until it ends."""
+        if (seen_at := remote_endpoint(socket)) is None:
             return
-        link = await self.admit(MeteredStream(socket, self._meter), seen_at[0], seen_at=seen_at, relay=None)
-        if link is not None:
-            await self._connections.run(link)
+        connection = await self.admit(
+            MeteredStream(socket, self._meter), seen_at[0], seen_at=seen_at, relay=None
+        )
+        if connection is not None:
+            await self._connections.run(connection)
 
     async def admit(
         self,
@@ -62,64 +60,64 @@ class Inbound:
         relay: PeerId | None,
         expected: PeerId | None = None,
     ) -> Connection | None:
-        """A connection that has to be run, or None where it is refused.
+        """Perform the handshake and return a connection for the caller to run, or None if it is refused.
 
-        ``origin``: where it came from, for people; ``expected``: whoever must be at its other end.
+        ``origin`` describes the source in log messages. If ``expected`` is set, the remote peer must have that id.
         """
         host = seen_at[0] if seen_at is not None else None
-        counted = host or str(relay)
+        source = host or str(relay)
         if (
             self._handshakes.total() >= self._limits.handshakes_max
-            or self._handshakes[counted] >= self._limits.handshakes_per_address_max
+            or self._handshakes[source] >= self._limits.handshakes_per_address_max
         ):
             return None
-        self._handshakes[counted] += 1
+        self._handshakes[source] += 1
         try:
             with trio.fail_after(self._limits.dial_timeout_s):
-                carrier, peer = await self._handshake.answer(stream)
-                if peer == self._looks.own:
-                    self._looks.meet_own_key(origin)
+                secure, peer = await self._handshake.answer(stream)
+                if peer == self._prober.own:
+                    self._prober.handle_own_key(origin)
                     return None
                 if not self._gater.allows(peer):
-                    self._gater.refuse(
-                        "not-allowed", f"{peer}, who dialled from {origin}, is not on the allow-list"
-                    )
+                    self._gater.refuse("not-allowed", f"{peer} at {origin} is not on the allow-list")
                     return None
                 if expected not in (None, peer):
-                    self._gater.tell(logging.WARNING, "circuit", f"{origin} is {peer}: hung up")
+                    self._gater.tell(
+                        logging.WARNING, "circuit", f"expected {origin} but found {peer}; disconnected"
+                    )
                     return None
-                if not await agreed_on_multiplexer(carrier):
+                if not await accept_multiplexer(secure):
                     return None
         except SwarmKeyMismatch as error:
             self._gater.refuse(
                 "swarm-key",
-                f"refused who dialled from {origin}: {error}; if it is to be let in, give it a new invite:"
+                f"refused a connection from {origin}: {error}; to admit it, send it a new invite:"
                 " gossamer invite",
             )
             return None
         except (OSError, GossamerError, trio.TooSlowError) as error:
             self._gater.tell(
-                logging.INFO, "handshake", f"none with {origin}: {str(error) or type(error).__name__}"
+                logging.INFO, "handshake", f"failed with {origin}: {str(error) or type(error).__name__}"
             )
             return None
         finally:
-            self._handshakes[counted] -= 1
+            self._handshakes[source] -= 1
             self._handshakes += Counter()  # drops the zeros
-        if not self._connections.make_room_for(peer, host, relay):
+        if not self._connections.claim_inbound_slot(peer, host, relay):
             return None
         return self._connections.register(
             peer,
-            carrier,
+            secure,
             initiator=False,
             dialled=None,
             seen_at=seen_at,
             relay=relay,
-            allowance=allowance_of(stream),
+            budget=budget_of(stream),
         )
 
 
-def other_end(socket: trio.SocketStream) -> tuple[str, int] | None:
-    """The IP address and port at the other end; None where it is gone already."""
+def remote_endpoint(socket: trio.SocketStream) -> tuple[str, int] | None:
+    """Return the remote IP address and port, or None if the socket is already disconnected."""
     try:
         host, port = socket.socket.getpeername()[:2]
         return str(host), int(port)

@@ -1,7 +1,6 @@
-"""Looks: connections that are made to see whether a peer answers at an address, and end then.
+"""Probe dials: short-lived connections that check whether a peer answers at an address.
 
-Owns them, and what follows where that peer is this node itself: its own process does not count, and another one with
-the same key is a copy.
+Probing our own id detects a copied identity key. A probe that reaches this very process does not count.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from gossamer.p2p.streams import multistream
 from gossamer.p2p.transport import PeerId
 
 
-class Looks:
-    """The looks of the node whose id is ``own``."""
+class ProbeDialler:
+    """Makes the probe dials of the node whose id is ``own``."""
 
     def __init__(
         self, own: PeerId, handshake: NoiseHandshake, gater: ConnectionGater, *, limits: Limits, meter: Meter
@@ -32,43 +31,44 @@ class Looks:
         self._gater = gater
         self._limits = limits
         self._meter = meter
-        self._visits_itself = 0
-        """Connections under way to addresses that may be our own."""
-        self._met_itself = False
+        self._self_probes = 0
+        """Number of probes for our own id in progress."""
+        self._reached_self = False
 
     async def answers_at(self, peer: PeerId, address: str) -> None:
-        """As of Transport. Raises PeerUnreachable."""
+        """See ``Transport.answers_at``."""
         host, port = host_and_port(address)
-        visit = self._visit_itself if peer == self.own else self._handshake.dial
+        probe = self._probe_own_id if peer == self.own else self._handshake.dial
         try:
             with trio.fail_after(self._limits.dial_timeout_s):
                 socket = MeteredStream(await trio.open_tcp_stream(host, port), self._meter)
                 try:
-                    await visit(socket, peer)
+                    await probe(socket, peer)
                 finally:
                     await trio.aclose_forcefully(socket)
         except (OSError, GossamerError, trio.TooSlowError) as error:
             raise PeerUnreachable(f"{address}: {str(error) or 'no answer in time'}") from error
 
-    async def _visit_itself(self, socket: trio.abc.Stream, own: PeerId) -> None:
-        """Raises PeerUnreachable where it is this very process that answers, and has met its own key meanwhile."""
-        self._visits_itself += 1
-        self._met_itself = False
+    async def _probe_own_id(self, socket: trio.abc.Stream, own: PeerId) -> None:
+        """Probe for our own id. Raises PeerUnreachable if this process itself answered."""
+        self._self_probes += 1
+        self._reached_self = False
         try:
-            carrier = await self._handshake.dial(socket, own)
-            # Whoever answers says something, or hangs up, only once it knows who has dialled.
+            secure = await self._handshake.dial(socket, own)
+            # The listener replies or disconnects only after it has learned our id, so wait for that.
             with contextlib.suppress(GossamerError):
-                await multistream.select(carrier, YAMUX_PROTOCOL)
+                await multistream.select(secure, YAMUX_PROTOCOL)
         finally:
-            self._visits_itself -= 1
-        if self._met_itself:
+            self._self_probes -= 1
+        if self._reached_self:
             raise PeerUnreachable("that is this node itself")
 
-    def meet_own_key(self, origin: str) -> None:
-        """Who has dialled proves our own key: this process, where it is on its way to itself, or a copy of it."""
-        if self._visits_itself:
-            self._met_itself = True
+    def handle_own_key(self, origin: str) -> None:
+        """Handle an inbound connection with our own key: either our own probe, or a copy of this node."""
+        if self._self_probes:
+            self._reached_self = True
         else:
             self._gater.refuse(
-                "own-key", f"who dialled from {origin} has this node's own key, as a copied home has"
+                "own-key",
+                f"a peer at {origin} has this node's own key; its home was probably copied from this one",
             )

@@ -1,7 +1,7 @@
-"""Connections to peers of libp2p that are no nodes of Gossamer: nodes of its public hash table.
+"""A temporary dial-only transport for queries to libp2p's public DHT.
 
-Owns a transport of its own for them, so that no part of a node takes them for members, and they never see more of it
-than identify and ping. It only dials, and is there for as long as there is something to ask.
+It is separate from the main transport so that DHT nodes are never mistaken for members and can only use
+libp2p's own protocols, such as identify and ping.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from gossamer.p2p.libp2p.transport import Libp2pTransport, public_transport
 
 @contextlib.asynccontextmanager
 async def open_abroad(identity: Identity, *, meter: Meter | None = None) -> AsyncIterator[Libp2pTransport]:
-    """A ``public_transport`` for the length of the block; ``meter`` counts its traffic."""
+    """Open a ``public_transport`` for the duration of the block. ``meter`` counts its traffic."""
     async with open_service_nursery() as nursery:
         transport = public_transport(identity, DEFAULT_LIMITS, nursery, meter)
         try:

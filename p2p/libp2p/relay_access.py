@@ -22,7 +22,7 @@ from gossamer.common.errors import PeerUnreachable, ProtocolUnsupported
 from gossamer.common.limits import Limits
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.libp2p.protocols.identify import AGENT
-from gossamer.p2p.libp2p.security.noise_handshake import OPEN_GREETING
+from gossamer.p2p.libp2p.security.noise_handshake import MULTISTREAM_HEADER
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.transport import PeerId, PeerRecord
 
@@ -30,15 +30,15 @@ if TYPE_CHECKING:
     from gossamer.p2p.libp2p.transport import Libp2pTransport
 
 KNOWN_MAX = 64
-"""Relays whose kind is remembered."""
+"""Maximum number of relays whose kind is cached."""
 CHALLENGE_WAIT_S = 2.0
-"""A node of a private swarm speaks first. Some libp2p programs wait for the dialler instead."""
+"""How long to wait for the challenge of a private swarm's node. Some libp2p programs wait for the dialler instead."""
 IDLE_S = 15.0
 """An unused connection to the public network is closed after one to two such periods."""
 
 
 def public_limits(limits: Limits) -> Limits:
-    """The limits of a transport for the public network: room for two DHT lookups, in which many nodes are dead."""
+    """Return limits for a public transport, sized for two concurrent DHT lookups in which many nodes are dead."""
     return replace(
         limits,
         peers_max=192,
@@ -49,16 +49,16 @@ def public_limits(limits: Limits) -> Limits:
 
 
 class RelayAccess:
-    """Chooses between the ``main`` transport and the ``public`` one. ``private``: whether ``main`` has a swarm key."""
+    """Routes relay connections to the ``main`` or the ``public`` transport. ``private``: ``main`` has a swarm key."""
 
     def __init__(self, main: Libp2pTransport, public: Libp2pTransport, *, private: bool) -> None:
         self.public = public
         self.may_contact: Callable[[PeerId], bool] = lambda relay: True
-        """Whether a relay that is not a connected peer may be dialled."""
+        """Returns whether a relay that is not a connected peer may be dialled."""
         self._main = main
         self._private = private
         self._known: dict[PeerId, PeerRecord | None] = {}
-        """The record of each public relay, and None for each Gossamer node; the most recently used comes last."""
+        """The address of each public relay, and None for each Gossamer node; the most recently used comes last."""
         self._locks = weakref.WeakValueDictionary[PeerId, trio.Lock]()
 
     @property
@@ -67,7 +67,7 @@ class RelayAccess:
         return [record for record in reversed(self._known.values()) if record is not None]
 
     def transport_of(self, relay: PeerId) -> Libp2pTransport:
-        """The transport that has, or would have, the connection to ``relay``."""
+        """Return the transport that has, or would have, the connection to ``relay``."""
         return self._main if self._known.get(relay) is None else self.public
 
     async def connect(self, relay: PeerRecord) -> Libp2pTransport:
@@ -112,7 +112,7 @@ class RelayAccess:
         return not await self._identifies_as_gossamer(relay)
 
     async def _identifies_as_gossamer(self, relay: PeerRecord) -> bool:
-        """Ask over the public transport, where a stranger learns nothing about the run."""
+        """Run identify over the public transport, which reveals nothing about the run to a stranger."""
         await self.public.connect(relay)
         with contextlib.suppress(ProtocolUnsupported):  # Only early Gossamer releases lack identify.
             if (await self.public.identify.ask(relay.peer)).agent != AGENT:
@@ -129,12 +129,12 @@ class RelayAccess:
 
 
 async def _sends_challenge(address: str) -> bool:
-    """Whether the listener at ``address`` opens like a node of a private swarm. Raises OSError.
+    """Return whether the listener at ``address`` sends the challenge of a private swarm. Raises OSError.
 
-    Nothing is sent: such a node would report a plain Noise handshake as an attempt without the key.
+    Nothing is sent, because such a node would log a plain Noise handshake as an attempt without the key.
     """
     first = b""
     async with await trio.open_tcp_stream(*host_and_port(address)) as socket:
         with trio.move_on_after(CHALLENGE_WAIT_S), contextlib.suppress(trio.BrokenResourceError):
-            first = bytes(await socket.receive_some(len(OPEN_GREETING)))
-    return not OPEN_GREETING.startswith(first)
+            first = bytes(await socket.receive_some(len(MULTISTREAM_HEADER)))
+    return not MULTISTREAM_HEADER.startswith(first)

@@ -1,14 +1,13 @@
-"""Transport over real sockets: TCP, Noise and yamux, as libp2p peers speak them.
+"""The Transport implementation for real sockets: libp2p's TCP, Noise and yamux stack.
 
-Owns the dials, the table of connections and the tasks that answer inbound streams. It never decides whom to dial or
-ban, and asks ``connection_gater`` whom to let in. A connection may as well run inside a stream of another one, through
-a relay (``circuits``, ``relay``); a direct one is always used in its place. From the library comes what must not be
-written twice: the Noise handshake that binds a connection to a peer id (``noise_handshake``). The layers around it are
-this package's own (``multistream``, ``noise_stream``, ``yamux``), wire-compatible and bounded: the library's host lets
-an exception of any handler end the program, offers plaintext, never frees an inbound connection slot, believes
-announced lengths and does not enforce receive windows.
+It dials, accepts and tracks connections, but does not choose which peers to dial or ban. A connection may
+also run through a circuit relay; a direct connection is always preferred. A failing handler, hostile dialler
+or misbehaving connection affects only its own stream or connection.
 
-A broken handler, a hostile dialler or a misbehaving connection costs itself and nothing else.
+Only the Noise handshake, which binds a connection to a peer id, comes from py-libp2p. The other layers
+(``multistream``, ``noise_stream``, ``yamux``) are wire-compatible reimplementations with enforced limits.
+py-libp2p's host lets a handler's exception end the program, offers plaintext connections, never frees inbound
+connection slots, trusts announced lengths and does not enforce receive windows.
 """
 
 from __future__ import annotations
@@ -31,16 +30,16 @@ from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.p2p.libp2p.circuit_limits import CircuitStream, allowance_of
+from gossamer.p2p.libp2p.circuit_limits import CircuitStream, budget_of
 from gossamer.p2p.libp2p.connections import Connection, Connections
-from gossamer.p2p.libp2p.inbound import Inbound, other_end
+from gossamer.p2p.libp2p.inbound import InboundUpgrader, remote_endpoint
 from gossamer.p2p.libp2p.mux.negotiation import select_multiplexer
-from gossamer.p2p.libp2p.probe_dials import Looks
+from gossamer.p2p.libp2p.probe_dials import ProbeDialler
 from gossamer.p2p.libp2p.protocols.identify import Identify
-from gossamer.p2p.libp2p.relay.client import Circuits, split_circuit
+from gossamer.p2p.libp2p.relay.client import RelayClient, split_circuit
 from gossamer.p2p.libp2p.relay.hole_punching import HolePuncher
-from gossamer.p2p.libp2p.relay.server import Relay, RelayTerms
-from gossamer.p2p.libp2p.relay.upgrades import Upgrades
+from gossamer.p2p.libp2p.relay.server import RelayService, RelayTerms
+from gossamer.p2p.libp2p.relay.upgrades import CircuitUpgrader
 from gossamer.p2p.libp2p.relay_access import RelayAccess, public_limits
 from gossamer.p2p.libp2p.relay_listening import listen_through, named_relay
 from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
@@ -49,13 +48,13 @@ from gossamer.p2p.libp2p.tcp.dialled_socket import DialledSocket
 from gossamer.p2p.libp2p.tcp.happy_eyeballs import race, unreachable
 from gossamer.p2p.libp2p.tcp.listening import dialable_addresses, host_and_port, listen_on, multiaddr_of
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
-from gossamer.p2p.libp2p.tcp.port_reuse import End, own_end, share_port
+from gossamer.p2p.libp2p.tcp.port_reuse import Endpoint, local_endpoint, share_port
 from gossamer.p2p.streams import multistream
 from gossamer.p2p.streams.protocols import Protocols
 from gossamer.p2p.transport import PeerEvent, PeerId, PeerRecord, ProtocolName, StreamHandler, Traffic
 
-INTERFACES_LOOK_S = 10.0
-"""How soon another address of this machine is noticed: laptops move, and a daemon may start before the network does."""
+INTERFACE_POLL_S = 10.0
+"""How often local addresses are checked: laptops change networks, and a daemon may start before the network is up."""
 
 
 @contextlib.asynccontextmanager
@@ -69,19 +68,23 @@ async def open_libp2p(
     allowed: Collection[PeerId] = (),
     relay_terms: RelayTerms | None = None,
 ) -> AsyncIterator[Libp2pTransport]:
-    """A transport that listens on ``listen`` (such as ``/ip4/0.0.0.0/tcp/4100``; port 0 picks a free one), or through
-    relays (``relay_listening``).
+    """Open a transport. Leaving the block closes every connection gracefully.
 
-    With nothing to listen on it only dials. ``announce``: addresses to tell others instead of those of our
-    interfaces, for a port that a router forwards. With a ``swarm_key`` only peers that have the same are connected,
-    and where ``allowed`` names any, only those. With ``relay_terms``, and once ``offer_relay`` says so, connections are
-    carried for peers that cannot be dialled. Leaving the block says goodbye to every peer. Raises AddressError or
-    PortInUse before anything else is started.
+    * ``listen``: multiaddrs such as ``/ip4/0.0.0.0/tcp/4100`` (port 0 picks a free port) or circuit addresses
+      (see ``relay_listening``). If empty, the transport only dials.
+    * ``announce``: addresses to announce instead of those of the local interfaces, for a forwarded port.
+    * ``swarm_key``: if set, only peers with the same key can connect.
+    * ``allowed``: if not empty, only these peers can connect.
+    * ``relay_config``: if set, the node acts as a relay once ``offer_relay(True)`` is called.
+
+    Raises AddressError or PortInUse before starting anything.
     """
     async with contextlib.AsyncExitStack() as sockets, open_service_nursery() as nursery:
         relays = {address: relay for address in listen if (relay := named_relay(address)) is not None}
         listeners = [
-            await sockets.enter_async_context(await listen_on(each)) for each in listen if each not in relays
+            await sockets.enter_async_context(await listen_on(address))
+            for address in listen
+            if address not in relays
         ]
         addresses = tuple(announce) or dialable_addresses(listeners)
         listening = tuple(multiaddr_of(*listener.socket.getsockname()[:2]) for listener in listeners)
@@ -89,12 +92,14 @@ async def open_libp2p(
         local = PeerRecord(identity.peer, addresses)
         transport = Libp2pTransport(local, listening, handshake, gater, limits, nursery, relay_terms)
         public = public_transport(identity, limits, nursery, transport.meter)
-        transport.reach_public_relays_by(public, private=swarm_key is not None)
+        transport.attach_public_transport(public, private=swarm_key is not None)
         nursery.start_soon(transport.relay_access.close_idle)
         for listener in listeners:
             nursery.start_soon(trio.serve_listeners, transport.accept, [listener])
         for address, relay in relays.items():
-            nursery.start_soon(listen_through, transport.relay_access, relay, address, transport.reachable_at)
+            nursery.start_soon(
+                listen_through, transport.relay_access, relay, address, transport.set_reachable
+            )
         if listeners and not announce:
             nursery.start_soon(transport.follow_interfaces, listeners)
         try:
@@ -108,10 +113,10 @@ async def open_libp2p(
 def public_transport(
     identity: Identity, limits: Limits, nursery: trio.Nursery, meter: Meter | None
 ) -> Libp2pTransport:
-    """A transport for peers that are not Gossamer nodes. It only dials, and serves only libp2p's own protocols.
+    """Create a dial-only transport for peers that are not Gossamer nodes. It serves only libp2p's own protocols.
 
-    Its identify answers contain no addresses. go-libp2p forgets addresses learned from identify 15 minutes after the
-    connection closes, even if a provider record has them too.
+    Its identify replies contain no addresses, because go-libp2p forgets addresses learned from identify 15
+    minutes after the connection closes, even if a provider record also has them.
     """
     local, handshake = PeerRecord(identity.peer, ()), ForeignHandshake(identity)
     return Libp2pTransport(
@@ -120,10 +125,10 @@ def public_transport(
 
 
 class Libp2pTransport:
-    """Implements Transport. Made by ``open_libp2p``, whose nursery runs all of its tasks."""
+    """Implements Transport. Created by ``open_libp2p``, whose nursery runs all of its tasks."""
 
     relay_access: RelayAccess
-    """Set by ``reach_public_relays_by``. A public transport has none: it never dials through a relay."""
+    """Set by ``attach_public_transport``. A public transport has none, because it never dials through a relay."""
 
     def __init__(
         self,
@@ -138,127 +143,118 @@ class Libp2pTransport:
     ) -> None:
         self._own = local
         self._local = local
-        self._told: tuple[Sequence[str], Sequence[str]] = (), ()
-        """What was announced last, beside our own addresses."""
-        self._through: dict[str, bool] = {}
-        """Our addresses through relays that were named by hand, and whether they are any good now."""
+        self._announced: tuple[Sequence[str], Sequence[str]] = (), ()
+        """The arguments of the latest ``announce`` call."""
+        self._relay_addresses: dict[str, bool] = {}
+        """Manually configured circuit addresses, and whether each currently has a reservation."""
         self._handshake = handshake
         self._gater = gater
         self.listening = listening
-        """The sockets' own addresses, whatever is announced; a wildcard stands for every interface of its family."""
+        """The addresses that the sockets are bound to. Unlike announced addresses, they may be wildcards."""
         self._limits = limits
         self._nursery = nursery
         self.meter = meter or Meter()
         self._dials: dict[PeerId, trio.Lock] = {}
         self._protocols = Protocols(limits, nursery)
         self._connections = Connections(self._protocols, limits, self._dial_address)
-        self._looks = Looks(local.peer, handshake, gater, limits=limits, meter=self.meter)
-        self._inbound = Inbound(
-            self._connections, handshake, gater, limits=limits, meter=self.meter, looks=self._looks
+        self._prober = ProbeDialler(local.peer, handshake, gater, limits=limits, meter=self.meter)
+        self._inbound = InboundUpgrader(
+            self._connections, handshake, gater, limits=limits, meter=self.meter, prober=self._prober
         )
         self.identify = Identify(self, limits, self._protocols.served, self._connections.seen_at)
         self.identify.serve()
-        self._circuits = Circuits(self, limits=limits, take=self._take_circuit)
+        self._circuits = RelayClient(self, limits=limits, on_circuit=self._accept_circuit)
         self._circuits.serve()
         self._hole_puncher = HolePuncher(
             self,
             self._connections,
             limits,
-            ends_at=self._ends_at,
-            dial=self._join_over,
-            answer=self._answer_over,
+            relay_endpoints=self._relay_endpoints,
+            dial=self._upgrade_outbound_socket,
+            answer=self._upgrade_inbound_socket,
         )
         self._hole_puncher.serve()
-        self._upgrades = Upgrades(self._connections, self.identify, self._hole_puncher, self._dial)
-        self.relay = None if relay_terms is None else Relay(self, relay_terms, limits=limits)
+        self._upgrades = CircuitUpgrader(self._connections, self.identify, self._hole_puncher, self._dial)
+        self.relay = None if relay_terms is None else RelayService(self, relay_terms, limits=limits)
         if self.relay is not None:
             self.relay.serve()
 
-    def reach_public_relays_by(self, public: Libp2pTransport, *, private: bool) -> None:
-        """Connect to public relays through ``public``, and take over the circuits that arrive there."""
+    def attach_public_transport(self, public: Libp2pTransport, *, private: bool) -> None:
+        """Connect to public relays through ``public``, and accept the circuits that arrive on it."""
         self.relay_access = RelayAccess(self, public, private=private)
-        public._circuits.take = self._take_circuit
+        public._circuits.on_circuit = self._accept_circuit
 
     def limited_peers(self) -> list[PeerId]:
-        """The peers that are connected only by circuits which their relay cuts after little data or time."""
+        """Return the peers that are connected only through limited circuits."""
         return [peer for peer in self.peers() if self._connections.is_limited(peer)]
 
     async def observed_by(self, peer: PeerId) -> str | None:
-        """Our address as a connected peer sees it, asked once per connection. Raises GossamerError."""
-        if (link := self._connections.best(peer)) is None:
+        """Return our address as a connected peer observes it, cached per connection. Raises GossamerError."""
+        if (connection := self._connections.best(peer)) is None:
             raise PeerUnreachable(f"not connected to {peer}")
-        if link.observed is None:
-            link.observed = (await self.identify.ask(peer)).observed
-        return link.observed
+        if connection.observed is None:
+            connection.observed = (await self.identify.ask(peer)).observed
+        return connection.observed
 
-    # --- Transport ----------------------------------------------------------------------------------------------
+    # --- Transport ------------------------------------------------------------------------------------------
 
     @property
     def local(self) -> PeerRecord:
-        """Our own id and where we can be dialled."""
         return self._local
 
     def announce(self, addresses: Sequence[str], relayed: Sequence[str] = ()) -> None:
-        """Tell others of ``addresses`` before our own, and of ``relayed`` after them, from now on."""
-        self._told = addresses, relayed
-        through = [address for address, reachable in self._through.items() if reachable]
-        most = max(0, self._limits.addresses_per_peer_max - len(addresses) - len(through) - len(relayed))
-        told = (*addresses, *self._own.addresses[:most], *through, *relayed)
-        self._local = PeerRecord(self._own.peer, tuple(dict.fromkeys(told)))
+        self._announced = addresses, relayed
+        via_relay = [address for address, reachable in self._relay_addresses.items() if reachable]
+        own_count = max(
+            0, self._limits.addresses_per_peer_max - len(addresses) - len(via_relay) - len(relayed)
+        )
+        combined = (*addresses, *self._own.addresses[:own_count], *via_relay, *relayed)
+        self._local = PeerRecord(self._own.peer, tuple(dict.fromkeys(combined)))
 
-    def reachable_at(self, address: str, reachable: bool) -> None:
-        """Whether others reach us at ``address``, through a relay."""
-        self._through[address] = reachable
-        self.announce(*self._told)
+    def set_reachable(self, address: str, reachable: bool) -> None:
+        """Start or stop announcing the circuit address ``address``."""
+        self._relay_addresses[address] = reachable
+        self.announce(*self._announced)
 
     async def follow_interfaces(self, listeners: Sequence[trio.SocketListener]) -> None:
-        """Tell others of the addresses at which this machine has ``listeners`` at the time, until cancelled."""
+        """Update the announced addresses whenever the machine's interfaces change, until cancelled."""
         while True:
-            await trio.sleep(INTERFACES_LOOK_S)
-            with contextlib.suppress(OSError):  # A look takes a file descriptor, and none may be free.
+            await trio.sleep(INTERFACE_POLL_S)
+            # Listing interfaces needs a file descriptor, and none may be free.
+            with contextlib.suppress(OSError):
                 addresses = await trio.to_thread.run_sync(dialable_addresses, listeners)
                 if addresses != self._own.addresses:
                     self._own = PeerRecord(self._own.peer, addresses)
-                    self.announce(*self._told)
+                    self.announce(*self._announced)
 
     def peers(self) -> frozenset[PeerId]:
-        """The peers connected right now."""
         return self._connections.events.connected
 
     def idle_peers(self) -> list[PeerId]:
-        """The connected peers with whom no stream is open, sorted."""
         return self._connections.idle_peers()
 
     def dialled(self, peer: PeerId) -> str | None:
-        """The address at which we have dialled a connected peer; None where it has dialled us."""
         return self._connections.dialled(peer)
 
     def host_of(self, peer: PeerId) -> str | None:
-        """The IP address that a connected peer's packets come from; None where a relay stands between."""
         return self._connections.host_of(peer)
 
     def relay_of(self, peer: PeerId) -> PeerId | None:
-        """Who carries the connection to ``peer``; None for a direct one, and where there is none."""
         return self._connections.relay_of(peer)
 
     def relays(self) -> frozenset[PeerId]:
-        """Who carries connections of ours, or is to."""
         return self._connections.relays() | frozenset(self._circuits.held)
 
     async def portion(self, peer: PeerId) -> int | None:
-        """How much to ask ``peer`` for at a time, where a relay cuts connections after little; None elsewhere."""
         return await self._connections.portion(peer)
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """A new subscription to connections coming and going."""
         return self._connections.events.subscribe()
 
     def serve(self, protocol: ProtocolName, handler: StreamHandler) -> None:
-        """Answer inbound streams of ``protocol`` with ``handler``."""
         self._protocols.serve(protocol, handler)
 
     def traffic(self) -> Traffic:
-        """Totals since the transport opened, and the streams open now."""
         return Traffic(
             bytes_sent=self.meter.bytes_sent,
             bytes_received=self.meter.bytes_received,
@@ -269,10 +265,6 @@ class Libp2pTransport:
         )
 
     async def connect(self, record: PeerRecord, *, direct: bool = False) -> None:
-        """Connect to a peer over the first of its addresses that works. Raises PeerUnreachable.
-
-        ``direct``: also where a relay carries the connection that there is, and not through one again.
-        """
         if record.peer == self._local.peer:
             raise PeerUnreachable("that is this node's own id")
         if not self._gater.allows(record.peer):
@@ -289,50 +281,42 @@ class Libp2pTransport:
                 self._dials.pop(record.peer, None)
 
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
-        """A stream to a connected peer, which may be written to at once. Raises PeerUnreachable or StreamBroken."""
-        link = self._connections.best(peer)
-        if link is None:
+        connection = self._connections.best(peer)
+        if connection is None:
             raise PeerUnreachable(f"not connected to {peer}")
         try:
-            stream = await link.session.open_stream()
+            stream = await connection.session.open_stream()
         except trio.BrokenResourceError as error:
             raise PeerUnreachable(f"the connection to {peer} is gone: {error}") from error
         await multistream.propose(stream, protocol)
         return stream
 
     async def answers_at(self, peer: PeerId, address: str) -> None:
-        """Whether ``peer`` answers at ``address``, on a connection made for that alone. Raises PeerUnreachable.
-
-        Asked for our own id, whether another process with our key does: this node itself does not count.
-        """
-        await self._looks.answers_at(peer, address)
+        await self._prober.answers_at(peer, address)
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
-        """Be reachable through ``relay`` until this fails or is cancelled; ``held`` is called once it is so."""
         await self._circuits.hold_reservation(relay, held)
 
     def offer_relay(self, offered: bool) -> None:
-        """Whether to carry connections for peers that cannot be dialled, if this one is willing to at all."""
         if self.relay is not None:
             self.relay.offered = offered
 
     async def disconnect(self, peer: PeerId, reason: str) -> None:
-        """Close every connection to ``peer``."""
         await self._connections.close(reason, peer)
 
     async def aclose(self) -> None:
-        """Say goodbye to every peer and end all subscriptions."""
+        """Close all connections gracefully and end all subscriptions."""
         await self._connections.close("this node is stopping")
         self._connections.events.close()
 
     async def accept(self, socket: trio.SocketStream) -> None:
-        """Take one inbound connection from its first byte to its end."""
+        """Run an inbound connection from its handshake until it ends."""
         await self._inbound.accept(socket)
 
-    # --- making connections -------------------------------------------------------------------------------------
+    # --- making connections ---------------------------------------------------------------------------------
 
     async def _dial_directly(self, record: PeerRecord) -> None:
-        addresses = tuple(each for each in record.addresses if split_circuit(each) is None)
+        addresses = tuple(address for address in record.addresses if split_circuit(address) is None)
         try:
             await self._dial(PeerRecord(record.peer, addresses))
         except PeerUnreachable:
@@ -341,20 +325,22 @@ class Libp2pTransport:
                 raise
 
     async def _change_to_member_relay(self, record: PeerRecord) -> None:
-        """Replace a limited circuit by one through a connected member, if the peer has a slot at one."""
+        """Replace a limited circuit with one through a connected member, if the peer has a reservation at one."""
         if self._connections.is_limited(record.peer):
             current = self.relay_of(record.peer)
-            others = [each for each in record.addresses if _relay_in(each) in self.peers() - {current}]
+            others = [
+                address for address in record.addresses if _relay_in(address) in self.peers() - {current}
+            ]
             with contextlib.suppress(PeerUnreachable):
                 await self._dial(PeerRecord(record.peer, tuple(others)))
 
     def _dial_order(self, address: str) -> int:
-        """Direct addresses first, then circuits through connected members, which carry more than public relays."""
+        """Sort key: direct addresses, then circuits through connected members (higher limits), then public relays."""
         relay = _relay_in(address)
         return 0 if relay is None else 1 if relay in self._connections else 2
 
     async def _dial(self, record: PeerRecord) -> None:
-        """Try all addresses, the best first."""
+        """Race the peer's addresses, best first."""
         if len(self._connections) >= self._limits.peers_max:
             raise PeerUnreachable(f"already connected to {self._limits.peers_max} peers")
         if not record.addresses:
@@ -375,56 +361,60 @@ class Libp2pTransport:
         raise unreachable(record.peer, failures)
 
     async def _dial_address(self, peer: PeerId, address: str) -> None:
-        """Connect to ``peer`` at one address, which may lead through a relay."""
+        """Connect to ``peer`` at one direct or circuit address."""
         if (circuit := split_circuit(address)) is not None:
             relay_address, relay = circuit
-            carrier = await self.relay_access.connect(PeerRecord(relay, (relay_address,)))
-            if carrier is not self:
-                # Known in advance, so that a hole punch is not delayed by asking. Without it the circuit still works.
+            relay_transport = await self.relay_access.connect(PeerRecord(relay, (relay_address,)))
+            if relay_transport is not self:
+                # Fetch the observed address now so that hole punching need not wait for it. Failure is harmless.
                 with contextlib.suppress(GossamerError):
-                    await carrier.observed_by(relay)
-            stream: MeteredStream = await carrier._circuits.open(relay, peer)
-            await self._join(peer, stream, dialled=address, seen_at=None, relay=relay)
+                    await relay_transport.observed_by(relay)
+            stream: MeteredStream = await relay_transport._circuits.open(relay, peer)
+            await self._upgrade_outbound(peer, stream, dialled=address, seen_at=None, relay=relay)
         else:
-            await self._join_over(await trio.open_tcp_stream(*host_and_port(address)), peer, dialled=address)
+            await self._upgrade_outbound_socket(
+                await trio.open_tcp_stream(*host_and_port(address)), peer, dialled=address
+            )
 
-    async def _take_circuit(self, stream: CircuitStream, source: PeerId, relay: PeerId) -> None:
-        """Run a circuit that ``source`` has opened, if it is admitted, until it ends."""
-        origin = f"{source} by way of {relay}"
-        link = await self._inbound.admit(stream, origin, seen_at=None, relay=relay, expected=source)
-        if link is not None:
+    async def _accept_circuit(self, stream: CircuitStream, source: PeerId, relay: PeerId) -> None:
+        """Admit a circuit that ``source`` opened and run it until it ends."""
+        origin = f"{source} via {relay}"
+        connection = await self._inbound.admit(stream, origin, seen_at=None, relay=relay, expected=source)
+        if connection is not None:
             self._nursery.start_soon(self._upgrades.upgrade, source)
-            await self._connections.run(link)
+            await self._connections.run(connection)
 
-    async def _ends_at(self, relay: PeerId) -> tuple[End | None, str | None]:
-        carrier = self.relay_access.transport_of(relay)
-        own = carrier._connections.own_end(relay)
-        return own, None if own is None else await carrier.observed_by(relay)
+    async def _relay_endpoints(self, relay: PeerId) -> tuple[Endpoint | None, str | None]:
+        relay_transport = self.relay_access.transport_of(relay)
+        own = relay_transport._connections.local_endpoint(relay)
+        return own, None if own is None else await relay_transport.observed_by(relay)
 
-    async def _join_over(
+    async def _upgrade_outbound_socket(
         self, socket: trio.SocketStream, peer: PeerId, *, dialled: str | None = None
     ) -> None:
-        """Be connected with ``peer`` over ``socket``, as the one who has dialled. Raises GossamerError."""
+        """Secure and multiplex ``socket`` in the dialler role. Raises GossamerError."""
         share_port(socket.socket)
         stream = DialledSocket(socket, self.meter)
-        link = await self._join(peer, stream, dialled=dialled, seen_at=other_end(socket), relay=None)
-        link.own_end = own_end(socket)
+        connection = await self._upgrade_outbound(
+            peer, stream, dialled=dialled, seen_at=remote_endpoint(socket), relay=None
+        )
+        connection.local_endpoint = local_endpoint(socket)
 
-    async def _answer_over(self, socket: trio.SocketStream, peer: PeerId) -> None:
-        """The same, as the one who was dialled."""
-        link = await self._inbound.admit(
+    async def _upgrade_inbound_socket(self, socket: trio.SocketStream, peer: PeerId) -> None:
+        """Secure and multiplex a hole-punched ``socket`` in the listener role."""
+        connection = await self._inbound.admit(
             MeteredStream(socket, self.meter),
-            f"{peer}, whom we have dialled at the same moment,",
-            seen_at=other_end(socket),
+            f"{peer} (hole punch)",
+            seen_at=remote_endpoint(socket),
             relay=None,
             expected=peer,
         )
-        if link is not None:
-            self._nursery.start_soon(self._connections.run, link)
+        if connection is not None:
+            self._nursery.start_soon(self._connections.run, connection)
         else:
             await trio.aclose_forcefully(socket)
 
-    async def _join(
+    async def _upgrade_outbound(
         self,
         peer: PeerId,
         stream: MeteredStream,
@@ -434,23 +424,23 @@ class Libp2pTransport:
         relay: PeerId | None,
     ) -> Connection:
         try:
-            carrier = await self._handshake.dial(stream, peer)
-            await select_multiplexer(carrier, self._local.peer)
+            secure = await self._handshake.dial(stream, peer)
+            await select_multiplexer(secure, self._local.peer)
         except BaseException:
             await trio.aclose_forcefully(stream)
             raise
-        link = self._connections.register(
+        connection = self._connections.register(
             peer,
-            carrier,
+            secure,
             initiator=True,
             dialled=dialled,
             seen_at=seen_at,
             relay=relay,
-            allowance=allowance_of(stream),
+            budget=budget_of(stream),
         )
-        self._nursery.start_soon(self._connections.run, link)
-        self._nursery.start_soon(self._connections.renew, link)
-        return link
+        self._nursery.start_soon(self._connections.run, connection)
+        self._nursery.start_soon(self._connections.renew, connection)
+        return connection
 
 
 def _relay_in(address: str) -> PeerId | None:

@@ -1,10 +1,8 @@
-"""Messages on a stream: a 4-byte big-endian length, then that many bytes of canonical CBOR.
+"""Message framing on a stream: a 4-byte big-endian length followed by canonical CBOR.
 
-Owns the framing and the translation of trio's stream errors into ours. Never decides what a message means, nor
-how long to wait: deadlines belong to the caller. Relies on ``common.cbor`` for everything inside a frame.
-
-Messages are small and most of them need no waiting, so nothing here gives other tasks a turn unless it has to wait; a
-cancelled scope is noticed all the same.
+trio's stream errors are translated to StreamBroken, and the caller sets deadlines. Most messages are small
+and need no waiting, so these functions yield to other tasks only when they must wait. They always check for
+cancellation.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ T = TypeVar("T")
 
 
 def frame_of(message: msgspec.Struct) -> bytes:
-    """What ``message`` is on a stream."""
+    """Encode ``message`` as a length-prefixed frame."""
     data = cbor.encode(message)
     return len(data).to_bytes(LENGTH_BYTES, "big") + data
 
@@ -36,7 +34,7 @@ async def send_message(stream: FlowStream, message: msgspec.Struct) -> None:
 
 
 async def send_frame(stream: FlowStream, frame: bytes) -> None:
-    """The same with what ``frame_of`` has made."""
+    """Send a frame from ``encode_frame``. Raises StreamBroken."""
     await trio.lowlevel.checkpoint_if_cancelled()
     try:
         if not stream.send_now(frame):
@@ -46,17 +44,17 @@ async def send_frame(stream: FlowStream, frame: bytes) -> None:
 
 
 def skip_frame(stream: FlowStream, frame: bytes) -> bool:
-    """Read ``frame`` if that has arrived next, and say whether it had. Raises StreamBroken."""
+    """Consume ``frame`` if it is next in the receive buffer, and return whether it was. Raises StreamBroken."""
     return stream.peek()[: len(frame)] == frame and bool(_receive_now(stream, len(frame)))
 
 
 async def receive_message(
     stream: FlowStream, message_type: type[T] | types.UnionType, *, bytes_max: int
 ) -> T | None:
-    """The next frame's message, or None when the stream ends cleanly between frames.
+    """Receive the next message, or return None if the stream ends between frames.
 
-    Raises MalformedMessage for a frame above ``bytes_max`` (before reading it) or with anything else inside
-    than a canonical ``message_type``, StreamBroken when the stream breaks or ends inside a frame.
+    Raises MalformedMessage if the frame exceeds ``bytes_max`` (checked before reading it) or is not a
+    canonical ``message_type``, and StreamBroken if the stream breaks or ends inside a frame.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     first = _receive_now(stream, LENGTH_BYTES) or await _receive_some(stream, LENGTH_BYTES)
@@ -75,12 +73,12 @@ async def receive_message(
 
 
 async def receive_exactly(stream: trio.abc.ReceiveStream, size: int) -> bytes:
-    """The next ``size`` bytes. Raises StreamBroken when the stream ends or breaks before."""
+    """Receive exactly ``size`` bytes. Raises StreamBroken if the stream ends or breaks first."""
     chunks = []
     missing = size
     while missing:
-        here = _receive_now(stream, missing) if isinstance(stream, FlowStream) else b""
-        chunk = here or await _receive_some(stream, missing)
+        buffered = _receive_now(stream, missing) if isinstance(stream, FlowStream) else b""
+        chunk = buffered or await _receive_some(stream, missing)
         if not chunk:
             raise StreamBroken(f"the stream ended {missing} bytes early")
         chunks.append(chunk)

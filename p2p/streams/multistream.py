@@ -1,11 +1,9 @@
-"""Agreeing on a protocol at the start of a stream: multistream-select 1.0.0, with every size bounded.
+"""Protocol negotiation with multistream-select 1.0.0 (https://github.com/multiformats/multistream-select).
 
-Owns the few text lines that both sides exchange (https://github.com/multiformats/multistream-select). Used
-three times on the way to a stream: to pick the encryption, the multiplexer, and the stream's own protocol. Only the
-first two are waited for: on a stream the dialler goes on at once, and its stream tells it of the answer. The
-caller sets the deadline.
+It selects the security protocol, the multiplexer, and the protocol of each stream. The first two wait for the
+reply; on a stream the dialler continues optimistically. The caller sets the deadline.
 
-Written here because the installed library believes any length a stranger announces.
+py-libp2p's implementation is not used because it trusts any length that a peer announces.
 """
 
 from __future__ import annotations
@@ -25,30 +23,27 @@ VERSION = "/multistream/1.0.0"
 NOT_AVAILABLE = "na"
 LINE_BYTES_MAX = 256
 PROPOSALS_MAX = 16
-"""Protocols a dialler may try before we hang up."""
+"""Maximum number of protocols that a dialler may propose on one stream."""
 
 T = TypeVar("T")
 
 
 async def select(stream: trio.abc.Stream, protocol: str) -> None:
-    """Propose ``protocol`` as the dialler; returns when the other side has agreed. Takes one round trip.
+    """Propose ``protocol`` as the dialler and wait one round trip for the listener to accept it.
 
     Raises ProtocolUnsupported, MalformedMessage or StreamBroken.
     """
     await _send(stream, _line(VERSION) + _line(protocol))
-    await _receive(stream, _agreement(protocol))
+    await _receive(stream, _parse_acceptance(protocol))
 
 
 async def propose(stream: FlowStream, protocol: str) -> None:
-    """Propose ``protocol`` as the first thing said on ``stream``, which hears the answer when it comes.
-
-    Raises StreamBroken.
-    """
+    """Propose ``protocol`` on a new stream without waiting. The stream parses the reply later. Raises StreamBroken."""
     lines = _line(VERSION) + _line(protocol)
-    stream.propose(_Hearing(protocol).hear)
+    stream.propose(_ReplyParser(protocol).feed)
     proposed = False
     try:
-        # Without a turn for others, so that what the caller says next leaves together with it.
+        # Does not yield, so that the caller's first message is sent in the same write.
         await _send(stream, lines)
         proposed = True
     finally:
@@ -57,62 +52,62 @@ async def propose(stream: FlowStream, protocol: str) -> None:
 
 
 async def answer(stream: trio.abc.Stream, offered: Container[str]) -> ProtocolName:
-    """Agree, as the listener, to the first proposal that is ``offered``.
+    """As the listener, accept the first proposed protocol that is in ``offered``.
 
-    Gives other tasks a turn only where it has to wait. Raises ProtocolUnsupported when nothing fits, MalformedMessage
-    or StreamBroken.
+    Yields to other tasks only when it must wait. Raises ProtocolUnsupported if no proposal matches,
+    MalformedMessage or StreamBroken.
     """
     await _reply(stream, VERSION)
-    if await _receive(stream, _received_line()) != VERSION:
+    if await _receive(stream, _parse_line()) != VERSION:
         raise MalformedMessage("the other side does not speak multistream 1.0.0")
     refused = ""
     for _ in range(PROPOSALS_MAX):
         try:
-            proposal = await _receive(stream, _received_line())
+            proposal = await _receive(stream, _parse_line())
         except (MalformedMessage, StreamBroken) as error:
             if not refused:
                 raise
-            # No further proposal: what the dialler has sent without waiting for our answer, or its end.
-            raise ProtocolUnsupported(f"{refused} is not spoken here") from error
+            # Not another proposal: the dialler sent application data optimistically, or closed the stream.
+            raise ProtocolUnsupported(f"{refused} is not supported") from error
         if proposal in offered:
             await _reply(stream, proposal)
             return ProtocolName(proposal)
         await _reply(stream, NOT_AVAILABLE)
         refused = proposal
-    raise ProtocolUnsupported(f"none of {PROPOSALS_MAX} proposals is spoken here")
+    raise ProtocolUnsupported(f"none of {PROPOSALS_MAX} proposals is supported")
 
 
-class _Hearing:
-    """A dialler's end of a negotiation whose answer comes in pieces, with what follows it."""
+class _ReplyParser:
+    """Incremental parser for the listener's reply."""
 
     def __init__(self, protocol: str) -> None:
-        self._answer = _agreement(protocol)
-        self._wanted = next(self._answer)
-        self._heard = b""
+        self._parser = _parse_acceptance(protocol)
+        self._needed = next(self._parser)
+        self._buffer = b""
 
-    def hear(self, data: bytes) -> bytes | None:
-        """What follows the agreement, or None before it is complete. Raises ProtocolUnsupported or MalformedMessage."""
-        self._heard += data
-        while len(self._heard) >= self._wanted:
-            part, self._heard = self._heard[: self._wanted], self._heard[self._wanted :]
+    def feed(self, data: bytes) -> bytes | None:
+        """Implement the ``parse_answer`` callback of ``FlowStream.propose``."""
+        self._buffer += data
+        while len(self._buffer) >= self._needed:
+            part, self._buffer = self._buffer[: self._needed], self._buffer[self._needed :]
             try:
-                self._wanted = self._answer.send(part)
+                self._needed = self._parser.send(part)
             except StopIteration:
-                return self._heard
+                return self._buffer
         return None
 
 
-# --- what is said, whichever way its bytes come: a parser asks for so many of them at a time -----------------------
+# --- I/O-free parsers: each yields the number of bytes it needs next ----------------------------------------
 
 
-def _agreement(protocol: str) -> Generator[int, bytes, None]:
-    if (yield from _received_line()) != VERSION:
+def _parse_acceptance(protocol: str) -> Generator[int, bytes, None]:
+    if (yield from _parse_line()) != VERSION:
         raise MalformedMessage("the other side does not speak multistream 1.0.0")
-    if (yield from _received_line()) != protocol:
+    if (yield from _parse_line()) != protocol:
         raise ProtocolUnsupported(f"the other side does not speak {protocol}")
 
 
-def _received_line() -> Generator[int, bytes, str]:
+def _parse_line() -> Generator[int, bytes, str]:
     size = (yield 1)[0]
     if size & 0x80:
         size = size & 0x7F | (yield 1)[0] << 7
@@ -129,7 +124,7 @@ def _received_line() -> Generator[int, bytes, str]:
 
 
 def _line(text: str) -> bytes:
-    """A varint length, the text, a newline."""
+    """Encode a line as a varint length, the text and a newline."""
     data = text.encode() + b"\n"
     assert len(data) <= LINE_BYTES_MAX, "protocol names are short"
     return (
@@ -138,18 +133,18 @@ def _line(text: str) -> bytes:
 
 
 async def _receive(stream: trio.abc.Stream, parser: Generator[int, bytes, T]) -> T:
-    wanted = next(parser)
+    needed = next(parser)
     while True:
-        data = await receive_exactly(stream, wanted)
+        data = await receive_exactly(stream, needed)
         try:
-            wanted = parser.send(data)
+            needed = parser.send(data)
         except StopIteration as done:
             result: T = done.value
             return result
 
 
 async def _reply(stream: trio.abc.Stream, line: str) -> None:
-    # A dialler that wants no reply may have left by now; what it had to say is still to be read.
+    # A dialler that expects no reply may already have closed the stream, but its data must still be read.
     with contextlib.suppress(StreamBroken):
         await _send(stream, _line(line))
 

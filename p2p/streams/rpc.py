@@ -1,10 +1,7 @@
-"""One request, one reply, one stream, one deadline.
+"""Request/response calls, each on its own stream and with one deadline.
 
-Owns the life of a call on both sides. Never knows what is asked. A handler answers with a message, or declines
-by raising CallRefused, which travels as a ``Refusal``. Whatever else goes wrong costs the stream and nothing
-more.
-
-Relies on messages being WireMessages, so that a reply and a ``Refusal`` can be told apart.
+A handler returns a reply or raises CallRefused, which is sent as a ``Refusal``. Any other failure only resets
+the stream. Replies must be WireMessages, whose tag distinguishes them from a ``Refusal``.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ _TEXT_CHARS_MAX = 512
 
 
 class Refusal(WireMessage, frozen=True):
-    """The request was understood and declined; ``code`` is for machines, ``text`` for people."""
+    """Reply to a valid request that was declined. ``code`` is machine-readable and ``text`` human-readable."""
 
     code: Annotated[str, Meta(max_length=_CODE_CHARS_MAX)]
     text: Annotated[str, Meta(max_length=_TEXT_CHARS_MAX)]
@@ -47,7 +44,7 @@ async def call(
     timeout_s: float,
     bytes_max: int = DEFAULT_LIMITS.frame_bytes_max,
 ) -> T:
-    """The reply of ``peer`` to ``request``; ``timeout_s`` covers everything from opening the stream.
+    """Send ``request`` to ``peer`` and return its reply. ``timeout_s`` covers the whole call.
 
     Raises PeerUnreachable, ProtocolUnsupported, CallTimeout, CallRefused, StreamBroken or MalformedMessage.
     """

@@ -1,4 +1,4 @@
-"""Any bytes decode to exactly the message that encodes to them, or are refused."""
+"""Canonical CBOR: bytes either decode to the message that encodes to them, or are rejected."""
 
 from __future__ import annotations
 
@@ -45,9 +45,15 @@ class Tree(WireMessage, frozen=True):
     no: int
 
 
-class Weighed(WireMessage, frozen=True):
+class Weighted(WireMessage, frozen=True):
     weight: float
     leaf: Leaf
+
+
+class Renamed(WireMessage, frozen=True, tag="Stable"):
+    first: int = msgspec.field(name="zzzzzz")
+    a_much_longer_name: int = msgspec.field(name="ab")
+    plain: int
 
 
 class News(Broadcast, frozen=True):
@@ -62,7 +68,7 @@ LEAVES = st.builds(
     on=st.booleans(),
 )
 TREES = st.builds(Tree, trees=st.lists(LEAVES, max_size=3), any=st.none() | LEAVES, no=st.integers(0, 1000))
-WEIGHED = st.builds(Weighed, weight=st.floats(allow_nan=False, allow_infinity=False), leaf=LEAVES)
+WEIGHTED = st.builds(Weighted, weight=st.floats(allow_nan=False, allow_infinity=False), leaf=LEAVES)
 POINTS = st.builds(
     Point,
     count=st.integers(0, 2**53),
@@ -84,12 +90,12 @@ def plain(**changes: object) -> dict[str, Any]:
     return {"type": "Point", **msgspec.to_builtins(Point(count=1), builtin_types=(bytes,)), **changes}
 
 
-def test_the_template_of_this_file_is_a_message() -> None:
+def test_template_is_a_valid_message() -> None:
     assert decode(cbor2.dumps(plain(), canonical=True), Point, bytes_max=BYTES_MAX) == Point(count=1)
 
 
 @given(POINTS)
-def test_what_is_encoded_decodes_to_itself(point: Point) -> None:
+def test_round_trip(point: Point) -> None:
     assert decode(encode(point), Point, bytes_max=BYTES_MAX) == point
     both: Any = decode(encode(Other(points=[point])), Point | Other, bytes_max=BYTES_MAX)  # type: ignore[arg-type]
     assert both == Other(points=[point])
@@ -109,7 +115,7 @@ def test_equal_messages_have_equal_bytes(point: Point) -> None:
 @example(b"\x81" * 1000)
 @example(b"\xbb\xff\xff\xff\xff\xff\xff\xff\xff")
 @example(b"\x5b\x7f\xff\xff\xff\xff\xff\xff\xff")
-def test_any_bytes_are_a_message_or_malformed(data: bytes) -> None:
+def test_arbitrary_bytes_are_canonical_or_malformed(data: bytes) -> None:
     try:
         message = decode(data, Point, bytes_max=BYTES_MAX)
     except MalformedMessage:
@@ -118,7 +124,7 @@ def test_any_bytes_are_a_message_or_malformed(data: bytes) -> None:
 
 
 @given(POINTS, st.integers(0, 400), st.integers(0, 255))
-def test_a_changed_byte_is_never_the_same_message(point: Point, at: int, value: int) -> None:
+def test_mutated_message_is_canonical_or_malformed(point: Point, at: int, value: int) -> None:
     data = encode(point)
     changed = bytearray(data)
     changed[at % len(data)] = value
@@ -129,20 +135,32 @@ def test_a_changed_byte_is_never_the_same_message(point: Point, at: int, value: 
     assert encode(message) == changed
 
 
-@given(LEAVES | TREES | WEIGHED)
-def test_messages_that_need_no_sorting_come_out_as_if_they_had_been_sorted(message: WireMessage) -> None:
+@given(LEAVES | TREES | WEIGHTED)
+def test_presorted_messages_encode_canonically(message: WireMessage) -> None:
     plain = msgspec.to_builtins(message, builtin_types=(bytes,))
     assert encode(message) == cbor2.dumps(plain, canonical=True)
     assert decode(encode(message), type(message), bytes_max=BYTES_MAX) == message
 
 
-def test_what_needs_no_sorting() -> None:
-    assert [_is_in_wire_order(kind) for kind in (Leaf, Tree, Weighed, Point, Other)] == [
+def test_detects_types_that_need_no_sorting() -> None:
+    assert [_is_in_wire_order(kind) for kind in (Leaf, Tree, Weighted, Point, Other)] == [
         True,
         True,
         *[False] * 3,
     ]
     assert Tree.__struct_fields__ == ("no", "any", "trees")
+
+
+def test_renamed_fields_are_ordered_by_wire_name() -> None:
+    assert Renamed.__struct_fields__ == ("a_much_longer_name", "plain", "first")
+    assert _is_in_wire_order(Renamed)
+    data = encode(Renamed(first=1, a_much_longer_name=2, plain=3))
+    assert data == cbor2.dumps({"t": "Stable", "zzzzzz": 1, "ab": 2, "plain": 3}, canonical=True)
+
+
+def test_error_names_message_by_its_tag() -> None:
+    with pytest.raises(MalformedMessage, match=r"^not a Stable: "):
+        decode(b"\x01", Renamed, bytes_max=BYTES_MAX)
 
 
 MAP_END = b"\xff"
@@ -180,7 +198,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("data", REFUSED.values(), ids=REFUSED.keys())
-def test_every_other_form_is_refused(data: bytes) -> None:
+def test_non_canonical_encoding_is_rejected(data: bytes) -> None:
     assert data != CANONICAL
     with pytest.raises(MalformedMessage):
         decode(data, Point, bytes_max=BYTES_MAX)
@@ -196,14 +214,14 @@ def test_size_and_depth_are_bounded() -> None:
         decode(cbor2.dumps(plain(more=nested), canonical=True), Point, bytes_max=BYTES_MAX)
 
 
-def test_a_refusal_names_what_was_expected_and_no_module() -> None:
+def test_error_names_expected_type_without_its_module() -> None:
     with pytest.raises(MalformedMessage, match=r"^not a Point: "):
         decode(b"\x01", Point, bytes_max=BYTES_MAX)
     with pytest.raises(MalformedMessage, match=r"^not a Point or Other: "):
         decode(b"\x01", Point | Other, bytes_max=BYTES_MAX)  # type: ignore[arg-type]
 
 
-def test_what_goes_to_many_is_encoded_once_and_a_changed_copy_anew():
+def test_broadcast_encoding_is_cached_per_instance():
     news = News(leaf=Leaf(zeta=b"1", a_long_name=1, mid=None, on=True))
     data = encode(news)
     assert encode(news) is data

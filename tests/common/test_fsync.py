@@ -1,4 +1,4 @@
-"""What is asked of a system so that files outlast a power cut."""
+"""Durable syncing on macOS."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ import pytest
 
 from gossamer.common import fsync
 
-ALL_THE_WAY = 51
-"""As a Mac has it."""
+F_FULLFSYNC = 51
+"""The value on macOS."""
 
 
-@pytest.mark.parametrize("known", [True, False])
-def test_a_mac_is_asked_for_all_the_way_to_the_medium(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, known: bool
+@pytest.mark.parametrize("supported", [True, False])
+def test_full_fsync_is_used_with_fallback_to_fsync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, supported: bool
 ) -> None:
-    asked: list[object] = []
+    calls: list[object] = []
 
     def control(descriptor: int, command: int) -> None:
-        asked.append(command)
-        if not known:
+        calls.append(command)
+        if not supported:
             raise OSError(errno.ENOTSUP, "not on this file system")
 
-    monkeypatch.setattr(fcntl, "F_FULLFSYNC", ALL_THE_WAY, raising=False)
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", F_FULLFSYNC, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", control)
-    monkeypatch.setattr(os, "fsync", lambda descriptor: asked.append("fsync"))
+    monkeypatch.setattr(os, "fsync", lambda descriptor: calls.append("fsync"))
     with (tmp_path / "file").open("wb") as file:
         fsync.sync(file.fileno())
-    assert asked == [ALL_THE_WAY, *["fsync"] * (not known)]
+    assert calls == [F_FULLFSYNC, *["fsync"] * (not supported)]

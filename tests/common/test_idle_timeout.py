@@ -1,4 +1,4 @@
-"""Waits that are renewed: at least nine tenths of what was asked, and never beyond the end of all patience."""
+"""Idle timeouts last at least 90% of their duration and never pass the hard deadline."""
 
 import math
 
@@ -9,7 +9,7 @@ from trio.testing import MockClock
 from gossamer.common.idle_timeout import SLACK, renew
 
 
-async def test_a_wait_lasts_from_the_last_sign_of_progress(autojump_clock: MockClock) -> None:
+async def test_timeout_counts_from_last_progress(autojump_clock: MockClock) -> None:
     with trio.move_on_after(10.0) as scope:
         for _ in range(1000):
             await trio.sleep(0.123)
@@ -20,7 +20,7 @@ async def test_a_wait_lasts_from_the_last_sign_of_progress(autojump_clock: MockC
     assert (1 - SLACK) * 10.0 <= trio.current_time() - stopped_s <= 10.001
 
 
-async def test_progress_does_not_move_the_end_of_all_patience(autojump_clock: MockClock) -> None:
+async def test_progress_does_not_extend_hard_deadline(autojump_clock: MockClock) -> None:
     latest_s = trio.current_time() + 25.0
     with trio.move_on_after(10.0) as scope:
         while True:

@@ -1,4 +1,4 @@
-"""A shared rate: never above it since it began to be used, and all of it for who is only a little late."""
+"""The shared rate limiter never exceeds its rate and tolerates slightly late callers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import trio
 from gossamer.common.rate_limiter import Pacer
 
 
-async def test_the_rate_holds(autojump_clock: object) -> None:
+async def test_rate_is_enforced(autojump_clock: object) -> None:
     pacer = Pacer(1000.0)
     for _ in range(5):
         await pacer.wait_to_spend(500)
@@ -16,7 +16,7 @@ async def test_the_rate_holds(autojump_clock: object) -> None:
 
 
 @pytest.mark.parametrize(("late_s_max", "next_s"), [(0.25, 1.1), (0.0, 1.2)])
-async def test_who_is_a_little_late_loses_nothing(
+async def test_slightly_late_caller_keeps_its_slot(
     autojump_clock: object, late_s_max: float, next_s: float
 ) -> None:
     pacer = Pacer(1000.0, late_s_max=late_s_max)
@@ -27,7 +27,7 @@ async def test_who_is_a_little_late_loses_nothing(
     assert trio.current_time() == pytest.approx(next_s)
 
 
-async def test_a_pause_is_no_credit(autojump_clock: object) -> None:
+async def test_idle_time_earns_no_burst_credit(autojump_clock: object) -> None:
     pacer = Pacer(1000.0, late_s_max=0.25)
     await pacer.wait_to_spend(100)
     await trio.sleep(10)

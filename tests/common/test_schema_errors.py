@@ -1,4 +1,4 @@
-"""What people are told about values that do not fit a schema: nested, in lists, and of several kinds."""
+"""Explanations of validation errors in nested structs, lists and tagged unions."""
 
 from typing import Annotated, Any, Literal
 
@@ -42,11 +42,11 @@ class Street(_Struct, frozen=True, kw_only=True):
     open: bool = True
 
 
-def told(data: dict[str, Any]) -> str:
+def explanation_for(data: dict[str, Any]) -> str:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.convert(data, Street)
-    found = explain(caught.value, data, Street)
-    return f"{found.what} | {found.why} | {found.fix}"
+    explanation = explain(caught.value, data, Street)
+    return f"{explanation.what} | {explanation.why} | {explanation.fix}"
 
 
 @pytest.mark.parametrize(
@@ -83,21 +83,21 @@ def told(data: dict[str, Any]) -> str:
         ({"name": "a", "first": {"pet": {"kind": "cat", "lives": 0}}}, "first.pet.lives must be a whole number"),
     ],
 )  # fmt: skip
-def test_what_is_told(data: dict[str, Any], expected: str) -> None:
-    assert expected in told(data)
+def test_explanation_names_key_and_allowed_values(data: dict[str, Any], expected: str) -> None:
+    assert expected in explanation_for(data)
 
 
-def test_the_whole_being_something_else_is_told() -> None:
+def test_wrong_top_level_type_is_explained() -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.convert([], Street)
     assert explain(caught.value, [], Street).what == "Expected `object`, got `array`"
 
 
 def test_long_values_are_shortened() -> None:
-    assert len(told({"name": "A" * 1000})) < 200
+    assert len(explanation_for({"name": "A" * 1000})) < 200
 
 
-def test_a_section_of_several_kinds_is_of_the_default_one_where_it_does_not_say() -> None:
+def test_untagged_section_gets_default_tag() -> None:
     data = {"name": "a", "first": {"pet": {"lives": 3}}}
     street = msgspec.convert(with_default_kinds(data, Street), Street)
     assert street.first.pet == Cat(lives=3)

@@ -1,4 +1,4 @@
-"""A text is the same however it was saved, and a mistake in TOML is answered with the line that is right."""
+"""Decoding of hand-edited text, and suggested corrections for TOML mistakes."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ TEXT = '# für alle\nname = "zürich"\n\nthreads = 2\n'
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_a_text_is_the_same_however_it_was_saved(encoding: str, line_end: str) -> None:
+def test_text_is_independent_of_encoding_and_line_endings(encoding: str, line_end: str) -> None:
     data = TEXT.replace("\n", line_end).encode(encoding)
     assert text_of(data) == TEXT
     assert lines_of(data) == TEXT.split("\n")[:-1]
 
 
-def test_marks_of_dos_and_of_a_text_put_together_of_two_are_passed_over() -> None:
+def test_dos_eof_and_repeated_bom_are_stripped() -> None:
     assert text_of(TEXT.encode() + b"\x1a") == TEXT
     assert text_of(codecs.BOM_UTF8 * 2 + TEXT.encode()) == TEXT
 
@@ -34,19 +34,19 @@ def test_marks_of_dos_and_of_a_text_put_together_of_two_are_passed_over() -> Non
         (b"\xff\xfea\x00\x00\xd8", "it is not UTF-16"),
     ],
 )
-def test_an_old_code_page_is_not_guessed(data: bytes, what: str) -> None:
+def test_legacy_encodings_are_rejected(data: bytes, what: str) -> None:
     with pytest.raises(UnreadableText, match=what) as caught:
         text_of(data)
-    assert "save the file as UTF-8" in caught.value.fix
+    assert "UTF-8" in caught.value.fix
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_text_or_are_refused(data: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise_unreadable_text(data: bytes) -> None:
     assert len(lines_of(data)) <= 1 + data.count(b"\n") + data.count(b"\r")
     try:
         parse_toml(text_of(data))
     except UnreadableText as error:
-        assert error.fix  # noqa: PT017 - any of them may be fine
+        assert error.fix  # noqa: PT017 - the input may also be valid
 
 
 @pytest.mark.parametrize(
@@ -60,16 +60,16 @@ def test_any_bytes_are_text_or_are_refused(data: bytes) -> None:
         ("name\N{ZERO WIDTH SPACE} = 1", "typographic", "name = 1"),
         ("// mine", "comment", "# mine"),
         ("; mine", "comment", "# mine"),
-        ('name: "mine"', "stands =", 'name = "mine"'),
-        ("lan = True", "small letters", "lan = true"),
-        ("lan = no", "small letters", "lan = false"),
+        ('name: "mine"', "separated by =", 'name = "mine"'),
+        ("lan = True", "lowercase", "lan = true"),
+        ("lan = no", "lowercase", "lan = false"),
         ("threads =", "left out", "# threads ="),
         ("part = None", "left out", "# part = None"),
-        ("threads = 2;", "follows", "threads = 2"),
+        ("threads = 2;", "semicolon", "threads = 2"),
         ("rate = 0,001", "numbers", "rate = 0.001"),
         ("rate = .5", "numbers", "rate = 0.5"),
         ("steps = 1,000,000", "numbers", "steps = 1000000"),
-        ("steps = 1,000", "thousand", "steps = 1000"),
+        ("steps = 1,000", "commas", "steps = 1000"),
         ("name = mine", "quotes", 'name = "mine"'),
         ("data_path = /home/ada/my texts", "quotes", 'data_path = "/home/ada/my texts"'),
         ('data_path = "C:\\Users\\ada"', "single", "data_path = 'C:\\Users\\ada'"),
@@ -79,34 +79,34 @@ def test_any_bytes_are_text_or_are_refused(data: bytes) -> None:
         ('name = "mine', "quotes", 'name = "mine"'),
     ],
 )
-def test_a_mistake_is_answered_with_the_line_that_is_right(written: str, cause: str, right: str) -> None:
+def test_toml_mistake_gets_a_corrected_line(written: str, cause: str, right: str) -> None:
     before, after = "seed = 1", "[train]\nsteps = 7"
     with pytest.raises(UnreadableText, match="line 2, ") as caught:
         parse_toml(f"{before}\n{written}\n{after}")
     assert cause in str(caught.value)
-    assert caught.value.fix == f"write in line 2: {right}"
+    assert caught.value.fix.endswith(f"line 2 to: {right}")
     assert parse_toml(f"{before}\n{right}\n{after}")["train"] == {"steps": 7}
 
 
-def test_a_mistake_inside_of_a_list_is_found_too() -> None:
+def test_mistake_inside_a_list_is_corrected() -> None:
     with pytest.raises(UnreadableText, match="line 2") as caught:
         parse_toml("listen = [\n  “/ip4/127.0.0.1/tcp/0”,\n]\n")
-    assert caught.value.fix == 'write in line 2: "/ip4/127.0.0.1/tcp/0",'
+    assert caught.value.fix.endswith('line 2 to: "/ip4/127.0.0.1/tcp/0",')
 
 
 @pytest.mark.parametrize(
     ("text", "what", "fix"),
     [
-        ("a = 1\na = 2", "line 2, a = 2, sets again what is set above", "remove one of the two"),
-        ("[a]\n[b]\n[a]", "line 3, [a], sets again", "remove one"),
-        ('```toml\nname = "a"\n```', "line 1, ```toml: it belongs to the page", "remove line 1"),
+        ("a = 1\na = 2", "line 2, a = 2, sets a key", "remove one"),
+        ("[a]\n[b]\n[a]", "line 3, [a], sets a key", "remove one"),
+        ('```toml\nname = "a"\n```', "line 1, ```toml: it is a Markdown", "remove line 1"),
         ("a = 1\n= 3", "line 2, = 3, is not TOML: Invalid statement", "correct line 2"),
         ("a = [1,\n  2\n", "line 2, 2, is not TOML: Unclosed array", "correct line 2"),
         ("a = {" + "x.:" * 90, "x.:..., is not TOML", "correct line 1"),
         ("a = \x1b[2J'", r"a = \x1b[2J'", "correct line 1"),
     ],
 )
-def test_what_has_no_usual_cause_is_shown_with_its_line(text: str, what: str, fix: str) -> None:
+def test_other_toml_errors_show_the_line(text: str, what: str, fix: str) -> None:
     with pytest.raises(UnreadableText) as caught:
         parse_toml(text)
     assert what in str(caught.value)

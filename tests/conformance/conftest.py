@@ -1,7 +1,6 @@
-"""Two worlds for one suite: real hosts on loopback, and simulated ones in virtual time.
+"""Runs every conformance test twice: with real hosts on loopback and with simulated hosts in virtual time.
 
-Every test takes ``world`` and runs twice. In the simulated half time is a MockClock that jumps, so waits cost
-nothing; in the real half the clock is real and ``world.limits`` are short.
+The simulated clock skips waits. The real clock does not, so ``world.limits`` has short timeouts.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ SHORT_LIMITS = Limits(
 
 
 class World:
-    """Makes hosts that can reach each other; they live until the test ends."""
+    """Creates hosts that can reach each other."""
 
     def __init__(self, nursery: trio.Nursery, network: SimNetwork | None) -> None:
         self.limits = SHORT_LIMITS
@@ -51,7 +50,7 @@ class World:
         swarm_key: SwarmKey | None = None,
         allowed: Collection[PeerId] = (),
     ) -> Transport:
-        """A new host with an identity of its own unless one is given, until the test ends."""
+        """Start a host that runs until the test ends. It gets a new identity unless one is given."""
         opened = self.open_host(identity or Identity.generate(), swarm_key, allowed)
 
         async def keep(task_status: Any) -> None:
@@ -68,7 +67,7 @@ class World:
         swarm_key: SwarmKey | None = None,
         allowed: Collection[PeerId] = (),
     ) -> contextlib.AbstractAsyncContextManager[Transport]:
-        """A new host with an identity of its own unless one is given, for the length of a block."""
+        """Return a context manager for a host. It gets a new identity unless one is given."""
         if self.network is not None:
             peer = PeerId(f"peer-{next(self._names)}") if identity is None else identity.peer
             self.network.allowed[peer] = allowed
@@ -83,9 +82,9 @@ class World:
             allowed=allowed,
         )
 
-    def nobody(self) -> PeerRecord:
-        """A record of a peer that is not there."""
-        address = "/sim/nobody" if self.network is not None else "/ip4/127.0.0.1/tcp/1"
+    def absent_peer(self) -> PeerRecord:
+        """Return the address of a peer that does not exist."""
+        address = "/sim/absent" if self.network is not None else "/ip4/127.0.0.1/tcp/1"
         return PeerRecord(Identity.generate().peer, (address,))
 
 
@@ -96,7 +95,7 @@ def world_kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def clock(world_kind: str) -> trio.abc.Clock | None:
-    """The world's time. Every test takes it, because pytest-trio looks for a clock in a test's own arguments."""
+    """The test's clock. Every test must request it, because pytest-trio only looks in a test's own arguments."""
     return SimClock() if world_kind == "simulated" else None
 
 

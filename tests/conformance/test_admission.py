@@ -1,4 +1,4 @@
-"""Who is connected at all: private swarms and allow-lists, over both transports."""
+"""Private swarms and allow-lists, on both transports."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Clock = trio.abc.Clock | None
 
 
 @pytest.mark.parametrize("key", [OURS, None])
-async def test_the_same_key_connects_and_so_does_none(
+async def test_peers_with_same_or_no_swarm_key_connect(
     clock: Clock, world: World, key: SwarmKey | None
 ) -> None:
     near, far = await world.host(swarm_key=key), await world.host(swarm_key=key)
@@ -33,7 +33,7 @@ async def test_the_same_key_connects_and_so_does_none(
     [(OURS, THEIRS), (OURS, None), (None, OURS)],
     ids=["other", "to none", "from none"],
 )
-async def test_another_key_does_not_connect(
+async def test_swarm_key_mismatch_is_refused(
     clock: Clock, world: World, dialler: SwarmKey | None, listener: SwarmKey | None
 ) -> None:
     near, far = await world.host(swarm_key=dialler), await world.host(swarm_key=listener)
@@ -43,15 +43,15 @@ async def test_another_key_does_not_connect(
     assert far.traffic().connections_refused == ({} if listener is None else {"swarm-key": 1})
 
 
-async def test_who_is_not_on_the_list_does_not_get_in(clock: Clock, world: World) -> None:
+async def test_peer_not_on_allow_list_is_refused(clock: Clock, world: World) -> None:
     friend, stranger = Identity.generate(), Identity.generate()
     host = await world.host(allowed=[friend.peer])
-    let_in, kept_out = await world.host(identity=friend), await world.host(identity=stranger)
-    await let_in.connect(host.local)
-    with pytest.raises(NotAllowed, match="it hung up when it knew who dials"):
-        await kept_out.connect(host.local)
+    admitted, excluded = await world.host(identity=friend), await world.host(identity=stranger)
+    await admitted.connect(host.local)
+    with pytest.raises(NotAllowed, match=host.local.peer):
+        await excluded.connect(host.local)
     assert host.peers() == {friend.peer}
     assert host.traffic().connections_refused == {"not-allowed": 1}
     with pytest.raises(PeerUnreachable, match="not on this node's allow-list"):
-        await host.connect(kept_out.local)
+        await host.connect(excluded.local)
     assert host.peers() == {friend.peer}

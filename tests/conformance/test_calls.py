@@ -47,7 +47,7 @@ async def add(_: PeerId, request: Add) -> Sum:
 
 @pytest.fixture
 def malformed(pair: Pair, world: World) -> list[tuple[PeerId, MalformedMessage]]:
-    """Serves ADD on the far host; what it finds malformed is collected here."""
+    """Serve ADD on the far host and collect the malformed requests that it reports."""
     reports: list[tuple[PeerId, MalformedMessage]] = []
     serve_calls(
         pair[1],
@@ -67,13 +67,13 @@ async def test_a_call_returns_the_reply(clock: Clock, pair: Pair, malformed: Rep
     near, far = pair
     results = []
 
-    async def one(left: int) -> None:
+    async def call_add(left: int) -> None:
         reply = await call(near, far.local.peer, ADD, Add(left=left, right=1), Sum, timeout_s=2)
         results.append(reply.total)
 
     async with trio.open_nursery() as nursery:
         for left in range(5):
-            nursery.start_soon(one, left)
+            nursery.start_soon(call_add, left)
     assert sorted(results) == [1, 2, 3, 4, 5]
     assert near.traffic().streams_open == 0
 
@@ -85,7 +85,7 @@ async def test_a_refusal_carries_its_code(clock: Clock, pair: Pair, malformed: R
     assert refused.value.code == "unlucky"
 
 
-async def test_no_reply_in_time_is_a_timeout_on_both_sides(
+async def test_call_times_out_on_both_sides(
     clock: Clock, pair: Pair, malformed: Reports, world: World
 ) -> None:
     near, far = pair
@@ -97,7 +97,7 @@ async def test_no_reply_in_time_is_a_timeout_on_both_sides(
         await call(near, far.local.peer, ADD, Add(left=14, right=1), Sum, timeout_s=5)
 
 
-async def test_calling_a_protocol_nobody_serves(clock: Clock, pair: Pair) -> None:
+async def test_call_to_unsupported_protocol_fails(clock: Clock, pair: Pair) -> None:
     near, far = pair
     with pytest.raises(ProtocolUnsupported):
         await call(near, far.local.peer, ADD, Add(left=1, right=1), Sum, timeout_s=2)

@@ -1,4 +1,4 @@
-"""The Transport contract, held against both implementations."""
+"""The Transport contract, checked against both implementations."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def read_all(stream: Stream) -> bytes:
 # --- streams ----------------------------------------------------------------------------------------------------
 
 
-async def test_bytes_come_back_in_order_and_the_end_is_seen(clock: Clock, pair: Pair) -> None:
+async def test_bytes_arrive_in_order_followed_by_eof(clock: Clock, pair: Pair) -> None:
     near, far = pair
     far.serve(ECHO, echo)
     stream = await near.open_stream(far.local.peer, ECHO)
@@ -62,18 +62,18 @@ async def test_either_side_can_open_streams(clock: Clock, pair: Pair) -> None:
         assert await stream.receive_some() == b"from the listener"
 
 
-async def test_the_handler_learns_the_authentic_peer(clock: Clock, pair: Pair) -> None:
+async def test_handler_receives_authenticated_peer_id(clock: Clock, pair: Pair) -> None:
     near, far = pair
 
-    async def tell(peer: PeerId, stream: Stream) -> None:
+    async def send_peer_id(peer: PeerId, stream: Stream) -> None:
         await stream.send_all(peer.encode())
 
-    far.serve(ECHO, tell)
+    far.serve(ECHO, send_peer_id)
     async with await near.open_stream(far.local.peer, ECHO) as stream:
         assert await read_all(stream) == near.local.peer.encode()
 
 
-async def test_one_direction_ends_while_the_other_goes_on(clock: Clock, pair: Pair) -> None:
+async def test_half_close_leaves_other_direction_open(clock: Clock, pair: Pair) -> None:
     near, far = pair
 
     async def answer_after_end(_: PeerId, stream: Stream) -> None:
@@ -90,7 +90,7 @@ async def test_one_direction_ends_while_the_other_goes_on(clock: Clock, pair: Pa
         assert await read_all(stream) == b"abcabcabc"
 
 
-async def test_streams_obey_trios_own_contract(clock: Clock, pair: Pair) -> None:
+async def test_streams_satisfy_trio_contract(clock: Clock, pair: Pair) -> None:
     near, far = pair
     arrived, arrivals = trio.open_memory_channel[tuple[Stream, trio.Event]](0)
 
@@ -120,14 +120,14 @@ async def test_streams_obey_trios_own_contract(clock: Clock, pair: Pair) -> None
     async def fill(stream: Stream) -> None:
         clogged = False
         while not clogged:
-            with trio.move_on_after(0.2) as patience:
+            with trio.move_on_after(0.2) as timeout:
                 await stream.send_all(bytes(16 << 10))
-            clogged = patience.cancelled_caught
+            clogged = timeout.cancelled_caught
 
     await trio.testing.check_half_closeable_stream(make_pair, make_clogged_pair)
 
 
-async def test_what_needs_no_waiting_can_be_done_at_once(clock: Clock, pair: Pair, world: World) -> None:
+async def test_non_blocking_send_and_receive(clock: Clock, pair: Pair, world: World) -> None:
     near, far = pair
     received: list[bytes] = []
     read, done = trio.Event(), trio.Event()
@@ -158,14 +158,14 @@ async def test_what_needs_no_waiting_can_be_done_at_once(clock: Clock, pair: Pai
     stream.close()
 
 
-async def test_a_slow_reader_holds_the_sender_back(clock: Clock, pair: Pair, world: World) -> None:
+async def test_slow_reader_applies_backpressure(clock: Clock, pair: Pair, world: World) -> None:
     near, far = pair
-    go_on = trio.Event()
+    resume = trio.Event()
     received = 0
 
     async def read_late(_: PeerId, stream: Stream) -> None:
         nonlocal received
-        await go_on.wait()
+        await resume.wait()
         received = len(await read_all(stream))
 
     far.serve(ECHO, read_late)
@@ -184,14 +184,12 @@ async def test_a_slow_reader_holds_the_sender_back(clock: Clock, pair: Pair, wor
             await done.wait()
         assert not done.is_set()
         assert far.traffic().bytes_received <= 1.01 * world.limits.receive_window_bytes, "framing included"
-        go_on.set()
+        resume.set()
         await read_all(stream)
     assert received == total
 
 
-async def test_a_reader_that_stops_for_good_breaks_the_senders_stream(
-    clock: Clock, pair: Pair, world: World
-) -> None:
+async def test_stalled_reader_breaks_senders_stream(clock: Clock, pair: Pair, world: World) -> None:
     near, far = pair
 
     async def never_read(_: PeerId, stream: Stream) -> None:
@@ -204,7 +202,7 @@ async def test_a_reader_that_stops_for_good_breaks_the_senders_stream(
             await stream.send_all(bytes(4 * world.limits.receive_window_bytes))
 
 
-async def test_an_exception_in_a_handler_costs_only_its_stream(
+async def test_handler_exception_resets_only_its_stream(
     clock: Clock, pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:
     near, far = pair
@@ -231,14 +229,14 @@ UNKNOWN = ProtocolName("/test/unknown/1")
     [
         b"",
         b"\x00\x00\x00\x05hello",
-        b"\x05hello",  # neither a line of the negotiation nor too short for one
+        b"\x05hello",  # not a valid negotiation line, but long enough for one
         b"\x50 the beginning of a line of 80 bytes",
         bytes(200_000),
     ],
     ids=["nothing", "a frame", "a line", "half a line", "many bytes"],
 )
 @pytest.mark.parametrize("half_closed", [False, True])
-async def test_a_protocol_nobody_serves_is_refused_at_the_first_read(
+async def test_unsupported_protocol_fails_on_first_read(
     clock: Clock, pair: Pair, ahead: bytes, half_closed: bool
 ) -> None:
     near, far = pair
@@ -247,7 +245,7 @@ async def test_a_protocol_nobody_serves_is_refused_at_the_first_read(
     if half_closed:
         await stream.send_eof()
     with trio.fail_after(1):
-        for _ in range(2):  # and at every one after it
+        for _ in range(2):  # and on every later read
             with pytest.raises(ProtocolUnsupported):
                 await stream.receive_some()
         assert near.traffic().streams_open == 0
@@ -262,7 +260,7 @@ async def test_a_protocol_nobody_serves_is_refused_at_the_first_read(
         assert await stream.receive_some() == b"still here"
 
 
-async def test_who_only_writes_hears_of_a_refusal_too(clock: Clock, pair: Pair, world: World) -> None:
+async def test_write_only_caller_sees_protocol_rejection(clock: Clock, pair: Pair, world: World) -> None:
     near, far = pair
     with trio.fail_after(world.limits.stream_timeout_s):
         stream = await near.open_stream(far.local.peer, UNKNOWN)
@@ -276,7 +274,7 @@ async def test_who_only_writes_hears_of_a_refusal_too(clock: Clock, pair: Pair, 
             await stream.send_all(bytes(4 * world.limits.receive_window_bytes))
 
 
-async def test_who_only_writes_can_wait_for_an_agreement(clock: Clock, pair: Pair) -> None:
+async def test_write_only_caller_can_wait_for_acceptance(clock: Clock, pair: Pair) -> None:
     near, far = pair
     far.serve(ECHO, echo)
     stream = await near.open_stream(far.local.peer, ECHO)
@@ -288,14 +286,12 @@ async def test_who_only_writes_can_wait_for_an_agreement(clock: Clock, pair: Pai
         await stream.send_all(b"x")
 
 
-async def test_what_was_sent_before_closing_arrives_though_no_answer_was_awaited(
-    clock: Clock, pair: Pair
-) -> None:
+async def test_data_arrives_when_closed_before_negotiation_ends(clock: Clock, pair: Pair) -> None:
     near, far = pair
-    heard, arrivals = trio.open_memory_channel[bytes](1)
+    received, arrivals = trio.open_memory_channel[bytes](1)
 
     async def listen(_: PeerId, stream: Stream) -> None:
-        await heard.send(await read_all(stream))
+        await received.send(await read_all(stream))
 
     far.serve(ECHO, listen)
     for sent in (b"", b"farewell"):
@@ -307,7 +303,7 @@ async def test_what_was_sent_before_closing_arrives_though_no_answer_was_awaited
     assert near.traffic().streams_open == 0
 
 
-async def test_a_reset_before_the_answer_ends_it_on_both_sides(clock: Clock, pair: Pair) -> None:
+async def test_reset_during_negotiation_closes_both_sides(clock: Clock, pair: Pair) -> None:
     near, far = pair
     far.serve(ECHO, echo)
     stream = await near.open_stream(far.local.peer, ECHO)
@@ -320,7 +316,7 @@ async def test_a_reset_before_the_answer_ends_it_on_both_sides(clock: Clock, pai
             await trio.sleep(0.01)
 
 
-async def test_a_peer_may_hold_only_so_many_streams_open(clock: Clock, pair: Pair, world: World) -> None:
+async def test_inbound_streams_per_peer_are_limited(clock: Clock, pair: Pair, world: World) -> None:
     near, far = pair
     far.serve(ECHO, echo)
     streams = [await near.open_stream(far.local.peer, ECHO) for _ in range(world.limits.streams_per_peer_max)]
@@ -338,7 +334,7 @@ async def test_a_peer_may_hold_only_so_many_streams_open(clock: Clock, pair: Pai
         assert await read_all(again) == b""
 
 
-async def test_streams_that_were_closed_leave_nothing_behind(clock: Clock, pair: Pair) -> None:
+async def test_closed_streams_leak_no_tasks(clock: Clock, pair: Pair) -> None:
     near, far = pair
     far.serve(ECHO, echo)
     tasks_before = trio.lowlevel.current_statistics().tasks_living
@@ -391,7 +387,7 @@ async def test_traffic_counts_both_directions(clock: Clock, pair: Pair) -> None:
         await stream.send_eof()
         await read_all(stream)
     for traffic in (near.traffic(), far.traffic()):
-        # With the handshake, the agreement on a protocol and the frames.
+        # Includes the handshake, protocol negotiation and framing.
         assert 10_000 <= traffic.bytes_sent <= 10_800
         assert 10_000 <= traffic.bytes_received <= 10_800
 
@@ -415,15 +411,15 @@ async def test_peers_and_events_agree_on_both_sides(clock: Clock, world: World) 
     assert near.peers() == far.peers() == frozenset()
 
 
-async def test_what_was_sent_before_a_disconnect_arrives(clock: Clock, pair: Pair) -> None:
+async def test_data_sent_before_disconnect_arrives(clock: Clock, pair: Pair) -> None:
     near, far = pair
-    heard: list[bytes] = []
+    received: list[bytes] = []
     done = trio.Event()
 
     async def listen(_: PeerId, stream: Stream) -> None:
         try:
             while True:
-                heard.append(await stream.receive_some())
+                received.append(await stream.receive_some())
         finally:
             done.set()
 
@@ -432,10 +428,10 @@ async def test_what_was_sent_before_a_disconnect_arrives(clock: Clock, pair: Pai
     await stream.send_all(b"goodbye")
     await near.disconnect(far.local.peer, "leaving")
     await done.wait()
-    assert b"".join(heard) == b"goodbye"
+    assert b"".join(received) == b"goodbye"
 
 
-async def test_connecting_again_changes_nothing(clock: Clock, pair: Pair) -> None:
+async def test_connect_is_idempotent(clock: Clock, pair: Pair) -> None:
     near, far = pair
     events = near.peer_events()
     async with trio.open_nursery() as nursery:
@@ -447,7 +443,7 @@ async def test_connecting_again_changes_nothing(clock: Clock, pair: Pair) -> Non
         events.receive_nowait()
 
 
-async def test_many_dials_at_once_make_one_connection(clock: Clock, world: World) -> None:
+async def test_concurrent_dials_make_one_connection(clock: Clock, world: World) -> None:
     near, far = await world.host(), await world.host()
     events = near.peer_events()
     async with trio.open_nursery() as nursery:
@@ -458,7 +454,7 @@ async def test_many_dials_at_once_make_one_connection(clock: Clock, world: World
         events.receive_nowait()
 
 
-async def test_dialling_each_other_at_once_is_one_stay(clock: Clock, world: World) -> None:
+async def test_simultaneous_dials_publish_one_up_and_one_down(clock: Clock, world: World) -> None:
     near, far = await world.host(), await world.host()
     events = near.peer_events()
     async with trio.open_nursery() as nursery:
@@ -475,23 +471,23 @@ async def test_dialling_each_other_at_once_is_one_stay(clock: Clock, world: Worl
         events.receive_nowait()
 
 
-async def test_a_peer_that_is_not_there_is_unreachable(clock: Clock, world: World) -> None:
+async def test_absent_peer_is_unreachable(clock: Clock, world: World) -> None:
     host = await world.host()
     with pytest.raises(PeerUnreachable):
-        await host.connect(world.nobody())
+        await host.connect(world.absent_peer())
     with pytest.raises(PeerUnreachable):
         await host.connect(host.local)
     with pytest.raises(PeerUnreachable):
-        await host.open_stream(world.nobody().peer, ECHO)
-    await host.disconnect(world.nobody().peer, "was never connected")
+        await host.open_stream(world.absent_peer().peer, ECHO)
+    await host.disconnect(world.absent_peer().peer, "was never connected")
 
 
-async def test_somebody_else_at_the_address_is_not_the_peer(clock: Clock, world: World) -> None:
+async def test_wrong_peer_at_address_is_rejected(clock: Clock, world: World) -> None:
     near, far = await world.host(), await world.host()
-    impostor = world.nobody().__class__(world.nobody().peer, far.local.addresses)
+    impostor = world.absent_peer().__class__(world.absent_peer().peer, far.local.addresses)
     with pytest.raises(PeerUnreachable):
         await near.connect(impostor)
-    await near.connect(far.local)  # a failed dial is not remembered against the address
+    await near.connect(far.local)  # the failed dial does not block the address
 
 
 async def test_streams_of_a_lost_connection_break(clock: Clock, world: World) -> None:
@@ -512,9 +508,7 @@ async def test_streams_of_a_lost_connection_break(clock: Clock, world: World) ->
         await near.open_stream(far.local.peer, ECHO)
 
 
-async def test_sending_past_the_receive_window_costs_the_connection(
-    clock: Clock, pair: Pair, world: World
-) -> None:
+async def test_exceeding_receive_window_ends_connection(clock: Clock, pair: Pair, world: World) -> None:
     near, far = pair
 
     async def never_read(_: PeerId, stream: Stream) -> None:
@@ -534,12 +528,12 @@ async def test_sending_past_the_receive_window_costs_the_connection(
         near.local.peer, "the peer sent past its receive window", broken=False
     )
     assert isinstance(await near_events.receive(), PeerDown)
-    # A full window, a message that was not yet complete, and what was read with the first byte too many; nothing more.
-    unjudged_bytes = PLAINTEXT_BYTES_MAX + SOCKET_READ_BYTES
-    assert far.traffic().bytes_received <= 1.01 * (world.limits.receive_window_bytes + unjudged_bytes)
+    # At most a full window, one incomplete Noise message, and the socket read that contained the excess byte.
+    in_flight_bytes = PLAINTEXT_BYTES_MAX + SOCKET_READ_BYTES
+    assert far.traffic().bytes_received <= 1.01 * (world.limits.receive_window_bytes + in_flight_bytes)
 
 
-async def test_a_subscriber_that_does_not_listen_loses_the_oldest_events(clock: Clock, world: World) -> None:
+async def test_full_subscription_drops_oldest_events(clock: Clock, world: World) -> None:
     near, far = await world.host(), await world.host()
     events = near.peer_events()
     for _ in range(world.limits.peer_events_max // 2 + 3):
@@ -549,7 +543,7 @@ async def test_a_subscriber_that_does_not_listen_loses_the_oldest_events(clock: 
     assert isinstance(events.receive_nowait(), PeerUp)
 
 
-async def test_whoever_dialled_knows_at_which_address(clock: Clock, pair: Pair) -> None:
+async def test_dialled_address_is_known_only_to_dialler(clock: Clock, pair: Pair) -> None:
     near, far = pair
     assert near.dialled(far.local.peer) == far.local.addresses[0]
     assert far.dialled(near.local.peer) is None
@@ -557,7 +551,7 @@ async def test_whoever_dialled_knows_at_which_address(clock: Clock, pair: Pair) 
     assert near.dialled(far.local.peer) is None
 
 
-async def test_a_node_does_not_take_itself_for_another_with_its_key(clock: Clock, world: World) -> None:
+async def test_probe_of_own_address_is_not_a_duplicate_key(clock: Clock, world: World) -> None:
     host = await world.host()
     for _ in range(2):
         with pytest.raises(PeerUnreachable, match="this node itself"):

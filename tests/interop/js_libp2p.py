@@ -1,7 +1,7 @@
-"""What js-libp2p and a node of ours say to each other; to be run where 45.10.0.11 is an address of this machine.
+"""Runs a Gossamer host against js-libp2p. Requires that 45.10.0.11 is an address of this machine.
 
-Prints a line of JSON for each of: whom js-libp2p has identified, who provides what js-libp2p provides, as we find, and
-who provides what we provide, as js-libp2p finds.
+Prints three lines of JSON: js-libp2p's identify result for our host, the providers that we find for its key,
+and the providers that it finds for ours.
 """
 
 from __future__ import annotations
@@ -31,17 +31,19 @@ async def main() -> None:
         nodes.start([])
         async with open_libp2p(identity, listen=[f"/ip4/{HOST}/tcp/4100"]) as host:
             address = f"{host.local.addresses[0]}/p2p/{host.local.peer}"
-            say(await trio.to_thread.run_sync(lambda: nodes.ask(visit=address)))
+            print_json(await trio.to_thread.run_sync(lambda: nodes.ask(visit=address)))
             await trio.to_thread.run_sync(lambda: nodes.ask(provide=text(THEIRS)))
-            found: list[PeerRecord] = []
-            table = PublicTable(found.append)
-            async with open_abroad(identity) as abroad:
-                entrances = await look_up_entrances(nodes.addresses[:1])
-                await table.find(abroad, entrances, THEIRS, found.append)
-                say([f"{address}/p2p/{record.peer}" for record in found for address in record.addresses])
-                holders = await table.find(abroad, entrances, OURS, found.append)
-                assert await table.provide(abroad, OURS, holders, host.local.addresses) == 4
-            say(await trio.to_thread.run_sync(lambda: nodes.ask(find=text(OURS))))
+            providers: list[PeerRecord] = []
+            table = PublicTable(providers.append)
+            async with open_abroad(identity) as public:
+                bootstrap_peers = await look_up_entrances(nodes.addresses[:1])
+                await table.find(public, bootstrap_peers, THEIRS, providers.append)
+                print_json(
+                    [f"{address}/p2p/{record.peer}" for record in providers for address in record.addresses]
+                )
+                holders = await table.find(public, bootstrap_peers, OURS, providers.append)
+                assert await table.provide(public, OURS, holders, host.local.addresses) == 4
+            print_json(await trio.to_thread.run_sync(lambda: nodes.ask(find=text(OURS))))
     finally:
         nodes.kill()
 
@@ -50,7 +52,7 @@ def text(key: bytes) -> str:
     return base64.b64encode(key).decode()
 
 
-def say(value: object) -> None:
+def print_json(value: object) -> None:
     print(msgspec.json.encode(value).decode(), flush=True)
 
 

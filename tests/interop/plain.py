@@ -1,8 +1,8 @@
-"""One-byte mode a second time, in plain Python, written from docs/PROTOCOL.md alone.
+"""An independent implementation of one-byte mode in plain Python, written only from docs/PROTOCOL.md.
 
-Works out of a run's spec, its base weights and batches in any order: which batches are valid, which of them count, the
-version vector, and the state that the records come to, hash included. Nothing here is fast, and nothing is shared with
-the nodes: that is its use. Each part names the section of the document that it follows.
+From a run spec, base weights and batches in any order, it computes which batches are valid, which of them
+count, the version vector, and the hash of the resulting state. It is slow and deliberately shares no code
+with the product. Each part names the section of the document that it follows.
 """
 
 import json
@@ -18,14 +18,15 @@ MASK = 2**64 - 1
 
 
 class Refused(ValueError):
-    """This batch is valid nowhere."""
+    """The batch is invalid."""
 
 
-# Section Canonical CBOR. A batch is one flat map from text to natural numbers, bytes and text: no more is read here.
+# Section Canonical CBOR. The decoder only handles batches: flat maps from text to unsigned integers, bytes
+# and text.
 
 
 def encode_item(value):
-    """Canonical bytes of anything that a run spec or a batch has in it."""
+    """Canonically encode any value that occurs in a run spec or a batch."""
     if isinstance(value, bool):
         return b"\xf5" if value else b"\xf4"
     if isinstance(value, float):
@@ -51,7 +52,7 @@ def encode_item(value):
 
 
 def float_bytes(width, value):
-    """A float in 2, 4 or 8 bytes; nothing if it does not fit exactly."""
+    """Encode a float in 2, 4 or 8 bytes, or return b"" if that would lose precision."""
     try:
         data = struct.pack(">" + width, value)
     except OverflowError:
@@ -61,10 +62,10 @@ def float_bytes(width, value):
 
 
 def decode_item(data, at):
-    """(natural number, bytes, text or how many pairs of a map follow; where the rest begins), canonical or not."""
+    """Return (value, next offset) without checking canonical form. The value of a map is its number of pairs."""
     major, number, at = data[at] >> 5, data[at] & 31, at + 1
     if number > 27 or major not in (0, 2, 3, 5):
-        raise ValueError("something that no batch has in it")
+        raise ValueError("unsupported CBOR item")
     if number > 23:
         end = at + (1 << number - 24)
         number, at = int.from_bytes(data[at:end], "big"), end
@@ -75,7 +76,7 @@ def decode_item(data, at):
 
 
 def decode_map(data):
-    """The fields of a message, if its bytes are those that an encoder would have produced."""
+    """Decode the fields of a message. Raises Refused unless its encoding is canonical."""
     try:
         count, at = decode_item(data, 0)
         fields = {}
@@ -93,13 +94,13 @@ def decode_map(data):
 
 
 def run_id_of(spec):
-    """The id of a run, given its spec with every key written out."""
+    """Return the run id of a spec in which every key is written out."""
     return blake3(encode_item({"format": 4, "spec": spec})).digest()
 
 
 # Messages, and section Batches.
 
-BOUNDS = {  # of natural numbers their values, of bytes and texts their lengths
+BOUNDS = {  # on the value of integers, and on the length of bytes and text
     "clock": (int, 0, 2**53),
     "author": (str, 40, 64),
     "records": (bytes, 1, 4096),
@@ -115,9 +116,9 @@ FIELDS = {
 
 @dataclass(frozen=True)
 class Batch:
-    """A well-formed batch; whether it is valid depends on what it follows."""
+    """A well-formed batch. Its validity depends on its predecessor."""
 
-    follows: tuple | bytes  # (author, incarnation), or the name of the batch before
+    follows: tuple | bytes  # (author, incarnation), or the name of the previous batch
     clock: int
     records: bytes
     claim: bytes
@@ -129,7 +130,7 @@ class Batch:
 
 
 def parse(data, run_id):
-    """A batch from its bytes, or Refused."""
+    """Parse a batch. Raises Refused."""
     if len(data) > 4608:
         raise Refused("too long")
     fields = decode_map(data)
@@ -151,7 +152,7 @@ BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 
 def public_key(peer):
-    """The Ed25519 key that a peer id is: base58 of 00 24 08 01 12 20 and the key. The 00 is its one leading 1."""
+    """Extract the key from a peer id: base58 of 00 24 08 01 12 20 and the key. The 00 is the single leading 1."""
     number = 0
     for letter in peer:
         number = number * 58 + BASE58.index(letter)
@@ -161,7 +162,7 @@ def public_key(peer):
 
 
 def check(batch, author, clock_before, records_before, rules):
-    """Section Batches: refuse what is not valid after what it follows."""
+    """Section Batches: raise Refused unless ``batch`` is a valid successor."""
     try:
         public_key(author).verify(batch.signature, b"gossamer/batch/1\0" + batch.claim)
     except (InvalidSignature, ValueError):
@@ -180,7 +181,7 @@ def check(batch, author, clock_before, records_before, rules):
 
 @dataclass
 class Log:
-    """A log as far as it is held: up to its end, or up to the fork that ended it."""
+    """The known batches of a log, up to its end or its first fork."""
 
     author: str
     incarnation: int
@@ -190,24 +191,24 @@ class Log:
     counted: int = 0
 
 
-def assemble(blobs, run_id, rules):
-    """(logs by name, [(which, why it was refused)]) of batches in any order; those after nothing valid play no part."""
+def assemble(encoded_batches, run_id, rules):
+    """Return (logs by name, [(index, reason for refusal)]). Batches without a valid predecessor are ignored."""
     following, refused = {}, []
-    for index, blob in enumerate(blobs):
+    for index, data in enumerate(encoded_batches):
         try:
-            batch = parse(blob, run_id)
+            batch = parse(data, run_id)
         except Refused as error:
             refused.append((index, str(error)))
         else:
             following.setdefault(batch.follows, []).append((index, batch))
 
     logs = {}
-    for place in [place for place in following if isinstance(place, tuple)]:
-        author, incarnation = place
+    for predecessor in [predecessor for predecessor in following if isinstance(predecessor, tuple)]:
+        author, incarnation = predecessor
         chain, clock, records = [], 0, 0
         while True:
-            valid = {}  # by name, so that a batch that is there twice follows once
-            for index, batch in following.get(place, ()):
+            valid = {}  # by name, so that duplicates count once
+            for index, batch in following.get(predecessor, ()):
                 try:
                     check(batch, author, clock, records, rules)
                     valid[batch.name] = batch
@@ -215,7 +216,7 @@ def assemble(blobs, run_id, rules):
                     refused.append((index, str(error)))
             if len(valid) != 1:
                 break
-            place, batch = valid.popitem()
+            predecessor, batch = valid.popitem()
             chain.append(batch)
             clock, records = batch.clock, records + len(batch.records)
         if chain or valid:
@@ -226,7 +227,7 @@ def assemble(blobs, run_id, rules):
 
 
 def count(logs, rules):
-    """Find what counts: sets `counted` (batches) of each log, returns the number of records."""
+    """Set each log's number of ``counted`` batches, and return the number of probes that count."""
     floor = {}
     for log in logs.values():
         rank = sum(
@@ -247,7 +248,7 @@ def count(logs, rules):
 
 
 def heads(logs):
-    """The rows of Heads, by log: its name, batches held, name of the last one or zeros, 1 if it is forked."""
+    """Encode Heads. Each log has its name, batch count, last batch name (or zeros), and 1 if it is forked."""
     ends = (
         (name, log, log.batches[-1].name if log.batches else bytes(32)) for name, log in sorted(logs.items())
     )
@@ -264,7 +265,7 @@ def log_key(run_id, log_name):
 
 
 def direction(key, number):
-    """(start, step) of the words of a direction."""
+    """Return the (start, step) that generate a direction's 64-bit words."""
     digest = blake3(number.to_bytes(8, "little"), key=key).digest(16)
     return int.from_bytes(digest[:8], "little"), int.from_bytes(digest[8:], "little") | 1
 
@@ -277,7 +278,7 @@ def word(start, step, index):
 
 
 def signs(a_word):
-    """Its 64 signs, 1 for -1: sign 8 i + j is bit 8 j + i."""
+    """Return a word's 64 signs, with 1 meaning negative: sign 8 i + j is bit 8 j + i."""
     return [a_word >> 8 * j + i & 1 for i in range(8) for j in range(8)]
 
 
@@ -287,13 +288,12 @@ def signs(a_word):
 def size(q, table="log"):
     if q == 0:
         return 0
-    return (
-        2**30 if table == "sign" else round(2 ** (30 + (q - 127) / 16))
-    )  # nowhere near a half, so doubles do
+    # No value is close to a rounding tie, so doubles are precise enough.
+    return 2**30 if table == "sign" else round(2 ** (30 + (q - 127) / 16))
 
 
 def step(byte, rate, exponent, table="log"):
-    """c: how far a record moves a parameter whose sign is +1."""
+    """Return c, the distance by which a probe moves a parameter whose sign is +1."""
     distance = size(byte & 127, table) * rate + (1 << 93 - exponent) >> 94 - exponent
     return distance if byte & 128 else -distance
 
@@ -303,7 +303,7 @@ def rate_at(clock, rules):
 
 
 def read_safetensors(data):
-    """{name: (shape, floats)} of a file of fp32 tensors."""
+    """Return {name: (shape, values)} for a file of fp32 tensors."""
     begin = 8 + int.from_bytes(data[:8], "little")
     tensors = {}
     for name, entry in json.loads(data[8:begin]).items():
@@ -315,7 +315,7 @@ def read_safetensors(data):
 
 
 def trained_of(base, patterns):
-    """Those of the tensors whose names match any of the patterns."""
+    """Return the tensors whose names match any of ``patterns``."""
     return {
         name: tensor for name, tensor in base.items() if any(fnmatchcase(name, each) for each in patterns)
     }
@@ -327,7 +327,7 @@ def exponent_of(values):
 
 
 def state_hash(base, logs, run_id, rules):
-    """The hash of the state that the records that count come to. It is brought into 32 bits once, at the end."""
+    """Return the hash of the state after all probes that count. Values are reduced to 32 bits once, at the end."""
     exponent = {name: exponent_of(values) for name, (_, values) in base.items()}
     states = {name: [round(v * 2.0 ** exponent[name]) for v in values] for name, (_, values) in base.items()}
     for log in logs.values():

@@ -1,7 +1,7 @@
-"""A connection to a private swarm a second time, in plain Python, written from docs/PROTOCOL.md and Noise.
+"""An independent dialler for private swarms, written only from docs/PROTOCOL.md and the Noise specification.
 
-The dialler's half of the handshake and the multiplexer's selection after it, over a blocking socket. Nothing is shared
-with the nodes but the primitives of ``cryptography`` and ``blake3``: that is its use.
+It performs the handshake and selects the multiplexer over a blocking socket. It deliberately shares nothing
+with the product except the primitives of ``cryptography`` and ``blake3``.
 """
 
 import hmac
@@ -25,7 +25,7 @@ def expand(chaining_key, material, count):
 
 
 class Cipher:
-    """A key, and how often it was used."""
+    """Noise's CipherState: a key and a nonce counter."""
 
     def __init__(self, key):
         self.cipher, self.used = ChaCha20Poly1305(key), 0
@@ -42,7 +42,7 @@ class Cipher:
 
 
 class Symmetric:
-    """The chaining key, the hash of all that was said, and the key of the moment."""
+    """Noise's SymmetricState: the chaining key, the handshake hash and the current cipher."""
 
     def __init__(self, prologue):
         name = b"Noise_XXpsk0_25519_ChaChaPoly_SHA256"
@@ -75,10 +75,10 @@ class Symmetric:
 def receive(connection, size):
     data = b""
     while len(data) < size:
-        some = connection.recv(size - len(data))
-        if not some:
+        chunk = connection.recv(size - len(data))
+        if not chunk:
             raise EOFError(f"{len(data)} of {size} bytes")
-        data += some
+        data += chunk
     return data
 
 
@@ -95,7 +95,7 @@ def proto_field(number, data):
 
 
 def proto_fields(data):
-    """Of a message whose fields are all bytes shorter than 128."""
+    """Parse a protobuf message whose fields are all byte strings shorter than 128 bytes."""
     fields = {}
     while data:
         number, size, data = data[0] >> 3, data[1], data[2:]
@@ -108,7 +108,7 @@ ED25519 = bytes([0x08, 0x01, 0x12, 0x20])
 
 
 def dial(port, swarm_key, identity):
-    """Connect as ``identity``; returns the socket, the ciphers out and in, and the listener's Ed25519 key."""
+    """Connect as ``identity``. Return the socket, the send and receive ciphers, and the listener's Ed25519 key."""
     connection = socket.create_connection(("127.0.0.1", port), timeout=5)
     psk = blake3(swarm_key, derive_key_context="gossamer 2026-11-29 private swarm noise psk").digest()
     state = Symmetric(b"gossamer/private/1\0" + receive(connection, 32))
@@ -143,13 +143,13 @@ def dial(port, swarm_key, identity):
 
 
 def select(connection, outward, inward, protocol):
-    """What the listener says to a proposal of ``protocol``: multistream-select, in as many messages as it takes."""
+    """Propose ``protocol`` with multistream-select and return the reply, which may span several messages."""
     lines = [b"/multistream/1.0.0\n", protocol + b"\n"]
     send_message(connection, outward.seal(b"".join(bytes([len(line)]) + line for line in lines)))
-    said = b""
-    while len(said) < 21 or len(said) < 21 + said[20]:
-        said += inward.open(receive_message(connection))
-    return said
+    reply = b""
+    while len(reply) < 21 or len(reply) < 21 + reply[20]:
+        reply += inward.open(receive_message(connection))
+    return reply
 
 
 def new_identity():

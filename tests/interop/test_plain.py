@@ -1,4 +1,4 @@
-"""What docs/PROTOCOL.md says and what the nodes do is the same: both come to the same from the same bytes."""
+"""The product and an independent implementation of docs/PROTOCOL.md compute the same results from the same bytes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ AUTHORS = [Identity(Ed25519PrivateKey.from_private_bytes(bytes([number]) * 32)) 
 
 
 class Odd(nn.Module):
-    """Tensors of all sorts of sizes, and of a size that is a power of two."""
+    """A model with irregular tensor shapes and magnitudes, including one that is exactly a power of two."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,7 +63,7 @@ class Odd(nn.Module):
 
 
 class Chain:
-    """One log as its author writes it; ``fork`` goes on from the same batch a second time."""
+    """Writes one log. ``fork`` returns a second writer that continues from the same batch."""
 
     def __init__(self, author: Identity, incarnation: int, before: Batch | None = None) -> None:
         self.author, self.incarnation, self.before = author, incarnation, before
@@ -74,7 +74,7 @@ class Chain:
     def add(self, spec: RunSpec, clock: int, records: bytes) -> bytes:
         run = run_id(spec)
         packed = make(run, self.author, self.before, self.incarnation, clock, records)
-        # One that is not valid travels all the same, and what its author writes next goes on from the one before.
+        # An invalid batch is still sent, but the author continues from the last valid one.
         with contextlib.suppress(InvalidBatch):
             self.before = check(run, packed, parse(packed), self.before, rules(spec), self.author)
         return packed
@@ -85,8 +85,8 @@ def rules(spec: RunSpec):
     return rules_of(spec.one_byte)
 
 
-def some_batches(spec: RunSpec, rng: random.Random) -> list[bytes]:
-    """What honest authors, liars and a bad line may bring, in any order."""
+def random_batches(spec: RunSpec, rng: random.Random) -> list[bytes]:
+    """Return valid, invalid, forked, corrupted and duplicated batches in random order."""
     packed: list[bytes] = []
     for author in AUTHORS:
         for incarnation in rng.sample([0, 5, 77, 2**63 - 1], rng.randint(1, 3)):
@@ -106,7 +106,7 @@ def some_batches(spec: RunSpec, rng: random.Random) -> list[bytes]:
 
 
 def mangled(data: bytes, rng: random.Random) -> bytes:
-    """One bit another, one byte more or fewer, or a number written longer than it need be."""
+    """Flip a bit, add or drop a byte, or encode a number non-minimally."""
     at = rng.randrange(len(data))
     match rng.randrange(4):
         case 0:
@@ -122,7 +122,7 @@ def mangled(data: bytes, rng: random.Random) -> bytes:
             return data[:begin] + (b"\x18" if short else b"") + data[begin:]
 
 
-def by_the_nodes(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
+def product_result(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
     logs = RecordLogs(run=run_id(spec), signer=AUTHORS[0], rules=rules(spec))
     left, refused = packed, 0
     while left:
@@ -154,7 +154,7 @@ def weights() -> dict[str, Tensor]:
     return {name: parameter.detach().clone() for name, parameter in Odd().named_parameters()}
 
 
-def by_the_document(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
+def reference_result(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
     written = tomllib.loads(spec_as_toml(spec))
     run, one_byte = plain.run_id_of(written), written["one_byte"]
     base = plain.trained_of(plain.read_safetensors(save(weights())), one_byte["trained"])
@@ -171,19 +171,19 @@ def by_the_document(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
 
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("seed", range(8))
-def test_both_come_to_the_same(variant: str, seed: int) -> None:
+def test_product_matches_reference(variant: str, seed: int) -> None:
     spec = parse_run_spec(SPEC + variant)
-    packed = some_batches(spec, random.Random(f"{variant} {seed}"))
-    assert by_the_document(spec, packed) == by_the_nodes(spec, packed)
+    packed = random_batches(spec, random.Random(f"{variant} {seed}"))
+    assert reference_result(spec, packed) == product_result(spec, packed)
 
 
 @pytest.mark.parametrize("name", ["one_byte", "demo", "compare"])
-def test_run_ids_are_those_of_the_document(name: str) -> None:
+def test_run_ids_match_reference(name: str) -> None:
     spec = load_run_spec(ROOT / "examples" / f"{name}.toml")
     assert plain.run_id_of(tomllib.loads(spec_as_toml(spec))) == run_id(spec)
 
 
-def test_the_known_answers_of_the_document() -> None:
+def test_documented_test_vectors() -> None:
     key = plain.log_key(bytes(range(32)), b"log")
     rows = re.findall(
         r"^\| (\S+) \| (\w{16}) \| (\w{16}) \| (\w{16}) \| (\w{16}) \|$", PROTOCOL, re.MULTILINE

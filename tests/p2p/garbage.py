@@ -1,6 +1,6 @@
-"""27 kinds of garbage to throw at a node, from raw TCP bytes to well-formed frames with nonsense inside.
+"""27 kinds of malformed input, from raw TCP bytes to well-formed frames with invalid content.
 
-Each kind is aimed at one layer. ``throw`` delivers one; the victim is expected to survive them all.
+Each kind targets one layer. A node must survive all of them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ FOREIGN_PROTOCOLS = tuple(
 
 
 def _noise(message: bytes) -> bytes:
-    """The negotiation of Noise, then one handshake message."""
+    """Return the negotiation of Noise followed by one handshake message."""
     return NOISE + len(message).to_bytes(2, "big") + message
 
 
@@ -61,7 +61,7 @@ RAW: dict[str, bytes] = {
     "noise cut off": NOISE + b"\xff\xff" + b"\x00" * 100,
     "noise twice the first message": _noise(b"\x09" * 32) + b"\x00\x20" + b"\x09" * 32,
 }
-"""Sent on a fresh TCP connection, before anybody has proved an identity."""
+"""Sent on a new TCP connection, before any handshake."""
 
 STREAM: dict[str, bytes] = {
     "empty stream": b"",
@@ -81,7 +81,7 @@ STREAM: dict[str, bytes] = {
 
 @dataclass(frozen=True, slots=True)
 class Garbage:
-    """One kind: its name, its bytes, and whether it goes to the port itself or into a stream of each protocol."""
+    """One kind of garbage. ``raw`` garbage goes to the TCP port, the rest into a stream of each protocol."""
 
     name: str
     data: bytes
@@ -96,7 +96,7 @@ assert len(KINDS) == 27, "the promise is 27 kinds"
 
 
 def mangled(data: bytes, rng: random.Random) -> bytes:
-    """``data`` with a few bytes changed, and now and then cut off or longer."""
+    """Return ``data`` with a few bytes changed, and sometimes truncated or extended."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, 4)):
         changed[rng.randrange(len(changed))] = rng.randrange(256)
@@ -108,25 +108,25 @@ def mangled(data: bytes, rng: random.Random) -> bytes:
 
 
 async def throw(garbage: Garbage, victim: PeerRecord, attacker: Transport, *, patience_s: float) -> None:
-    """Throw one kind at ``victim``: at its port, or by way of ``attacker`` at every protocol it may serve."""
+    """Send garbage to ``victim``: to its port, or through ``attacker`` on every protocol that it may serve."""
     if garbage.raw:
         host, port = victim.addresses[0].split("/")[2:5:2]
-        await _pour(await trio.open_tcp_stream(host, int(port)), garbage.data, patience_s)
+        await _send_and_drain(await trio.open_tcp_stream(host, int(port)), garbage.data, patience_s)
         return
     for protocol in GOSSAMER_PROTOCOLS + FOREIGN_PROTOCOLS:
-        await attacker.connect(victim)  # the victim may well have hung up on us, but it must be there
+        await attacker.connect(victim)  # the victim may have disconnected us, but must still be up
         try:
             stream = await attacker.open_stream(victim.peer, protocol)
         except GossamerError:
             continue
-        await _pour(stream, garbage.data, patience_s)
+        await _send_and_drain(stream, garbage.data, patience_s)
 
 
-async def _pour(stream: trio.abc.HalfCloseableStream, data: bytes, patience_s: float) -> None:
-    """Send everything and the end, then read what comes back until the other side has had enough."""
+async def _send_and_drain(stream: trio.abc.HalfCloseableStream, data: bytes, timeout_s: float) -> None:
+    """Send ``data`` and end of file, then read until the other side closes the stream."""
     async with stream:
         try:
-            with trio.move_on_after(patience_s):
+            with trio.move_on_after(timeout_s):
                 await stream.send_all(data)
                 await stream.send_eof()
                 while await stream.receive_some():

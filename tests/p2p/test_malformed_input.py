@@ -30,7 +30,7 @@ class Loose(WireMessage, frozen=True):
 
 
 def test_an_infinite_number_is_refused() -> None:
-    with pytest.raises(MalformedMessage, match="a number that is not finite"):
+    with pytest.raises(MalformedMessage, match="not finite"):
         decode(encode(Loose(ratio=float("inf"), count=1)), Loose, bytes_max=100)
 
 
@@ -45,7 +45,7 @@ def test_an_invite_with_reordered_fields_is_refused() -> None:
     body = line.partition("&check=")[0]
     start, _, rest = body.partition("&")
     other = f"{start}&{'&'.join(reversed(rest.split('&')))}"
-    with pytest.raises(InviteError, match="not in the form that this version writes"):
+    with pytest.raises(InviteError, match="not in the form"):
         Invite.parse(f"{other}&check={zlib.crc32(other.encode()):08x}", now_unix_s=0)
 
 
@@ -54,12 +54,12 @@ def test_a_swarm_key_of_the_wrong_length_is_refused() -> None:
         SwarmKey(b"short")
 
 
-def test_a_key_file_that_is_a_folder(tmp_path: Path) -> None:
+def test_key_path_that_is_a_directory_is_refused(tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match="cannot read"):
         read_private(tmp_path, IdentityError, use="a node needs its key", risk="")
 
 
-async def test_a_relay_message_that_is_not_protobuf() -> None:
+async def test_invalid_protobuf_relay_message_is_refused() -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     await theirs.send_all(b"\x02\xff\xff")
     with pytest.raises(MalformedMessage, match="not protobuf"):

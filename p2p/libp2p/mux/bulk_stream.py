@@ -1,10 +1,11 @@
-"""A stream that changes to bulk frames once its line has shown itself to be quick.
+"""A stream that switches to bulk frames once its link has proved fast.
 
-Noise allows 64 KiB in a message, and on a quick line the work for each takes longer than cipher and hash. A bulk frame
-carries whole chunks of a shard. It is encrypted from where they lie, and decrypted to where they belong.
+Noise limits a message to 64 KiB, and on a fast link the per-message overhead exceeds the cost of encryption
+and hashing. A bulk frame carries whole chunks of a blob, and is encrypted from its source buffer and
+decrypted into its destination without copies.
 
-Nothing else moves on a connection while such a frame does, and none of it can be read before its end. So only a reader,
-who sees how quickly bytes come, can ask for them, and for one stream at a time.
+A bulk frame blocks the connection while it is in transit and cannot be read until it is complete. Therefore
+only the receiver, which can measure the link, may request bulk frames, and it does so per stream.
 """
 
 from __future__ import annotations
@@ -21,29 +22,29 @@ from gossamer.p2p.libp2p.security.bulk_cipher import Sealed
 
 BULK_FRAME_BYTES = 1 << 20
 LONG_FRAME_BYTES = 4 << 20
-"""Of one for a reader that has asked for long ones."""
+"""Frame size for a receiver that has requested long frames."""
 BULK_CREDIT_BYTES = 12 * BULK_FRAME_BYTES
-"""By which the window grows."""
+"""The amount by which the receive window grows in bulk mode."""
 BULK_GRANT_BYTES = 4 * BULK_FRAME_BYTES
-"""The most that a reader of bulk frames reads before credit comes back."""
+"""The most bytes that a receiver in bulk mode reads before it returns credit."""
 
 
 class BulkSink(FrameSink[FlowStream], Protocol):
-    """Where the frames of such a stream go."""
+    """A FrameSink that supports bulk frames."""
 
     @property
-    def is_quick(self) -> bool:
-        """Whether the line has shown itself to be."""
+    def is_fast(self) -> bool:
+        """True if the link has proved fast enough for bulk frames."""
 
-    def ask_for_bulk(self, stream: FlowStream, count: int) -> None:
-        """Allow the other side ``count`` more bytes, and bulk frames."""
+    def request_bulk(self, stream: FlowStream, count: int) -> None:
+        """Grant the peer ``count`` more bytes of credit and request bulk frames."""
 
     def end(self, reason: str, *, broken: bool = False) -> None:
         """End the connection."""
 
 
 class BulkStream(FlowStream):
-    """As any other stream to those who use it. Only one that is told to ``expect_much`` changes."""
+    """A FlowStream that requests bulk frames after ``expect_bulk`` is called. The switch is invisible to its users."""
 
     _sink: BulkSink
 
@@ -51,54 +52,54 @@ class BulkStream(FlowStream):
         self, sink: BulkSink, stream_id: int, *, credit: int, window_bytes: int, timeout_s: float
     ) -> None:
         super().__init__(sink, stream_id, credit=credit, window_bytes=window_bytes, timeout_s=timeout_s)
-        self.takes_bulk = False
+        self.accepts_bulk = False
         self._sealed: deque[Sealed] = deque()
-        """The unread pieces that are still ciphertext."""
+        """Unread payloads that have not been decrypted yet."""
 
     def send_in_bulk(self, *, long: bool) -> None:
-        """The other side has asked for it."""
+        """Start sending bulk frames, at the peer's request."""
         self._frame_bytes = LONG_FRAME_BYTES if long else BULK_FRAME_BYTES
         self._credit_step = BULK_GRANT_BYTES
 
     def deliver_sealed(self, sealed: Sealed) -> None:
-        """A bulk frame arrived, too large to be joined with another piece; it was accounted for before."""
+        """Buffer a bulk frame that ``accept_bytes`` has already charged. It is too large to be coalesced."""
         if not (self._eof_received or self._closed or self._broken):
             self._sealed.append(sealed)
             self.deliver(sealed.ciphertext)
 
     def expect_much(self) -> None:
-        """Ask for bulk frames, if the line is known to be quick by now."""
-        if not (self.takes_bulk or self._closed or self._broken) and self._sink.is_quick:
-            self.takes_bulk = True
+        """Request bulk frames if the link is known to be fast."""
+        if not (self.accepts_bulk or self._closed or self._broken) and self._sink.is_fast:
+            self.accepts_bulk = True
             self.window_bytes += BULK_CREDIT_BYTES
             self._granted += BULK_CREDIT_BYTES
-            self._sink.ask_for_bulk(self, BULK_CREDIT_BYTES)
+            self._sink.request_bulk(self, BULK_CREDIT_BYTES)
 
     def peek(self) -> Data:
-        """Nothing while any of it is still ciphertext."""
+        """Return ``b""`` while any buffered payload is still encrypted."""
         return b"" if self._sealed else super().peek()
 
-    def _move_next(self, room: memoryview) -> int:
-        if self._next_is_sealed() and len(self._sealed[0]) <= len(room):
-            return self._open_next(room)
-        return super()._move_next(room)
+    def _move_next(self, buffer: memoryview) -> int:
+        if self._next_is_sealed() and len(self._sealed[0]) <= len(buffer):
+            return self._decrypt_next(buffer)
+        return super()._move_next(buffer)
 
     def _next(self, max_bytes: int | None) -> Data:
         if self._next_is_sealed():
-            self._open_next(plaintext := buffer_of(len(self._sealed[0])))
+            self._decrypt_next(plaintext := buffer_of(len(self._sealed[0])))
             self._unread.appendleft(plaintext)
         return super()._next(max_bytes)
 
     def _next_is_sealed(self) -> bool:
         return bool(self._sealed) and self._unread[0] is self._sealed[0].ciphertext
 
-    def _open_next(self, room: memoryview) -> int:
+    def _decrypt_next(self, buffer: memoryview) -> int:
         self._unread.popleft()
         sealed = self._sealed.popleft()
         try:
-            sealed.open_into(room)
+            sealed.decrypt_into(buffer)
         except InvalidTag as error:
             self._sink.end("the connection broke", broken=True)
-            self.close()  # What comes after it would be read as if nothing were missing.
+            self.close()  # Otherwise later data would be read as if nothing were missing.
             raise trio.BrokenResourceError("a frame that does not decrypt") from error
         return len(sealed)

@@ -1,4 +1,4 @@
-"""Agreeing on yamux once a handshake is done, which is when either side may still change its mind."""
+"""Negotiates yamux after the Noise handshake. Either side may still reject the connection at this point."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from gossamer.p2p.transport import PeerId
 YAMUX_PROTOCOL = "/yamux/1.0.0"
 
 
-async def agreed_on_multiplexer(carrier: NoiseStream) -> bool:
-    """Raises GossamerError for anything but an agreement, or an end: who only looks whether we answer hangs up."""
+async def accept_multiplexer(secure: NoiseStream) -> bool:
+    """Accept yamux. Returns False if the dialler disconnects, as a probe dial does; raises GossamerError otherwise."""
     with contextlib.suppress(StreamBroken):
-        await multistream.answer(carrier, {YAMUX_PROTOCOL})
+        await multistream.answer(secure, {YAMUX_PROTOCOL})
         return True
     return False
 
 
-async def select_multiplexer(carrier: NoiseStream, local: PeerId) -> None:
-    """Propose it. Raises NotAllowed where the other hangs up now that it knows ``local``."""
+async def select_multiplexer(secure: NoiseStream, local: PeerId) -> None:
+    """Propose yamux. Raises NotAllowed if the peer disconnects now that it knows our id, ``local``."""
     try:
-        await multistream.select(carrier, YAMUX_PROTOCOL)
+        await multistream.select(secure, YAMUX_PROTOCOL)
     except StreamBroken as error:
         raise NotAllowed(
-            f"it hung up when it knew who dials; if it has an allow-list, {local} is not on it"
+            f"it disconnected after learning this node's id; if it has an allow-list, {local} is not on it"
         ) from error

@@ -1,14 +1,12 @@
-"""Many streams over one connection: the yamux multiplexer, with its flow control enforced.
+"""The yamux stream multiplexer (https://github.com/hashicorp/yamux/blob/master/spec.md).
 
-Owns the framing of yamux 1.0.0 (https://github.com/hashicorp/yamux/blob/master/spec.md) as libp2p uses it, the
-one writer and the one reader of a connection, and the checks on what the other side may send. It works over any
-``trio.abc.Stream`` and knows nothing of peers or protocols.
+A session runs over any ``trio.abc.Stream``, with one reader task and one writer task. py-libp2p's session is
+not used because it only logs a peer that ignores the receive window, gives up on a closed window after five
+seconds, and sends a frame for every read.
 
-Wire-compatible with every libp2p; written here because the installed library's session only logs a peer that
-ignores its receive window, gives up on a closed window after five seconds, and answers every read with a frame.
-
-Bounds: unread bytes per stream (the receive window), inbound streams (``admit``), data frames waiting for the
-socket (``DATA_FRAMES_QUEUED``), control frames waiting for it (``CONTROL_FRAMES_MAX``), silence (``silence_s``).
+These are bounded: unread bytes per stream (the receive window), inbound streams (``admit``), queued data
+frames (``DATA_FRAMES_QUEUED``), queued control frames (``CONTROL_FRAMES_MAX``) and silence
+(``Limits.peer_silence_s``).
 """
 
 from __future__ import annotations
@@ -24,39 +22,40 @@ import trio
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FRAME_PAYLOAD_BYTES, FlowStream
 from gossamer.p2p.libp2p.mux.bulk_stream import LONG_FRAME_BYTES, BulkStream
-from gossamer.p2p.libp2p.security.noise_stream import BulkCarrier
+from gossamer.p2p.libp2p.security.noise_stream import BulkNoiseStream
 
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
 SYN, ACK, FIN, RST = 1, 2, 4, 8
 BULK, LONG = 0x100, 0x200
-"""Flags of our own. On a window update they ask for bulk frames (``bulk_stream``), and for long ones; on data the first
-announces one."""
+"""Extension flags. On a window update, BULK requests bulk frames (see ``bulk_stream``) and LONG requests long
+ones. On a data frame, BULK announces a bulk payload.
+"""
 HEADER: Final = struct.Struct(">BBHII")  # version, type, flags, stream id, length
 INITIAL_WINDOW_BYTES = 256 << 10
-"""What the protocol grants on every new stream; more is granted with the opening frame."""
+"""The initial window of every stream, per the specification. The opening frame grants more."""
 
-BULK_PLACE_BYTES = 256 << 10
-"""For so much of it a bulk frame counts as one more data frame, while it waits for the socket."""
+BULK_SLOT_BYTES = 256 << 10
+"""A queued bulk frame occupies one extra queue slot per this many bytes."""
 WRITE_BYTES = 4 * (HEADER.size + FRAME_PAYLOAD_BYTES)
-"""Frames that go to the socket together: full ones fill whole encrypted messages, small ones share one."""
+"""Maximum size of one batched write. Full frames fill whole Noise messages, and small frames share one."""
 CONTROL_FRAMES_MAX = 1024
-"""Frames we owe the other side; one that asks for more without reading them is cut off."""
+"""Maximum number of queued control frames. A peer that triggers more without reading them is disconnected."""
 FLUSH_TIMEOUT_S = 1.0
-"""How long a polite close waits for queued frames to leave."""
+"""How long a graceful close waits for queued frames to be sent."""
 SILENT_INTERVALS_MAX = 4
-"""After so many in a row without a byte a peer is given up. From the first on it is asked for a sign of life."""
+"""A peer is disconnected after this many consecutive intervals without a byte. It is pinged after each of them."""
 
 GO_AWAY_NORMAL = 0
 
 _log = logging.getLogger(__name__)
 
 
-class Session:
-    """One multiplexed connection. ``run`` it in a nursery; when it returns the connection is over.
+class YamuxSession:
+    """One multiplexed connection, and the BulkSink of its streams. ``run`` returns when the connection has ended.
 
-    ``admit`` is asked before each inbound stream; a refused stream is reset and counted in ``streams_refused``.
-    ``arrived()``: bytes that have come to the carrier, whether it can give them out yet or not.
-    ``bulk``: whether to use bulk frames, if the carrier can. Implements BulkSink for its streams.
+    * ``admit`` is called for each inbound stream. A refused stream is reset and counted in ``streams_refused``.
+    * ``arrived`` returns the total bytes received on the socket, including those that cannot be decrypted yet.
+    * ``bulk`` enables bulk frames if the underlying stream supports them.
     """
 
     def __init__(
@@ -69,10 +68,10 @@ class Session:
         arrived: Callable[[], int] = lambda: 0,
         bulk: bool = False,
     ) -> None:
-        assert limits.receive_window_bytes >= INITIAL_WINDOW_BYTES, "the protocol grants 256 KiB unasked"
+        assert limits.receive_window_bytes >= INITIAL_WINDOW_BYTES, "yamux always grants 256 KiB"
         self._carrier = carrier
-        self._bulk = carrier if bulk and isinstance(carrier, BulkCarrier) else None
-        self._bulk_asked = False
+        self._bulk = carrier if bulk and isinstance(carrier, BulkNoiseStream) else None
+        self._bulk_requested = False
         self._limits = limits
         self._admit = admit
         self._arrived = arrived
@@ -83,29 +82,29 @@ class Session:
         )
 
         self._outbox: deque[bytes | memoryview] = deque()
-        """Frames; a view is the ciphertext of the bulk frame whose header stands before it."""
+        """Queued frames. A memoryview is the ciphertext of the bulk frame whose header precedes it."""
         self._control_frames = 0
         self._data_frames = 0
         self._writing = False
         self._outbox_filled = trio.lowlevel.ParkingLot()
         self._outbox_drained = trio.lowlevel.ParkingLot()
 
-        self._heard = True
+        self._received_data = True
         self._scope = trio.CancelScope()
         self.reason = ""
-        """Why the connection ended, for people; empty while it lives."""
+        """Human-readable reason why the connection ended; empty while it is open."""
         self.broken = False
-        """Whether it ended without either side closing it on purpose."""
+        """True if the connection ended without either side closing it on purpose."""
         self.closed = trio.Event()
         self.streams_refused = 0
 
     @property
     def streams_open(self) -> int:
-        """Streams in either direction that were not closed here yet."""
+        """The number of inbound and outbound streams that have not been closed locally."""
         return len(self._streams)
 
     async def run(self) -> None:
-        """Move frames until the connection ends; never raises but for cancellation."""
+        """Send and receive frames until the connection ends. Raises only on cancellation."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -120,7 +119,7 @@ class Session:
                 await trio.aclose_forcefully(self._carrier)
 
     def end(self, reason: str, *, broken: bool = False) -> None:
-        """End the connection now. The first reason given is the one kept."""
+        """End the connection immediately. Only the first reason is kept."""
         if not self.reason:
             self.reason, self.broken = reason, broken
         self._scope.cancel()
@@ -130,7 +129,7 @@ class Session:
         self._outbox_drained.unpark_all()
 
     async def aclose(self, reason: str) -> None:
-        """End the connection politely: queued frames leave first, for at most FLUSH_TIMEOUT_S."""
+        """End the connection gracefully, flushing queued frames for up to FLUSH_TIMEOUT_S."""
         if not self.reason:
             self.reason = reason
             self._queue_control(GO_AWAY, 0, 0, GO_AWAY_NORMAL)
@@ -140,7 +139,7 @@ class Session:
         self.end(reason)
 
     async def open_stream(self) -> FlowStream:
-        """A new stream; usable at once. Raises BrokenResourceError when the connection is over."""
+        """Open a stream, which is usable immediately. Raises BrokenResourceError if the connection has ended."""
         await trio.lowlevel.checkpoint()
         if self.reason:
             raise trio.BrokenResourceError(self.reason)
@@ -150,26 +149,23 @@ class Session:
         return stream
 
     async def accept_stream(self) -> FlowStream:
-        """The next stream the other side opened. Raises EndOfChannel when the connection is over."""
+        """Return the next inbound stream. Raises EndOfChannel if the connection has ended."""
         return await self._accepted.receive()
 
-    # --- FrameSink --------------------------------------------------------------------------------------------
+    # --- FrameSink ------------------------------------------------------------------------------------------
 
     @property
     def sendable(self) -> bool:
-        """Whether one more data frame may be queued now."""
         return self._data_frames < DATA_FRAMES_QUEUED and not self.reason
 
     async def wait_sendable(self) -> None:
-        """Wait for one of the few places before the socket; streams take turns."""
         while self._data_frames >= DATA_FRAMES_QUEUED and not self.reason:
             await self._outbox_drained.park()
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
-        """Queue one data frame."""
         if self._bulk is not None and len(payload) > FRAME_PAYLOAD_BYTES:
             ciphertext = self._bulk.seal_bulk(payload)
-            self._data_frames += 1 + len(ciphertext) // BULK_PLACE_BYTES
+            self._data_frames += 1 + len(ciphertext) // BULK_SLOT_BYTES
             header = HEADER.pack(0, DATA, BULK, stream.stream_id, len(payload))
             self._outbox += header, ciphertext
         else:
@@ -178,32 +174,27 @@ class Session:
         self._outbox_filled.unpark()
 
     @property
-    def is_quick(self) -> bool:
-        """Whether the line has shown itself to be quick enough for bulk frames."""
-        return self._bulk is not None and self._bulk.speed.is_quick(trio.current_time())
+    def is_fast(self) -> bool:
+        return self._bulk is not None and self._bulk.speed.is_fast(trio.current_time())
 
-    def ask_for_bulk(self, stream: FlowStream, count: int) -> None:
-        """Queue a window update, which is an ordinary one to a peer that knows no bulk frames."""
-        self._bulk_asked = True
+    def request_bulk(self, stream: FlowStream, count: int) -> None:
+        """Request bulk frames. A peer without the extension sees an ordinary window update."""
+        self._bulk_requested = True
         self._queue_control(WINDOW_UPDATE, BULK | LONG, stream.stream_id, count)
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
-        """Queue a window update."""
         self._queue_control(WINDOW_UPDATE, 0, stream.stream_id, count)
 
     def send_eof(self, stream: FlowStream) -> None:
-        """Queue a FIN, behind the stream's data."""
         self._queue_control(WINDOW_UPDATE, FIN, stream.stream_id, 0)
 
     def send_reset(self, stream: FlowStream) -> None:
-        """Queue a RST."""
         self._queue_control(WINDOW_UPDATE, RST, stream.stream_id, 0)
 
     def forget(self, stream: FlowStream) -> None:
-        """Frames for this stream are discarded from now on."""
         self._streams.pop(stream.stream_id, None)
 
-    # --- the three tasks --------------------------------------------------------------------------------------
+    # --- the three tasks ------------------------------------------------------------------------------------
 
     async def _write_frames(self) -> None:
         while True:
@@ -218,12 +209,12 @@ class Session:
             self._outbox_drained.unpark_all()
 
     async def _write_next(self) -> None:
-        """The payload of a bulk frame, or as many frames as go together."""
+        """Write the payload of one bulk frame, or one batch of ordinary frames."""
         outbox = self._outbox
         first = outbox.popleft()
         if isinstance(first, memoryview):
             assert self._bulk is not None
-            self._data_frames -= len(first) // BULK_PLACE_BYTES
+            self._data_frames -= len(first) // BULK_SLOT_BYTES
             return await self._bulk.send_bulk(first)
         batch: list[bytes | memoryview] = [first]
         size = len(first)
@@ -236,20 +227,20 @@ class Session:
         return await self._carrier.send_all(b"".join(batch))
 
     async def _watch_silence(self) -> None:
-        # Counting intervals instead of comparing clocks: when this very process was stopped for a minute, the
-        # peer must not be blamed for the silence.
+        # Count intervals instead of comparing clocks, so that the peer is not blamed when this process was
+        # suspended.
         silent_intervals = 0
         while silent_intervals < SILENT_INTERVALS_MAX:
-            if not self._heard:
+            if not self._received_data:
                 self._queue_control(PING, SYN, 0, 0)
-            self._heard = False
-            # On a slow line one encrypted message takes longer to arrive than a peer may be silent.
+            self._received_data = False
+            # On a slow link one Noise message can take longer than the timeout, so partial messages count too.
             arrived = self._arrived()
-            # One interval more, so that the silence is over in time wherever in one it began.
+            # Divide by one extra interval, so that silence starting mid-interval is still detected in time.
             await trio.sleep(self._limits.peer_silence_s / (SILENT_INTERVALS_MAX + 1))
-            silent = not self._heard and self._arrived() == arrived
+            silent = not self._received_data and self._arrived() == arrived
             silent_intervals = silent_intervals + 1 if silent else 0
-        self.end(f"no sign of life for {self._limits.peer_silence_s:g} s", broken=True)
+        self.end(f"no response for {self._limits.peer_silence_s:g} s", broken=True)
 
     async def _read_frames(self) -> None:
         try:
@@ -258,36 +249,37 @@ class Session:
             self.end("the connection broke", broken=True)
 
     async def _read_to_end(self) -> None:
-        header = b""  # the beginning of a header that was cut by the end of a message
+        header = b""  # a partial header left over from the previous message
         payload_left = 0
         flags = 0
         stream: FlowStream | None = None
         while True:
             received = await self._carrier.receive_some()
             if not received:
-                return self.end("the peer closed the connection", broken=True)  # A polite one says so first.
-            self._heard = True
+                # A graceful close sends GO_AWAY first.
+                return self.end("the peer closed the connection", broken=True)
+            self._received_data = True
             data = memoryview(header + received if header else received)
-            at = 0
-            while at < len(data):
+            offset = 0
+            while offset < len(data):
                 if payload_left:
-                    taken = min(payload_left, len(data) - at)
+                    count = min(payload_left, len(data) - offset)
                     if stream is not None:
-                        # A view keeps the whole message, so only what is nearly all of one is not copied.
-                        payload = data[at : at + taken]
-                        stream.deliver(payload if 16 * taken > 15 * len(data) else bytes(payload))
-                    at += taken
-                    payload_left -= taken
+                        # A view keeps the whole message alive, so copy unless the payload is nearly all of it.
+                        payload = data[offset : offset + count]
+                        stream.deliver(payload if 16 * count > 15 * len(data) else bytes(payload))
+                    offset += count
+                    payload_left -= count
                     if payload_left:
                         break
                     self._end_frame(stream, flags)
                     continue
-                if len(data) - at < HEADER.size:
+                if len(data) - offset < HEADER.size:
                     break
-                version, kind, flags, stream_id, length = HEADER.unpack_from(data, at)
-                at += HEADER.size
+                version, kind, flags, stream_id, length = HEADER.unpack_from(data, offset)
+                offset += HEADER.size
                 if version != 0 or kind > GO_AWAY:
-                    return self._offend("the peer does not speak yamux")
+                    return self._protocol_error("the peer does not speak yamux")
                 if kind == PING:
                     if flags & SYN:
                         self._queue_control(PING, ACK, 0, length)
@@ -303,31 +295,33 @@ class Session:
                     self._end_frame(stream, flags)
                     continue
                 if stream is None:
-                    # Closed here while the data was under way; tell the sender to stop.
+                    # The stream was closed locally while the data was in flight; stop the sender.
                     self._queue_control(WINDOW_UPDATE, RST, stream_id, 0)
                 if flags & BULK:
-                    if at < len(data) or not await self._receive_bulk(stream, length):
-                        return self._offend("the peer sent a bulk frame that it may not")
+                    if offset < len(data) or not await self._receive_bulk(stream, length):
+                        return self._protocol_error("the peer sent an invalid or unrequested bulk frame")
                     self._end_frame(stream, flags)
                     continue
                 if length > self._limits.receive_window_bytes or (
                     stream is not None and not stream.accept_bytes(length)
                 ):
-                    return self._offend("the peer sent past its receive window")
+                    return self._protocol_error("the peer sent past its receive window")
                 payload_left = length
                 if not length:
                     self._end_frame(stream, flags)
-            header = bytes(data[at:])
+            header = bytes(data[offset:])
 
-    # --- parts ------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
     async def _receive_bulk(self, stream: FlowStream | None, size: int) -> bool:
-        """Take the payload that was announced, or say that it was not asked for. ``stream`` may be closed by now."""
-        if self._bulk is None or not (self._bulk_asked and FRAME_PAYLOAD_BYTES < size <= LONG_FRAME_BYTES):
+        """Receive a bulk payload, or return False if it was not requested. ``stream`` is None if already closed."""
+        if self._bulk is None or not (
+            self._bulk_requested and FRAME_PAYLOAD_BYTES < size <= LONG_FRAME_BYTES
+        ):
             return False
         if stream is None:
             await self._bulk.receive_bulk(size)
-        elif isinstance(stream, BulkStream) and stream.takes_bulk and stream.accept_bytes(size):
+        elif isinstance(stream, BulkStream) and stream.accepts_bulk and stream.accept_bytes(size):
             stream.deliver_sealed(await self._bulk.receive_bulk(size))
         else:
             return False
@@ -351,7 +345,7 @@ class Session:
     def _open_inbound(self, stream_id: int) -> FlowStream | None:
         ours = stream_id % 2 == self._next_id % 2
         if ours or stream_id in self._streams:
-            self._offend("the peer opened a stream under a number that is taken")
+            self._protocol_error("the peer opened a stream with an invalid or duplicate id")
             return None
         if not self._admit():
             self.streams_refused += 1
@@ -379,10 +373,10 @@ class Session:
     def _queue_control(self, kind: int, flags: int, stream_id: int, value: int) -> None:
         self._control_frames += 1
         if self._control_frames > CONTROL_FRAMES_MAX:
-            return self.end("the peer asks for more than it reads")
+            return self.end("the peer does not read its control frames")
         self._outbox.append(HEADER.pack(0, kind, flags, stream_id, value))
         self._outbox_filled.unpark()
 
-    def _offend(self, reason: str) -> None:
+    def _protocol_error(self, reason: str) -> None:
         _log.info("dropping a connection: %s", reason)
         self.end(reason)

@@ -1,7 +1,4 @@
-"""Multiaddrs as bytes, the form in which the protocols of libp2p carry them.
-
-Owns the way there and back, for addresses of any kind. Whether one can be dialled, others decide.
-"""
+"""Conversion between text multiaddrs and the binary form that libp2p's protocols carry."""
 
 from __future__ import annotations
 
@@ -12,17 +9,17 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import BinaryParseError
 
 PACKED_BYTES_MAX = 256
-"""Of one address; the longest in use, through a relay with certificates in it, have 200."""
+"""Maximum size of one binary multiaddr. The longest in use, relay addresses with certificate hashes, have 200 bytes."""
 
 
 def packed(address: str) -> bytes:
-    """``address``, which is valid."""
+    """Return the binary form of a valid multiaddr."""
     data: bytes = Multiaddr(address).to_bytes()
     return data
 
 
-def unpacked(addresses: Iterable[bytes], count: int) -> tuple[str, ...]:
-    """The texts of the first ``count`` of a stranger's addresses; those that are none, or too long, are left out."""
+def unpack_addresses(addresses: Iterable[bytes], count: int) -> tuple[str, ...]:
+    """Decode the first ``count`` of some untrusted multiaddrs, skipping invalid and oversized ones."""
     texts = []
     for data in list(addresses)[:count]:
         if 0 < len(data) <= PACKED_BYTES_MAX:
@@ -32,5 +29,5 @@ def unpacked(addresses: Iterable[bytes], count: int) -> tuple[str, ...]:
 
 
 def normal(address: str) -> str:
-    """``address`` with peer ids in base58, as everywhere here. Raises ValueError where it is none."""
+    """Return ``address`` with its peer ids in base58. Raises ValueError if it is not a multiaddr."""
     return str(Multiaddr(address))

@@ -1,7 +1,6 @@
-"""Protobuf messages on a stream, each behind its length as a varint, as the protocols of libp2p send them.
+"""Protobuf messages with a varint length prefix, as libp2p's protocols send them.
 
-Owns how they are sent and read, with every size bounded before anything is read or parsed. Never decides what a message
-means, nor how long to wait.
+Sizes are checked before anything is read or parsed. The caller sets deadlines.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ async def send(stream: trio.abc.SendStream, message: Message) -> None:
 
 
 async def receive(stream: trio.abc.ReceiveStream, kind: type[M], *, bytes_max: int) -> M:
-    """The next message, and not a byte of what follows it. Raises MalformedMessage or StreamBroken."""
+    """Receive one message without reading past its end. Raises MalformedMessage or StreamBroken."""
     size = 0
-    for place in range(len(varint(bytes_max))):
+    for index in range(len(varint(bytes_max))):
         byte = (await receive_exactly(stream, 1))[0]
-        size |= (byte & 0x7F) << 7 * place
+        size |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
             break
     else:
@@ -47,7 +46,7 @@ async def receive(stream: trio.abc.ReceiveStream, kind: type[M], *, bytes_max: i
 
 
 def varint(number: int) -> bytes:
-    """``number`` in groups of seven bits, the lowest first."""
+    """Encode an unsigned varint: groups of seven bits, least significant first."""
     data = bytearray()
     while number >= 0x80:
         data.append(number & 0x7F | 0x80)

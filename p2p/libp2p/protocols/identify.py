@@ -1,8 +1,7 @@
-"""What every program of libp2p asks of whom it is connected with: who is there, and whether it still is.
+"""libp2p's identify protocol (https://github.com/libp2p/specs/blob/master/identify/README.md) and a ping responder.
 
-Owns ``/ipfs/id/1.0.0``, both sides (https://github.com/libp2p/specs/blob/master/identify/README.md), and the answering
-side of ``/ipfs/ping/1.0.0``. What a peer says of itself is a hint: its addresses are only claimed, and the address at
-which it sees us is only where its own packets go. Who is asked answers at once, so nothing here is kept.
+An identify reply is only a hint: neither the peer's listen addresses nor the address that it observes for us
+are verified. Peers reply immediately, so nothing is cached here.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from gossamer.common.errors import CallTimeout
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import public_key_of
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpacked
+from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpack_addresses
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 from gossamer.p2p.streams.frames import receive_exactly
@@ -26,34 +25,34 @@ from gossamer.p2p.transport import PeerId, ProtocolName, Transport
 IDENTIFY_PROTOCOL = ProtocolName("/ipfs/id/1.0.0")
 PING_PROTOCOL = ProtocolName("/ipfs/ping/1.0.0")
 PROTOCOL_VERSION = "ipfs/0.1.0"
-"""The family of protocols that peers of libp2p take each other to speak."""
+"""The protocol family that libp2p peers expect of each other."""
 AGENT = "gossamer"
 IDENTIFY_BYTES_MAX = 8192
 ADDRESSES_MAX, PROTOCOLS_MAX = 32, 256
-"""Of a peer that is asked; what it says beyond them is left out."""
+"""Entries of a reply beyond these counts are ignored."""
 PING_BYTES = 32
 PING_SILENCE_S = 60.0
-"""A peer may go on asking on one stream for as long as it does so at least this often."""
+"""A ping stream is closed after this long without a ping."""
 KEY_PREFIX = b"\x08\x01\x12\x20"
-"""Before the 32 bytes of an Ed25519 key in protobuf."""
+"""The protobuf prefix of a 32-byte Ed25519 public key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identification:
-    """What a connected peer says of itself, and of us."""
+    """A peer's identify reply."""
 
     agent: str
     protocols: frozenset[str]
     listens: tuple[str, ...]
-    """Its addresses, multiaddrs of any kind, without its id."""
+    """The peer's listen multiaddrs, of any transport and without its id."""
     observed: str | None
-    """Where it sees this connection come from: our IP address and port as they are on its side of all routers."""
+    """Our IP address and port as the peer observes them, after any NAT."""
 
 
 class Identify:
     """Identify and ping for one transport.
 
-    ``served()``: the protocols that are answered here; ``seen_at(peer)``: where a connected peer's packets come from.
+    ``served()`` returns the supported protocols, and ``seen_at(peer)`` the remote endpoint of a connected peer.
     """
 
     def __init__(
@@ -69,30 +68,30 @@ class Identify:
         self._seen_at = seen_at
 
     def serve(self) -> None:
-        """Answer whoever asks."""
+        """Start serving identify and ping."""
         self._transport.serve(IDENTIFY_PROTOCOL, self._answer)
         self._transport.serve(PING_PROTOCOL, self._echo)
 
     async def ask(self, peer: PeerId) -> Identification:
-        """What a connected peer says of itself. Raises TransportError or MalformedMessage."""
+        """Request a connected peer's identify reply. Raises TransportError or MalformedMessage."""
         with trio.move_on_after(self._limits.call_timeout_s):
             stream = await self._transport.open_stream(peer, IDENTIFY_PROTOCOL)
             try:
-                said = await receive(stream, IdentifyMessage, bytes_max=IDENTIFY_BYTES_MAX)
+                reply = await receive(stream, IdentifyMessage, bytes_max=IDENTIFY_BYTES_MAX)
             finally:
                 stream.reset("identified")
-            observed = unpacked([said.observed_addr], 1) if said.observed_addr else ()
+            observed = unpack_addresses([reply.observed_addr], 1) if reply.observed_addr else ()
             return Identification(
-                agent=said.agent_version,
-                protocols=frozenset(said.protocols[:PROTOCOLS_MAX]),
-                listens=unpacked(said.listen_addrs, ADDRESSES_MAX),
+                agent=reply.agent_version,
+                protocols=frozenset(reply.protocols[:PROTOCOLS_MAX]),
+                listens=unpack_addresses(reply.listen_addrs, ADDRESSES_MAX),
                 observed=next(iter(observed), None),
             )
-        raise CallTimeout(f"{peer} did not say who it is within {self._limits.call_timeout_s:g} s")
+        raise CallTimeout(f"{peer} did not answer identify within {self._limits.call_timeout_s:g} s")
 
     async def _answer(self, peer: PeerId, stream: FlowStream) -> None:
         local, seen = self._transport.local, self._seen_at(peer)
-        said = IdentifyMessage(
+        reply = IdentifyMessage(
             protocol_version=PROTOCOL_VERSION,
             agent_version=AGENT,
             public_key=KEY_PREFIX + public_key_of(local.peer),
@@ -100,10 +99,10 @@ class Identify:
             protocols=self._served(),
         )
         if seen is not None:
-            said.observed_addr = packed(multiaddr_of(*seen))
-        await send(stream, said)
+            reply.observed_addr = packed(multiaddr_of(*seen))
+        await send(stream, reply)
         await stream.send_eof()
-        # Closed now, the stream would be reset, which takes the answer from who has not read all of it yet.
+        # Closing now would reset the stream, and the peer could lose the part of the reply that it has not read.
         with trio.move_on_after(self._limits.stream_timeout_s):
             await stream.receive_some(1)
 

@@ -1,8 +1,6 @@
-"""Questions to nodes of libp2p's public hash table, one call each: ``/ipfs/kad/1.0.0``.
+"""Client requests to libp2p's public DHT (https://github.com/libp2p/specs/blob/master/kad-dht/README.md).
 
-Owns the messages (https://github.com/libp2p/specs/blob/master/kad-dht/README.md) and how many peers and addresses of an
-answer are looked at. Never answers such questions. What is named may be anybody and anywhere: whom to believe and to
-dial is the caller's to decide.
+Replies are truncated to fixed numbers of peers and addresses. They are untrusted: the caller decides what to dial.
 """
 
 from __future__ import annotations
@@ -18,90 +16,89 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message
 
 from gossamer.common.errors import CallTimeout, StreamBroken
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpacked
+from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpack_addresses
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
-from gossamer.p2p.libp2p.security.foreign_keys import SHA2_256, id_bytes, is_id, peer_named
+from gossamer.p2p.libp2p.security.foreign_keys import SHA2_256, id_bytes, is_id, peer_from_bytes
 from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName, Transport
 
 KAD_PROTOCOL = ProtocolName("/ipfs/kad/1.0.0")
 ANSWER_BYTES_MAX = 256 << 10
 CLOSER_MAX = 20
-"""As many as an honest node names."""
+"""The bucket size: an honest node returns no more closer peers than this."""
 PROVIDERS_MAX = 256
 ADDRESSES_MAX = 16
-"""Of one peer; what is named beyond any of these is left out."""
+"""Maximum number of addresses per peer. Entries beyond these limits are ignored."""
 CALL_TIMEOUT_S = 8.0
 
 
 @dataclass(frozen=True, slots=True)
-class Named:
-    """Whom one node names; addresses are multiaddrs of any kind."""
+class ProvidersReply:
+    """A GET_PROVIDERS reply. The addresses are multiaddrs of any transport."""
 
     providers: list[PeerRecord]
     closer: list[PeerRecord]
 
 
 def content_key(content: bytes) -> bytes:
-    """Under which key providers of ``content`` are kept: its hash, in the form that names the kind of hash."""
+    """Return the DHT key for ``content``: its SHA-256 multihash."""
     return SHA2_256 + hashlib.sha256(content).digest()
 
 
 def point_of_key(key: bytes) -> bytes:
-    """Where ``key`` is among the nodes of the table."""
+    """Return the position of ``key`` in the Kademlia keyspace."""
     return hashlib.sha256(key).digest()
 
 
 def point_of_peer(peer: PeerId) -> bytes:
-    """Where ``peer`` is among them."""
+    """Return the position of ``peer`` in the Kademlia keyspace."""
     return hashlib.sha256(id_bytes(peer)).digest()
 
 
-async def ask_providers(transport: Transport, peer: PeerId, key: bytes) -> Named:
-    """Who provides ``key``, and who may know better, as a connected node says.
-
-    Raises TransportError or MalformedMessage.
-    """
-    answer = await _call(transport, peer, Message(type=Message.GET_PROVIDERS, key=key), _answer)
-    return Named(_named(answer.providerPeers, PROVIDERS_MAX), _named(answer.closerPeers, CLOSER_MAX))
+async def ask_providers(transport: Transport, peer: PeerId, key: bytes) -> ProvidersReply:
+    """Ask a connected node for providers of ``key`` and closer peers. Raises TransportError or MalformedMessage."""
+    answer = await _call(transport, peer, Message(type=Message.GET_PROVIDERS, key=key), _receive_reply)
+    return ProvidersReply(
+        _parse_peers(answer.providerPeers, PROVIDERS_MAX), _parse_peers(answer.closerPeers, CLOSER_MAX)
+    )
 
 
 async def tell_provider(transport: Transport, peer: PeerId, key: bytes, own: PeerRecord) -> None:
-    """Have a connected node know that ``own``, which is us, provides ``key``. Raises TransportError."""
+    """Store a provider record for ``key`` at a connected node. ``own`` is this node. Raises TransportError."""
     message = Message(type=Message.ADD_PROVIDER, key=key)
     message.providerPeers.add(id=id_bytes(own.peer), addrs=map(packed, own.addresses))
-    await _call(transport, peer, message, _end)
+    await _call(transport, peer, message, _wait_closed)
 
 
-async def _answer(stream: FlowStream) -> Any:
+async def _receive_reply(stream: FlowStream) -> Any:
     return await receive(stream, Message, bytes_max=ANSWER_BYTES_MAX)
 
 
-async def _end(stream: FlowStream) -> None:
-    """No answer is foreseen to some messages: they were read once the stream ends, in whatever way."""
+async def _wait_closed(stream: FlowStream) -> None:
+    """Wait for the stream to end in any way. ADD_PROVIDER has no reply, so this is the only sign that it was read."""
     await stream.wait_agreed()
     with contextlib.suppress(trio.BrokenResourceError):
         await stream.receive_some(1)
 
 
 async def _call(
-    transport: Transport, peer: PeerId, request: Any, hear: Callable[[FlowStream], Awaitable[Any]]
+    transport: Transport, peer: PeerId, request: Any, receive_reply: Callable[[FlowStream], Awaitable[Any]]
 ) -> Any:
     with trio.move_on_after(CALL_TIMEOUT_S):
         stream = await transport.open_stream(peer, KAD_PROTOCOL)
         try:
             await send(stream, request)
             await stream.send_eof()
-            return await hear(stream)
+            return await receive_reply(stream)
         except trio.BrokenResourceError as error:
-            raise StreamBroken(f"{peer} has hung up: {error}") from error
+            raise StreamBroken(f"{peer} closed the stream: {error}") from error
         finally:
             stream.close()
     raise CallTimeout(f"{peer} did not answer within {CALL_TIMEOUT_S:g} s")
 
 
-def _named(peers: Iterable[Any], count: int) -> list[PeerRecord]:
+def _parse_peers(peers: Iterable[Any], count: int) -> list[PeerRecord]:
     return [
-        PeerRecord(peer_named(each.id), unpacked(each.addrs, ADDRESSES_MAX))
-        for each in list(peers)[:count]
-        if is_id(each.id)
+        PeerRecord(peer_from_bytes(entry.id), unpack_addresses(entry.addrs, ADDRESSES_MAX))
+        for entry in list(peers)[:count]
+        if is_id(entry.id)
     ]

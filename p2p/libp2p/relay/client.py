@@ -1,10 +1,8 @@
-"""Being reached, and reaching others, through relays: the client's side of circuit relay v2.
+"""The client side of circuit relay v2: reservations, and opening and accepting circuits.
 
-Owns the addresses that lead through a relay, the reservations this peer holds, and both ends of a circuit until it is a
-stream like any other; what is then spoken on it (encryption, streams) is the transport's. Never chooses a relay.
-
-A circuit is only taken from a relay that was asked for it, and only once the peer at its other end has proved the id
-that the relay has named: a relay can refuse and delay, and cannot pretend.
+The caller chooses the relays, and the transport secures and multiplexes each circuit. An inbound circuit is
+accepted only from a relay at which we hold a reservation, and only if the remote peer proves the id that the
+relay reported. A relay can therefore refuse or delay connections, but cannot impersonate a peer.
 """
 
 from __future__ import annotations
@@ -24,8 +22,8 @@ from gossamer.p2p.libp2p.relay.messages import (
     HopMessage,
     Status,
     StopMessage,
-    named_peer,
-    naming,
+    peer_id_bytes,
+    peer_in_message,
     receive,
     send,
     status_name,
@@ -33,12 +31,12 @@ from gossamer.p2p.libp2p.relay.messages import (
 from gossamer.p2p.transport import PeerDown, PeerId, Transport
 
 CIRCUIT = "p2p-circuit"
-RENEWED_AFTER = 0.5
-"""Of a reservation's time: there is as much left to try again elsewhere."""
+RENEW_AT_FRACTION = 0.5
+"""A reservation is renewed after this fraction of its duration, which leaves time to find another relay."""
 
 
 def split_circuit(address: str) -> tuple[str, PeerId] | None:
-    """The relay's own address and its id, of ``ADDRESS/p2p/RELAY/p2p-circuit``; None for any other address."""
+    """Split ``ADDRESS/p2p/RELAY/p2p-circuit`` into the relay's address and id. Return None for any other address."""
     relay_address, _, rest = address.partition("/p2p/")
     match rest.split("/"):
         case [relay, last] if last == CIRCUIT:
@@ -47,14 +45,15 @@ def split_circuit(address: str) -> tuple[str, PeerId] | None:
 
 
 def circuit_address(relay_address: str, relay: PeerId) -> str:
-    """Where a peer is reached that holds a reservation at ``relay``, which is itself at ``relay_address``."""
+    """Return the address of a peer that holds a reservation at ``relay``."""
     return f"{relay_address}/p2p/{relay}/{CIRCUIT}"
 
 
-class Circuits:
-    """The circuits of one transport that end here; ``take`` makes a connection of an inbound one and runs it.
+class RelayClient:
+    """The relay client of one transport.
 
-    ``take`` is given the stream, the peer that has to be at its other end, and the relay.
+    ``on_circuit(stream, source, relay)`` upgrades and runs each inbound circuit. It must check that the
+    remote peer is ``source``.
     """
 
     def __init__(
@@ -62,45 +61,45 @@ class Circuits:
         transport: Transport,
         *,
         limits: Limits,
-        take: Callable[[CircuitStream, PeerId, PeerId], Awaitable[None]],
+        on_circuit: Callable[[CircuitStream, PeerId, PeerId], Awaitable[None]],
     ) -> None:
         self._transport = transport
         self._limits = limits
-        self.take = take
+        self.on_circuit = on_circuit
         self.held: dict[PeerId, Any] = {}
-        """Relays at which this peer holds a reservation, and the limit of each connection through them."""
+        """The relays at which we hold a reservation, with the limit that each applies to a circuit."""
 
     def serve(self) -> None:
-        """Take circuits from relays at which this peer holds a reservation."""
+        """Start accepting inbound circuits."""
         self._transport.serve(STOP_PROTOCOL, self._accept)
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
-        """Be reachable through ``relay``, a connected peer, until this fails or is cancelled; ``held`` once it is so.
+        """Hold a reservation at the connected peer ``relay`` until cancelled. Calls ``held`` once it is granted.
 
-        Raises CallRefused where the relay declines, PeerUnreachable or StreamBroken where it is gone.
+        Raises CallRefused if the relay declines, and PeerUnreachable or StreamBroken if it disconnects.
         """
         stream, self.held[relay] = await self._reserve(relay)
         held()
         try:
             while True:
-                # What the relay says of its expiry is by its own clock, which may be hours off: all are renewed alike.
-                with trio.move_on_after(RENEWED_AFTER * self._limits.relay_reservation_s):
+                # The relay's expiry time uses its own clock, which may be hours off, so renew at a fixed interval.
+                with trio.move_on_after(RENEW_AT_FRACTION * self._limits.relay_reservation_s):
                     try:
                         await stream.receive_some(1)
-                        # A relay that ends the stream keeps the reservation all the same, as most of them do.
-                        await self._until_gone(relay)
+                        # Most relays close the stream but keep the reservation.
+                        await self._raise_on_disconnect(relay)
                     except trio.BrokenResourceError as error:
                         raise StreamBroken(f"{relay} does not relay any more: {error}") from error
-                before = stream
+                previous = stream
                 stream, self.held[relay] = await self._reserve(relay)
-                await before.send_eof()
-                before.close()
+                await previous.send_eof()
+                previous.close()
         finally:
             self.held.pop(relay, None)
             stream.reset("not needed any more")
 
-    async def _until_gone(self, relay: PeerId) -> NoReturn:
-        """Raise BrokenResourceError once ``relay`` was not connected for a moment: it forgets reservations then."""
+    async def _raise_on_disconnect(self, relay: PeerId) -> NoReturn:
+        """Raise BrokenResourceError when ``relay`` disconnects, however briefly, because it then drops reservations."""
         with self._transport.peer_events() as events:
             if relay in self._transport.peers():
                 async for event in events:
@@ -109,12 +108,12 @@ class Circuits:
         raise trio.BrokenResourceError("the connection is gone")
 
     async def _reserve(self, relay: PeerId) -> tuple[FlowStream, Any]:
-        """The stream that a new reservation hangs on, and the limit that comes with it."""
+        """Make a reservation. Return its stream, which stays open, and the relay's circuit limit."""
         stream = await self._transport.open_stream(relay, HOP_PROTOCOL)
         granted = False
         try:
             await send(stream, HopMessage(type=HopMessage.RESERVE))
-            answer = await self._answer_of(relay, stream)
+            answer = await self._receive_status(relay, stream)
             granted = True
         finally:
             if not granted:
@@ -122,29 +121,29 @@ class Circuits:
         return stream, answer.limit
 
     async def open(self, relay: PeerId, target: PeerId) -> CircuitStream:
-        """A circuit to ``target`` through ``relay``, a connected peer. Raises PeerUnreachable or StreamBroken."""
+        """Open a circuit to ``target`` through the connected peer ``relay``. Raises PeerUnreachable or StreamBroken."""
         stream = await self._transport.open_stream(relay, HOP_PROTOCOL)
         connected = False
         try:
             request = HopMessage(type=HopMessage.CONNECT)
-            request.peer.id = naming(target)
+            request.peer.id = peer_id_bytes(target)
             await send(stream, request)
-            answer = await self._answer_of(relay, stream)
+            answer = await self._receive_status(relay, stream)
             connected = True
         except CallRefused as refused:
-            raise PeerUnreachable(f"by way of {relay}: {refused.what}") from refused
+            raise PeerUnreachable(f"via {relay}: {refused.what}") from refused
         finally:
             if not connected:
                 stream.reset("no circuit")
         return CircuitStream(stream, answer.limit)
 
-    async def _answer_of(self, relay: PeerId, stream: FlowStream) -> Any:
-        with trio.move_on_after(self._limits.stream_timeout_s) as patience:
+    async def _receive_status(self, relay: PeerId, stream: FlowStream) -> Any:
+        with trio.move_on_after(self._limits.stream_timeout_s) as timeout:
             answer = await receive(stream, HopMessage)
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             raise StreamBroken(f"{relay} did not answer within {self._limits.stream_timeout_s:g} s")
         if answer.type != HopMessage.STATUS or answer.status != Status.OK:
-            raise CallRefused("relay", f"{relay} declines: {status_name(answer.status)}")
+            raise CallRefused("relay", f"{relay} refused: {status_name(answer.status)}")
         return answer
 
     async def _accept(self, relay: PeerId, stream: FlowStream) -> None:
@@ -157,8 +156,8 @@ class Circuits:
                     else Status.UNEXPECTED_MESSAGE
                 )
                 return await send(stream, StopMessage(type=StopMessage.STATUS, status=refusal))
-            source = named_peer(request)
+            source = peer_in_message(request)
             await send(stream, StopMessage(type=StopMessage.STATUS, status=Status.OK))
         limit = request.limit if request.HasField("limit") else self.held.get(relay, request.limit)
-        await self.take(CircuitStream(stream, limit), source, relay)
+        await self.on_circuit(CircuitStream(stream, limit), source, relay)
         return None

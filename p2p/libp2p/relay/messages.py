@@ -1,9 +1,7 @@
-"""The messages of circuit relay v2, as the specification has them.
+"""The messages of circuit relay v2 (https://github.com/libp2p/specs/blob/master/relay/circuit-v2.md).
 
-Owns how long they may be, and how peers are named in them
-(https://github.com/libp2p/specs/blob/master/relay/circuit-v2.md). The message types are the library's; its own relay
-reads what came with one read of the stream, without a length, and so does not speak with others. Never decides
-anything: ``p2p.libp2p.relay.server`` answers, ``p2p.libp2p.relay.client`` asks.
+The protobuf types come from py-libp2p. Its framing is not used: it omits the length prefix that the
+specification requires, so it does not interoperate with other implementations.
 """
 
 from __future__ import annotations
@@ -37,8 +35,8 @@ __all__ = [
     "Reservation",
     "Status",
     "StopMessage",
-    "named_peer",
-    "naming",
+    "peer_id_bytes",
+    "peer_in_message",
     "receive",
     "send",
     "status_name",
@@ -46,26 +44,26 @@ __all__ = [
 
 
 async def receive(stream: trio.abc.ReceiveStream, kind: type[M]) -> M:
-    """The next message, and not a byte of what follows it. Raises MalformedMessage or StreamBroken."""
+    """Receive one message without reading past its end. Raises MalformedMessage or StreamBroken."""
     return await delimited.receive(stream, kind, bytes_max=MESSAGE_BYTES_MAX)
 
 
-def naming(peer: PeerId) -> bytes:
-    """``peer`` as messages name it: the bytes that its text encodes."""
+def peer_id_bytes(peer: PeerId) -> bytes:
+    """Return the binary form of a peer id."""
     return bytes(base58.b58decode(peer))
 
 
-def named_peer(message: Any) -> PeerId:
-    """Whom a HopMessage or a StopMessage names. Raises MalformedMessage."""
+def peer_in_message(message: Any) -> PeerId:
+    """Return the peer in a HopMessage or StopMessage. Raises MalformedMessage."""
     peer = PeerId(base58.b58encode(message.peer.id).decode())
     try:
         public_key_of(peer)
     except ValueError as error:
-        raise MalformedMessage("a message of a relay that names no peer") from error
+        raise MalformedMessage("a relay message without a valid peer id") from error
     return peer
 
 
 def status_name(status: int) -> str:
-    """For people: ``no reservation``."""
+    """Return a readable name for a status code, such as ``no reservation``."""
     name: str = Status.Name(status) if status in Status.values() else f"status {status}"
     return name.replace("_", " ").lower()

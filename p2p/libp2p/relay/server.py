@@ -1,14 +1,15 @@
-"""A relay: carries connections to peers that cannot be dialled, who have asked it to (circuit relay v2, "hop").
+"""The relay side of circuit relay v2 ("hop"), which forwards connections to peers that cannot be dialled.
 
-Owns the reservations, the circuits and what each may cost. Whom it carries it never learns more of than two peer ids:
-a circuit is encrypted from end to end, inside of it. It never dials, so only who is connected can be reached.
+Circuits are encrypted end to end, so the relay learns only the two peer ids. It never dials: the target must
+be connected and hold a reservation.
 
-Bounds, all in ``Limits``: reservations and how long they hold, circuits in all and per peer, bytes and seconds of each
-circuit; and one rate for everything that is carried. A reservation ends with its connection, or with the stream it was
-made on, where that stays open: so it is no idle connection on either side.
+``Limits`` bounds the number and duration of reservations, the number of circuits in total and per peer, and
+the bytes and duration of each circuit. One rate limit covers all relayed traffic. A reservation ends with its
+connection, or when its stream is reset. Keeping that stream open stops both sides from treating the
+connection as idle.
 
-Not py-libp2p's relay: that takes one read of a stream for one message, without the length that the specification puts
-before it, and so speaks with no other implementation.
+py-libp2p's relay is not used because it omits the length prefix and does not interoperate with other
+implementations.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from gossamer.p2p.libp2p.relay.messages import (
     Reservation,
     Status,
     StopMessage,
-    named_peer,
-    naming,
+    peer_id_bytes,
+    peer_in_message,
     receive,
     send,
     status_name,
@@ -48,43 +49,43 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayTerms:
-    """What this peer does for those that cannot be dialled."""
+    """The settings of a node's relay service."""
 
     bytes_per_s_max: float
-    """Of all that is carried, each byte counted once."""
+    """Rate limit for all relayed traffic together, with each byte counted once."""
     wall_time_s: Callable[[], float]
-    """By which a reservation is told when it expires."""
+    """The wall clock used for the expiry time in a reservation."""
 
 
-class Relay:
-    """The relay of one transport."""
+class RelayService:
+    """The relay service of one transport."""
 
     def __init__(self, transport: Transport, terms: RelayTerms, *, limits: Limits) -> None:
         self.offered = False
-        """Whether reservations are given at all: only where others can dial this peer."""
-        self.bytes_carried = 0
+        """True if reservations are accepted. Only set this when other peers can dial this node."""
+        self.bytes_relayed = 0
         self._transport = transport
         self._limits = limits
         self._pacer = Pacer(terms.bytes_per_s_max)
         self._wall_time_s = terms.wall_time_s
         self._reserved_until_s: dict[PeerId, float] = {}
         self._circuits: Counter[PeerId] = Counter()
-        """Of each peer, at either end."""
+        """Number of circuits per peer, as source or target."""
 
     @property
     def circuits(self) -> int:
-        """How many are carried right now."""
+        """The number of open circuits."""
         return self._circuits.total() // 2
 
     def reserved(self) -> list[PeerId]:
-        """Who holds a reservation and is connected."""
+        """Return the connected peers that hold an unexpired reservation."""
         now_s, connected = trio.current_time(), self._transport.peers()
         return [
             peer for peer, until_s in self._reserved_until_s.items() if now_s < until_s and peer in connected
         ]
 
     def serve(self) -> None:
-        """Answer whoever asks for a reservation or a circuit."""
+        """Start serving the hop protocol."""
         self._transport.serve(HOP_PROTOCOL, self._answer)
 
     async def _answer(self, peer: PeerId, stream: FlowStream) -> None:
@@ -92,34 +93,34 @@ class Relay:
             try:
                 request = await receive(stream, HopMessage)
             except MalformedMessage:
-                await self._say(stream, Status.MALFORMED_MESSAGE)
+                await self._send_status(stream, Status.MALFORMED_MESSAGE)
                 raise
         match request.type:
             case HopMessage.RESERVE:
                 await self._reserve(peer, stream)
             case HopMessage.CONNECT:
-                await self._connect(peer, named_peer(request), stream)
+                await self._connect(peer, peer_in_message(request), stream)
             case _:
-                await self._say(stream, Status.UNEXPECTED_MESSAGE)
+                await self._send_status(stream, Status.UNEXPECTED_MESSAGE)
 
-    # --- reservations -------------------------------------------------------------------------------------------
+    # --- reservations ---------------------------------------------------------------------------------------
 
     async def _reserve(self, peer: PeerId, stream: FlowStream) -> None:
         if not self.offered or self._transport.relay_of(peer) is not None:
-            return await self._say(stream, Status.PERMISSION_DENIED)
-        held = self.reserved()
-        self._reserved_until_s = {each: self._reserved_until_s[each] for each in held}
-        if peer not in held and len(held) >= self._limits.relay_reservations_max:
-            return await self._say(stream, Status.RESERVATION_REFUSED)
+            return await self._send_status(stream, Status.PERMISSION_DENIED)
+        holders = self.reserved()
+        self._reserved_until_s = {holder: self._reserved_until_s[holder] for holder in holders}
+        if peer not in holders and len(holders) >= self._limits.relay_reservations_max:
+            return await self._send_status(stream, Status.RESERVATION_REFUSED)
         until_s = trio.current_time() + self._limits.relay_reservation_s
         self._reserved_until_s[peer] = until_s
-        await self._say(
+        await self._send_status(
             stream,
             Status.OK,
             reservation=Reservation(expire=int(self._wall_time_s() + self._limits.relay_reservation_s)),
             limit=self._limit(),
         )
-        # As long as the other side leaves it open, and nothing more comes on it.
+        # Keep the stream open until the peer closes it or sends more data. A reset cancels the reservation.
         with trio.move_on_at(until_s):
             try:
                 await stream.receive_some(1)
@@ -129,93 +130,93 @@ class Relay:
                 raise
         return None
 
-    # --- circuits -----------------------------------------------------------------------------------------------
+    # --- circuits -------------------------------------------------------------------------------------------
 
     async def _connect(self, source: PeerId, target: PeerId, stream: FlowStream) -> None:
         if self._transport.relay_of(source) is not None:
-            return await self._say(stream, Status.PERMISSION_DENIED)
+            return await self._send_status(stream, Status.PERMISSION_DENIED)
         if target not in self.reserved():
-            return await self._say(stream, Status.NO_RESERVATION)
+            return await self._send_status(stream, Status.NO_RESERVATION)
         busiest = max(self._circuits[source], self._circuits[target])
         if (
             self.circuits >= self._limits.relay_circuits_max
             or busiest >= self._limits.relay_circuits_per_peer_max
         ):
-            return await self._say(stream, Status.RESOURCE_LIMIT_EXCEEDED)
+            return await self._send_status(stream, Status.RESOURCE_LIMIT_EXCEEDED)
         self._circuits.update((source, target))
         try:
-            await self._carry(source, target, stream)
+            await self._run_circuit(source, target, stream)
         finally:
             self._circuits.subtract((source, target))
             self._circuits += Counter()  # drops the zeros
         return None
 
-    async def _carry(self, source: PeerId, target: PeerId, stream: FlowStream) -> None:
+    async def _run_circuit(self, source: PeerId, target: PeerId, stream: FlowStream) -> None:
         try:
             with trio.fail_after(self._limits.stream_timeout_s):
-                far = await self._offer(source, target)
+                target_stream = await self._open_stop_stream(source, target)
         except (GossamerError, trio.TooSlowError) as error:
             _log.debug("no circuit from %s to %s: %s", source, target, error)
-            return await self._say(stream, Status.CONNECTION_FAILED)
+            return await self._send_status(stream, Status.CONNECTION_FAILED)
         try:
-            await self._say(stream, Status.OK, limit=self._limit())
+            await self._send_status(stream, Status.OK, limit=self._limit())
             with trio.move_on_after(self._limits.relay_circuit_s_max):
-                await self._splice(stream, far)
+                await self._splice(stream, target_stream)
         finally:
-            far.reset("the circuit is over")
+            target_stream.reset("the circuit is over")
         return None
 
-    async def _offer(self, source: PeerId, target: PeerId) -> FlowStream:
-        """A stream to ``target``, who has agreed to be connected with ``source``."""
-        far = await self._transport.open_stream(target, STOP_PROTOCOL)
+    async def _open_stop_stream(self, source: PeerId, target: PeerId) -> FlowStream:
+        """Ask ``target`` to accept a circuit from ``source``, and return the stream to it."""
+        target_stream = await self._transport.open_stream(target, STOP_PROTOCOL)
         agreed = False
         try:
             request = StopMessage(type=StopMessage.CONNECT, limit=self._limit())
-            request.peer.id = naming(source)
-            await send(far, request)
-            answer = await receive(far, StopMessage)
+            request.peer.id = peer_id_bytes(source)
+            await send(target_stream, request)
+            answer = await receive(target_stream, StopMessage)
             if answer.type != StopMessage.STATUS or answer.status != Status.OK:
-                raise TransportError(f"{target} declines: {status_name(answer.status)}")
+                raise TransportError(f"{target} refused: {status_name(answer.status)}")
             agreed = True
         finally:
             if not agreed:
-                far.reset("no circuit")
-        return far
+                target_stream.reset("no circuit")
+        return target_stream
 
-    async def _splice(self, near: FlowStream, far: FlowStream) -> None:
-        """Until both directions have ended, one breaks, or the circuit has had its share."""
-        left = self._limits.relay_circuit_bytes_max
+    async def _splice(self, source_stream: FlowStream, target_stream: FlowStream) -> None:
+        """Copy data both ways until both directions end, one breaks, or the data limit is reached."""
+        remaining = self._limits.relay_circuit_bytes_max
 
         async def copy(source: FlowStream, sink: FlowStream) -> None:
-            nonlocal left
+            nonlocal remaining
             try:
                 while data := await source.receive_some(COPY_BYTES_MAX):
-                    data = data[:left]
-                    left -= len(data)
-                    self.bytes_carried += len(data)
+                    data = data[:remaining]
+                    remaining -= len(data)
+                    self.bytes_relayed += len(data)
                     await self._pacer.wait_to_spend(len(data))
                     await sink.send_all(data)
-                    if not left:
-                        return both.cancel_scope.cancel()
+                    if not remaining:
+                        return nursery.cancel_scope.cancel()
                 await sink.send_eof()
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                both.cancel_scope.cancel()
+                nursery.cancel_scope.cancel()
             return None
 
-        async with trio.open_nursery() as both:
-            both.start_soon(copy, near, far)
-            both.start_soon(copy, far, near)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(copy, source_stream, target_stream)
+            nursery.start_soon(copy, target_stream, source_stream)
 
-    # --- saying -------------------------------------------------------------------------------------------------
+    # --- replies --------------------------------------------------------------------------------------------
 
     def _limit(self) -> Any:
         return Limit(
             duration=int(self._limits.relay_circuit_s_max), data=self._limits.relay_circuit_bytes_max
         )
 
-    async def _say(self, stream: FlowStream, status: Any, **more: Any) -> None:
+    async def _send_status(self, stream: FlowStream, status: Any, **fields: Any) -> None:
         with trio.fail_after(self._limits.stream_timeout_s):
             try:
-                await send(stream, HopMessage(type=HopMessage.STATUS, status=status, **more))
+                await send(stream, HopMessage(type=HopMessage.STATUS, status=status, **fields))
             except StreamBroken as error:
-                _log.debug("who asked the relay has left: %s", error)
+                _log.debug("a relay client disconnected before the reply: %s", error)

@@ -1,8 +1,8 @@
-"""Replaces a circuit that its relay limits by a direct connection, as soon as the circuit is accepted.
+"""Upgrades a limited circuit to a direct connection as soon as the circuit is accepted.
 
-This happens inside the transport, so it also works for a newcomer that is still fetching the spec or the base model.
-As DCUtR specifies, the peer that accepted the circuit acts. It punches a hole, and at the same time dials the addresses
-that the other peer announces, in case that one has an open port.
+This happens inside the transport, so it also works for a newcomer that is still fetching the spec or the base
+model. As DCUtR specifies, the peer that accepted the circuit initiates. It punches a hole and at the same
+time dials the other peer's announced addresses, in case that peer has an open port.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.p2p.libp2p.connections import Connections
 from gossamer.p2p.libp2p.protocols.identify import Identify
-from gossamer.p2p.libp2p.relay.hole_punching import ADDRESSES_MAX, AGAIN_S, HolePuncher, is_internet_address
+from gossamer.p2p.libp2p.relay.hole_punching import ADDRESSES_MAX, RETRY_S, HolePuncher, is_public_address
 from gossamer.p2p.transport import PeerId, PeerRecord
 
-PAUSES_S = (1.0, 2.0, AGAIN_S)
-"""After each failed attempt; the last one repeats. The short ones cover a circuit that closed during the exchange."""
+PAUSES_S = (1.0, 2.0, RETRY_S)
+"""Pauses between attempts; the last repeats. The short ones cover a circuit that closed during the exchange."""
 POLL_S = 0.25
 
 
-class Upgrades:
-    """The upgrades of one transport. ``dial`` makes one more connection to a peer, or raises PeerUnreachable."""
+class CircuitUpgrader:
+    """Upgrades the limited circuits of one transport. ``dial`` opens another connection or raises PeerUnreachable."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Upgrades:
             pauses_s = iter(PAUSES_S)
             while self._connections.is_limited(peer):
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._attempt, peer, next(pauses_s, AGAIN_S), nursery.cancel_scope)
+                    nursery.start_soon(self._attempt, peer, next(pauses_s, RETRY_S), nursery.cancel_scope)
                     while self._connections.is_limited(peer):  # noqa: ASYNC110 - three kinds of event end it
                         await trio.sleep(POLL_S)
                     nursery.cancel_scope.cancel()
@@ -65,5 +65,5 @@ class Upgrades:
     async def _dial_announced(self, peer: PeerId) -> None:
         with contextlib.suppress(GossamerError):
             announced = (await self._identify.ask(peer)).listens
-            addresses = tuple(filter(is_internet_address, announced))[:ADDRESSES_MAX]
+            addresses = tuple(filter(is_public_address, announced))[:ADDRESSES_MAX]
             await self._dial(PeerRecord(peer, addresses))

@@ -1,7 +1,7 @@
-"""The encryption of bulk frames: AES-256-GCM, with a key for each frame.
+"""Encryption of bulk frames with AES-256-GCM and one key per frame.
 
-The key is derived from Noise's key of that direction and the frame's number. So no key comes near what GCM may encrypt
-with one, and a frame that is repeated, moved or sent back does not decrypt.
+Each key is derived from the Noise key of that direction and the frame number. No key gets near GCM's data
+limit, and a replayed, reordered or reflected frame fails to decrypt.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from gossamer.common.buffers import buffer_of
 KEY_USE = "gossamer 2026-12-25 bulk frame"
 TAG_BYTES = 16
 NONCE = bytes(12)
-KEYS_AT_ONCE = 16
-"""A frame drives the code that makes a key out of the processor's cache, and fetching it takes ten times the work."""
+KEY_BATCH_SIZE = 16
+"""Keys are derived in batches because derivation is ten times slower after a frame has flushed the CPU cache."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """The payload of a bulk frame as it has arrived."""
+    """The encrypted payload of a received bulk frame."""
 
     ciphertext: memoryview
     cipher: AESGCM
@@ -34,38 +34,38 @@ class Sealed:
     def __len__(self) -> int:
         return len(self.ciphertext) - TAG_BYTES
 
-    def open_into(self, room: memoryview) -> None:
-        """Decrypt to the beginning of ``room``. Raises InvalidTag, and then ``room`` may hold anything."""
-        self.cipher.decrypt_into(NONCE, self.ciphertext, None, room[: len(self)])
+    def decrypt_into(self, buffer: memoryview) -> None:
+        """Decrypt into the start of ``buffer``. On InvalidTag the content of ``buffer`` is undefined."""
+        self.cipher.decrypt_into(NONCE, self.ciphertext, None, buffer[: len(self)])
 
 
 class BulkCipher:
-    """One direction of a connection, whose frames come here in their order."""
+    """The cipher for one direction of a connection. Frames must be passed in order."""
 
     def __init__(self, noise_key: bytes) -> None:
         self._ciphers = _ciphers_of(noise_key)
 
     def seal(self, payload: memoryview) -> memoryview:
-        """The ciphertext of the next frame."""
+        """Encrypt the next frame."""
         ciphertext = buffer_of(len(payload) + TAG_BYTES)
         next(self._ciphers).encrypt_into(NONCE, payload, None, ciphertext)
         return ciphertext
 
     def received(self, ciphertext: memoryview) -> Sealed:
-        """The next frame, to be opened by whoever reads it."""
+        """Pair the next received frame with its key, so that the reader can decrypt it later."""
         return Sealed(ciphertext, next(self._ciphers))
 
 
 def _ciphers_of(noise_key: bytes) -> Iterator[AESGCM]:
-    for first in itertools.count(0, KEYS_AT_ONCE):
-        materials = (noise_key + number.to_bytes(8, "big") for number in range(first, first + KEYS_AT_ONCE))
+    for first in itertools.count(0, KEY_BATCH_SIZE):
+        materials = (noise_key + number.to_bytes(8, "big") for number in range(first, first + KEY_BATCH_SIZE))
         yield from [AESGCM(blake3(material, derive_key_context=KEY_USE).digest()) for material in materials]
 
 
 @functools.cache
 def has_aes_instructions() -> bool:
-    """Without them, as on a Raspberry Pi 4, Noise's own cipher is the quicker one."""
+    """Return whether the CPU accelerates AES. If not, as on a Raspberry Pi 4, Noise's ChaCha20 is faster."""
     try:
         return b"aes" in Path("/proc/cpuinfo").read_bytes().split()
-    except OSError:  # A Mac, all of which have them.
+    except OSError:  # macOS has no /proc, and every Mac has AES instructions.
         return True

@@ -1,8 +1,8 @@
-"""The Noise handshake with peers of libp2p that are no nodes of Gossamer, whose keys may be of any kind.
+"""The Noise handshake with libp2p peers that are not Gossamer nodes and may have any key type.
 
-Owns the dialling side alone: nobody gets in with such a key. The messages are those of an open swarm
-(``noise_handshake``). The library would parse the other's key and check its signature by itself, with code that takes
-seconds for numbers that a stranger chooses; here ``foreign_keys`` does both.
+Only the dialler side exists, so such peers cannot connect to us. The messages are those of an open swarm
+(``noise_handshake``). ``foreign_keys`` parses the remote key and verifies its signature, because py-libp2p's
+code can take seconds on a key that an attacker has crafted.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from libp2p.security.noise.transport import PROTOCOL_ID as NOISE_PROTOCOL
 
 from gossamer.common.errors import MalformedMessage, StreamBroken, TransportError
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.security.foreign_keys import has_signed, peer_of_key
+from gossamer.p2p.libp2p.security.foreign_keys import peer_of_key, verify_signature
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
 from gossamer.p2p.libp2p.security.noise_stream import LENGTH_BYTES, NoiseStream
 from gossamer.p2p.streams import multistream
@@ -22,17 +22,17 @@ from gossamer.p2p.streams.frames import receive_exactly
 from gossamer.p2p.transport import PeerId
 
 SIGNED = b"noise-libp2p-static-key:"
-"""Before the Noise key that an identity key vouches for."""
+"""The prefix of the static Noise key in the message that the identity key signs."""
 
 
 class ForeignHandshake(NoiseHandshake):
-    """The handshakes of one node with peers elsewhere."""
+    """Outbound Noise handshakes with peers on the public network."""
 
     def __init__(self, identity: Identity) -> None:
         super().__init__(identity, None)
 
     async def dial(self, socket: trio.abc.Stream, peer: PeerId) -> NoiseStream:
-        """Prove who we are to ``peer``, which must prove its id first. Raises TransportError or MalformedMessage."""
+        """Authenticate ``peer``, then prove our own id to it. Raises TransportError or MalformedMessage."""
         await multistream.select(socket, NOISE_PROTOCOL)
         pattern = PatternXX(*self._keys)
         noise = pattern.create_noise_state()
@@ -43,13 +43,13 @@ class ForeignHandshake(NoiseHandshake):
         answer = await receive_exactly(socket, length)
         try:
             payload = NoiseHandshakePayload.FromString(bytes(noise.read_message(answer)))
-        except Exception as error:  # the library raises a dozen unrelated types for bytes it does not like
-            raise MalformedMessage("what it says in the encryption handshake makes no sense") from error
+        except Exception as error:  # py-libp2p raises many unrelated types for bad input
+            raise MalformedMessage("it sent an invalid Noise handshake message") from error
         static_key = noise.noise_protocol.handshake_state.rs.public_bytes
-        if not has_signed(payload.identity_key, payload.identity_sig, SIGNED + static_key):
-            raise MalformedMessage("it does not prove its id in the encryption handshake")
-        if (there := peer_of_key(payload.identity_key)) != peer:
-            raise TransportError(f"another node is there, or it has another key now: {there}")
+        if not verify_signature(payload.identity_key, payload.identity_sig, SIGNED + static_key):
+            raise MalformedMessage("it did not prove its id in the Noise handshake")
+        if (actual := peer_of_key(payload.identity_key)) != peer:
+            raise TransportError(f"a different node answered, or its key has changed: {actual}")
         await _send(socket, noise.write_message(pattern.make_handshake_payload().serialize()))
         return NoiseStream.after(socket, noise)
 

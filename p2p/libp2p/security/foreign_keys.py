@@ -1,8 +1,8 @@
-"""Peers of libp2p whose keys may be of any kind: their ids, and what they have signed. No input or output.
+"""Peer ids and signature verification for all libp2p key types.
 
-Nodes of Gossamer have Ed25519 keys and know no others (``p2p.identity.keys``). Nodes of libp2p's public hash table
-also have RSA, secp256k1 and ECDSA ones (https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md). A key
-is at most KEY_BYTES_MAX long before anything parses it, so that no number in it takes long to reckon with.
+Gossamer nodes use only Ed25519 (``p2p.identity.keys``), but nodes of the public DHT also use RSA, secp256k1
+and ECDSA (https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md). Keys longer than KEY_BYTES_MAX
+are rejected before parsing, which bounds the cost of verification.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from libp2p.crypto.pb.crypto_pb2 import KeyType, PublicKey
 from gossamer.p2p.transport import PeerId
 
 KEY_BYTES_MAX = 600
-"""An RSA key of 4,096 bits has 550."""
+"""A 4,096-bit RSA key takes 550 bytes."""
 INLINE_KEY_BYTES_MAX = 42
-"""The id of a longer key is its hash, that of others the key itself."""
+"""A key up to this size is inlined in its peer id; a longer key is hashed."""
 SHA2_256 = b"\x12\x20"
-"""Before a hash, in the form that names its kind and length."""
+"""The multihash prefix of a SHA-256 digest."""
 ID_BYTES_MAX = 2 + INLINE_KEY_BYTES_MAX
 
 
 def peer_of_key(key: bytes) -> PeerId:
-    """The id of the peer whose key, in protobuf, is ``key``."""
+    """Return the peer id of a protobuf-encoded public key."""
     inline = len(key) <= INLINE_KEY_BYTES_MAX
-    return peer_named(bytes([0, len(key)]) + key if inline else SHA2_256 + hashlib.sha256(key).digest())
+    return peer_from_bytes(bytes([0, len(key)]) + key if inline else SHA2_256 + hashlib.sha256(key).digest())
 
 
-def peer_named(data: bytes) -> PeerId:
-    """The peer that messages name by ``data``."""
+def peer_from_bytes(data: bytes) -> PeerId:
+    """Return the text form of a binary peer id."""
     return PeerId(base58.b58encode(data).decode())
 
 
 def id_bytes(peer: PeerId) -> bytes:
-    """``peer`` as messages name it. Raises ValueError for text that is no peer's id."""
+    """Return the binary form of a peer id. Raises ValueError if ``peer`` is not a valid id."""
     data: bytes = base58.b58decode(peer)
     if not is_id(data):
         raise ValueError(f"{peer!r} is not a peer id")
@@ -49,14 +49,14 @@ def id_bytes(peer: PeerId) -> bytes:
 
 
 def is_id(data: bytes) -> bool:
-    """Whether ``data`` may name a peer, whatever its key."""
+    """Return whether ``data`` is a well-formed binary peer id, for any key type."""
     if data[:2] == SHA2_256:
         return len(data) == 2 + 32
     return 2 < len(data) <= ID_BYTES_MAX and data[0] == 0 and data[1] == len(data) - 2
 
 
-def has_signed(key: bytes, signature: bytes, data: bytes) -> bool:
-    """Whether ``signature`` over ``data`` was made with ``key``, a stranger's, in protobuf."""
+def verify_signature(key: bytes, signature: bytes, data: bytes) -> bool:
+    """Return whether ``signature`` over ``data`` is valid for an untrusted protobuf-encoded public key."""
     if len(key) > KEY_BYTES_MAX:
         return False
     try:

@@ -1,13 +1,13 @@
-"""From a fresh socket to an encrypted one whose peer is known: the Noise handshake.
+"""The Noise handshake, which authenticates the remote peer and encrypts a new connection.
 
-Owns what is said before encryption, and the two patterns. In an open swarm it is libp2p's own, Noise XX after
-multistream-select. In a private one it is Noise XXpsk0 (The Noise Protocol Framework, section 9) with a key derived
-from the swarm's: the first message proves the key, and nothing but random bytes is said to whoever has not proved it.
-A listener begins with a challenge, which both sides mix in, so that a recorded first message proves nothing.
+An open swarm uses libp2p's standard: multistream-select, then Noise XX. A private swarm uses Noise XXpsk0
+(The Noise Protocol Framework, section 9) with a key derived from the swarm key. The first message proves
+possession of that key, and a peer without it receives only random bytes. The listener starts with a random
+challenge that both sides mix into the prologue, so that the first message cannot be replayed.
 
-From the library come the pattern's messages, which bind libp2p's peer id to the Noise keys, and the cryptography under
-them. Of the kinds of key that it knows only Ed25519 gets as far as its parser. Never decides who may connect; the
-caller sets the deadline. Every exception of the library ends here.
+py-libp2p provides the handshake messages, which bind the peer id to the Noise keys, and the cryptography.
+Only Ed25519 keys reach its parser, and all of its exceptions are translated here. The caller sets the
+deadline and decides which peers to admit.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from gossamer.common.errors import (
 )
 from gossamer.p2p.identity.keys import Identity, peer_id_of
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.p2p.libp2p.security.noise_stream import LENGTH_BYTES, TAG_BYTES, BulkCarrier, NoiseStream
+from gossamer.p2p.libp2p.security.noise_stream import LENGTH_BYTES, TAG_BYTES, BulkNoiseStream, NoiseStream
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 from gossamer.p2p.streams import multistream
 from gossamer.p2p.streams.frames import receive_exactly
@@ -46,18 +46,18 @@ from gossamer.p2p.transport import PeerId
 PRIVATE_PATTERN = b"Noise_XXpsk0_25519_ChaChaPoly_SHA256"
 KEY_USE = "gossamer 2026-11-29 private swarm noise psk"
 PROLOGUE = b"gossamer/private/1\x00"
-"""Followed by the challenge."""
+"""The challenge is appended to this."""
 CHALLENGE_BYTES = 32
 FIRST_MESSAGE_BYTES = 32 + TAG_BYTES
-"""An ephemeral key, and the tag that proves the swarm's."""
+"""An ephemeral key, and the tag that proves possession of the swarm key."""
 IDENTITY_KEY_PREFIX = b"\x08\x01\x12\x20"
-"""Before the 32 bytes of an Ed25519 key in protobuf; peer ids are made of it, so there is one way to write it."""
-OPEN_GREETING = b"\x13/multistream/1.0.0\n"
-"""What a listener in an open swarm says first; shorter than a challenge."""
+"""The protobuf prefix of a 32-byte Ed25519 key. Peer ids are derived from this encoding, so it must be unique."""
+MULTISTREAM_HEADER = b"\x13/multistream/1.0.0\n"
+"""The first bytes that a listener in an open swarm sends. Shorter than a challenge."""
 
 
 class NoiseHandshake:
-    """The handshakes of one node, in the private swarm of ``swarm_key`` or, without one, in an open swarm."""
+    """Performs a node's handshakes: for a private swarm if ``swarm_key`` is set, otherwise for an open one."""
 
     def __init__(self, identity: Identity, swarm_key: SwarmKey | None) -> None:
         _quiet_library()
@@ -70,12 +70,12 @@ class NoiseHandshake:
         self._psk = None if swarm_key is None else swarm_key.derived(KEY_USE)
 
     async def dial(self, socket: trio.abc.Stream, peer: PeerId) -> NoiseStream:
-        """Prove who we are to ``peer``, which must prove its id first.
+        """Authenticate ``peer``, then prove our own id to it.
 
-        Raises SwarmKeyMismatch or another TransportError, or MalformedMessage.
+        Raises SwarmKeyMismatch, another TransportError, or MalformedMessage.
         """
         pattern = await (
-            self._propose(socket) if self._psk is None else self._take_challenge(socket, self._psk)
+            self._propose(socket) if self._psk is None else self._receive_challenge(socket, self._psk)
         )
         raw = RawConnection(TrioTCPStream(socket), initiator=True)
         try:
@@ -84,34 +84,35 @@ class NoiseHandshake:
             if self._psk is None:
                 raise _failed(error) from error
             raise SwarmKeyMismatch(
-                "it hung up when this node proved the key of its swarm, so it has another one; has the key been"
-                " changed? join with a new invite: gossamer join 'INVITE'"
+                "it rejected this node's swarm key; if the key has been changed, join with a new invite:"
+                " gossamer join 'INVITE'"
             ) from error
-        except Exception as error:  # the library raises a dozen unrelated types for bytes it does not like
+        except Exception as error:  # py-libp2p raises many unrelated types for bad input
             if pattern.peer not in (None, peer):
                 raise TransportError(
-                    f"another node is there, or it has another key now: {pattern.peer}"
+                    f"a different node answered, or its key has changed: {pattern.peer}"
                 ) from error
             raise _failed(error) from error
         return _stream(socket, secure, pattern)[0]
 
     async def answer(self, socket: trio.abc.Stream) -> tuple[NoiseStream, PeerId]:
-        """Learn who has dialled, and prove who we are; in a private swarm only to who has proved its key.
+        """Authenticate the dialler and prove our own id.
 
-        Raises SwarmKeyMismatch or another TransportError, or MalformedMessage.
+        In a private swarm the dialler must first prove the swarm key. Raises SwarmKeyMismatch, another
+        TransportError, or MalformedMessage.
         """
-        source: trio.abc.Stream | _Reread = socket
+        source: trio.abc.Stream | _PrefixedStream = socket
         if self._psk is None:
             try:
                 await multistream.answer(socket, {str(NOISE_PROTOCOL)})
             except StreamBroken as error:
                 raise StreamBroken(
-                    "it hung up at the greeting; so does a port scan, and a node in a private swarm, whose key this"
-                    " node lacks"
+                    "it disconnected before the handshake; this may be a port scan, or a node of a private swarm"
+                    " whose key this node lacks"
                 ) from error
             pattern = _Pattern(*self._keys)
         else:
-            pattern, source = await self._challenge(socket, self._psk)
+            pattern, source = await self._send_challenge(socket, self._psk)
         try:
             secure: Any = await pattern.handshake_inbound(
                 RawConnection(TrioTCPStream(source), initiator=False)
@@ -119,40 +120,40 @@ class NoiseHandshake:
         except InvalidTag as error:
             if self._psk is None:
                 raise _failed(error) from error
-            raise SwarmKeyMismatch("it has another swarm key") from error
+            raise SwarmKeyMismatch("it has a different swarm key") from error
         except Exception as error:
             raise _failed(error) from error
         return _stream(socket, secure, pattern)
 
-    # --- what comes before encryption -----------------------------------------------------------------------------
+    # --- before the Noise handshake -------------------------------------------------------------------------
 
     async def _propose(self, socket: trio.abc.Stream) -> _Pattern:
-        heard = Meter()
+        meter = Meter()
         try:
-            await multistream.select(MeteredStream(socket, heard), NOISE_PROTOCOL)
+            await multistream.select(MeteredStream(socket, meter), NOISE_PROTOCOL)
         except (MalformedMessage, StreamBroken) as error:
-            if not heard.bytes_received:
+            if not meter.bytes_received:
                 raise
             raise SwarmKeyMismatch(
-                "it does not speak in the clear, so it may be in a private swarm, whose key this node lacks; join"
-                " with an invite that has it: gossamer join 'INVITE'"
+                "it did not answer with the standard handshake, so it may be in a private swarm whose key this node"
+                " lacks; join with an invite that has it: gossamer join 'INVITE'"
             ) from error
         return _Pattern(*self._keys)
 
-    async def _take_challenge(self, socket: trio.abc.Stream, psk: bytes) -> _Pattern:
-        greeting = await receive_exactly(socket, len(OPEN_GREETING))
-        if greeting == OPEN_GREETING:
+    async def _receive_challenge(self, socket: trio.abc.Stream, psk: bytes) -> _Pattern:
+        prefix = await receive_exactly(socket, len(MULTISTREAM_HEADER))
+        if prefix == MULTISTREAM_HEADER:
             raise SwarmKeyMismatch(
-                "it is in no private swarm, and this node is; ask for an invite from the swarm that this node is to"
-                " be in; there: gossamer invite"
+                "this node is in a private swarm and the peer is not; ask for an invite to the swarm that this node"
+                " should join; there: gossamer invite"
             )
         return _PrivatePattern(
             *self._keys,
             psk=psk,
-            challenge=greeting + await receive_exactly(socket, CHALLENGE_BYTES - len(greeting)),
+            challenge=prefix + await receive_exactly(socket, CHALLENGE_BYTES - len(prefix)),
         )
 
-    async def _challenge(self, socket: trio.abc.Stream, psk: bytes) -> tuple[_Pattern, _Reread]:
+    async def _send_challenge(self, socket: trio.abc.Stream, psk: bytes) -> tuple[_Pattern, _PrefixedStream]:
         challenge = secrets.token_bytes(CHALLENGE_BYTES)
         try:
             await socket.send_all(challenge)
@@ -160,20 +161,20 @@ class NoiseHandshake:
             raise StreamBroken(f"could not send: {error}") from error
         length = await receive_exactly(socket, LENGTH_BYTES)
         if int.from_bytes(length, "big") != FIRST_MESSAGE_BYTES:
-            # Not to be read to its end: whoever knows no better has announced anything.
+            # Do not read the rest: for a dialler without a key, these two bytes are not a meaningful length.
             raise SwarmKeyMismatch("it has no swarm key")
-        return _PrivatePattern(*self._keys, psk=psk, challenge=challenge), _Reread(length, socket)
+        return _PrivatePattern(*self._keys, psk=psk, challenge=challenge), _PrefixedStream(length, socket)
 
 
 class _Pattern(PatternXX):  # type: ignore[misc]
-    """Noise XX with libp2p's payloads, for one connection, in which only an Ed25519 key is parsed.
+    """Noise XX with libp2p's payloads, for one connection, restricted to Ed25519 identity keys.
 
-    The library's parser takes whatever kind of key a stranger names, in the event loop: numbers of 16 KB in the form of
-    an RSA key cost it seconds. So a payload is looked at where it leaves the cipher, before the library has it.
+    py-libp2p parses any key type in the event loop, and a crafted 16 KB RSA key blocks it for seconds. So
+    each payload is checked right after decryption, before py-libp2p sees it.
     """
 
     peer: PeerId | None = None
-    """Who the other end says it is, once that was looked at."""
+    """The id that the remote peer claims, once its payload has been checked."""
 
     def create_noise_state(self, prologue: bytes | None = None) -> Any:
         state = super().create_noise_state(prologue)
@@ -182,16 +183,16 @@ class _Pattern(PatternXX):  # type: ignore[misc]
         def read_message(data: bytes) -> bytes:
             payload = bytes(decrypt(data))
             if payload:  # The first message has none.
-                self._look_at(payload)
+                self._check_identity_key(payload)
             return payload
 
         state.read_message = read_message
         return state
 
-    def _look_at(self, payload: bytes) -> None:
+    def _check_identity_key(self, payload: bytes) -> None:
         key = NoiseHandshakePayload.FromString(payload).identity_key
         if len(key) != len(IDENTITY_KEY_PREFIX) + 32 or not key.startswith(IDENTITY_KEY_PREFIX):
-            raise MalformedMessage("its identity is no Ed25519 key")
+            raise MalformedMessage("its identity is not an Ed25519 key")
         self.peer = peer_id_of(key[len(IDENTITY_KEY_PREFIX) :])
 
 
@@ -209,8 +210,8 @@ class _PrivatePattern(_Pattern):
         return state
 
 
-class _Reread:
-    """``stream`` as it was before ``data`` was read from it."""
+class _PrefixedStream:
+    """A stream that returns ``data`` first and then continues with ``stream``."""
 
     def __init__(self, data: bytes, stream: trio.abc.Stream) -> None:
         self._data = data
@@ -227,21 +228,21 @@ class _Reread:
 def _stream(socket: trio.abc.Stream, secure: Any, pattern: _Pattern) -> tuple[NoiseStream, PeerId]:
     peer = PeerId(secure.get_remote_peer().to_base58())
     if peer != pattern.peer:
-        # A release of the library that reads payloads another way is to connect with nobody, not to parse anything.
+        # Fail closed if a py-libp2p release reads payloads in a way that bypasses the check.
         raise TransportError(
-            "the encryption handshake failed: its identity was not looked at before it was parsed"
+            "the Noise handshake failed: its identity key was not checked before it was parsed"
         )
     if isinstance(socket, MeteredStream):
-        return BulkCarrier(socket, secure.conn.noise_state), peer
+        return BulkNoiseStream(socket, secure.conn.noise_state), peer
     return NoiseStream.after(socket, secure.conn.noise_state), peer
 
 
 def _failed(error: Exception) -> GossamerError:
-    return TransportError(f"the encryption handshake failed: {str(error) or type(error).__name__}")
+    return TransportError(f"the Noise handshake failed: {str(error) or type(error).__name__}")
 
 
 def _quiet_library() -> None:
-    """Keep what strangers can provoke out of the log: the library reports every failed handshake as an error."""
+    """Silence py-libp2p, which logs every failed handshake as an error and would let strangers flood the log."""
     library = logging.getLogger("libp2p")
     if library.level == logging.NOTSET:
         library.setLevel(logging.CRITICAL)

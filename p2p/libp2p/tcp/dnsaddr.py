@@ -1,7 +1,6 @@
-"""Addresses that stand for others: ``/dnsaddr/NAME`` is whatever the TXT records of ``_dnsaddr.NAME`` say.
+"""Resolves ``/dnsaddr/NAME`` through the TXT records of ``_dnsaddr.NAME``.
 
-Owns the questions to the name server, and how many of them one address may cost
-(https://github.com/multiformats/multiaddr/blob/master/protocols/DNSADDR.md).
+See https://github.com/multiformats/multiaddr/blob/master/protocols/DNSADDR.md.
 """
 
 from __future__ import annotations
@@ -15,43 +14,43 @@ from dns.exception import DNSException
 DNSADDR = "/dnsaddr/"
 PREFIX = "dnsaddr="
 NAMES_MAX = 16
-"""Questions for one address: a name may lead to others."""
+"""Maximum number of DNS queries for one address, since names can refer to other names."""
 RECORDS_MAX = 64
-"""Of one name."""
-LOOK_UP_S = 5.0
+"""Maximum number of TXT records used per name."""
+LOOKUP_TIMEOUT_S = 5.0
 
 TextRecords = Callable[[str], Awaitable[list[str]]]
 
 
 async def text_records(name: str) -> list[str]:
-    """The TXT records of ``name``; none where there are none, or nobody answers."""
+    """Return the TXT records of ``name``, or an empty list if the lookup fails."""
     try:
-        # Made anew each time: the machine may be in another network by now, with another name server.
-        answer = await Resolver().resolve(name, "TXT", lifetime=LOOK_UP_S)
+        # Use a new resolver each time, because the machine may have moved to a network with another name server.
+        answer = await Resolver().resolve(name, "TXT", lifetime=LOOKUP_TIMEOUT_S)
     except (DNSException, OSError):
         return []
     return [b"".join(record.strings).decode(errors="replace") for record in answer]
 
 
 async def addresses_behind(address: str, look_up: TextRecords = text_records) -> list[str]:
-    """What ``address`` stands for, itself where it is of another kind.
+    """Resolve a dnsaddr recursively. Any other address is returned unchanged.
 
-    Where it ends in ``/p2p/`` and a peer's id, only addresses of that peer.
+    If ``address`` ends in ``/p2p/<peer id>``, only that peer's addresses are returned.
     """
     _, _, peer = address.partition("/p2p/")
-    waiting, found = [address], []
-    asked: set[str] = set()
-    with trio.move_on_after(2 * LOOK_UP_S):
-        while waiting:
-            each = waiting.pop(0)
-            if not each.startswith(DNSADDR):
-                found.append(each)
+    pending, resolved = [address], []
+    queried: set[str] = set()
+    with trio.move_on_after(2 * LOOKUP_TIMEOUT_S):
+        while pending:
+            current = pending.pop(0)
+            if not current.startswith(DNSADDR):
+                resolved.append(current)
                 continue
-            name = each.removeprefix(DNSADDR).partition("/")[0]
-            if name in asked or len(asked) >= NAMES_MAX:
+            name = current.removeprefix(DNSADDR).partition("/")[0]
+            if name in queried or len(queried) >= NAMES_MAX:
                 continue
-            asked.add(name)
+            queried.add(name)
             records = (await look_up(f"_dnsaddr.{name}"))[:RECORDS_MAX]
-            told = [record.removeprefix(PREFIX) for record in records if record.startswith(PREFIX)]
-            waiting += [text for text in told if text.endswith(f"/p2p/{peer}") or not peer]
-    return found
+            targets = [record.removeprefix(PREFIX) for record in records if record.startswith(PREFIX)]
+            pending += [text for text in targets if text.endswith(f"/p2p/{peer}") or not peer]
+    return resolved

@@ -1,7 +1,4 @@
-"""Trying several addresses of one peer, each a little after the one before, until one of them works.
-
-Owns the order of the attempts, and what is said where all fail; nothing of what an attempt is (RFC 8305, section 5).
-"""
+"""Dials a peer's addresses in parallel with staggered starts (Happy Eyeballs, RFC 8305 section 5)."""
 
 from __future__ import annotations
 
@@ -14,15 +11,16 @@ from gossamer.common.errors import GossamerError, PeerUnreachable
 from gossamer.p2p.transport import PeerId
 
 STAGGER_S = 0.25
-"""Head start of each address over the next one; one that fails sooner gives way at once."""
+"""Delay before the next address is tried. A failed attempt starts the next one immediately."""
 
 
 async def race(
     addresses: Sequence[str], attempt: Callable[[str], Awaitable[None]], *, timeout_s: float
 ) -> list[tuple[str, Exception]] | None:
-    """None as soon as one attempt has returned; otherwise, after ``timeout_s`` at most, those that failed, and how.
+    """Run ``attempt`` on each address. On the first success, cancel the others and return None.
 
-    The other attempts are cancelled then. An attempt fails with OSError, ValueError or GossamerError.
+    If none succeeds within ``timeout_s``, return the failed addresses with their errors. An attempt fails by
+    raising OSError, ValueError or GossamerError.
     """
     failures: list[tuple[str, Exception]] = []
     won = False
@@ -36,20 +34,20 @@ async def race(
             failed.set()
         else:
             won = True
-            runners.cancel_scope.cancel()
+            nursery.cancel_scope.cancel()
 
     with trio.move_on_after(timeout_s):
-        async with trio.open_nursery() as runners:
+        async with trio.open_nursery() as nursery:
             for address in addresses:
                 failed = trio.Event()
-                runners.start_soon(try_one, address, failed)
+                nursery.start_soon(try_one, address, failed)
                 with trio.move_on_after(STAGGER_S):
                     await failed.wait()
     return None if won else failures
 
 
 def unreachable(peer: PeerId, failures: Sequence[tuple[str, BaseException]]) -> PeerUnreachable:
-    """The error that says what came of each address; of a closer kind where one of them tells more."""
+    """Combine the failures into one error, keeping the subclass of PeerUnreachable if an attempt raised one."""
     kinds = [type(error) for _, error in failures if isinstance(error, PeerUnreachable)]
     kind = kinds[-1] if kinds else PeerUnreachable
     tried = "; ".join(f"{address}: {_reason(error)}" for address, error in failures)
@@ -57,9 +55,9 @@ def unreachable(peer: PeerId, failures: Sequence[tuple[str, BaseException]]) -> 
 
 
 def _reason(error: BaseException) -> str:
-    """Why an address did not work, for people."""
+    """Return a human-readable reason for a failed dial."""
     cause = error.__cause__
-    while isinstance(cause, BaseExceptionGroup):  # One for each address that a name leads to.
+    while isinstance(cause, BaseExceptionGroup):  # One exception per address that a host name resolved to.
         cause = cause.exceptions[0]
     if isinstance(error, OSError) and isinstance(cause, OSError):
         error = cause

@@ -1,7 +1,4 @@
-"""Listening sockets, and the multiaddrs by which they are named.
-
-Owns how a port is claimed, and which addresses of this machine others can dial. Accepts nothing and dials nothing.
-"""
+"""Listening sockets and their multiaddrs."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ PORT_MAX = 65535
 
 
 async def listen_on(address: str) -> trio.SocketListener:
-    """Raises AddressError, or PortInUse."""
+    """Bind and listen on a multiaddr. Raises AddressError or PortInUse."""
     host, port = host_and_port(address)
     try:
         return trio.SocketListener(await _bound_socket(host, port))
@@ -33,7 +30,7 @@ async def listen_on(address: str) -> trio.SocketListener:
                 f"port {port} on {host} is taken",
                 why="another program, or another node, is listening there",
                 fix=f"see what it is: {who_listens(port)}    or take another port:"
-                f" --listen {_next_to(address, port)}",
+                f" --listen {_with_adjacent_port(address, port)}",
             ) from error
         raise AddressError(
             f"cannot listen on {address}: {error.strerror}",
@@ -43,13 +40,13 @@ async def listen_on(address: str) -> trio.SocketListener:
 
 
 def who_listens(port: int) -> str:
-    """A command that names the program which listens on ``port``."""
+    """Return a shell command that shows which program listens on ``port``."""
     if sys.platform == "darwin":
         return f"lsof -nP -iTCP:{port} -sTCP:LISTEN"
     return f"ss -ltnp 'sport = :{port}'"
 
 
-def _next_to(address: str, port: int) -> str:
+def _with_adjacent_port(address: str, port: int) -> str:
     return f"{address.partition('/tcp/')[0]}/tcp/{port + 1 if port < PORT_MAX else port - 1}"
 
 
@@ -70,8 +67,8 @@ async def _bound_socket(host: str, port: int) -> trio.socket.SocketType:
 
 
 def host_and_port(address: str) -> tuple[str, int]:
-    """Host and TCP port of a multiaddr. Raises AddressError for anything else than name or IP, then TCP."""
-    with contextlib.suppress(Exception):  # multiaddr raises a new type for every way to be wrong
+    """Return the host and TCP port of a multiaddr. Raises AddressError unless it is an IP or DNS address with TCP."""
+    with contextlib.suppress(Exception):  # multiaddr raises many different types
         parsed = Multiaddr(address)
         (kind, host), (tcp, port), *rest = [(protocol.name, value) for protocol, value in parsed.items()]
         known = kind in {"ip4", "ip6", "dns", "dns4", "dns6"} and tcp == "tcp"
@@ -85,13 +82,13 @@ def host_and_port(address: str) -> tuple[str, int]:
 
 
 def dialable_addresses(listeners: Sequence[trio.SocketListener]) -> tuple[str, ...]:
-    """What others can dial: a wildcard stands for every interface of its family, loopback last resort."""
+    """Return the addresses of ``listeners``, with wildcards expanded to the interfaces of their IP version."""
     addresses: list[str] = []
     for listener in listeners:
         host, port = listener.socket.getsockname()[:2]
         ip = ipaddress.ip_address(host)
         reachable = interface_ips(ip.version) if ip.is_unspecified else [ip]
-        addresses += [multiaddr_of(str(each), port) for each in reachable]
+        addresses += [multiaddr_of(str(host_ip), port) for host_ip in reachable]
     return tuple(dict.fromkeys(addresses))
 
 
@@ -100,12 +97,12 @@ def multiaddr_of(ip: str, port: int) -> str:
 
 
 def interface_ips(version: int) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    """The addresses of this machine; loopback only where it has no other."""
-    found = []
+    """Return this machine's IP addresses. Loopback is included only if there is no other."""
+    ips = []
     for adapter in ifaddr.get_adapters():
         for entry in adapter.ips:
             ip = ipaddress.ip_address(entry.ip if isinstance(entry.ip, str) else entry.ip[0])
             if ip.version == version and not ip.is_link_local:
-                found.append(ip)
-    outside = [ip for ip in found if not ip.is_loopback]
-    return outside or found
+                ips.append(ip)
+    external = [ip for ip in ips if not ip.is_loopback]
+    return external or ips

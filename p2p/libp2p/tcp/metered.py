@@ -1,8 +1,8 @@
-"""Counts the bytes that pass a socket, whatever they are for: what a line is charged with, handshakes included.
+"""A stream wrapper that counts all bytes on a socket, including handshakes and framing.
 
-Owns two running totals for a transport and the thin stream that adds to them. Never looks at a byte. It also passes on
-to a socket how many bytes are worth waking up for: over 20 Mbit/s a message of 64 KiB comes in 45 packets, and each
-would wake the event loop. A socket is read and written by its descriptor, in a turn of the loop less for each.
+It also sets the socket's low-water marks: at 20 Mbit/s a 64 KiB message arrives in 45 packets, and each would
+otherwise wake the event loop. Sockets are read and written by file descriptor, which saves one event loop
+iteration per call.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import trio
 
 UNSENT_BYTES = 16 << 10
-"""What trio lets wait in a socket, so that what is urgent does not queue up there."""
+"""trio's default limit on unsent bytes in a socket, which keeps urgent data from queueing behind bulk data."""
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class Meter:
 
 
 class MeteredStream(trio.abc.Stream):
-    """``stream``, with ``meter`` counting along."""
+    """Wraps ``stream`` and adds its traffic to ``meter``."""
 
     def __init__(self, stream: trio.abc.Stream, meter: Meter) -> None:
         self._stream = stream
@@ -41,22 +41,21 @@ class MeteredStream(trio.abc.Stream):
         self._unsent_max = UNSENT_BYTES
 
     async def send_all(self, data: bytes | memoryview) -> None:
-        """As of the stream, but a checkpoint only where it waits; what could not be sent whole is counted whole."""
+        """Send ``data``. A checkpoint only if it waits. All of ``data`` is counted even if sending fails."""
         self._meter.bytes_sent += len(data)
         rest = memoryview(data)
         if self._socket is not None:
-            with contextlib.suppress(OSError):  # The stream waits, or says in its own words what is wrong.
+            # Fall back to the stream, which waits or raises the proper error.
+            with contextlib.suppress(OSError):
                 while rest := rest[os.write(self._socket.fileno(), rest) :]:
                     await trio.lowlevel.wait_writable(self._socket.fileno())
         if rest:
             await self._stream.send_all(rest)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """As of the stream."""
         await self._stream.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """As of the stream."""
         data = await self._receive(max_bytes)
         self._meter.bytes_received += len(data)
         return data
@@ -71,13 +70,13 @@ class MeteredStream(trio.abc.Stream):
                     raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
         return await self._stream.receive_some(max_bytes)
 
-    async def receive_into(self, room: memoryview, *, awaited: int) -> int:
-        """Read what the socket holds, else wait as for ``awaited`` bytes; returns how much. Only then a checkpoint."""
+    async def receive_into(self, buffer: memoryview, *, awaited: int) -> int:
+        """Read into ``buffer`` and return the count. Only an empty socket makes it wait, for ``awaited`` bytes."""
         assert self._socket is not None
         try:
             while True:
                 try:
-                    count = os.readv(self._socket.fileno(), [room])
+                    count = os.readv(self._socket.fileno(), [buffer])
                 except BlockingIOError:
                     self.await_bytes(awaited)
                     await trio.lowlevel.wait_readable(self._socket.fileno())
@@ -88,35 +87,36 @@ class MeteredStream(trio.abc.Stream):
             raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
 
     def allow_unsent(self, count: int) -> None:
-        """Have a socket take so many bytes that cannot leave yet. A hint."""
+        """Let the socket buffer up to ``count`` unsent bytes (TCP_NOTSENT_LOWAT), if supported."""
         if count == self._unsent_max or self._socket is None:
             return
         self._unsent_max = count
-        with contextlib.suppress(OSError, AttributeError):  # Closed, or a system without it.
+        # The socket is closed, or the option is unsupported.
+        with contextlib.suppress(OSError, AttributeError):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, count)
 
     def await_bytes(self, count: int) -> None:
-        """Have the next read of a socket wait for ``count`` bytes, at least one, or for the end of the connection.
+        """Make the next read wait for ``count`` bytes (at least 1) or the end of the connection (SO_RCVLOWAT).
 
-        A hint, which other streams and some systems have no use for.
+        This is a hint. It has no effect on streams that are not sockets, or on some systems.
         """
         if count == self._awaited or self._socket is None:
             return
         self._awaited = count
         if hasattr(socket, "SO_RCVLOWAT"):
-            with contextlib.suppress(OSError):  # Closed, or a system that has the name and not the thing.
+            # The socket is closed, or the option is defined but unsupported.
+            with contextlib.suppress(OSError):
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def unread(self) -> int:
-        """Bytes that a socket holds for the next read."""
+        """Return the number of bytes in the socket's receive buffer."""
         if self._socket is None:
             return 0
         try:
-            held = fcntl.ioctl(self._socket.fileno(), termios.FIONREAD, bytes(4))
+            count = fcntl.ioctl(self._socket.fileno(), termios.FIONREAD, bytes(4))
         except (OSError, ValueError):  # Closed.
             return 0
-        return int.from_bytes(held, sys.byteorder)
+        return int.from_bytes(count, sys.byteorder)
 
     async def aclose(self) -> None:
-        """As of the stream."""
         await self._stream.aclose()

@@ -1,7 +1,4 @@
-"""Dialling from a port that another connection of ours has already: routers forward by the port that they have seen.
-
-Owns the socket options for it, and a dial that both ends make at once (simultaneous open, RFC 9293, section 3.5).
-"""
+"""TCP simultaneous open (RFC 9293 section 3.5) from the port of an existing connection, whose NAT mapping is known."""
 
 from __future__ import annotations
 
@@ -10,22 +7,22 @@ from collections.abc import Sequence
 
 import trio
 
-End = tuple[str, int]
+Endpoint = tuple[str, int]
 """An IP address and a TCP port."""
 
-AGAIN_S = 0.2
-"""After a dial that was refused at once, as by a router that has not heard of the other side yet."""
+RETRY_S = 0.2
+"""Pause after a refused dial. The peer's NAT may refuse until the peer has dialled out."""
 
 
 def share_port(socket: trio.socket.SocketType) -> None:
-    """Let other sockets of this process have the same port, if none of them listens."""
+    """Let other non-listening sockets of this process bind the same port."""
     for option in ("SO_REUSEADDR", "SO_REUSEPORT"):  # Linux needs the first, BSD the second.
         if hasattr(stdlib_socket, option):
             socket.setsockopt(stdlib_socket.SOL_SOCKET, getattr(stdlib_socket, option), 1)
 
 
-def own_end(socket: trio.SocketStream) -> End | None:
-    """Where a socket's packets leave this machine; None where it is gone already."""
+def local_endpoint(socket: trio.SocketStream) -> Endpoint | None:
+    """Return the local IP address and port, or None if the socket is already closed."""
     try:
         host, port = socket.socket.getsockname()[:2]
         return str(host), int(port)
@@ -33,17 +30,19 @@ def own_end(socket: trio.SocketStream) -> End | None:
         return None
 
 
-async def dial_from(own: End, others: Sequence[End], *, timeout_s: float) -> trio.SocketStream | None:
-    """Dial ``others`` from ``own``, again and again; the first that gets through, or None after ``timeout_s``."""
+async def dial_from(
+    own: Endpoint, others: Sequence[Endpoint], *, timeout_s: float
+) -> trio.SocketStream | None:
+    """Dial ``others`` repeatedly from ``own``. Return the first socket that connects, or None after ``timeout_s``."""
     opened: list[trio.SocketStream] = []
 
-    async def dial(other: End) -> None:
+    async def dial(other: Endpoint) -> None:
         while True:
             if (socket := await _dial_once(own, other)) is not None:
                 opened.append(socket)
                 nursery.cancel_scope.cancel()
                 return
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_S)
 
     with trio.move_on_after(timeout_s):
         async with trio.open_nursery() as nursery:
@@ -55,7 +54,7 @@ async def dial_from(own: End, others: Sequence[End], *, timeout_s: float) -> tri
     return opened[0] if opened else None
 
 
-async def _dial_once(own: End, other: End) -> trio.SocketStream | None:
+async def _dial_once(own: Endpoint, other: Endpoint) -> trio.SocketStream | None:
     family = stdlib_socket.AF_INET6 if ":" in own[0] else stdlib_socket.AF_INET
     socket = trio.socket.socket(family, stdlib_socket.SOCK_STREAM)
     try:

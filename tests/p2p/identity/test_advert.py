@@ -1,4 +1,4 @@
-"""Adverts: what is signed comes back, and nothing else counts."""
+"""Signing, parsing and verifying adverts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def read(*lines: str, now_s: float = NOW_S):  # type: ignore[no-untyped-def]
     return read_list("\n".join(lines).encode(), now_s, origin="here")
 
 
-def test_what_a_member_has_signed_is_on_the_list() -> None:
+def test_signed_adverts_round_trip() -> None:
     first, second = sign_advert(ALICE, claim_of()), sign_advert(BOB, claim_of("other", "cd" * 32, BOB))
     adverts, unusable = read("# kept by hand", "", first.line(), second.line(), "")
     assert adverts == [first, second]
@@ -50,7 +50,7 @@ def test_what_a_member_has_signed_is_on_the_list() -> None:
     assert [advert.claim.run for advert in chosen_by_name(adverts, "other")] == ["cd" * 32]
 
 
-def test_an_advert_may_name_the_longest_address_that_peers_tell_each_other() -> None:
+def test_advert_accepts_longest_valid_address() -> None:
     longest = f"/dns/{'a' * 60}.{'b' * 60}.{'c' * 60}.{'d' * 59}/tcp/4100"
     assert len(check_address(longest, chars_max=256)) == DEFAULT_LIMITS.address_chars_max
     advert = sign_advert(ALICE, claim_of(addresses=[f"{longest}/p2p/{ALICE.peer}"]))
@@ -60,9 +60,9 @@ def test_an_advert_may_name_the_longest_address_that_peers_tell_each_other() -> 
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (lambda text: text.replace("small", "large"), "its signature is not that of the peer"),
-        (lambda text: text.replace(ALICE.peer, BOB.peer), "its signature is not that of the peer"),
-        (lambda text: text.replace("ab" * 32, "ac" * 32), "its signature is not that of the peer"),
+        (lambda text: text.replace("small", "large"), "signature"),
+        (lambda text: text.replace(ALICE.peer, BOB.peer), "signature"),
+        (lambda text: text.replace("ab" * 32, "ac" * 32), "signature"),
         (lambda text: text[:-5], "truncated"),
         (lambda text: "[]", "Expected `object`"),
         (lambda text: text.replace('"parameters"', '"paramaters"'), "unknown field"),
@@ -71,7 +71,7 @@ def test_an_advert_may_name_the_longest_address_that_peers_tell_each_other() -> 
         (lambda text: text.replace("a small", "a" * 201), "length <= 200"),
     ],
 )
-def test_a_line_that_was_changed_is_told_and_passed_over(change, why: str) -> None:  # type: ignore[no-untyped-def]
+def test_modified_line_is_reported_and_skipped(change, why: str) -> None:  # type: ignore[no-untyped-def]
     good = sign_advert(BOB, claim_of("good"))
     adverts, (unusable,) = read(good.line(), change(sign_advert(ALICE, claim_of()).line()))
     assert adverts == [good]
@@ -81,7 +81,7 @@ def test_a_line_that_was_changed_is_told_and_passed_over(change, why: str) -> No
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_a_list_is_read_as_editors_save_it(encoding: str, line_end: str) -> None:
+def test_list_is_read_in_any_encoding_and_line_ending(encoding: str, line_end: str) -> None:
     adverts = [
         sign_advert(ALICE, claim_of(about="für alle")),
         sign_advert(BOB, claim_of("other", signer=BOB)),
@@ -101,23 +101,23 @@ def test_a_list_is_read_as_editors_save_it(encoding: str, line_end: str) -> None
         lambda line: line.replace(",", ",\N{NO-BREAK SPACE}"),
     ],
 )
-def test_a_line_is_read_that_a_mail_or_a_word_processor_has_dressed_up(change) -> None:  # type: ignore[no-untyped-def]
+def test_line_reformatted_by_mail_or_word_processor_is_read(change) -> None:  # type: ignore[no-untyped-def]
     advert = sign_advert(ALICE, claim_of())
     assert read(change(advert.line())) == ([advert], [])
 
 
-def test_a_line_whose_words_were_changed_by_a_word_processor_says_so() -> None:
+def test_signature_broken_by_word_processor_is_explained() -> None:
     line = sign_advert(ALICE, claim_of(about="mine — and yours")).line()
     _, (unusable,) = read(line.replace('"', "”"))
-    assert "quotes or dashes are not those" in unusable.why
+    assert "quotes or dashes" in unusable.why
 
 
-def test_one_damaged_line_costs_no_other() -> None:
+def test_damaged_line_does_not_affect_others() -> None:
     good = sign_advert(ALICE, claim_of())
     data = sign_advert(BOB, claim_of(about="für alle", signer=BOB)).line().encode("cp1252")
     adverts, (unusable,) = read_list(data + b"\n" + good.line().encode(), NOW_S, origin="here")
     assert (adverts, unusable.line) == ([good], 1)
-    assert "save the list as UTF-8" in unusable.why
+    assert "UTF-8" in unusable.why
 
 
 @pytest.mark.parametrize("between", [",", ",\n  "])
@@ -126,37 +126,37 @@ def test_a_list_may_be_one_json_array(between: str) -> None:
     assert read(f"[{between.join(advert.line() for advert in adverts)}]") == (adverts, [])
 
 
-def test_adverts_end() -> None:
+def test_adverts_expire() -> None:
     assert read(sign_advert(ALICE, claim_of()).line(), now_s=NOW_S + 59)[1] == []
     adverts, (unusable,) = read(sign_advert(ALICE, claim_of()).line(), now_s=NOW_S + 60)
     assert (adverts, unusable.why) == ([], "it has expired")
 
 
-def test_a_name_may_be_that_of_several_members_and_of_one_run() -> None:
+def test_name_must_match_exactly_one_run() -> None:
     of_alice, of_bob = sign_advert(ALICE, claim_of()), sign_advert(BOB, claim_of(signer=BOB))
     assert chosen_by_name([of_alice, of_bob], "stdlib-gpt") == [of_alice, of_bob]
-    with pytest.raises(AdvertError, match="no swarm called nobody"):
-        chosen_by_name([of_alice], "nobody")
+    with pytest.raises(AdvertError, match="no swarm called unknown"):
+        chosen_by_name([of_alice], "unknown")
     with pytest.raises(AdvertError, match="2 swarms are called stdlib-gpt") as refused:
         chosen_by_name([of_alice, sign_advert(BOB, claim_of(run="cd" * 32))], "stdlib-gpt")
     assert "ab" * 32 in refused.value.fix
 
 
 @pytest.mark.parametrize("data", [b"x" * (LIST_BYTES_MAX + 1), b"\n" * (ADVERTS_MAX + 1)])
-def test_an_endless_list_is_refused(data: bytes) -> None:
+def test_oversized_list_is_rejected(data: bytes) -> None:
     with pytest.raises(AdvertError, match="too long"):
         read_list(data, NOW_S, origin="here")
 
 
 @given(st.binary(max_size=300))
-def test_whatever_is_on_a_list_is_read_or_passed_over(data: bytes) -> None:
+def test_arbitrary_bytes_are_skipped(data: bytes) -> None:
     adverts, unusable = read_list(data, NOW_S, origin="here")
     assert adverts == []
     assert len(unusable) <= len(data.splitlines())
 
 
 @given(st.text(max_size=200), st.integers(0, 2**53))
-def test_any_words_survive(about: str, parameters: int) -> None:
+def test_arbitrary_description_round_trips(about: str, parameters: int) -> None:
     advert = sign_advert(ALICE, claim_of(about=about, parameters=parameters))
     assert read(advert.line()) == ([advert], [])
     assert msgspec.json.decode(advert.line())["claim"]["about"] == about

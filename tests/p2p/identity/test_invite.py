@@ -1,4 +1,4 @@
-"""An invite survives copying, and damage is told apart."""
+"""Invites survive copying, and damaged ones get a specific error."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ INVITE = Invite(
 
 
 @given(INVITES)
-def test_an_invite_reads_as_it_was_written(invite: Invite) -> None:
+def test_invite_round_trips(invite: Invite) -> None:
     line = invite.format()
     assert len(line) <= INVITE_CHARS_MAX
     assert line.isascii()
@@ -48,7 +48,7 @@ def test_an_invite_reads_as_it_was_written(invite: Invite) -> None:
     assert Invite.parse(f"  {line}\n", now_unix_s=0) == invite
 
 
-def test_peers_for_whom_there_is_no_room_are_left_out() -> None:
+def test_peers_that_do_not_fit_are_dropped() -> None:
     longest = [
         f"/ip6/2001:db8:1111:2222:3333:4444:5555:{n:04x}/tcp/65535/p2p/{p}" for n, p in enumerate(PEERS)
     ]
@@ -61,7 +61,7 @@ def test_peers_for_whom_there_is_no_room_are_left_out() -> None:
 
 
 @given(INVITES, st.data())
-def test_one_wrong_character_is_noticed(invite: Invite, data: st.DataObject) -> None:
+def test_one_wrong_character_is_detected(invite: Invite, data: st.DataObject) -> None:
     line = invite.format()
     at = data.draw(st.integers(0, len(line) - 1))
     wrong = data.draw(
@@ -72,7 +72,7 @@ def test_one_wrong_character_is_noticed(invite: Invite, data: st.DataObject) -> 
 
 
 @given(INVITES, st.integers(1, 200))
-def test_a_lost_end_is_noticed(invite: Invite, lost: int) -> None:
+def test_truncation_is_detected(invite: Invite, lost: int) -> None:
     with pytest.raises(InviteError):
         Invite.parse(invite.format()[:-lost], now_unix_s=0)
 
@@ -88,7 +88,7 @@ def test_a_lost_end_is_noticed(invite: Invite, lost: int) -> None:
         (lambda line: line.replace("join/1/", "join/2/"), "version 2"),
     ],
 )
-def test_the_error_says_what_is_wrong(mangle, complaint: str) -> None:  # type: ignore[no-untyped-def]
+def test_error_names_the_kind_of_damage(mangle, complaint: str) -> None:  # type: ignore[no-untyped-def]
     with pytest.raises(InviteError, match=complaint) as refused:
         Invite.parse(mangle(INVITE.format()), now_unix_s=0)
     assert refused.value.why
@@ -96,7 +96,7 @@ def test_the_error_says_what_is_wrong(mangle, complaint: str) -> None:  # type: 
 
 
 def at_76_columns(line: str, *, before: str = "", after: str = "\n") -> str:
-    """As mail programs wrap what is long."""
+    """Wrap a line as mail programs do."""
     return "".join(f"{before}{line[at : at + 76]}{after}" for at in range(0, len(line), 76))
 
 
@@ -106,7 +106,7 @@ def as_mail_source(line: str) -> str:
 
 CHANGED = {
     "wrapped": at_76_columns,
-    "wrapped, by a program of Windows": lambda line: at_76_columns(line, after="\r\n"),
+    "wrapped with CRLF": lambda line: at_76_columns(line, after="\r\n"),
     "quoted by a mail program": lambda line: at_76_columns(line, before="> > "),
     "quoted with a name": lambda line: at_76_columns(line, before="Ada> "),
     "from a chat's log": lambda line: at_76_columns(line, before="[12:03] <ada> "),
@@ -122,12 +122,10 @@ CHANGED = {
     "as a link": lambda line: f"[{line}]({line})",
     "at the end of a sentence": lambda line: f"Join us with {line}.",
     "after the command": lambda line: f"$ gossamer join '{line}'",
-    "in a letter that says what it begins with": lambda line: (
-        f"It begins with gossamer:join/ and is:\n{line}\nAda"
-    ),
-    "with characters that nobody sees": lambda line: f"\ufeff{line[:50]}\u200b\u00ad{line[50:]}\u00a0",
+    "after a mention of the scheme": lambda line: f"It begins with gossamer:join/ and is:\n{line}\nAda",
+    "with invisible characters": lambda line: f"\ufeff{line[:50]}\u200b\u00ad{line[50:]}\u00a0",
     "as HTML": lambda line: line.replace("&", "&amp;"),
-    "as the source of a mail": as_mail_source,
+    "as quoted-printable": as_mail_source,
     "as UTF-16": lambda line: line.encode("utf-16").decode("latin-1"),
     "with a capital letter": lambda line: line.replace("gossamer", "Gossamer"),
     "twice, the first time cut": lambda line: f"{line[:90]}...\n{line}",
@@ -135,12 +133,12 @@ CHANGED = {
 
 
 @pytest.mark.parametrize("change", CHANGED.values(), ids=CHANGED.keys())
-def test_an_invite_is_read_whatever_became_of_it(change: Callable[[str], str]) -> None:
+def test_reformatted_invite_is_parsed(change: Callable[[str], str]) -> None:
     assert Invite.parse(change(INVITE.format()), now_unix_s=0) == INVITE
 
 
 @given(INVITES, st.data())
-def test_what_no_invite_has_in_it_does_no_harm_anywhere(invite: Invite, data: st.DataObject) -> None:
+def test_inserted_punctuation_and_whitespace_are_ignored(invite: Invite, data: st.DataObject) -> None:
     line = invite.format()
     for _ in range(data.draw(st.integers(0, 5))):
         at = data.draw(st.integers(0, len(line)))
@@ -148,7 +146,7 @@ def test_what_no_invite_has_in_it_does_no_harm_anywhere(invite: Invite, data: st
     assert Invite.parse(line, now_unix_s=0) == invite
 
 
-def test_typographic_dashes_are_those_that_were_typed() -> None:
+def test_typographic_dashes_are_restored() -> None:
     invite = dataclasses.replace(
         INVITE, addresses=(f"/dns/xn--gre-6ka.example-1.org/tcp/4100/p2p/{PEERS[0]}",)
     )
@@ -156,34 +154,34 @@ def test_typographic_dashes_are_those_that_were_typed() -> None:
     assert Invite.parse(line.replace("--", "\N{EM DASH}").replace("-", "\N{HYPHEN}"), now_unix_s=0) == invite
 
 
-def test_a_long_text_without_an_invite_takes_no_time() -> None:
-    """It is looked at anew whenever more of it has come."""
+def test_searching_long_text_is_fast() -> None:
+    """Pasted text is searched again whenever more of it arrives."""
     for text in ("gossamer:join/" * 10_000, "> " * 50_000, "-\n" * 50_000, "gossamer:join/1/&check=" * 5_000):
         assert find_invite(text) is None
 
 
 def forged(body: str) -> str:
-    """``body`` with a checksum that fits, as who means to would write it."""
+    """Append a valid checksum to ``body``."""
     return f"{body}&check={zlib.crc32(body.encode()):08x}"
 
 
 @given(st.text(max_size=80) | st.text("abcdefghijklmnopqrstuvwxyz234567", min_size=50, max_size=54))
-def test_a_secret_that_is_no_key_is_refused_and_not_repeated(secret: str) -> None:
+def test_invalid_secret_is_rejected_without_echoing_it(secret: str) -> None:
     body = INVITE.format().rpartition("&check=")[0]
     key = INVITE.swarm_key.text if INVITE.swarm_key else ""
     line = forged(body.replace(key, quote(secret, safe="")))
-    said = ""
+    message = ""
     try:
         parsed = Invite.parse(line, now_unix_s=0)
         assert parsed.swarm_key is not None
         assert parsed.swarm_key.text == secret
     except InviteError as error:
-        said = f"{error} {error.why} {error.fix}"
-    assert len(secret) < 9 or secret not in said
+        message = f"{error} {error.why} {error.fix}"
+    assert len(secret) < 9 or secret not in message
 
 
 @given(st.text(max_size=200), st.text(max_size=200))
-def test_whatever_is_written_for_an_invite_is_parsed_or_refused(run: str, query: str) -> None:
+def test_arbitrary_text_is_parsed_or_rejected(run: str, query: str) -> None:
     for text in (
         query,
         forged(f"gossamer:join/1/{run}?{query}"),
@@ -195,20 +193,20 @@ def test_whatever_is_written_for_an_invite_is_parsed_or_refused(run: str, query:
 
 
 @pytest.mark.parametrize("extra", ["&secret=" + "a" * 52, "&expires=1", "&colour=red"])
-def test_an_invite_says_nothing_twice_and_nothing_new(extra: str) -> None:
+def test_repeated_or_unknown_field_is_rejected(extra: str) -> None:
     body = INVITE.format().rpartition("&check=")[0]
     with pytest.raises(InviteError, match="not valid"):
         Invite.parse(forged(body + extra), now_unix_s=0)
 
 
-def test_an_invite_does_not_show_its_secret_by_accident() -> None:
+def test_repr_hides_swarm_key() -> None:
     assert INVITE.swarm_key is not None
     for shown in (repr(INVITE), str(INVITE), f"{INVITE.swarm_key}"):
         assert INVITE.swarm_key.text not in shown
         assert INVITE.swarm_key.secret.hex() not in shown
 
 
-def test_an_expired_invite_is_refused_from_that_second_on() -> None:
+def test_invite_is_rejected_from_its_expiry_second() -> None:
     line = INVITE.format()
     assert Invite.parse(line, now_unix_s=1_999_999_999) == INVITE
     with pytest.raises(InviteError, match="expired on 2033-05-18 03:33 UTC"):
@@ -227,7 +225,7 @@ def test_an_expired_invite_is_refused_from_that_second_on() -> None:
         {"addresses": (f"/dns/{'x' * 1000}/tcp/4100/p2p/{PEERS[0]}",)},
     ],
 )
-def test_an_invite_that_could_not_be_used_cannot_be_made(wrong: dict[str, object]) -> None:
+def test_invalid_invite_cannot_be_constructed(wrong: dict[str, object]) -> None:
     fields = {name: getattr(INVITE, name) for name in ("run", "addresses", "swarm_key", "expires_unix_s")}
     with pytest.raises(ValueError):
         Invite(**{**fields, **wrong})

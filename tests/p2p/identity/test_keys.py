@@ -1,4 +1,4 @@
-"""The key file and what it promises."""
+"""The identity key file, peer ids and signatures."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_key_that_others_can_read_is_refused(tmp_path: Path, mode: int) -> Non
     assert refused.value.fix == f"chmod 600 {path}"
 
 
-def test_what_is_not_our_kind_of_key_is_refused(tmp_path: Path) -> None:
+def test_missing_damaged_or_non_ed25519_key_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(IdentityError, match="no identity key"):
         Identity.load(tmp_path / "missing.pem")
     path = tmp_path / "key.pem"
@@ -84,8 +84,8 @@ def test_peer_ids_contain_their_key_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("spelling", ["{} ", "{}\n", "{}\t \r", " {}", "1{}"])
-def test_a_key_has_one_name(spelling: str) -> None:
-    """The decoder of base58 is lenient about spaces at the end; whoever has two names has two votes."""
+def test_only_canonical_peer_id_is_accepted(spelling: str) -> None:
+    """The base58 decoder ignores trailing whitespace, and a second id for one key would get a second vote."""
     identity = Identity.generate()
     signature = identity.sign("test", b"x")
     assert identity.verify(identity.peer, "test", b"x", signature)

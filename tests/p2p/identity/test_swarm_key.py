@@ -1,4 +1,4 @@
-"""The key of a private swarm: its file, its text, and that it is never shown."""
+"""The swarm key's file format, text form and secrecy."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_file_that_holds_no_key_is_explained(tmp_path: Path, content: bytes) -
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_key_is_read_that_went_through_an_editor(tmp_path: Path, encoding: str) -> None:
+def test_key_file_resaved_by_editor_is_read(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "swarm.key"
     text = f"/key/swarm/psk/1.0.0/\r\n/base16/\r\n{KEY.secret.hex().upper()}\r\n\r\n"
     file.write_bytes(text.encode(encoding))
@@ -58,26 +58,26 @@ def test_a_key_is_read_that_went_through_an_editor(tmp_path: Path, encoding: str
     assert SwarmKey.load(file) == KEY
 
 
-def test_a_place_that_cannot_be_written_is_explained(tmp_path: Path) -> None:
+def test_unwritable_path_is_explained(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(SwarmKeyError, match="cannot write"):
         KEY.store(tmp_path / "file" / "swarm.key")
 
 
 @given(st.binary(min_size=32, max_size=32))
-def test_a_key_reads_as_it_was_written_and_does_not_show_itself(secret: bytes) -> None:
+def test_text_round_trips_and_repr_hides_key(secret: bytes) -> None:
     key = SwarmKey(secret)
     assert SwarmKey.from_text(key.text) == key
     assert repr(key) == "SwarmKey()"
 
 
 @given(st.text(max_size=60) | st.text("abcdefghijklmnopqrstuvwxyz234567", min_size=52, max_size=52))
-def test_what_is_no_key_is_refused(text: str) -> None:
+def test_only_canonical_text_is_accepted(text: str) -> None:
     with contextlib.suppress(ValueError):
         assert SwarmKey.from_text(text).text == text
 
 
-def test_one_use_tells_nothing_of_another() -> None:
+def test_derived_keys_are_distinct() -> None:
     derived = {KEY.derived("one"), KEY.derived("other"), SwarmKey(bytes(32)).derived("one")}
     assert len(derived) == 3
     assert KEY.secret not in derived

@@ -1,4 +1,4 @@
-"""Nodes of a hash table that speak ``/ipfs/kad/1.0.0``, as few lines of Python, on loopback."""
+"""Minimal ``/ipfs/kad/1.0.0`` DHT servers on loopback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gossamer.p2p.libp2p.protocols.kad_messages import (
     point_of_key,
     point_of_peer,
 )
-from gossamer.p2p.libp2p.security.foreign_keys import id_bytes, peer_named
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes, peer_from_bytes
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
 from gossamer.p2p.transport import PeerId, PeerRecord
 
@@ -29,7 +29,7 @@ CLOSER = 20
 
 
 class KadNode:
-    """One of them; it knows whoever is in ``others``."""
+    """A DHT server whose routing table is ``others``."""
 
     def __init__(self, transport: Libp2pTransport, others: list[PeerRecord]) -> None:
         self.transport = transport
@@ -41,7 +41,7 @@ class KadNode:
 
     @property
     def address(self) -> str:
-        """With its id."""
+        """The node's multiaddr, including its peer id."""
         return f"{self.transport.local.addresses[0]}/p2p/{self.transport.local.peer}"
 
     async def _answer(self, peer: PeerId, stream: FlowStream) -> None:
@@ -49,7 +49,7 @@ class KadNode:
         if request.type == Message.ADD_PROVIDER:
             self.identified.append((await self.transport.identify.ask(peer)).listens)
             for provider in request.providerPeers:
-                if peer_named(provider.id) == peer:
+                if peer_from_bytes(provider.id) == peer:
                     self.held[request.key][peer] = provider
             return
         answer = Message(type=request.type, key=request.key)
@@ -63,7 +63,7 @@ class KadNode:
 
 @contextlib.asynccontextmanager
 async def open_nodes(count: int) -> AsyncIterator[list[KadNode]]:
-    """``count`` of them, who know each other."""
+    """Start ``count`` DHT servers that know each other."""
     async with contextlib.AsyncExitStack() as stack:
         others: list[PeerRecord] = []
         nodes = []
@@ -75,7 +75,7 @@ async def open_nodes(count: int) -> AsyncIterator[list[KadNode]]:
 
 
 async def die(nodes: list[KadNode]) -> None:
-    """Have nobody hear from ``nodes`` again: they answer connections, and nothing on them."""
+    """Make ``nodes`` unresponsive: they still accept connections, but never answer a request."""
     for node in nodes:
         node.transport._protocols._handlers[KAD_PROTOCOL] = _silent
         await node.transport.aclose()

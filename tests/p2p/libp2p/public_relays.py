@@ -42,8 +42,8 @@ class PublicRelay:
         transport._protocols._handlers[IDENTIFY_PROTOCOL] = self._identify
         transport.offer_relay(True)
 
-    def way_to(self, host: Libp2pTransport) -> PeerRecord:
-        """The record of ``host`` with only the circuit through this relay."""
+    def circuit_to(self, host: Libp2pTransport) -> PeerRecord:
+        """Return the address of ``host`` through this relay only."""
         return PeerRecord(host.local.peer, (self.circuit,))
 
     async def shut_down(self) -> None:

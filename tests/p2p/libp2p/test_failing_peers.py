@@ -38,9 +38,9 @@ async def test_sending_on_a_closed_stream() -> None:
 
 async def test_a_handshake_that_skips_the_identity_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new release of the Noise library might stop calling our check."""
-    monkeypatch.setattr(_Pattern, "_look_at", lambda self, payload: None)
+    monkeypatch.setattr(_Pattern, "_check_identity_key", lambda self, payload: None)
     async with open_host() as one, open_host() as other:
-        with pytest.raises(TransportError, match="identity was not looked at"):
+        with pytest.raises(TransportError, match="not checked"):
             await one.connect(other.local)
 
 
@@ -69,9 +69,9 @@ async def test_a_relay_that_does_not_answer() -> None:
 
     async with (
         open_host() as relay,
-        open_host(limits=Limits(stream_timeout_s=0.2, dial_timeout_s=5.0)) as asker,
+        open_host(limits=Limits(stream_timeout_s=0.2, dial_timeout_s=5.0)) as dialler,
     ):
         relay.serve(HOP_PROTOCOL, stay_silent)
         address = circuit_address(relay.local.addresses[0], relay.local.peer)
         with pytest.raises(PeerUnreachable, match=r"did not answer within 0\.2 s"):
-            await asker.connect(PeerRecord(Identity.generate().peer, (address,)))
+            await dialler.connect(PeerRecord(Identity.generate().peer, (address,)))

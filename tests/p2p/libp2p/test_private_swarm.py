@@ -1,4 +1,4 @@
-"""Private swarms on real sockets: what a stranger is told, whatever it sends, and for how long."""
+"""Private swarms on real sockets: a stranger learns nothing, whatever it sends, and is disconnected in time."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 LIMITS = Limits(dial_timeout_s=0.5)
 KEY = SwarmKey(b"k" * 32)
 ECHO = ProtocolName("/test/echo/1")
-GOES_ON_S = 0.2
-"""How much later than its deadline a busy machine may notice."""
+SLACK_S = 0.2
+"""How late a deadline may fire on a busy machine."""
 
 
 def port_of(transport: Transport) -> int:
     return int(transport.local.addresses[0].rpartition("/")[2])
 
 
-async def everything_said(stream: trio.SocketStream) -> bytes:
-    said = b""
+async def read_all(stream: trio.SocketStream) -> bytes:
+    captured = b""
     with contextlib.suppress(trio.BrokenResourceError):
         async for data in stream:
-            said += data
-    return said
+            captured += data
+    return captured
 
 
 async def echo(_: PeerId, stream: FlowStream) -> None:
@@ -45,12 +45,12 @@ async def echo(_: PeerId, stream: FlowStream) -> None:
         await stream.send_all(data)
 
 
-class Wire:
-    """A listener on loopback that passes bytes on to another port and keeps what each side has said."""
+class RecordingProxy:
+    """Forwards connections to another loopback port and records what each side sends."""
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self.said: dict[str, bytes] = {"dialler": b"", "listener": b""}
+        self.captured: dict[str, bytes] = {"dialler": b"", "listener": b""}
 
     async def carry(self, inbound: trio.SocketStream) -> None:
         outbound = await trio.open_tcp_stream("127.0.0.1", self._port)
@@ -58,74 +58,72 @@ class Wire:
             nursery.start_soon(self._pump, "dialler", inbound, outbound)
             nursery.start_soon(self._pump, "listener", outbound, inbound)
 
-    async def _pump(self, who: str, source: trio.SocketStream, target: trio.SocketStream) -> None:
+    async def _pump(self, side: str, source: trio.SocketStream, target: trio.SocketStream) -> None:
         with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             async for data in source:
-                self.said[who] += data
+                self.captured[side] += data
                 await target.send_all(data)
             await target.send_eof()
 
 
 @contextlib.asynccontextmanager
-async def wire_to(host: Transport):  # type: ignore[no-untyped-def]
-    wire = Wire(port_of(host))
+async def proxy_to(host: Transport):  # type: ignore[no-untyped-def]
+    proxy = RecordingProxy(port_of(host))
     async with open_service_nursery() as nursery:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        nursery.start_soon(trio.serve_listeners, wire.carry, listeners)
+        nursery.start_soon(trio.serve_listeners, proxy.carry, listeners)
         port = listeners[0].socket.getsockname()[1]
-        yield wire, PeerRecord(host.local.peer, (f"/ip4/127.0.0.1/tcp/{port}",))
+        yield proxy, PeerRecord(host.local.peer, (f"/ip4/127.0.0.1/tcp/{port}",))
 
 
-async def test_members_talk_and_who_listens_in_reads_no_name() -> None:
+async def test_eavesdropper_sees_no_ids_or_protocol_names() -> None:
     async with (
         open_libp2p(Identity.generate(), listen=LOOPBACK, swarm_key=KEY) as far,
         open_libp2p(Identity.generate(), listen=[], swarm_key=KEY) as near,
-        wire_to(far) as (wire, record),
+        proxy_to(far) as (proxy, record),
     ):
         far.serve(ECHO, echo)
         await near.connect(record)
         async with await near.open_stream(far.local.peer, ECHO) as stream:
             await stream.send_all(b"a plain word")
             assert await stream.receive_some() == b"a plain word"
-    assert len(wire.said["listener"]) > CHALLENGE_BYTES + FIRST_MESSAGE_BYTES
-    for said in wire.said.values():
+    assert len(proxy.captured["listener"]) > CHALLENGE_BYTES + FIRST_MESSAGE_BYTES
+    for captured in proxy.captured.values():
         for name in (b"multistream", b"noise", b"yamux", b"/test", b"a plain word"):
-            assert name not in said
+            assert name not in captured
         for transport in (near, far):
-            assert transport.local.peer.encode() not in said
-            assert public_key_of(transport.local.peer) not in said
+            assert transport.local.peer.encode() not in captured
+            assert public_key_of(transport.local.peer) not in captured
 
 
 @pytest.mark.parametrize(
     "sent", [*RAW.values(), struct.pack(">H", FIRST_MESSAGE_BYTES) + bytes(FIRST_MESSAGE_BYTES)]
 )
-async def test_a_stranger_hears_a_challenge_and_nothing_more(sent: bytes) -> None:
+async def test_stranger_receives_only_a_challenge(sent: bytes) -> None:
     async with (
         open_libp2p(Identity.generate(), listen=LOOPBACK, limits=LIMITS, swarm_key=KEY) as host,
         await trio.open_tcp_stream("127.0.0.1", port_of(host)) as stranger,
     ):
-        with trio.fail_after(LIMITS.dial_timeout_s + GOES_ON_S):
+        with trio.fail_after(LIMITS.dial_timeout_s + SLACK_S):
             with contextlib.suppress(trio.BrokenResourceError):
                 await stranger.send_all(sent)
                 await stranger.send_eof()
-            assert len(await everything_said(stranger)) in (
-                0,
-                CHALLENGE_BYTES,
-            )  # None where a reset came first.
+            # Nothing is received if a reset arrives first.
+            assert len(await read_all(stranger)) in (0, CHALLENGE_BYTES)
         assert host.peers() == frozenset()
 
 
-async def test_two_challenges_are_never_alike() -> None:
+async def test_challenges_are_unique() -> None:
     async with open_libp2p(Identity.generate(), listen=LOOPBACK, limits=LIMITS, swarm_key=KEY) as host:
-        heard = set()
+        received = set()
         for _ in range(20):
             async with await trio.open_tcp_stream("127.0.0.1", port_of(host)) as stranger:
-                heard.add(await stranger.receive_some(CHALLENGE_BYTES))
-        assert len(heard) == 20
+                received.add(await stranger.receive_some(CHALLENGE_BYTES))
+        assert len(received) == 20
 
 
-async def test_a_stranger_that_dribbles_is_cut_off_in_time() -> None:
-    """One byte at a time, of a first message that begins as it should."""
+async def test_slow_handshake_times_out() -> None:
+    """The stranger sends a plausible first message one byte at a time."""
     async with (
         open_libp2p(Identity.generate(), listen=LOOPBACK, limits=LIMITS, swarm_key=KEY) as host,
         await trio.open_tcp_stream("127.0.0.1", port_of(host)) as stranger,
@@ -138,32 +136,32 @@ async def test_a_stranger_that_dribbles_is_cut_off_in_time() -> None:
                 await trio.sleep(0.05)
 
 
-async def test_a_recorded_handshake_proves_nothing_a_second_time() -> None:
+async def test_replayed_handshake_is_rejected() -> None:
     async with (
         open_libp2p(Identity.generate(), listen=LOOPBACK, limits=LIMITS, swarm_key=KEY) as far,
         open_libp2p(Identity.generate(), listen=[], limits=LIMITS, swarm_key=KEY) as near,
-        wire_to(far) as (wire, record),
+        proxy_to(far) as (proxy, record),
     ):
         await near.connect(record)
-        recorded = wire.said["dialler"]
+        recorded = proxy.captured["dialler"]
         assert len(recorded) > FIRST_MESSAGE_BYTES
         async with await trio.open_tcp_stream("127.0.0.1", port_of(far)) as stranger:
             challenge = await stranger.receive_some(CHALLENGE_BYTES)
-            assert challenge != wire.said["listener"][:CHALLENGE_BYTES]
+            assert challenge != proxy.captured["listener"][:CHALLENGE_BYTES]
             await stranger.send_all(recorded[: 2 + FIRST_MESSAGE_BYTES])
             with trio.fail_after(5):
-                assert await everything_said(stranger) == b""
+                assert await read_all(stranger) == b""
         assert far.traffic().connections_refused == {"swarm-key": 1}
         assert far.peers() == {near.local.peer}
 
 
-async def test_a_listener_that_has_no_key_learns_nothing_of_who_dials() -> None:
-    """It may send whatever it likes for a challenge: it gets a first message, which names nobody."""
-    heard: list[bytes] = []
+async def test_listener_without_key_does_not_learn_dialler_id() -> None:
+    """Whatever challenge it sends, it only receives the first message, which contains no identity."""
+    received: list[bytes] = []
 
     async def listen(stream: trio.SocketStream) -> None:
         await stream.send_all(bytes(CHALLENGE_BYTES))
-        heard.append(await stream.receive_some())
+        received.append(await stream.receive_some())
 
     async with (
         open_libp2p(Identity.generate(), listen=[], limits=LIMITS, swarm_key=KEY) as near,
@@ -174,13 +172,13 @@ async def test_a_listener_that_has_no_key_learns_nothing_of_who_dials() -> None:
         address = f"/ip4/127.0.0.1/tcp/{listeners[0].socket.getsockname()[1]}"
         with pytest.raises(PeerUnreachable, match="swarm"):
             await near.connect(PeerRecord(Identity.generate().peer, (address,)))
-    (first,) = heard
+    (first,) = received
     assert len(first) == 2 + FIRST_MESSAGE_BYTES
     assert public_key_of(near.local.peer) not in first
 
 
-async def test_both_sides_are_told_what_may_be_wrong(caplog: pytest.LogCaptureFixture) -> None:
-    async def why_not(dialler: SwarmKey | None, listener: SwarmKey | None) -> str:
+async def test_key_mismatch_is_explained_on_both_sides(caplog: pytest.LogCaptureFixture) -> None:
+    async def connect_error(dialler: SwarmKey | None, listener: SwarmKey | None) -> str:
         caplog.clear()
         async with (
             open_libp2p(Identity.generate(), listen=LOOPBACK, swarm_key=listener) as far,
@@ -195,12 +193,12 @@ async def test_both_sides_are_told_what_may_be_wrong(caplog: pytest.LogCaptureFi
 
     other = SwarmKey(b"o" * 32)
     with caplog.at_level(logging.INFO):
-        assert "gossamer join 'INVITE'" in await why_not(KEY, other)
-        assert "another swarm key" in caplog.text
-        assert "gossamer invite" in await why_not(KEY, None)
-        assert "hung up at the greeting" in caplog.text
-        assert "gossamer join 'INVITE'" in await why_not(None, KEY)
-        assert "it has no swarm key" in caplog.text
+        assert "gossamer join 'INVITE'" in await connect_error(KEY, other)
+        assert "different swarm key" in caplog.text
+        assert "gossamer invite" in await connect_error(KEY, None)
+        assert "before the handshake" in caplog.text
+        assert "gossamer join 'INVITE'" in await connect_error(None, KEY)
+        assert "no swarm key" in caplog.text
     for key in (KEY, other):
         assert key.text not in caplog.text
         assert key.secret.hex() not in caplog.text

@@ -17,7 +17,7 @@ from gossamer.p2p.libp2p.relay.hole_punching import TRIES_MAX
 from gossamer.p2p.libp2p.transport import Libp2pTransport
 from gossamer.p2p.transport import PeerRecord
 from tests.p2p.libp2p.public_relays import PublicRelay, eventually, open_public_relay
-from tests.p2p.libp2p.relay.test_hole_punching import Holes, holes  # noqa: F401 - a fixture
+from tests.p2p.libp2p.relay.test_hole_punching import FakeSimultaneousOpen, fake_open  # noqa: F401 - a fixture
 from tests.p2p.libp2p.relay.test_server import ECHO, FAST, ask_echo, open_host
 
 KEY = SwarmKey(b"k" * 32)
@@ -49,7 +49,7 @@ async def open_pair(
 @pytest.mark.parametrize("rsa_key", [False, True], ids=["ed25519", "rsa"])
 async def test_a_public_relay_carries_circuits_and_gets_no_access_to_the_swarm(key, rsa_key) -> None:
     async with open_pair(key, rsa_key=rsa_key) as (relay, hidden, caller):
-        await caller.connect(relay.way_to(hidden))
+        await caller.connect(relay.circuit_to(hidden))
         assert await ask_echo(caller, hidden.local.peer, b"through") == b"through"
         assert caller.peers() == {hidden.local.peer}
         assert hidden.peers() == {caller.local.peer}
@@ -57,16 +57,16 @@ async def test_a_public_relay_carries_circuits_and_gets_no_access_to_the_swarm(k
         for host in (hidden, caller):
             with pytest.raises(ProtocolUnsupported):
                 await (await relay.transport.open_stream(host.local.peer, ECHO)).wait_agreed()
-            said = await relay.transport.identify.ask(host.local.peer)
-            assert said.listens == ()
-            assert all(protocol.startswith(("/ipfs/", "/libp2p/")) for protocol in said.protocols)
+            reply = await relay.transport.identify.ask(host.local.peer)
+            assert reply.listens == ()
+            assert all(protocol.startswith(("/ipfs/", "/libp2p/")) for protocol in reply.protocols)
 
 
 @pytest.mark.parametrize("other", [None, SwarmKey(b"x" * 32)], ids=["no key", "another key"])
 async def test_the_swarm_key_is_required_inside_the_circuit(other) -> None:
     async with open_pair(KEY) as (relay, hidden, _), open_hidden(swarm_key=other) as stranger:
         with pytest.raises(SwarmKeyMismatch):
-            await stranger.connect(relay.way_to(hidden))
+            await stranger.connect(relay.circuit_to(hidden))
         assert not hidden.peers()
 
 
@@ -77,9 +77,9 @@ async def test_an_allow_list_applies_to_the_caller_and_not_to_the_public_relay()
         open_hidden() as stranger,
         open_hidden(relay.circuit, allowed=[friend.local.peer]) as hidden,
     ):
-        await friend.connect(relay.way_to(hidden))
+        await friend.connect(relay.circuit_to(hidden))
         with pytest.raises(NotAllowed):
-            await stranger.connect(relay.way_to(hidden))
+            await stranger.connect(relay.circuit_to(hidden))
         assert hidden.peers() == {friend.local.peer}
 
 
@@ -96,33 +96,40 @@ async def test_a_relay_that_is_a_member_is_connected_as_one_and_sees_no_bad_hand
 
 
 @SWARMS
-async def test_a_limited_circuit_is_upgraded_unasked_and_again_after_a_reconnect(holes: Holes, key) -> None:  # noqa: F811
+async def test_limited_circuit_is_upgraded_automatically_and_after_reconnect(
+    fake_open: FakeSimultaneousOpen,  # noqa: F811
+    key,
+) -> None:
     async with open_pair(key) as (relay, hidden, caller):
         for _ in range(2):
-            await caller.connect(relay.way_to(hidden))
+            await caller.connect(relay.circuit_to(hidden))
             await eventually(lambda: caller.host_of(hidden.local.peer) and hidden.host_of(caller.local.peer))
             data = bytes(1 << 20)
             assert await ask_echo(caller, hidden.local.peer, data) == data
             await caller.disconnect(hidden.local.peer, "for now")
             await eventually(lambda: not hidden.peers())
-    assert len(holes.dialled) == 4
+    assert len(fake_open.dialled) == 4
 
 
-async def test_a_caller_with_an_open_port_is_dialled_when_punching_fails(holes: Holes) -> None:  # noqa: F811
-    holes.failures = 100
+async def test_a_caller_with_an_open_port_is_dialled_when_punching_fails(
+    fake_open: FakeSimultaneousOpen,  # noqa: F811
+) -> None:
+    fake_open.failures = 100
     async with open_pair() as (relay, hidden, _), open_host(limits=LIMITS) as caller:
-        await caller.connect(relay.way_to(hidden))
+        await caller.connect(relay.circuit_to(hidden))
         await eventually(lambda: hidden.dialled(caller.local.peer) == caller.local.addresses[0])
 
 
-async def test_after_a_failed_punch_the_circuit_serves_until_a_member_can_relay(holes: Holes) -> None:  # noqa: F811
-    holes.failures = 100
+async def test_after_a_failed_punch_the_circuit_serves_until_a_member_can_relay(
+    fake_open: FakeSimultaneousOpen,  # noqa: F811
+) -> None:
+    fake_open.failures = 100
     async with open_public_relay() as relay, open_host(limits=LIMITS, terms=FAST) as member:
         member.offer_relay(True)
         ample = circuit_address(member.local.addresses[0], member.local.peer)
         async with open_hidden(relay.circuit, ample) as hidden, open_hidden() as caller:
-            await caller.connect(relay.way_to(hidden))
-            await eventually(lambda: len(holes.dialled) == 2 * TRIES_MAX)
+            await caller.connect(relay.circuit_to(hidden))
+            await eventually(lambda: len(fake_open.dialled) == 2 * TRIES_MAX)
             assert await ask_echo(caller, hidden.local.peer, b"still") == b"still"
             assert caller.limited_peers() == [hidden.local.peer]
             await caller.connect(member.local)

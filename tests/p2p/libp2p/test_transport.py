@@ -1,4 +1,4 @@
-"""What only real sockets can show: ports, addresses, foreign libp2p peers, slow strangers, and 27 kinds of garbage."""
+"""Tests that need real sockets: ports, addresses, py-libp2p peers, slow handshakes and malformed input."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def echoes(near: Transport, far: Transport) -> bool:
         return await stream.receive_some() == b"are you there?"
 
 
-async def test_two_with_one_key_find_each_other_out_and_are_not_connected() -> None:
+async def test_duplicate_identity_is_detected_and_refused() -> None:
     identity = Identity.generate()
     async with (
         open_libp2p(identity, listen=LOOPBACK, limits=LIMITS) as one,
@@ -95,16 +95,16 @@ async def test_two_with_one_key_find_each_other_out_and_are_not_connected() -> N
         assert one.peers() == copy.peers() == frozenset()
 
 
-async def test_who_is_there_in_place_of_the_one_that_was_named() -> None:
+async def test_error_names_the_peer_that_answered_instead() -> None:
     async with open_host() as near, open_host() as far:
-        with pytest.raises(PeerUnreachable, match=f"another node is there, .*{far.local.peer}"):
+        with pytest.raises(PeerUnreachable, match=f"different node.*{far.local.peer}"):
             await near.connect(PeerRecord(Identity.generate().peer, far.local.addresses))
 
 
-# --- ports and addresses ----------------------------------------------------------------------------------------
+# --- ports and addresses ------------------------------------------------------------------------------------
 
 
-async def test_a_second_node_on_the_port_is_told_so() -> None:
+async def test_port_in_use_is_reported() -> None:
     async with open_host() as host:
         port = port_of(host.local)
         with pytest.raises(PortInUse, match=str(port)) as refused:
@@ -115,7 +115,7 @@ async def test_a_second_node_on_the_port_is_told_so() -> None:
         assert port_of(again.local) == port
 
 
-async def test_a_port_that_others_share_is_still_taken() -> None:
+async def test_port_bound_with_reuseport_counts_as_in_use() -> None:
     with socket.socket() as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         other.bind(("127.0.0.1", 0))
@@ -130,31 +130,31 @@ async def test_a_port_that_others_share_is_still_taken() -> None:
 @pytest.mark.parametrize(
     "address", ["/ip4/192.0.2.250/tcp/0", "/ip4/127.0.0.1/udp/4100", "nonsense", "/tcp/4100"]
 )
-async def test_an_address_one_cannot_listen_on_is_explained(address: str) -> None:
+async def test_invalid_listen_address_is_rejected(address: str) -> None:
     with pytest.raises(AddressError):
         async with open_libp2p(Identity.generate(), listen=[address]):
             pass
 
 
-async def test_a_wildcard_is_announced_as_the_interfaces_behind_it() -> None:
+async def test_wildcard_is_announced_as_interface_addresses() -> None:
     async with open_libp2p(Identity.generate(), listen=["/ip4/0.0.0.0/tcp/0"]) as host, open_host() as other:
         assert host.local.addresses
         assert not any("0.0.0.0" in address for address in host.local.addresses)
         await other.connect(host.local)
 
 
-async def test_a_machine_that_gets_another_address_announces_that_one(
+async def test_changed_interface_address_is_announced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ips = [ipaddress.ip_address("127.0.0.1")]  # As before the network is up.
 
-    def look(version: int) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    def interface_ips(version: int) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
         if not ips:
             raise OSError(errno.EMFILE, "Too many open files")
         return ips
 
-    monkeypatch.setattr(listening, "interface_ips", look)
-    monkeypatch.setattr(libp2p_transport, "INTERFACES_LOOK_S", 0.01)
+    monkeypatch.setattr(listening, "interface_ips", interface_ips)
+    monkeypatch.setattr(libp2p_transport, "INTERFACE_POLL_S", 0.01)
     async with open_libp2p(Identity.generate(), listen=["/ip4/0.0.0.0/tcp/0"]) as transport:
         port = port_of(transport.local)
         transport.announce(["/ip4/203.0.113.7/tcp/4100"])
@@ -172,7 +172,7 @@ async def test_a_forwarded_port_is_announced_instead() -> None:
         assert transport.local.addresses == (forwarded,)
 
 
-async def test_version_6_of_the_internet_works() -> None:
+async def test_ipv6() -> None:
     async with open_libp2p(Identity.generate(), listen=["/ip6/::1/tcp/0"]) as host, open_host() as other:
         assert host.local.addresses[0].startswith("/ip6/::1/tcp/")
         await other.connect(host.local)
@@ -186,13 +186,13 @@ async def test_one_good_address_among_bad_ones_is_enough() -> None:
         assert near.peers() == {far.local.peer}
 
 
-async def test_an_exception_of_the_block_comes_out_as_it_is() -> None:
+async def test_exception_in_block_propagates_unwrapped() -> None:
     with pytest.raises(ZeroDivisionError):
         async with open_host(), open_host():
             _ = 1 / 0
 
 
-# --- strangers ----------------------------------------------------------------------------------------------------
+# --- strangers ----------------------------------------------------------------------------------------------
 
 
 async def test_half_open_connections_do_not_shut_others_out() -> None:
@@ -201,7 +201,7 @@ async def test_half_open_connections_do_not_shut_others_out() -> None:
         for _ in range(limits.handshakes_per_address_max):
             await sockets.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port_of(host.local)))
         async with open_host() as near:
-            with pytest.raises(PeerUnreachable):  # from this address it is the stranger's turn
+            with pytest.raises(PeerUnreachable):  # the stranger holds all handshake slots of this address
                 await near.connect(host.local)
             await sockets.aclose()
             with trio.fail_after(5):
@@ -211,31 +211,31 @@ async def test_half_open_connections_do_not_shut_others_out() -> None:
             assert await echoes(near, host)
 
 
-async def test_strangers_that_hang_up_at_once_do_no_harm() -> None:
+async def test_immediate_resets_do_no_harm() -> None:
     async with open_host() as host, open_host() as near:
         for _ in range(50):
             with socket.create_connection(("127.0.0.1", port_of(host.local))) as stranger:
-                # Linger for 0 s: closing sends a reset instead of a polite end.
+                # With a linger time of 0, closing sends a TCP reset.
                 stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         assert await echoes(near, host)
 
 
-async def test_a_handshake_that_does_not_finish_is_given_up() -> None:
+async def test_unfinished_handshake_times_out() -> None:
     async with open_host() as host, await trio.open_tcp_stream("127.0.0.1", port_of(host.local)) as stranger:
         with trio.fail_after(5 * LIMITS.dial_timeout_s):
             while await stranger.receive_some():
                 pass
 
 
-async def test_inbound_connections_come_and_go_without_using_anything_up() -> None:
+async def test_inbound_slots_are_freed_on_disconnect() -> None:
     limits = Limits(peers_max=2)
     async with open_host(limits) as host:
         events = host.peer_events()
         for _ in range(20):
-            async with open_host() as guest:
-                await guest.connect(host.local)
-                assert await events.receive() == PeerUp(guest.local.peer, outbound=False)
-            goodbye = PeerDown(guest.local.peer, "the peer closed the connection", broken=False)
+            async with open_host() as dialler:
+                await dialler.connect(host.local)
+                assert await events.receive() == PeerUp(dialler.local.peer, outbound=False)
+            goodbye = PeerDown(dialler.local.peer, "the peer closed the connection", broken=False)
             assert await events.receive() == goodbye
         assert host.peers() == frozenset()
 
@@ -251,37 +251,37 @@ async def test_more_peers_than_allowed_are_turned_away() -> None:
             await host.connect(second.local)
 
 
-async def test_whoever_dials_here_leaves_room_for_our_own_choice() -> None:
+async def test_inbound_peers_leave_slots_for_outbound_dials() -> None:
     async with contextlib.AsyncExitStack() as stack:
         host = await stack.enter_async_context(open_host(Limits(peers_max=3, peers_inbound_max=1)))
-        guests = [await stack.enter_async_context(open_host()) for _ in range(4)]
-        for guest in guests[:3]:
+        diallers = [await stack.enter_async_context(open_host()) for _ in range(4)]
+        for dialler in diallers[:3]:
             with contextlib.suppress(PeerUnreachable):
-                await guest.connect(host.local)
+                await dialler.connect(host.local)
         with trio.fail_after(5):
             while not host.peers():
                 await trio.sleep(0.01)
         assert len(host.peers()) == 1
-        await host.connect(guests[3].local)
-        assert host.dialled(guests[3].local.peer) == guests[3].local.addresses[0]
-        assert await echoes(host, guests[3])
+        await host.connect(diallers[3].local)
+        assert host.dialled(diallers[3].local.peer) == diallers[3].local.addresses[0]
+        assert await echoes(host, diallers[3])
 
 
-async def test_who_fills_a_node_from_one_range_keeps_nobody_else_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Strangers with many ids and few addresses, who are never idle."""
+async def test_one_ip_range_cannot_monopolize_inbound_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The attacker has many ids but few addresses, and keeps its connections busy."""
     origin = "8.8.1.1"
-    monkeypatch.setattr(inbound, "other_end", lambda socket: (origin, 4100))
+    monkeypatch.setattr(inbound, "remote_endpoint", lambda socket: (origin, 4100))
     async with contextlib.AsyncExitStack() as stack:
         host = await stack.enter_async_context(open_host(Limits(peers_inbound_max=3)))
 
         async def gets_in() -> PeerId | None:
-            guest = await stack.enter_async_context(open_host())
+            dialler = await stack.enter_async_context(open_host())
             with contextlib.suppress(PeerUnreachable, trio.BrokenResourceError):
-                await guest.connect(host.local)
-                stream = await guest.open_stream(host.local.peer, ECHO)
+                await dialler.connect(host.local)
+                stream = await dialler.open_stream(host.local.peer, ECHO)
                 await stream.send_all(b"busy")
                 await stream.receive_some()
-                return guest.local.peer
+                return dialler.local.peer
             return None
 
         crowd = [await gets_in() for _ in range(3)]
@@ -295,7 +295,7 @@ async def test_who_fills_a_node_from_one_range_keeps_nobody_else_out(monkeypatch
         assert host.peers() == {*crowd[:2], newcomer}
 
 
-async def test_handshakes_that_end_at_once_leave_one_peer_two_connections() -> None:
+async def test_concurrent_handshakes_leave_two_connections_per_peer() -> None:
     many = 12
     peer = Identity.generate()
     handshake = NoiseHandshake(peer, None)
@@ -306,10 +306,10 @@ async def test_handshakes_that_end_at_once_leave_one_peer_two_connections() -> N
                 await trio.open_tcp_stream("127.0.0.1", port_of(host.local))
             )
             carrier = await handshake.dial(socket, host.local.peer)
-            last_word = carrier._seal(b"\x13/multistream/1.0.0\n\x0d/yamux/1.0.0\n")
-            carriers.append((socket.socket.fileno(), len(last_word).to_bytes(2, "big") + last_word))
-        for file, last_word in carriers:  # With no turn of the event loop between them.
-            os.write(file, last_word)
+            proposal = carrier._seal(b"\x13/multistream/1.0.0\n\x0d/yamux/1.0.0\n")
+            carriers.append((socket.socket.fileno(), len(proposal).to_bytes(2, "big") + proposal))
+        for file, proposal in carriers:  # Without yielding to the event loop.
+            os.write(file, proposal)
         await trio.sleep(0.3)
         assert len(host._connections._by_peer[peer.peer]) == CONNECTIONS_PER_PEER_MAX  # type: ignore[attr-defined]
 
@@ -319,7 +319,7 @@ Pump = Callable[[trio.SocketStream, trio.SocketStream], Awaitable[None]]
 
 @contextlib.asynccontextmanager
 async def open_proxy(far: PeerRecord, pump: Pump) -> AsyncIterator[PeerRecord]:
-    """``far`` at another address; each direction of a connection to it passes through a ``pump``."""
+    """Yield a proxy address for ``far``. Each direction of a connection passes through ``pump``."""
 
     async def forward(inbound: trio.SocketStream) -> None:
         outbound = await trio.open_tcp_stream("127.0.0.1", port_of(far))
@@ -328,7 +328,7 @@ async def open_proxy(far: PeerRecord, pump: Pump) -> AsyncIterator[PeerRecord]:
             pumps.start_soon(carry, outbound, inbound)
 
     async def carry(source: trio.SocketStream, target: trio.SocketStream) -> None:
-        with contextlib.suppress(trio.BrokenResourceError):  # one of the two has left
+        with contextlib.suppress(trio.BrokenResourceError):  # one side has disconnected
             await pump(source, target)
 
     async with open_service_nursery() as nursery:
@@ -337,15 +337,15 @@ async def open_proxy(far: PeerRecord, pump: Pump) -> AsyncIterator[PeerRecord]:
         yield PeerRecord(far.peer, (f"/ip4/127.0.0.1/tcp/{listeners[0].socket.getsockname()[1]}",))
 
 
-async def test_a_call_over_a_slow_line_takes_one_round_trip(nursery: trio.Nursery) -> None:
+async def test_call_takes_one_round_trip(nursery: trio.Nursery) -> None:
     one_way_s = 0.1
 
     async def pump(source: trio.SocketStream, target: trio.SocketStream) -> None:
-        under_way, arriving = trio.open_memory_channel[tuple[float, bytes]](1000)
+        in_flight, arriving = trio.open_memory_channel[tuple[float, bytes]](1000)
         nursery.start_soon(arrive, arriving, target)
-        with under_way:
+        with in_flight:
             while data := await source.receive_some():
-                under_way.send_nowait((trio.current_time() + one_way_s, bytes(data)))
+                in_flight.send_nowait((trio.current_time() + one_way_s, bytes(data)))
 
     async def arrive(
         arriving: trio.MemoryReceiveChannel[tuple[float, bytes]], target: trio.SocketStream
@@ -369,7 +369,7 @@ async def test_a_call_over_a_slow_line_takes_one_round_trip(nursery: trio.Nurser
 
 
 async def test_a_peer_that_falls_silent_is_dropped() -> None:
-    """A frozen process keeps its sockets open; only the missing signs of life tell. Played by a frozen proxy."""
+    """A frozen process keeps its sockets open, so only its silence reveals it. A frozen proxy simulates this."""
     frozen = False
 
     async def pump(source: trio.SocketStream, target: trio.SocketStream) -> None:
@@ -386,15 +386,11 @@ async def test_a_peer_that_falls_silent_is_dropped() -> None:
         await far_events.receive()
         frozen = True
         with trio.fail_after(2 * LIMITS.peer_silence_s):
-            assert await near_events.receive() == PeerDown(
-                far.local.peer, "no sign of life for 1 s", broken=True
-            )
-            assert await far_events.receive() == PeerDown(
-                near.local.peer, "no sign of life for 1 s", broken=True
-            )
+            assert await near_events.receive() == PeerDown(far.local.peer, "no response for 1 s", broken=True)
+            assert await far_events.receive() == PeerDown(near.local.peer, "no response for 1 s", broken=True)
 
 
-# --- the rest of the libp2p world -----------------------------------------------------------------------------------
+# --- interoperability with py-libp2p ------------------------------------------------------------------------
 
 
 @contextlib.asynccontextmanager
@@ -445,7 +441,7 @@ async def test_we_can_dial_a_stock_libp2p_host_and_talk() -> None:
             assert await stream.receive_some() == b""
 
 
-async def test_a_stock_host_that_refuses_is_understood() -> None:
+async def test_protocol_rejection_by_stock_host_is_recognized() -> None:
     async with open_host(Limits()) as ours, open_stock_host() as stock:
         peer = PeerId(stock.get_id().to_base58())
         await ours.connect(PeerRecord(peer, (str(stock.get_addrs()[0]).rpartition("/p2p/")[0],)))
@@ -466,16 +462,16 @@ async def test_a_stock_host_may_propose_one_protocol_after_another() -> None:
         await stream.close()
 
 
-async def test_plaintext_is_never_spoken() -> None:
+async def test_plaintext_connection_is_refused() -> None:
     async with open_host() as ours, open_stock_host(plaintext=True) as stock:
         target = info_from_p2p_addr(Multiaddr(f"{ours.local.addresses[0]}/p2p/{ours.local.peer}"))
-        with pytest.raises(Exception):  # noqa: B017  # whatever the library makes of being refused
+        with pytest.raises(Exception):  # noqa: B017  # py-libp2p's exception type is unspecified
             with trio.fail_after(5):
                 await stock.connect(target)
         assert ours.peers() == frozenset()
 
 
-# --- garbage ----------------------------------------------------------------------------------------------------------
+# --- garbage ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("garbage", KINDS, ids=lambda garbage: garbage.name)

@@ -1,4 +1,4 @@
-"""Frames over any stream, including one that ends or lies in every possible place."""
+"""Message framing, including truncated and malformed frames."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ class Text(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class Wire:
-    """A FrameSink that hands what it is given to the stream at the other end, cut into crumbs of ``crumb_bytes``."""
+    """A FrameSink that delivers to the stream at the other end in chunks of ``chunk_bytes``."""
 
     sendable = True
 
-    def __init__(self, crumb_bytes: int) -> None:
-        self._crumb_bytes = crumb_bytes
+    def __init__(self, chunk_bytes: int) -> None:
+        self._chunk_bytes = chunk_bytes
         self.far: FlowStream | None = None
 
     @property
@@ -39,12 +39,12 @@ class Wire:
         return self.far
 
     async def wait_sendable(self) -> None:
-        """Always."""
+        pass
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
         assert self._far.accept_bytes(len(payload))
-        for at in range(0, len(payload), self._crumb_bytes):
-            self._far.deliver(bytes(payload[at : at + self._crumb_bytes]))
+        for at in range(0, len(payload), self._chunk_bytes):
+            self._far.deliver(bytes(payload[at : at + self._chunk_bytes]))
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
         self._far.add_credit(count)
@@ -56,11 +56,11 @@ class Wire:
         self._far.break_off("reset")
 
     def forget(self, stream: FlowStream) -> None:
-        """Nothing is kept."""
+        pass
 
 
-def stream_pair(crumb_bytes: int = 1 << 20) -> tuple[FlowStream, FlowStream]:
-    wires = Wire(crumb_bytes), Wire(crumb_bytes)
+def stream_pair(chunk_bytes: int = 1 << 20) -> tuple[FlowStream, FlowStream]:
+    wires = Wire(chunk_bytes), Wire(chunk_bytes)
     left, right = (
         FlowStream(wire, 1, credit=WINDOW_BYTES, window_bytes=WINDOW_BYTES, timeout_s=5.0) for wire in wires
     )
@@ -83,9 +83,9 @@ async def received(data: bytes, *, bytes_max: int = 100) -> Text | None:
     return await receive_message(right, Text, bytes_max=bytes_max)
 
 
-@pytest.mark.parametrize("crumb_bytes", [1, 3, 1 << 20])
-async def test_messages_arrive_in_order_and_then_the_end(crumb_bytes: int) -> None:
-    left, right = stream_pair(crumb_bytes)
+@pytest.mark.parametrize("chunk_bytes", [1, 3, 1 << 20])
+async def test_messages_arrive_in_order_followed_by_eof(chunk_bytes: int) -> None:
+    left, right = stream_pair(chunk_bytes)
     messages = [Text(text="x" * size) for size in (0, 1, 50, 1000)]  # the last one is larger than the window
     async with trio.open_nursery() as nursery:
 
@@ -99,7 +99,7 @@ async def test_messages_arrive_in_order_and_then_the_end(crumb_bytes: int) -> No
         assert await receive_message(right, Text, bytes_max=2000) is None
 
 
-async def test_a_message_that_needs_no_waiting_notices_a_cancelled_scope_all_the_same() -> None:
+async def test_non_blocking_send_and_receive_check_cancellation() -> None:
     left, right = stream_pair()
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -113,7 +113,7 @@ async def test_a_message_that_needs_no_waiting_notices_a_cancelled_scope_all_the
     assert await receive_message(right, Text, bytes_max=100) == Text(text="sent")
 
 
-async def test_a_message_waits_its_turn_behind_one_under_way() -> None:
+async def test_concurrent_send_raises_busy() -> None:
     left, right = stream_pair()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(left.send_all, bytes(2 * WINDOW_BYTES))
@@ -123,7 +123,7 @@ async def test_a_message_waits_its_turn_behind_one_under_way() -> None:
         assert await receive_exactly(right, 2 * WINDOW_BYTES) == bytes(2 * WINDOW_BYTES)
 
 
-async def test_an_end_inside_a_frame_is_a_broken_stream() -> None:
+async def test_eof_inside_frame_raises_stream_broken() -> None:
     data = await framed(Text(text="hello"))
     assert await received(b"") is None
     for cut in range(1, len(data)):
@@ -139,12 +139,12 @@ async def test_a_frame_above_the_limit_is_refused_before_it_is_read(declared: in
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"hello", b"\xa1\x64text\x61x"])
-async def test_a_frame_of_anything_else_is_malformed(body: bytes) -> None:
+async def test_invalid_frame_body_is_malformed(body: bytes) -> None:
     with pytest.raises(MalformedMessage):
         await received(len(body).to_bytes(4, "big") + body)
 
 
-async def test_a_stream_that_breaks_is_reported_as_ours() -> None:
+async def test_trio_errors_become_stream_broken() -> None:
     left, right = stream_pair()
     right.close()
     with pytest.raises(StreamBroken):
@@ -157,14 +157,14 @@ async def test_a_stream_that_breaks_is_reported_as_ours() -> None:
 
 
 @pytest.mark.parametrize("missing", [0, 1, 5, len(frame_of(Text(text="one"))) - 1])
-async def test_only_a_frame_that_is_all_here_is_skipped(missing: int) -> None:
+async def test_only_complete_frame_is_skipped(missing: int) -> None:
     (left, right), frame = stream_pair(), frame_of(Text(text="one"))
     await left.send_all(frame[: len(frame) - missing])
     assert skip_frame(right, frame) == (not missing)
     assert right.unread == bool(missing)
 
 
-async def test_a_frame_is_skipped_only_where_it_comes_next() -> None:
+async def test_only_next_frame_is_skipped() -> None:
     left, right = stream_pair()
     one, two = frame_of(Text(text="one")), frame_of(Text(text="two"))
     await left.send_all(one + two + one)

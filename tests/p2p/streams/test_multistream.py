@@ -1,4 +1,4 @@
-"""Agreeing on a protocol, and not agreeing, and nonsense."""
+"""Protocol negotiation: acceptance, rejection and malformed input."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.multistream import PROPOSALS_MAX, answer, propose, select
 
 
-async def test_both_sides_agree_on_what_both_speak() -> None:
+async def test_supported_protocol_is_accepted() -> None:
     left, right = trio.testing.memory_stream_pair()
     agreed = []
 
     async def listen() -> None:
         agreed.append(await answer(right, {"/a/1", "/" + "b" * 200}))
 
-    for protocol in ("/a/1", "/" + "b" * 200):  # one byte of length, and two
+    for protocol in ("/a/1", "/" + "b" * 200):  # one-byte and two-byte length prefixes
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen)
             await select(left, protocol)
     assert agreed == ["/a/1", "/" + "b" * 200]
 
 
-async def test_what_is_not_spoken_is_refused() -> None:
+async def test_unsupported_protocol_is_rejected() -> None:
     left, right = trio.testing.memory_stream_pair()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answer, right, {"/a/1"})
@@ -36,7 +36,7 @@ async def test_what_is_not_spoken_is_refused() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_proposals_are_counted() -> None:
+async def test_proposals_are_limited() -> None:
     left, right = trio.testing.memory_stream_pair()
     await left.send_all(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * PROPOSALS_MAX)
     with pytest.raises(ProtocolUnsupported):
@@ -51,20 +51,20 @@ async def test_a_second_proposal_may_follow_a_refusal() -> None:
     await left.send_all(HEADER + b"\x03/x\n" * (PROPOSALS_MAX - 1) + b"\x05/a/1\nhello")
     assert await answer(right, {"/a/1"}) == "/a/1"
     assert await right.receive_some() == b"hello"
-    said = await left.receive_some()
-    assert said == HEADER + b"\x03na\n" * (PROPOSALS_MAX - 1) + b"\x05/a/1\n"
+    reply = await left.receive_some()
+    assert reply == HEADER + b"\x03na\n" * (PROPOSALS_MAX - 1) + b"\x05/a/1\n"
 
 
 @pytest.mark.parametrize("ahead", [b"\x00\x00\x00\x05hello", b"\x05hello", b"\x05hel", b""])
-async def test_what_follows_a_refusal_and_is_no_proposal_is_the_end_of_it(ahead: bytes) -> None:
+async def test_non_proposal_after_rejection_ends_negotiation(ahead: bytes) -> None:
     left, right = trio.testing.memory_stream_pair()
     await left.send_all(HEADER + b"\x03/x\n" + ahead)
     await left.send_eof()
-    with pytest.raises(ProtocolUnsupported, match="/x is not spoken here"):
+    with pytest.raises(ProtocolUnsupported, match="/x"):
         await answer(right, {"/a/1"})
 
 
-async def test_a_dialler_that_left_without_the_answer_is_heard_out() -> None:
+async def test_data_is_readable_after_dialler_closed_early() -> None:
     left, right = trio.testing.memory_stream_pair()
     await left.send_all(HEADER + b"\x05/a/1\nhello")
     await left.aclose()
@@ -85,7 +85,7 @@ async def test_a_dialler_that_left_without_the_answer_is_heard_out() -> None:
         HEADER + b"\x81\x02" + b"x" * 257,
     ],
 )
-async def test_nonsense_is_malformed_whatever_length_it_declares(data: bytes) -> None:
+async def test_malformed_negotiation_is_rejected(data: bytes) -> None:
     left, right = trio.testing.memory_stream_pair()
     await left.send_all(data)
     await left.send_eof()
@@ -93,11 +93,11 @@ async def test_nonsense_is_malformed_whatever_length_it_declares(data: bytes) ->
         await answer(right, {"/a/1"})
 
 
-# --- going on without the answer ----------------------------------------------------------------------------------
+# --- optimistic negotiation ---------------------------------------------------------------------------------
 
 
 class Sink:
-    """Takes down what a stream sends."""
+    """Records what a stream sends."""
 
     sendable = True
 
@@ -134,7 +134,7 @@ async def proposed() -> tuple[FlowStream, Sink]:
     return stream, sink
 
 
-async def test_nothing_is_waited_for_before_the_first_read() -> None:
+async def test_sending_does_not_wait_for_acceptance() -> None:
     stream, sink = await proposed()
     assert stream.send_now(b"question")
     await stream.send_all(b"!")
@@ -144,7 +144,7 @@ async def test_nothing_is_waited_for_before_the_first_read() -> None:
 
 
 @pytest.mark.parametrize("at", range(1, len(PROPOSED) + 1))
-async def test_the_answer_may_be_cut_anywhere(at: int) -> None:
+async def test_reply_may_be_split_anywhere(at: int) -> None:
     stream, _ = await proposed()
     received = []
 
@@ -167,32 +167,37 @@ async def test_the_answer_may_be_cut_anywhere(at: int) -> None:
 Answer = Callable[[FlowStream], None]
 
 
-def says(*pieces: bytes) -> Answer:
+def replies(*chunks: bytes) -> Answer:
     def answer_with(stream: FlowStream) -> None:
-        for piece in pieces:
-            stream.deliver(piece)
+        for chunk in chunks:
+            stream.deliver(chunk)
 
     return answer_with
 
 
 @pytest.mark.parametrize(
-    ("answer_with", "error", "why", "told"),
+    ("answer_with", "error", "why", "sends_reset"),
     [
-        (says(HEADER + b"\x03na\n"), ProtocolUnsupported, "does not speak /a/1", True),
-        (says(HEADER, b"\x03na\n" + b"and more", b"of it"), ProtocolUnsupported, "does not speak /a/1", True),
-        (says(HEADER + b"\x05/b/1\n"), ProtocolUnsupported, "does not speak /a/1", True),
-        (says(b"\x13/multistream/2.0.0\n"), trio.BrokenResourceError, "multistream", True),
-        (says(b"HTTP/1.1 400 Bad Request\r\n" * 20), trio.BrokenResourceError, "newline", True),
-        (says(HEADER + b"\x00"), trio.BrokenResourceError, "line of 0 bytes", True),
-        (says(b"\xff" * 50_000), trio.BrokenResourceError, "line of", True),
-        (says(HEADER), trio.BrokenResourceError, "did not answer within 15 s", True),
+        (replies(HEADER + b"\x03na\n"), ProtocolUnsupported, "does not speak /a/1", True),
+        (
+            replies(HEADER, b"\x03na\n" + b"and more", b"of it"),
+            ProtocolUnsupported,
+            "does not speak /a/1",
+            True,
+        ),
+        (replies(HEADER + b"\x05/b/1\n"), ProtocolUnsupported, "does not speak /a/1", True),
+        (replies(b"\x13/multistream/2.0.0\n"), trio.BrokenResourceError, "multistream", True),
+        (replies(b"HTTP/1.1 400 Bad Request\r\n" * 20), trio.BrokenResourceError, "newline", True),
+        (replies(HEADER + b"\x00"), trio.BrokenResourceError, "line of 0 bytes", True),
+        (replies(b"\xff" * 50_000), trio.BrokenResourceError, "line of", True),
+        (replies(HEADER), trio.BrokenResourceError, "did not answer within 15 s", True),
         (lambda _: None, trio.BrokenResourceError, "did not answer within 15 s", True),
         (FlowStream.deliver_eof, trio.BrokenResourceError, "without an answer", True),
         (lambda stream: stream.break_off("they reset it"), trio.BrokenResourceError, "they reset it", False),
     ],
 )
-async def test_without_an_agreement_nothing_can_be_read_or_written(
-    autojump_clock: object, answer_with: Answer, error: type[Exception], why: str, told: bool
+async def test_failed_negotiation_fails_reads_and_writes(
+    autojump_clock: object, answer_with: Answer, error: type[Exception], why: str, sends_reset: bool
 ) -> None:
     stream, sink = await proposed()
     answer_with(stream)
@@ -205,13 +210,13 @@ async def test_without_an_agreement_nothing_can_be_read_or_written(
     with pytest.raises(error, match=why):
         await stream.send_all(b"x")
     assert trio.current_time() - started == (TIMEOUT_S if "within" in why else 0)
-    assert sink.sent[1:] == ["reset"] * told
+    assert sink.sent[1:] == ["reset"] * sends_reset
     stream.close()
     with pytest.raises(trio.ClosedResourceError):
         await stream.receive_some()
 
 
-async def test_a_refusal_wakes_whoever_waits_to_send() -> None:
+async def test_rejection_wakes_blocked_sender() -> None:
     stream, _ = await proposed()
     async with trio.open_nursery() as nursery:
 
@@ -224,7 +229,7 @@ async def test_a_refusal_wakes_whoever_waits_to_send() -> None:
         stream.deliver(HEADER + b"\x03na\n")
 
 
-async def test_closing_before_the_answer_is_the_end_of_it(autojump_clock: object) -> None:
+async def test_close_during_negotiation_wakes_reader(autojump_clock: object) -> None:
     stream, sink = await proposed()
     started = trio.current_time()
     async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""What a listener does with streams whose protocol it does not speak. Virtual time, raw frames."""
+"""How a listener handles streams of unsupported protocols, with raw frames in virtual time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REFUSED = b"\x13/multistream/1.0.0\n" + b"\x03/x\n"
 
 
 class Listener(Wire):
-    """Serves nothing on the session at the other end of the wire."""
+    """A session that serves no protocol."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         super().__init__(nursery)
@@ -30,14 +30,14 @@ class Listener(Wire):
             self.protocols.answer(PEER, stream)
 
     async def refuse(self, ahead: bytes) -> None:
-        """Have a proposal and what was sent ``ahead`` refused: "na", then the end of the stream, and no reset."""
+        """Send a proposal followed by ``ahead``, and expect "na" and end of file without a reset."""
         data = REFUSED + ahead
         await self.send(DATA, SYN, 1, len(data), data)
-        said = [(await self.receive())[:2] for _ in range(4)]
-        assert said == [(WINDOW_UPDATE, ACK), (DATA, 0), (DATA, 0), (WINDOW_UPDATE, FIN)]
+        replies = [(await self.receive())[:2] for _ in range(4)]
+        assert replies == [(WINDOW_UPDATE, ACK), (DATA, 0), (DATA, 0), (WINDOW_UPDATE, FIN)]
 
     def slots_free(self) -> int:
-        """Streams that the peer may still open; takes them."""
+        """Claim and count the peer's remaining stream slots."""
         count = 0
         while self.protocols.admit(PEER):
             count += 1
@@ -49,9 +49,7 @@ def listener(autojump_clock: object, nursery: trio.Nursery) -> Listener:
     return Listener(nursery)
 
 
-async def test_a_dialler_that_hears_a_refusal_leaves_in_peace(
-    autojump_clock: object, listener: Listener
-) -> None:
+async def test_rejected_stream_closes_without_reset(autojump_clock: object, listener: Listener) -> None:
     await listener.refuse(b"\0\0\0\5hello")
     await listener.send(DATA, 0, 1, 5, b"there")
     await listener.send(WINDOW_UPDATE, FIN, 1, 0)
@@ -62,9 +60,7 @@ async def test_a_dialler_that_hears_a_refusal_leaves_in_peace(
     assert listener.slots_free() == LIMITS.streams_per_peer_max - 1
 
 
-async def test_a_refused_dialler_that_goes_on_is_cut_off_after_one_window(
-    autojump_clock: object, listener: Listener
-) -> None:
+async def test_rejected_stream_is_reset_after_one_window(autojump_clock: object, listener: Listener) -> None:
     await listener.refuse(b"\0")
     quarter = LIMITS.receive_window_bytes // 4
     started = trio.current_time()
@@ -83,7 +79,7 @@ async def test_a_refused_dialler_that_goes_on_is_cut_off_after_one_window(
     assert listener.slots_free() == LIMITS.streams_per_peer_max
 
 
-async def test_a_refused_dialler_that_stays_is_let_go_of_in_time(
+async def test_idle_rejected_stream_is_reset_after_timeout(
     autojump_clock: object, listener: Listener
 ) -> None:
     started = trio.current_time()

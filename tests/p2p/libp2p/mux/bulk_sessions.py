@@ -1,4 +1,4 @@
-"""Two sessions with bulk frames, at the ends of a real socket."""
+"""Two yamux sessions with bulk frames, connected by a real socket."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import trio.testing
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p.mux.bulk_stream import BULK_FRAME_BYTES
-from gossamer.p2p.libp2p.mux.yamux import Session
-from gossamer.p2p.libp2p.security.noise_stream import BulkCarrier
+from gossamer.p2p.libp2p.mux.yamux import YamuxSession
+from gossamer.p2p.libp2p.security.noise_stream import BulkNoiseStream
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 from gossamer.p2p.streams.frames import receive_exactly
 
@@ -23,8 +23,8 @@ CHUNK = random.Random(0).randbytes(BULK_FRAME_BYTES)
 KEYS = bytes(32), bytes([1]) * 32
 
 
-class Carrier(BulkCarrier):
-    """Counts the bulk frames that it sends, and can spoil them."""
+class Carrier(BulkNoiseStream):
+    """Counts the bulk frames that it sends, and can corrupt them."""
 
     def __init__(self, socket: trio.socket.SocketType, keys: tuple[bytes, ...]) -> None:
         ours, theirs = (SimpleNamespace(k=key, n=0) for key in keys)
@@ -34,11 +34,11 @@ class Carrier(BulkCarrier):
             MeteredStream(trio.SocketStream(socket), self.meter), SimpleNamespace(noise_protocol=states)
         )
         self.bulk_frames = 0
-        self.spoils = False
+        self.corrupts = False
 
     async def send_bulk(self, ciphertext: memoryview) -> None:
         self.bulk_frames += 1
-        ciphertext[7] ^= self.spoils
+        ciphertext[7] ^= self.corrupts
         await super().send_bulk(ciphertext)
 
 
@@ -46,8 +46,8 @@ class Carrier(BulkCarrier):
 class Line:
     sending: Carrier
     reading: Carrier
-    sender: Session
-    reader: Session
+    sender: YamuxSession
+    reader: YamuxSession
 
     async def stream(self) -> tuple[FlowStream, FlowStream]:
         inward = await self.reader.open_stream()
@@ -68,14 +68,14 @@ class Line:
 async def connected(*, sender: bool = True, reader: bool = True) -> AsyncIterator[Line]:
     left, right = trio.socket.socketpair()
     sending, reading = Carrier(left, KEYS), Carrier(right, KEYS[::-1])
-    line = Line(
+    link = Line(
         sending,
         reading,
-        Session(sending, initiator=True, limits=Limits(), admit=lambda: True, bulk=sender),
-        Session(reading, initiator=False, limits=Limits(), admit=lambda: True, bulk=reader),
+        YamuxSession(sending, initiator=True, limits=Limits(), admit=lambda: True, bulk=sender),
+        YamuxSession(reading, initiator=False, limits=Limits(), admit=lambda: True, bulk=reader),
     )
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(line.sender.run)
-        nursery.start_soon(line.reader.run)
-        yield line
+        nursery.start_soon(link.sender.run)
+        nursery.start_soon(link.reader.run)
+        yield link
         nursery.cancel_scope.cancel()

@@ -1,6 +1,6 @@
-"""Bulk frames over a real socket: when streams change to them, and what becomes of those that are wrong.
+"""Bulk frames over a real socket: when streams switch to them, and how invalid ones are handled.
 
-The clock stands still unless a test moves it, so that a line is as quick as the test says.
+The clock only moves when a test moves it, so each test controls the apparent link speed.
 """
 
 from __future__ import annotations
@@ -25,83 +25,83 @@ from tests.p2p.libp2p.mux.bulk_sessions import CHUNK, KEYS, connected
 pytestmark = pytest.mark.usefixtures("mock_clock")
 
 
-async def carried(
-    outward: FlowStream, inward: FlowStream, data: bytes, room: Callable[[], int] = lambda: 1 << 30
+async def transfer(
+    outward: FlowStream, inward: FlowStream, data: bytes, read_size: Callable[[], int] = lambda: 1 << 30
 ) -> bytes:
     arrived, filled = memoryview(bytearray(len(data))), 0
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outward.send_all, data)
         while filled < len(data):
             inward.expect_much()
-            filled += await inward.receive_into(arrived[filled : filled + room()])
+            filled += await inward.receive_into(arrived[filled : filled + read_size()])
     return bytes(arrived)
 
 
-async def test_a_quick_line_carries_four_chunks_in_a_frame_and_counts_every_byte() -> None:
-    async with connected() as line:
-        assert await carried(*await line.quick_stream(), CHUNK * 5) == CHUNK * 5
-        assert line.sending.bulk_frames == 2
-        assert line.sending.meter.bytes_sent == line.reading.meter.bytes_received == line.reading.arrived()
+async def test_fast_link_uses_long_frames_and_meters_every_byte() -> None:
+    async with connected() as link:
+        assert await transfer(*await link.quick_stream(), CHUNK * 5) == CHUNK * 5
+        assert link.sending.bulk_frames == 2
+        assert link.sending.meter.bytes_sent == link.reading.meter.bytes_received == link.reading.arrived()
 
 
-async def test_a_slow_line_keeps_its_small_frames(mock_clock: trio.testing.MockClock) -> None:
-    async with connected() as line:
-        outward, inward = await line.stream()
+async def test_slow_link_keeps_small_frames(mock_clock: trio.testing.MockClock) -> None:
+    async with connected() as link:
+        outward, inward = await link.stream()
         for _ in range(40):
             mock_clock.jump(8 * FRAME_PAYLOAD_BYTES / 100e6)
-            assert await carried(outward, inward, CHUNK[:FRAME_PAYLOAD_BYTES]) == CHUNK[:FRAME_PAYLOAD_BYTES]
-        assert line.sending.bulk_frames == 0
+            assert await transfer(outward, inward, CHUNK[:FRAME_PAYLOAD_BYTES]) == CHUNK[:FRAME_PAYLOAD_BYTES]
+        assert link.sending.bulk_frames == 0
         assert inward.window_bytes == Limits().receive_window_bytes
 
 
-async def test_a_reader_that_knows_no_long_frames_gets_none(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_frames_are_sent_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossamer.p2p.libp2p.mux.yamux.LONG", 0)
-    async with connected() as line:
-        assert await carried(*await line.quick_stream(), CHUNK * 5) == CHUNK * 5
-        assert line.sending.bulk_frames == 5
+    async with connected() as link:
+        assert await transfer(*await link.quick_stream(), CHUNK * 5) == CHUNK * 5
+        assert link.sending.bulk_frames == 5
 
 
-async def test_later_streams_of_a_quick_line_begin_with_bulk_frames() -> None:
-    async with connected() as line:
-        await line.quick_stream()
-        before = line.sending.bulk_frames
-        outward, inward = await line.stream()
+async def test_later_streams_on_fast_link_start_with_bulk_frames() -> None:
+    async with connected() as link:
+        await link.quick_stream()
+        before = link.sending.bulk_frames
+        outward, inward = await link.stream()
         inward.expect_much()
         await inward.send_all(b"request")
         await outward.receive_some()
         assert outward.send_now(CHUNK)
         assert await receive_exactly(inward, len(CHUNK)) == CHUNK
-        assert line.sending.bulk_frames == before + 1
+        assert link.sending.bulk_frames == before + 1
 
 
-async def test_a_line_that_has_become_slow_gets_small_frames_again(
+async def test_link_that_slows_down_returns_to_small_frames(
     mock_clock: trio.testing.MockClock,
 ) -> None:
-    async with connected() as line:
-        outward, inward = await line.quick_stream()
-        frame = line.sending.seal_bulk(memoryview(CHUNK))
-        await line.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
+    async with connected() as link:
+        outward, inward = await link.quick_stream()
+        frame = link.sending.seal_bulk(memoryview(CHUNK))
+        await link.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
         await trio.testing.wait_all_tasks_blocked()
         mock_clock.jump(2 * FRAME_S_MAX)
-        await line.sending.send_bulk(frame)
+        await link.sending.send_bulk(frame)
         assert await receive_exactly(inward, len(CHUNK)) == CHUNK
-        _, later = await line.stream()
+        _, later = await link.stream()
         later.expect_much()
         assert later.window_bytes == Limits().receive_window_bytes
 
 
 @pytest.mark.parametrize("without", ["sender", "reader"])
-async def test_it_takes_both_sides(without: str) -> None:
-    async with connected(**{without: False}) as line:
-        outward, inward = await line.quick_stream()
-        assert await carried(outward, inward, CHUNK * 3) == CHUNK * 3
+async def test_bulk_frames_need_support_on_both_sides(without: str) -> None:
+    async with connected(**{without: False}) as link:
+        outward, inward = await link.quick_stream()
+        assert await transfer(outward, inward, CHUNK * 3) == CHUNK * 3
         await outward.wait_taken()
-        assert line.sending.bulk_frames == 0
+        assert link.sending.bulk_frames == 0
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_streams_keep_their_bytes_however_they_are_written_and_read(seed: int) -> None:
-    dice = random.Random(seed)
+async def test_data_is_intact_for_any_write_and_read_sizes(seed: int) -> None:
+    rng = random.Random(seed)
     sizes = (
         1,
         999,
@@ -113,46 +113,46 @@ async def test_streams_keep_their_bytes_however_they_are_written_and_read(seed: 
     )
 
     async def exercise(outward: FlowStream, inward: FlowStream) -> None:
-        for size in dice.sample(sizes * 2, 2 * len(sizes)):
-            data = dice.randbytes(size)
-            assert await carried(outward, inward, data, lambda: dice.choice(sizes)) == data
+        for size in rng.sample(sizes * 2, 2 * len(sizes)):
+            data = rng.randbytes(size)
+            assert await transfer(outward, inward, data, lambda: rng.choice(sizes)) == data
             await outward.wait_taken()
 
-    async with connected() as line, trio.open_nursery() as nursery:
+    async with connected() as link, trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(exercise, *await line.quick_stream())
-    assert line.sending.bulk_frames >= 30
+            nursery.start_soon(exercise, *await link.quick_stream())
+    assert link.sending.bulk_frames >= 30
 
 
-async def test_frames_for_a_closed_stream_are_passed_over() -> None:
-    async with connected() as line:
-        (outward, inward), other = await line.quick_stream(), await line.quick_stream()
+async def test_frames_for_closed_stream_are_discarded() -> None:
+    async with connected() as link:
+        (outward, inward), other = await link.quick_stream(), await link.quick_stream()
         assert outward.send_now(CHUNK)
         inward.close()
-        assert await carried(*other, CHUNK) == CHUNK
-        assert line.sending.bulk_frames == 2
+        assert await transfer(*other, CHUNK) == CHUNK
+        assert link.sending.bulk_frames == 2
 
 
-async def test_what_was_sent_before_the_end_can_be_read_in_any_way() -> None:
-    async with connected() as line:
-        outward, inward = await line.quick_stream()
+async def test_bulk_data_sent_before_close_is_readable() -> None:
+    async with connected() as link:
+        outward, inward = await link.quick_stream()
         await outward.send_all(CHUNK + b"end")
         outward.close()
         assert await receive_exactly(inward, len(CHUNK) + 3) == CHUNK + b"end"
         assert await inward.receive_into(memoryview(bytearray(1))) == 0
 
 
-@pytest.mark.parametrize("room", [1, BULK_FRAME_BYTES])
-async def test_nothing_is_read_of_a_changed_frame_or_after_it(room: int) -> None:
-    async with connected() as line:
-        outward, inward = await line.quick_stream()
-        line.sending.spoils = True
+@pytest.mark.parametrize("read_size", [1, BULK_FRAME_BYTES])
+async def test_corrupted_frame_and_later_data_are_not_readable(read_size: int) -> None:
+    async with connected() as link:
+        outward, inward = await link.quick_stream()
+        link.sending.corrupts = True
         await outward.send_all(CHUNK + b"after it")
         with pytest.raises(trio.BrokenResourceError, match="does not decrypt"):
-            await inward.receive_into(memoryview(bytearray(room)))
+            await inward.receive_into(memoryview(bytearray(read_size)))
         with pytest.raises(trio.ClosedResourceError):
             await inward.receive_some()
-        assert line.reader.broken
+        assert link.reader.broken
 
 
 @pytest.mark.parametrize(
@@ -165,44 +165,44 @@ async def test_nothing_is_read_of_a_changed_frame_or_after_it(room: int) -> None
         ("here", BULK_FRAME_BYTES, b"more in the same message"),
     ],
 )
-async def test_a_frame_that_was_not_asked_for_ends_the_connection(
+async def test_unrequested_or_invalid_bulk_frame_ends_connection(
     asked: str, size: int, behind: bytes
 ) -> None:
-    async with connected() as line:
+    async with connected() as link:
         if asked == "on another stream":
-            await line.quick_stream()
-        outward, inward = await (line.quick_stream() if asked == "here" else line.stream())
+            await link.quick_stream()
+        outward, inward = await (link.quick_stream() if asked == "here" else link.stream())
         await outward.send_all(b"all else has left")
         await inward.receive_some()
-        await line.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, size) + behind)
-        await line.reader.closed.wait()
-        assert "bulk frame" in line.reader.reason
+        await link.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, size) + behind)
+        await link.reader.closed.wait()
+        assert "bulk frame" in link.reader.reason
 
 
-async def test_the_window_holds_for_bulk_frames() -> None:
-    async with connected() as line:
-        outward, _ = await line.quick_stream()
+async def test_receive_window_applies_to_bulk_frames() -> None:
+    async with connected() as link:
+        outward, _ = await link.quick_stream()
         outward.add_credit(1 << 30)
         with pytest.raises(trio.BrokenResourceError):
             await outward.send_all(bytes(3 * BULK_CREDIT_BYTES))
-        assert "bulk frame" in line.reader.reason
+        assert "bulk frame" in link.reader.reason
 
 
-async def test_a_connection_may_end_inside_a_frame() -> None:
-    async with connected() as line:
-        outward, inward = await line.quick_stream()
-        await line.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
-        await line.sending.send_bulk(line.sending.seal_bulk(memoryview(CHUNK))[:-1])
-        await line.sending.aclose()
+async def test_eof_inside_bulk_frame_breaks_stream() -> None:
+    async with connected() as link:
+        outward, inward = await link.quick_stream()
+        await link.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
+        await link.sending.send_bulk(link.sending.seal_bulk(memoryview(CHUNK))[:-1])
+        await link.sending.aclose()
         with pytest.raises(trio.BrokenResourceError, match="connection broke"):
             await inward.receive_some()
 
 
-async def test_a_frame_opens_once_and_in_one_direction() -> None:
-    frame, room = BulkCipher(KEYS[0]).seal(memoryview(b"weights")), memoryview(bytearray(7))
+async def test_replayed_or_reflected_frame_fails_to_decrypt() -> None:
+    frame, buffer = BulkCipher(KEYS[0]).seal(memoryview(b"weights")), memoryview(bytearray(7))
     same = BulkCipher(KEYS[0])
-    same.received(frame).open_into(room)
-    assert room == b"weights"
+    same.received(frame).decrypt_into(buffer)
+    assert buffer == b"weights"
     for cipher in (same, BulkCipher(KEYS[1])):
         with pytest.raises(InvalidTag):
-            cipher.received(frame).open_into(room)
+            cipher.received(frame).decrypt_into(buffer)

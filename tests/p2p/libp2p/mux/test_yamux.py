@@ -1,4 +1,4 @@
-"""The multiplexer against a peer that is slow, silent, rude or gone. Virtual time, memory streams, raw frames."""
+"""yamux against slow, silent, misbehaving and disconnected peers, with raw frames in virtual time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from gossamer.p2p.libp2p.mux.yamux import (
     SYN,
     WINDOW_UPDATE,
     WRITE_BYTES,
-    Session,
+    YamuxSession,
 )
 from gossamer.p2p.libp2p.security.noise_stream import NoiseStream
 from gossamer.p2p.streams.frames import send_message
@@ -37,17 +37,17 @@ LIMITS = Limits(
 Clock = trio.testing.MockClock
 
 
-class Greeting(WireMessage, frozen=True):
+class Hello(WireMessage, frozen=True):
     text: str
 
 
 class Wire:
-    """The other end of a session's connection, spoken by hand."""
+    """The remote end of a session, driven with raw frames."""
 
     def __init__(self, nursery: trio.Nursery, *, admitted: int = 4) -> None:
         self.stream, carrier = trio.testing.memory_stream_pair()
         self._left = admitted
-        self.session = Session(carrier, initiator=False, limits=LIMITS, admit=self._admit)
+        self.session = YamuxSession(carrier, initiator=False, limits=LIMITS, admit=self._admit)
         nursery.start_soon(self.session.run)
 
     def _admit(self) -> bool:
@@ -58,7 +58,7 @@ class Wire:
         await self.stream.send_all(HEADER.pack(0, kind, flags, stream_id, value) + payload)
 
     async def receive(self) -> tuple[int, int, int, int]:
-        """The next frame that is not a ping, without its payload."""
+        """Return the header of the next frame that is not a ping, and discard its payload."""
         while True:
             header = b""
             while len(header) < HEADER.size:
@@ -87,7 +87,7 @@ async def test_a_new_stream_grants_the_rest_of_the_window(
     assert await wire.receive() == (WINDOW_UPDATE, ACK, theirs.stream_id, extra)
 
 
-async def test_frames_may_be_cut_anywhere(autojump_clock: Clock, nursery: trio.Nursery) -> None:
+async def test_frames_may_be_split_anywhere(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     data = HEADER.pack(0, DATA, SYN, 1, 5) + b"hello" + HEADER.pack(0, DATA, FIN, 1, 6) + b" world"
     for at in range(len(data)):
@@ -99,7 +99,7 @@ async def test_frames_may_be_cut_anywhere(autojump_clock: Clock, nursery: trio.N
     assert received == b"hello world"
 
 
-async def test_credit_comes_back_a_sixteenth_of_a_window_at_a_time(
+async def test_credit_is_returned_in_sixteenths_of_window(
     autojump_clock: Clock, nursery: trio.Nursery
 ) -> None:
     wire = Wire(nursery)
@@ -117,23 +117,23 @@ async def test_credit_comes_back_a_sixteenth_of_a_window_at_a_time(
 
 
 @pytest.mark.parametrize("step", [32 << 10, 256 << 10])
-async def test_what_was_sent_is_taken_once_all_credit_is_back_but_for_one_step(
+async def test_wait_consumed_returns_within_one_credit_step(
     autojump_clock: Clock, nursery: trio.Nursery, step: int
 ) -> None:
-    """Of a window of 512 KiB, by a reader like ours and by one that grants half of it at a time."""
+    """With a 512 KiB window, for a reader like ours and for one that grants half a window at a time."""
     stream = await Wire(nursery).session.open_stream()
     stream.add_credit(LIMITS.receive_window_bytes - INITIAL_WINDOW_BYTES)
     await stream.send_all(bytes(LIMITS.receive_window_bytes))
     for _ in range(LIMITS.receive_window_bytes // step - 1):
-        with trio.move_on_after(0.1) as patience:
+        with trio.move_on_after(0.1) as timeout:
             await stream.wait_taken()
-        assert patience.cancelled_caught
+        assert timeout.cancelled_caught
         stream.add_credit(step)
     await stream.wait_taken()
 
 
-class SlowLine(trio.abc.Stream):
-    """Sends 20 kB/s into ``far``, and reads from there as ever."""
+class SlowLink(trio.abc.Stream):
+    """Sends to ``far`` at 20 kB/s and receives at full speed."""
 
     def __init__(self, far: trio.abc.Stream) -> None:
         self.far = far
@@ -153,28 +153,26 @@ class SlowLine(trio.abc.Stream):
         await self.far.aclose()
 
 
-async def test_who_only_reads_is_heard_of_in_time_though_the_line_is_slow(
+async def test_window_updates_keep_slow_connection_alive(
     autojump_clock: Clock, nursery: trio.Nursery
 ) -> None:
-    """Pings to it wait behind the data, so all that it says is what it has read."""
+    """Pings queue behind the data, so window updates are the only traffic from the reader."""
     near, far = trio.testing.memory_stream_pair()
-    holder = Session(SlowLine(near), initiator=True, limits=LIMITS, admit=lambda: True)
-    reader = Session(far, initiator=False, limits=LIMITS, admit=lambda: True)
-    nursery.start_soon(holder.run)
+    sender = YamuxSession(SlowLink(near), initiator=True, limits=LIMITS, admit=lambda: True)
+    reader = YamuxSession(far, initiator=False, limits=LIMITS, admit=lambda: True)
+    nursery.start_soon(sender.run)
     nursery.start_soon(reader.run)
-    sent = await holder.open_stream()
+    sent = await sender.open_stream()
     nursery.start_soon(sent.send_all, bytes(1 << 20))
     received = await reader.accept_stream()
     left = 1 << 20
     while left:
         left -= len(await received.receive_some())
-    assert not holder.reason
+    assert not sender.reason
 
 
-async def test_a_message_that_takes_longer_than_silence_may_last_is_a_sign_of_life(
-    autojump_clock: Clock, nursery: trio.Nursery
-) -> None:
-    """64 KiB are encrypted together, which at 4 kB/s are 16 seconds in which nothing can be read."""
+async def test_partial_message_keeps_connection_alive(autojump_clock: Clock, nursery: trio.Nursery) -> None:
+    """At 4 kB/s a 64 KiB Noise message takes 16 seconds, during which nothing can be decrypted."""
 
     async def carry(source: trio.abc.ReceiveStream, target: trio.abc.SendStream, bytes_per_s: float) -> None:
         while packet := await source.receive_some(1400):
@@ -188,7 +186,7 @@ async def test_a_message_that_takes_longer_than_silence_may_last_is_a_sign_of_li
     sessions = []
     for carrier in (near, far):
         noise = NoiseStream(carrier, bytes, bytes)
-        session = Session(
+        session = YamuxSession(
             noise, initiator=carrier is near, limits=LIMITS, admit=lambda: True, arrived=noise.arrived
         )
         nursery.start_soon(session.run)
@@ -212,19 +210,19 @@ async def test_an_overrun_ends_the_connection_before_it_is_buffered(
     assert await wire.ended() == "the peer sent past its receive window"
 
 
-async def test_an_overrun_in_small_pieces_ends_it_too(autojump_clock: Clock, nursery: trio.Nursery) -> None:
+async def test_overrun_in_small_frames_ends_connection(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     await wire.send(WINDOW_UPDATE, SYN, 1, 0)
     stream = await wire.session.accept_stream()
-    piece = LIMITS.receive_window_bytes // 4
+    size = LIMITS.receive_window_bytes // 4
     for _ in range(4):
-        await wire.send(DATA, 0, 1, piece, bytes(piece))
+        await wire.send(DATA, 0, 1, size, bytes(size))
     await trio.testing.wait_all_tasks_blocked()
     assert not wire.session.reason
     await wire.send(DATA, 0, 1, 1, b"x")
     assert await wire.ended() == "the peer sent past its receive window"
-    for _ in range(4):  # what came within the window can still be read
-        assert len(await stream.receive_some()) == piece
+    for _ in range(4):  # data within the window is still readable
+        assert len(await stream.receive_some()) == size
     with pytest.raises(trio.BrokenResourceError):
         await stream.receive_some()
 
@@ -242,9 +240,7 @@ async def test_data_for_a_stream_closed_here_is_answered_with_a_reset(
     assert not wire.session.reason
 
 
-async def test_streams_beyond_the_cap_are_reset_and_counted_out(
-    autojump_clock: Clock, nursery: trio.Nursery
-) -> None:
+async def test_streams_beyond_limit_are_reset(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery, admitted=1)
     await wire.send(WINDOW_UPDATE, SYN, 1, 0)
     await wire.send(WINDOW_UPDATE, SYN, 3, 0)
@@ -259,13 +255,13 @@ async def test_streams_beyond_the_cap_are_reset_and_counted_out(
         (b"GET / HTTP/1.1\r\n\r\n", "does not speak yamux"),
         (HEADER.pack(1, DATA, 0, 1, 0), "does not speak yamux"),
         (HEADER.pack(0, 4, 0, 1, 0), "does not speak yamux"),
-        (HEADER.pack(0, DATA, SYN, 2, 0), "number that is taken"),
-        (HEADER.pack(0, DATA, SYN, 1, 0) * 2, "number that is taken"),
+        (HEADER.pack(0, DATA, SYN, 2, 0), "duplicate id"),
+        (HEADER.pack(0, DATA, SYN, 1, 0) * 2, "duplicate id"),
         (HEADER.pack(0, GO_AWAY, 0, 0, 0), "closed the connection"),
         (b"", "closed the connection"),
     ],
 )
-async def test_the_reason_of_an_end_is_named(
+async def test_close_reason_is_reported(
     autojump_clock: Clock, nursery: trio.Nursery, frame: bytes, reason: str
 ) -> None:
     wire = Wire(nursery)
@@ -279,7 +275,7 @@ async def test_the_reason_of_an_end_is_named(
 async def test_a_silent_peer_is_dropped_in_time(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     started = trio.current_time()
-    assert await wire.ended() == "no sign of life for 12 s"
+    assert await wire.ended() == "no response for 12 s"
     assert 9 <= trio.current_time() - started <= 12
 
 
@@ -294,9 +290,7 @@ async def test_a_peer_that_answers_pings_is_kept(autojump_clock: Clock, nursery:
     assert not wire.session.reason
 
 
-async def test_a_peer_that_is_heard_is_not_asked_for_a_sign_of_life(
-    autojump_clock: Clock, nursery: trio.Nursery
-) -> None:
+async def test_active_peer_is_not_pinged(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     for value in range(60):
         await wire.send(PING, SYN, 0, value)
@@ -312,11 +306,11 @@ async def test_pings_are_answered(autojump_clock: Clock, nursery: trio.Nursery) 
     assert HEADER.unpack(await wire.stream.receive_some(HEADER.size)) == (0, PING, ACK, 0, 77)
 
 
-async def test_a_socket_that_takes_nothing_holds_the_senders_and_bounds_the_queue(
+async def test_blocked_socket_blocks_senders_and_bounds_queue(
     autojump_clock: Clock, nursery: trio.Nursery
 ) -> None:
-    ours, carrier = trio.testing.lockstep_stream_pair()  # takes a write only while somebody reads
-    session = Session(carrier, initiator=True, limits=LIMITS, admit=lambda: True)
+    ours, carrier = trio.testing.lockstep_stream_pair()  # a write completes only when it is read
+    session = YamuxSession(carrier, initiator=True, limits=LIMITS, admit=lambda: True)
     nursery.start_soon(session.run)
 
     async def send() -> None:
@@ -330,7 +324,7 @@ async def test_a_socket_that_takes_nothing_holds_the_senders_and_bounds_the_queu
             senders.start_soon(send)
         await trio.testing.wait_all_tasks_blocked()
         assert 0 < session._data_frames <= DATA_FRAMES_QUEUED
-        # One write's worth is with the socket, a full queue behind it, and the senders hold the rest.
+        # The socket holds one write, the queue is full, and the senders hold the rest.
         queued_bytes = sum(map(len, session._outbox))
         assert queued_bytes <= DATA_FRAMES_QUEUED * (HEADER.size + FRAME_PAYLOAD_BYTES)
         assert WRITE_BYTES + queued_bytes < 4 * INITIAL_WINDOW_BYTES
@@ -338,18 +332,18 @@ async def test_a_socket_that_takes_nothing_holds_the_senders_and_bounds_the_queu
     await ours.aclose()
 
 
-async def test_a_peer_that_asks_without_reading_is_cut_off(
+async def test_ping_flood_without_reading_ends_connection(
     autojump_clock: Clock, nursery: trio.Nursery
 ) -> None:
     ours, carrier = trio.testing.lockstep_stream_pair()
-    session = Session(carrier, initiator=False, limits=LIMITS, admit=lambda: True)
+    session = YamuxSession(carrier, initiator=False, limits=LIMITS, admit=lambda: True)
     nursery.start_soon(session.run)
     await ours.send_all(HEADER.pack(0, PING, SYN, 0, 0) * (2 * CONTROL_FRAMES_MAX))
     await session.closed.wait()
-    assert session.reason == "the peer asks for more than it reads"
+    assert "control frames" in session.reason
 
 
-async def test_a_polite_close_lets_what_was_sent_leave(autojump_clock: Clock, nursery: trio.Nursery) -> None:
+async def test_graceful_close_flushes_queued_frames(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     stream = await wire.session.open_stream()
     await stream.send_all(b"goodbye")
@@ -361,12 +355,12 @@ async def test_a_polite_close_lets_what_was_sent_leave(autojump_clock: Clock, nu
         await stream.send_all(b"x")
 
 
-async def test_a_proposal_and_the_first_message_leave_in_one_write(
+async def test_proposal_and_first_message_share_one_write(
     autojump_clock: Clock, nursery: trio.Nursery
 ) -> None:
     ours, carrier = trio.testing.memory_stream_pair()
     writes = []
-    session = Session(carrier, initiator=True, limits=LIMITS, admit=lambda: True)
+    session = YamuxSession(carrier, initiator=True, limits=LIMITS, admit=lambda: True)
     nursery.start_soon(session.run)
     await trio.testing.wait_all_tasks_blocked()
     await ours.receive_some()  # a ping
@@ -378,14 +372,14 @@ async def test_a_proposal_and_the_first_message_leave_in_one_write(
     for number in range(1, 11):
         stream = await session.open_stream()
         await propose(stream, "/test/echo/1")
-        await send_message(stream, Greeting(text="hello"))
+        await send_message(stream, Hello(text="hello"))
         await trio.testing.wait_all_tasks_blocked()
         assert len(writes) == number
         stream.break_off("enough")
     assert (await ours.receive_some()).count(b"hello") == 10
 
 
-async def test_no_stream_keeps_the_connection_to_itself(autojump_clock: Clock, nursery: trio.Nursery) -> None:
+async def test_streams_share_connection_fairly(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     streams = [await wire.session.open_stream() for _ in range(3)]
     for stream in streams:
@@ -398,9 +392,7 @@ async def test_no_stream_keeps_the_connection_to_itself(autojump_clock: Clock, n
     assert sum(sent.values()) < 3 * DATA_FRAMES_QUEUED
 
 
-async def test_a_window_that_comes_in_crumbs_takes_no_more_memory_than_a_window(
-    autojump_clock: Clock, nursery: trio.Nursery
-) -> None:
+async def test_tiny_payloads_are_coalesced_in_memory(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     stream = await wire.session.open_stream()
     data = bytes(range(256)) * (LIMITS.receive_window_bytes // 256)

@@ -1,4 +1,4 @@
-"""Identify and ping: what a peer of libp2p is told, what it may say, and how long it may stay."""
+"""Identify and ping, including untrusted and missing replies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols import delimited
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpacked
+from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpack_addresses
 from gossamer.p2p.libp2p.protocols.identify import (
     IDENTIFY_BYTES_MAX,
     IDENTIFY_PROTOCOL,
@@ -28,32 +28,32 @@ from tests.p2p.garbage import mangled
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 
 
-async def test_two_nodes_tell_each_other_where_they_are() -> None:
+async def test_identify_reports_listen_and_observed_addresses() -> None:
     async with (
         open_libp2p(Identity.generate(), listen=LOOPBACK) as host,
-        open_libp2p(Identity.generate(), listen=[]) as guest,
+        open_libp2p(Identity.generate(), listen=[]) as dialler,
     ):
-        await guest.connect(host.local)
-        said = await guest.identify.ask(host.local.peer)
-        assert said.agent == "gossamer"
-        assert said.listens == host.local.addresses
-        assert {IDENTIFY_PROTOCOL, PING_PROTOCOL} <= said.protocols
-        # As the other side sees the connection that it was asked on, in both directions.
-        heard = await host.identify.ask(guest.local.peer)
-        assert heard.listens == ()
-        assert heard.observed == host.local.addresses[0]
-        assert said.observed is not None
-        assert said.observed.startswith("/ip4/127.0.0.1/tcp/")
-        assert said.observed != host.local.addresses[0]
+        await dialler.connect(host.local)
+        reply = await dialler.identify.ask(host.local.peer)
+        assert reply.agent == "gossamer"
+        assert reply.listens == host.local.addresses
+        assert {IDENTIFY_PROTOCOL, PING_PROTOCOL} <= reply.protocols
+        # Each side reports the address that it observes on the same connection.
+        reverse_reply = await host.identify.ask(dialler.local.peer)
+        assert reverse_reply.listens == ()
+        assert reverse_reply.observed == host.local.addresses[0]
+        assert reply.observed is not None
+        assert reply.observed.startswith("/ip4/127.0.0.1/tcp/")
+        assert reply.observed != host.local.addresses[0]
 
 
-async def test_a_ping_comes_back_as_often_as_it_is_sent() -> None:
+async def test_every_ping_is_echoed() -> None:
     async with (
         open_libp2p(Identity.generate(), listen=LOOPBACK) as host,
-        open_libp2p(Identity.generate(), listen=[]) as guest,
+        open_libp2p(Identity.generate(), listen=[]) as dialler,
     ):
-        await guest.connect(host.local)
-        stream = await guest.open_stream(host.local.peer, PING_PROTOCOL)
+        await dialler.connect(host.local)
+        stream = await dialler.open_stream(host.local.peer, PING_PROTOCOL)
         for number in range(3):
             await stream.send_all(bytes([number]) * PING_BYTES)
             assert await delimited.receive_exactly(stream, PING_BYTES) == bytes([number]) * PING_BYTES
@@ -61,20 +61,20 @@ async def test_a_ping_comes_back_as_often_as_it_is_sent() -> None:
         assert await stream.receive_some() == b""
 
 
-async def test_who_says_nothing_of_itself_is_not_waited_for() -> None:
-    async with open_libp2p(Identity.generate(), listen=[], limits=Limits(call_timeout_s=0.05)) as asker:
+async def test_identify_times_out() -> None:
+    async with open_libp2p(Identity.generate(), listen=[], limits=Limits(call_timeout_s=0.05)) as dialler:
         silent, _far = trio.testing.memory_stream_pair()
 
         async def open_stream(peer: PeerId, protocol: ProtocolName) -> FlowStream:
             return resettable(silent)
 
-        asker.open_stream = open_stream  # type: ignore[method-assign]
-        with pytest.raises(CallTimeout, match="did not say who it is"):
-            await asker.identify.ask(PeerId("it"))
+        dialler.open_stream = open_stream  # type: ignore[method-assign]
+        with pytest.raises(CallTimeout, match="identify"):
+            await dialler.identify.ask(PeerId("it"))
 
 
-async def test_what_a_stranger_says_of_itself_is_bounded() -> None:
-    """Too much, nothing, and bytes that are no message: each is an error of ours, and costs no more than that."""
+async def test_untrusted_identify_reply_is_bounded() -> None:
+    """Oversized, empty and malformed replies raise a GossamerError and nothing else."""
     honest = IdentifyMessage(
         agent_version="go-libp2p",
         listen_addrs=[
@@ -92,37 +92,37 @@ async def test_what_a_stranger_says_of_itself_is_bounded() -> None:
         b"",
         *(delimited.varint(len(data)) + data for data in (mangled(honest, rng) for _ in range(60))),
     ]
-    async with open_libp2p(Identity.generate(), listen=[]) as asker:
-        host = _Telling(answers)
-        asker.open_stream = host.open_stream  # type: ignore[method-assign,assignment]
-        said = await asker.identify.ask(PeerId("it"))
-        assert said.listens == ("/ip4/45.1.2.3/tcp/4001", "/ip4/45.1.2.3/udp/4001/quic-v1")
-        assert said.observed is None
+    async with open_libp2p(Identity.generate(), listen=[]) as dialler:
+        host = _ScriptedHost(answers)
+        dialler.open_stream = host.open_stream  # type: ignore[method-assign,assignment]
+        reply = await dialler.identify.ask(PeerId("it"))
+        assert reply.listens == ("/ip4/45.1.2.3/tcp/4001", "/ip4/45.1.2.3/udp/4001/quic-v1")
+        assert reply.observed is None
         with pytest.raises(MalformedMessage, match="the limit is 8192"):
-            await asker.identify.ask(PeerId("it"))
+            await dialler.identify.ask(PeerId("it"))
         with pytest.raises(MalformedMessage, match="too long"):
-            await asker.identify.ask(PeerId("it"))
+            await dialler.identify.ask(PeerId("it"))
         with pytest.raises(StreamBroken):
-            await asker.identify.ask(PeerId("it"))
+            await dialler.identify.ask(PeerId("it"))
         while host.left:
             try:
-                await asker.identify.ask(PeerId("it"))
+                await dialler.identify.ask(PeerId("it"))
             except GossamerError:
                 continue
 
 
-def test_addresses_of_strangers_are_read_or_left_out() -> None:
+def test_invalid_binary_addresses_are_skipped() -> None:
     rng = random.Random(7)
     known = [packed(text) for text in ("/ip4/45.1.2.3/tcp/4001", "/dnsaddr/bootstrap.example")]
-    assert unpacked(known, 1) == ("/ip4/45.1.2.3/tcp/4001",)
-    assert unpacked([b"", b"\x04" * 300], 9) == ()
+    assert unpack_addresses(known, 1) == ("/ip4/45.1.2.3/tcp/4001",)
+    assert unpack_addresses([b"", b"\x04" * 300], 9) == ()
     for _ in range(2000):
-        for text in unpacked([mangled(rng.choice(known), rng), rng.randbytes(rng.randrange(64))], 2):
+        for text in unpack_addresses([mangled(rng.choice(known), rng), rng.randbytes(rng.randrange(64))], 2):
             assert text.startswith("/")
 
 
-class _Telling:
-    """Whose streams say one of ``left`` each, and end."""
+class _ScriptedHost:
+    """Each stream that it opens delivers the next entry of ``left`` and ends."""
 
     def __init__(self, left: list[bytes]) -> None:
         self.left = left
@@ -135,6 +135,6 @@ class _Telling:
 
 
 def resettable(stream: trio.StapledStream) -> FlowStream:
-    """As much of a FlowStream as whoever asks has use for."""
+    """Add the one FlowStream method that the identify client needs."""
     stream.reset = lambda reason: None  # type: ignore[attr-defined]
     return stream  # type: ignore[return-value]

@@ -1,4 +1,4 @@
-"""DCUtR between two peers on loopback; that it gets through real address translation, tests/process shows."""
+"""DCUtR between two peers on loopback. tests/process covers real NATs."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from gossamer.p2p.libp2p.relay import hole_punching
 from gossamer.p2p.libp2p.relay.hole_punching import DCUTR_PROTOCOL, MESSAGE_BYTES_MAX, TRIES_MAX
 from gossamer.p2p.libp2p.relay.messages import HolePunch
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
-from gossamer.p2p.libp2p.tcp.port_reuse import End, dial_from, own_end, share_port
+from gossamer.p2p.libp2p.tcp.port_reuse import Endpoint, dial_from, local_endpoint, share_port
 from gossamer.p2p.transport import PeerRecord
-from tests.p2p.libp2p.relay.test_server import ECHO, Three, ask_echo, open_three
+from tests.p2p.libp2p.relay.test_server import ECHO, RelayedPair, ask_echo, open_relayed_pair
 
 
-class Holes:
-    """Where both ends dial at the same time: what comes of the first ``failures`` tries, and of all others."""
+class FakeSimultaneousOpen:
+    """Fakes simultaneous opens. The first ``failures`` attempts fail, and later ones yield a connected socket pair."""
 
     def __init__(self) -> None:
         self.failures = 0
-        self.dialled: list[tuple[End, tuple[End, ...]]] = []
+        self.dialled: list[tuple[Endpoint, tuple[Endpoint, ...]]] = []
         self._waiting: list[tuple[trio.Event, list[trio.SocketStream]]] = []
 
     async def dial_from(
-        self, own: End, others: Sequence[End], *, timeout_s: float
+        self, own: Endpoint, others: Sequence[Endpoint], *, timeout_s: float
     ) -> trio.SocketStream | None:
         self.dialled.append((own, tuple(others)))
         if len(self.dialled) <= 2 * self.failures:
@@ -56,123 +56,125 @@ async def loopback_pair() -> tuple[trio.SocketStream, trio.SocketStream]:
 
 
 @pytest.fixture
-def holes(monkeypatch: pytest.MonkeyPatch) -> Holes:
-    there = Holes()
-    monkeypatch.setattr(hole_punching, "dial_from", there.dial_from)
-    monkeypatch.setattr(hole_punching, "_end_of", host_and_port)  # Of the internet, as it were.
-    return there
+def fake_open(monkeypatch: pytest.MonkeyPatch) -> FakeSimultaneousOpen:
+    fake = FakeSimultaneousOpen()
+    monkeypatch.setattr(hole_punching, "dial_from", fake.dial_from)
+    monkeypatch.setattr(hole_punching, "_public_endpoint", host_and_port)  # Treat loopback as public.
+    return fake
 
 
-async def go_direct(three: Three) -> None:
-    """As both ends of a relayed connection try it: the one that was called begins."""
-    nobody = ()
+async def go_direct(hosts: RelayedPair) -> None:
+    """Try a direct connection from both ends. Only the side that accepted the circuit initiates a hole punch."""
+    no_addresses = ()
     with pytest.raises(PeerUnreachable):
-        await three.asker.connect(PeerRecord(three.hidden.local.peer, nobody), direct=True)
-    await three.hidden.connect(PeerRecord(three.asker.local.peer, nobody), direct=True)
+        await hosts.dialler.connect(PeerRecord(hosts.hidden.local.peer, no_addresses), direct=True)
+    await hosts.hidden.connect(PeerRecord(hosts.dialler.local.peer, no_addresses), direct=True)
 
 
 @pytest.mark.parametrize("failures", [0, TRIES_MAX - 1])
 @pytest.mark.parametrize("key", [None, SwarmKey(b"k" * 32)], ids=["open", "private"])
-async def test_a_punched_connection_takes_the_place_of_the_relayed_one(
-    holes: Holes, failures: int, key: SwarmKey | None
+async def test_punched_connection_replaces_circuit(
+    fake_open: FakeSimultaneousOpen, failures: int, key: SwarmKey | None
 ) -> None:
-    holes.failures = failures
-    async with open_three(swarm_key=key) as three:
-        hidden, asker = three.hidden.local.peer, three.asker.local.peer
-        await three.asker.connect(three.way)
-        events = three.asker.peer_events(), three.hidden.peer_events()
-        async with await three.asker.open_stream(hidden, ECHO) as stream:
+    fake_open.failures = failures
+    async with open_relayed_pair(swarm_key=key) as hosts:
+        hidden, dialler = hosts.hidden.local.peer, hosts.dialler.local.peer
+        await hosts.dialler.connect(hosts.circuit)
+        events = hosts.dialler.peer_events(), hosts.hidden.peer_events()
+        async with await hosts.dialler.open_stream(hidden, ECHO) as stream:
             await stream.send_all(b"before")
-            await go_direct(three)
+            await go_direct(hosts)
             with trio.fail_after(5):
-                while three.asker.relay_of(hidden) or three.hidden.relay_of(asker):
+                while hosts.dialler.relay_of(hidden) or hosts.hidden.relay_of(dialler):
                     await trio.sleep(0.01)
-            assert await stream.receive_some() == b"before", "what was under way goes on"
-        assert three.hidden.host_of(asker) == three.asker.host_of(hidden) == "127.0.0.1"
-        # Where a router let it through once is no address for others.
-        assert three.hidden.dialled(asker) is None
-        assert await ask_echo(three.asker, hidden, b"there") == b"there"
-        assert await ask_echo(three.hidden, asker, b"and back") == b"and back"
-        assert three.relay.relay is not None
+            assert await stream.receive_some() == b"before", "open streams survive"
+        assert hosts.hidden.host_of(dialler) == hosts.dialler.host_of(hidden) == "127.0.0.1"
+        # A punched address is not reusable, so it is not reported as dialled.
+        assert hosts.hidden.dialled(dialler) is None
+        assert await ask_echo(hosts.dialler, hidden, b"there") == b"there"
+        assert await ask_echo(hosts.hidden, dialler, b"and back") == b"and back"
+        assert hosts.relay.relay is not None
         with trio.fail_after(5):
-            while three.relay.relay.circuits:
+            while hosts.relay.relay.circuits:
                 await trio.sleep(0.01)
-        for told in events:
+        for subscription in events:
             with pytest.raises(trio.WouldBlock):
-                told.receive_nowait()  # Nobody has come or gone.
-    # Each dials from where the relay sees it to where the relay sees the other.
-    (near, to_far), (far, to_near) = holes.dialled[-2:]
+                subscription.receive_nowait()  # No peer connected or disconnected.
+    # Each side dials from its own observed endpoint to the other's.
+    (near, to_far), (far, to_near) = fake_open.dialled[-2:]
     assert (to_far, to_near) == ((far,), (near,))
 
 
-async def test_where_it_fails_the_relayed_connection_remains_and_tries_are_few(holes: Holes) -> None:
-    holes.failures = 100
-    async with open_three() as three:
-        await three.asker.connect(three.way)
+async def test_failed_punch_keeps_circuit_and_is_rate_limited(fake_open: FakeSimultaneousOpen) -> None:
+    fake_open.failures = 100
+    async with open_relayed_pair() as hosts:
+        await hosts.dialler.connect(hosts.circuit)
         for _ in range(3):
             with pytest.raises(PeerUnreachable):
-                await go_direct(three)
-        assert len(holes.dialled) == 2 * TRIES_MAX, "the other side takes part once a minute"
-        assert await ask_echo(three.asker, three.hidden.local.peer, b"still") == b"still"
+                await go_direct(hosts)
+        assert len(fake_open.dialled) == 2 * TRIES_MAX, "the other side takes part once a minute"
+        assert await ask_echo(hosts.dialler, hosts.hidden.local.peer, b"still") == b"still"
 
 
-async def test_nobody_is_dialled_who_is_not_on_the_internet() -> None:
-    async with open_three() as three:
-        await three.asker.connect(three.way)
+async def test_non_public_addresses_are_not_dialled() -> None:
+    async with open_relayed_pair() as hosts:
+        await hosts.dialler.connect(hosts.circuit)
         with pytest.raises(PeerUnreachable):
-            await go_direct(three)
+            await go_direct(hosts)
     usable = ["/ip4/45.3.0.1/tcp/9", "/ip6/2600::1/tcp/9"]
     others = ["/ip4/10.0.0.1/tcp/9", "/ip4/224.0.0.1/tcp/9", "/dns4/example.org/tcp/9", "/ip4/45.3.0.1/udp/9"]
-    assert [hole_punching._end_of(each) for each in usable] == [("45.3.0.1", 9), ("2600::1", 9)]
-    assert not any(hole_punching._end_of(each) for each in others)
+    assert [hole_punching._public_endpoint(each) for each in usable] == [("45.3.0.1", 9), ("2600::1", 9)]
+    assert not any(hole_punching._public_endpoint(each) for each in others)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "messages",
     [
         [HolePunch(type=HolePunch.SYNC)],
         [HolePunch(type=HolePunch.CONNECT), HolePunch(type=HolePunch.CONNECT)],
         [HolePunch(type=HolePunch.CONNECT, ObsAddrs=[b"none", packed("/ip4/10.0.0.1/tcp/1")])],
         [],
     ],
-    ids=["no beginning", "no moment", "no address and no moment", "nothing"],
+    ids=["no connect", "no sync", "no address and no sync", "nothing"],
 )
-async def test_who_leads_badly_costs_its_stream(holes: Holes, said: list[HolePunch]) -> None:
-    async with open_three() as three:
-        await three.asker.connect(three.way)
-        stream = await three.hidden.open_stream(three.asker.local.peer, DCUTR_PROTOCOL)
-        for message in said:
+async def test_invalid_exchange_only_resets_its_stream(
+    fake_open: FakeSimultaneousOpen, messages: list[HolePunch]
+) -> None:
+    async with open_relayed_pair() as hosts:
+        await hosts.dialler.connect(hosts.circuit)
+        stream = await hosts.hidden.open_stream(hosts.dialler.local.peer, DCUTR_PROTOCOL)
+        for message in messages:
             await send(stream, message)
         with contextlib.suppress(Exception), trio.fail_after(5):
             while True:
                 await receive(stream, HolePunch, bytes_max=MESSAGE_BYTES_MAX)
-        assert not holes.dialled
-        assert await ask_echo(three.asker, three.hidden.local.peer, b"still") == b"still"
+        assert not fake_open.dialled
+        assert await ask_echo(hosts.dialler, hosts.hidden.local.peer, b"still") == b"still"
 
 
-async def test_who_does_not_know_how_stays_behind_the_relay(holes: Holes) -> None:
-    async with open_three() as three:
-        del three.asker._protocols._handlers[DCUTR_PROTOCOL]
-        await three.asker.connect(three.way)
+async def test_peer_without_dcutr_stays_relayed(fake_open: FakeSimultaneousOpen) -> None:
+    async with open_relayed_pair() as hosts:
+        del hosts.dialler._protocols._handlers[DCUTR_PROTOCOL]
+        await hosts.dialler.connect(hosts.circuit)
         with pytest.raises(PeerUnreachable):
-            await go_direct(three)
-        assert not holes.dialled
-        assert await ask_echo(three.asker, three.hidden.local.peer, b"still") == b"still"
+            await go_direct(hosts)
+        assert not fake_open.dialled
+        assert await ask_echo(hosts.dialler, hosts.hidden.local.peer, b"still") == b"still"
 
 
-async def test_a_port_is_shared_with_the_connection_that_has_it() -> None:
+async def test_dial_reuses_port_of_existing_connection() -> None:
     relay, other = [(await trio.open_tcp_listeners(0, host="127.0.0.1"))[0] for _ in range(2)]
-    there: End = other.socket.getsockname()
+    target: Endpoint = other.socket.getsockname()
     async with relay, await trio.open_tcp_stream(*relay.socket.getsockname()) as to_relay:
         share_port(to_relay.socket)
-        own = own_end(to_relay)
+        own = local_endpoint(to_relay)
         assert own is not None
         async with other:
-            dialled = await dial_from(own, [there, ("::1", 9)], timeout_s=10)
+            dialled = await dial_from(own, [target, ("::1", 9)], timeout_s=10)
             assert dialled is not None
             accepted = await other.accept()
             assert accepted.socket.getpeername() == own
-        assert await dial_from(own, [there], timeout_s=0.5) is None
+        assert await dial_from(own, [target], timeout_s=0.5) is None
         for each in (dialled, accepted):
             await each.aclose()
-    assert own_end(to_relay) is None
+    assert local_endpoint(to_relay) is None

@@ -1,4 +1,4 @@
-"""Peers with keys of any kind prove their ids, and nothing that a stranger sends in their place gets further."""
+"""Handshakes and signatures with all libp2p key types, including malformed ones."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.public_transport import open_abroad
 from gossamer.p2p.libp2p.security import foreign_handshake
 from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
-from gossamer.p2p.libp2p.security.foreign_keys import has_signed, id_bytes, is_id, peer_of_key
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes, is_id, peer_of_key, verify_signature
 from gossamer.p2p.libp2p.tcp import dnsaddr
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId, PeerRecord
@@ -27,42 +27,42 @@ from tests.p2p.garbage import mangled
 
 
 @pytest.mark.parametrize("kind", [rsa, secp256k1])
-async def test_a_peer_with_a_key_of_another_kind_is_connected_by_its_id(kind) -> None:
+async def test_peer_with_other_key_type_is_authenticated(kind) -> None:
     keys = kind.create_new_key_pair()
     peer = PeerId(ID.from_pubkey(keys.public_key).to_base58())
     async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host:
         host._handshake._keys = (ID.from_pubkey(keys.public_key), keys.private_key, host._handshake._keys[2])
-        async with open_abroad(Identity.generate()) as abroad:
-            await abroad.connect(PeerRecord(peer, host.local.addresses))
-            assert abroad.peers() == {peer}
-        async with open_abroad(Identity.generate()) as abroad:
-            with pytest.raises(PeerUnreachable, match="another node is there"):
-                await abroad.connect(host.local)
+        async with open_abroad(Identity.generate()) as public:
+            await public.connect(PeerRecord(peer, host.local.addresses))
+            assert public.peers() == {peer}
+        async with open_abroad(Identity.generate()) as public:
+            with pytest.raises(PeerUnreachable, match="different node"):
+                await public.connect(host.local)
 
 
-def test_signatures_of_all_kinds_count_and_others_do_not() -> None:
+def test_only_valid_signatures_verify() -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     public = PublicKey(
         key_type=KeyType.ECDSA,
         data=key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
     ).SerializeToString()
     signature = key.sign(b"data", ec.ECDSA(hashes.SHA256()))
-    assert has_signed(public, signature, b"data")
-    assert not has_signed(public, signature, b"other")
-    assert not has_signed(public + bytes(600), signature, b"data")
+    assert verify_signature(public, signature, b"data")
+    assert not verify_signature(public, signature, b"other")
+    assert not verify_signature(public + bytes(600), signature, b"data")
     assert is_id(id_bytes(peer_of_key(public)))
     rsa_key = rsa.create_new_key_pair().public_key.serialize()
     rng = random.Random(11)
     for _ in range(300):
-        has_signed(mangled(rng.choice((public, rsa_key)), rng), mangled(signature, rng), b"data")
+        verify_signature(mangled(rng.choice((public, rsa_key)), rng), mangled(signature, rng), b"data")
     with pytest.raises(ValueError, match="is not a peer id"):
         id_bytes(PeerId("12D3KooW"))
 
 
-async def test_a_handshake_that_makes_no_sense_ends_in_an_error_of_ours(
+async def test_invalid_handshake_raises_gossamer_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What a listener may answer instead of the second message."""
+    """The listener sends random bytes instead of the second handshake message."""
     rng = random.Random(2)
 
     async def agreed(socket: trio.abc.Stream, protocol: str) -> None:
@@ -73,7 +73,7 @@ async def test_a_handshake_that_makes_no_sense_ends_in_an_error_of_ours(
     for size in (0, 1, 32, 47, 48, 96, 97, 200, 65535):
         near, far = trio.testing.memory_stream_pair()
         await far.send_all(size.to_bytes(2, "big") + rng.randbytes(size))
-        with pytest.raises(MalformedMessage, match="makes no sense"):
+        with pytest.raises(MalformedMessage, match="invalid Noise"):
             await ours.dial(near, theirs.peer)
     near, far = trio.testing.memory_stream_pair()
     await far.aclose()
@@ -81,17 +81,17 @@ async def test_a_handshake_that_makes_no_sense_ends_in_an_error_of_ours(
         await ours.dial(near, theirs.peer)
 
 
-async def test_who_does_not_prove_its_id_is_not_connected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(foreign_handshake, "has_signed", lambda *_: False)
+async def test_peer_with_invalid_signature_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(foreign_handshake, "verify_signature", lambda *_: False)
     async with (
         open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host,
-        open_abroad(Identity.generate()) as abroad,
+        open_abroad(Identity.generate()) as public,
     ):
-        with pytest.raises(PeerUnreachable, match="does not prove its id"):
-            await abroad.connect(host.local)
+        with pytest.raises(PeerUnreachable, match="prove its id"):
+            await public.connect(host.local)
 
 
-async def test_a_name_server_that_does_not_answer_is_as_if_there_were_no_records(
+async def test_dns_failure_yields_no_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Record:

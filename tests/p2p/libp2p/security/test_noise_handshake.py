@@ -1,4 +1,4 @@
-"""What a stranger may put into a handshake before anybody knows who it is."""
+"""Untrusted identity keys in the Noise handshake."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ KEYS = {
     "rsa": PublicKey(key_type=KeyType.RSA, data=b"r" * 300).SerializeToString(),
     "secp256k1": PublicKey(key_type=KeyType.Secp256k1, data=b"s" * 33).SerializeToString(),
     "long": PublicKey(key_type=KeyType.Ed25519, data=b"l" * 33).SerializeToString(),
-    # In protobuf the last of two values holds.
+    # In protobuf the last of two values wins.
     "two kinds": ED25519 + PublicKey(key_type=KeyType.RSA, data=b"t" * 300).SerializeToString(),
 }
 
 
 class Rogue(PatternXX):  # type: ignore[misc]
-    """Says that it is ``key``."""
+    """A handshake that claims ``key`` as its identity."""
 
     key = b""
 
@@ -40,16 +40,16 @@ class Rogue(PatternXX):  # type: ignore[misc]
         return self
 
     def serialize(self) -> bytes:
-        said = NoiseHandshakePayload(identity_key=self.key, identity_sig=b"s" * 64)
-        return bytes(said.SerializeToString())
+        payload = NoiseHandshakePayload(identity_key=self.key, identity_sig=b"s" * 64)
+        return bytes(payload.SerializeToString())
 
 
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.parametrize("rogue_dials", [True, False], ids=["dialler", "listener"])
-async def test_a_key_of_another_kind_is_refused_before_anything_parses_it(
+async def test_non_ed25519_key_is_rejected_before_parsing(
     kind: str, rogue_dials: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The library takes seconds over the numbers in an RSA key, and everything else in the node waits for it."""
+    """py-libp2p can take seconds to parse an RSA key, which would block the whole node."""
     parsers, parsed = serialization.key_type_to_public_key_deserializer, []
     for number, parser in list(parsers.items()):
         monkeypatch.setitem(
@@ -62,7 +62,7 @@ async def test_a_key_of_another_kind_is_refused_before_anything_parses_it(
 
     async def lie() -> None:
         raw = RawConnection(TrioTCPStream(far), initiator=rogue_dials)
-        with contextlib.suppress(Exception):  # However the library puts it that we hung up.
+        with contextlib.suppress(Exception):  # py-libp2p raises various types when we disconnect.
             if rogue_dials:
                 await multistream.select(far, NOISE_PROTOCOL)
                 await rogue.handshake_outbound(raw, ID.from_base58(us.peer))
@@ -73,7 +73,7 @@ async def test_a_key_of_another_kind_is_refused_before_anything_parses_it(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lie)
         ours = NoiseHandshake(us, None)
-        with pytest.raises(TransportError, match="no Ed25519 key"):
+        with pytest.raises(TransportError, match="not an Ed25519 key"):
             await (ours.answer(near) if rogue_dials else ours.dial(near, stranger.peer))
         await near.aclose()
     assert set(parsed) <= {public_key_of(us.peer)}

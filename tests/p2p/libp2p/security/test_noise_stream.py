@@ -1,4 +1,4 @@
-"""Encrypted framing with a stand-in cipher: cut messages, several at once, and bytes that were tampered with."""
+"""Noise framing with a fake cipher: split, batched and tampered messages."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_bytes_come_through_in_order(size: int) -> None:
     assert received == data[:size]
 
 
-async def test_messages_may_arrive_in_any_pieces() -> None:
+async def test_messages_may_be_split_anywhere() -> None:
     raw, carrier = trio.testing.memory_stream_pair()
     stream = NoiseStream(carrier, seal, unseal)
     wire = b"".join(len(seal(part)).to_bytes(2, "big") + seal(part) for part in (b"one", b"", b"three"))
@@ -62,7 +62,7 @@ async def test_messages_may_arrive_in_any_pieces() -> None:
 
 
 @pytest.mark.parametrize("wire", [b"\x00\x11" + b"x" * 17, b"\x00\x00", b"\x00"])
-async def test_anything_else_breaks_the_connection(wire: bytes) -> None:
+async def test_invalid_message_breaks_connection(wire: bytes) -> None:
     raw, carrier = trio.testing.memory_stream_pair()
     await raw.send_all(wire)
     await raw.send_eof()
@@ -70,7 +70,7 @@ async def test_anything_else_breaks_the_connection(wire: bytes) -> None:
         await NoiseStream(carrier, seal, unseal).receive_some()
 
 
-async def test_the_socket_is_told_how_much_of_a_message_is_missing() -> None:
+async def test_low_water_mark_follows_missing_bytes() -> None:
     raw, carrier = trio.testing.memory_stream_pair()
     stream = NoiseStream(carrier, seal, unseal)
     awaited: list[int] = []
@@ -88,8 +88,8 @@ async def test_the_socket_is_told_how_much_of_a_message_is_missing() -> None:
     assert awaited == [2, 1, 21, 13]
 
 
-async def test_a_full_message_in_many_packets_wakes_its_reader_a_few_times() -> None:
-    """Over a real socket, as a line of a home has it; without the hint it would be once a packet."""
+async def test_message_in_many_packets_needs_few_reads() -> None:
+    """Uses a real socket. Without the low-water mark there would be one read per packet."""
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     near = await trio.open_tcp_stream("127.0.0.1", listeners[0].socket.getsockname()[1])
     far = await listeners[0].accept()
@@ -120,14 +120,14 @@ async def test_a_full_message_in_many_packets_wakes_its_reader_a_few_times() -> 
             assert await stream.receive_some() == data
         assert reads <= 4
         await sent.wait()
-        # And what is short comes through at once.
+        # A short message still arrives immediately.
         await near.send_all(len(seal(b"short")).to_bytes(2, "big") + seal(b"short"))
         with trio.fail_after(1):
             assert await stream.receive_some() == b"short"
 
 
-async def test_what_a_socket_holds_of_an_unfinished_message_has_arrived() -> None:
-    """Its reader sleeps until the rest is there, and on a slow line that takes longer than a peer may be silent."""
+async def test_partial_message_in_socket_counts_as_arrived() -> None:
+    """The reader sleeps until the message is complete, which on a slow link can exceed the silence timeout."""
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     near = await trio.open_tcp_stream("127.0.0.1", listeners[0].socket.getsockname()[1])
     metered = MeteredStream(await listeners[0].accept(), Meter())
