@@ -1,4 +1,4 @@
-// A relay of js-libp2p with its default limits, on loopback: prints its address and serves until it is killed.
+// A js-libp2p relay with default limits, on loopback. Prints its address and serves until it is killed.
 import { noise } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import { circuitRelayServer } from '@libp2p/circuit-relay-v2'

@@ -1,9 +1,9 @@
-// Nodes of js-libp2p with its hash table as it comes: node table.mjs HOST COUNT [ADDRESS OF A NODE ELSEWHERE]
+// js-libp2p nodes with the default Kademlia DHT. Usage: node table.mjs HOST COUNT [BOOTSTRAP ADDRESS]
 //
-// Prints a line of JSON with their addresses once all are up. Then it takes a line of JSON at a time, and answers with one:
-//   {"provide": KEY}   has the first node provide KEY, a hash in base64
-//   {"find": KEY}      says whom the last node finds that provide it
-//   {"visit": ADDRESS} has the last node identify and ping whoever is there
+// Prints their addresses as one line of JSON once all are up. Then it answers one JSON request per line:
+//   {"provide": KEY}   the first node provides KEY, a multihash in base64
+//   {"find": KEY}      the last node looks up the providers of KEY
+//   {"visit": ADDRESS} the last node identifies and pings the peer at ADDRESS
 import { createInterface } from 'node:readline'
 import { noise } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'

@@ -1,6 +1,6 @@
-"""What cipher and hash leave of a socket: the most that a transfer of shards could do with one thread at each end.
+"""An upper bound for blob transfers with one thread at each end: only encryption and hashing over a socket.
 
-Blocking calls and nothing else: no event loop, no frames, no flow control, no copy.
+It uses blocking calls, with no event loop, framing, flow control or copies.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from gossamer.p2p.libp2p.security.bulk_cipher import TAG_BYTES
 
 MESSAGE_BYTES = 256 << 10
-"""So few that they stay in a processor's cache."""
+"""Small enough to stay in the CPU cache."""
 CIPHER, NONCE = AESGCM(bytes(32)), bytes(12)
 
 
 def serve(listener: socket.socket, data: memoryview) -> None:
-    """Send ``data``, whole messages of it, to everybody who comes."""
+    """Send ``data``, a multiple of MESSAGE_BYTES long, to every client."""
     sealed = bytearray(MESSAGE_BYTES + TAG_BYTES)
     while True:
         with listener.accept()[0] as connection:
@@ -28,13 +28,13 @@ def serve(listener: socket.socket, data: memoryview) -> None:
                 connection.sendall(sealed)
 
 
-def receive(port: int, room: memoryview) -> float:
-    """Fill ``room``; how many MB/s that was."""
+def receive(port: int, buffer: memoryview) -> float:
+    """Fill ``buffer`` and return the rate in MB/s."""
     sealed = bytearray(MESSAGE_BYTES + TAG_BYTES)
     with socket.create_connection(("127.0.0.1", port)) as connection:
         began_s = perf_counter()
-        for start in range(0, len(room), MESSAGE_BYTES):
+        for start in range(0, len(buffer), MESSAGE_BYTES):
             connection.recv_into(sealed, len(sealed), socket.MSG_WAITALL)
-            CIPHER.decrypt_into(NONCE, sealed, None, place := room[start : start + MESSAGE_BYTES])
-            blake3(place).digest()
-    return len(room) / 1e6 / (perf_counter() - began_s)
+            CIPHER.decrypt_into(NONCE, sealed, None, target := buffer[start : start + MESSAGE_BYTES])
+            blake3(target).digest()
+    return len(buffer) / 1e6 / (perf_counter() - began_s)

@@ -1,6 +1,6 @@
-"""Shard transfer between two processes over libp2p, against raw trio TCP with 1 MiB writes.
+"""Blob transfer between two processes over libp2p, compared with raw trio TCP with 1 MiB writes.
 
-Run as a module it is the sending process: it serves one shard on all doors and prints where.
+Run as a module, this is the sender: it serves the same data by each method and prints its addresses.
 """
 
 from __future__ import annotations
@@ -36,25 +36,25 @@ from gossamer.p2p.transport import PeerId, PeerRecord
 
 SHARD_BYTES = 64 << 20
 WRITE_BYTES = 1 << 20
-ANYWHERE = ("/ip4/127.0.0.1/tcp/0",)
+LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 
 
 def settle() -> None:
-    """Treat memory as a daemon does: keep what is freed, and look for no garbage among what is there by now."""
+    """Configure memory as the daemon does: retain freed memory and exclude existing objects from garbage collection."""
     keep_freed_memory()
     gc.collect()
     gc.freeze()
 
 
 async def serve() -> None:
-    """The sender: a shard server and a raw TCP server, both with the same bytes."""
+    """Serve the same bytes as a blob, over raw TCP and over the bare encrypted socket."""
     settle()
     limits = Limits()
     data = os.urandom(SHARD_BYTES)
     bare = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=bare_transfer.serve, args=(bare, memoryview(data)), daemon=True).start()
     with tempfile.TemporaryDirectory() as folder:
-        async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=limits) as transport:
+        async with open_libp2p(Identity.generate(), listen=LOOPBACK, limits=limits) as transport:
             store = ShardStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
             ref = await store.put(data)
             ShardServer(transport=transport, store=store, ledger=PeerLedger()).serve()
@@ -67,19 +67,19 @@ async def serve() -> None:
                 listeners = await nursery.start(
                     partial(trio.serve_tcp, send_raw, 0, host="127.0.0.1"),
                 )
-                where = {
+                endpoints = {
                     "peer": transport.local.peer,
                     "addresses": list(transport.local.addresses),
                     "root": ref.root.hex(),
                     "bare_port": bare.getsockname()[1],
                     "port": listeners[0].socket.getsockname()[1],
                 }
-                print(json.dumps(where), flush=True)
+                print(json.dumps(endpoints), flush=True)
                 await trio.sleep_forever()
 
 
 async def measure(repeats: int = 21) -> list[Figure]:
-    """Figures in MB/s and the ratio of the two."""
+    """Return the transfer rates in MB/s and their ratios to raw TCP."""
     settle()
     limits = Limits()
     process = await trio.lowlevel.open_process(
@@ -87,11 +87,11 @@ async def measure(repeats: int = 21) -> list[Figure]:
     )
     try:
         assert process.stdout is not None
-        where = json.loads(await process.stdout.receive_some())
-        sender = PeerRecord(PeerId(where["peer"]), tuple(where["addresses"]))
-        ref = ShardRef(root=bytes.fromhex(where["root"]), size=SHARD_BYTES)
+        endpoints = json.loads(await process.stdout.receive_some())
+        sender = PeerRecord(PeerId(endpoints["peer"]), tuple(endpoints["addresses"]))
+        ref = ShardRef(root=bytes.fromhex(endpoints["root"]), size=SHARD_BYTES)
         shard_rates, raw_rates, bare_rates = [], [], []
-        async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=limits) as transport:
+        async with open_libp2p(Identity.generate(), listen=LOOPBACK, limits=limits) as transport:
             await transport.connect(sender)
             fetcher = ShardFetcher(
                 transport=transport,
@@ -104,17 +104,17 @@ async def measure(repeats: int = 21) -> list[Figure]:
                 began = perf_counter()
                 await fetcher.fetch_shard(ref, [sender.peer], timeout_s=60)
                 shard_rates.append(SHARD_BYTES / 1e6 / (perf_counter() - began))
-                raw_rates.append(await _receive_raw(where["port"]))
-                bare_rates.append(bare_transfer.receive(where["bare_port"], buffer_of(SHARD_BYTES)))
+                raw_rates.append(await _receive_raw(endpoints["port"]))
+                bare_rates.append(bare_transfer.receive(endpoints["bare_port"], buffer_of(SHARD_BYTES)))
     finally:
         process.kill()
         await process.wait()
     # The first round warms both paths up.
     shard_rates, raw_rates = shard_rates[1:], raw_rates[1:]
     return [
-        Figure("shard transfer, two processes, verified", "MB/s", tuple(shard_rates)),
+        Figure("blob transfer, two processes, verified", "MB/s", tuple(shard_rates)),
         Figure("raw trio TCP, 1 MiB writes", "MB/s", tuple(raw_rates)),
-        Figure("shard transfer / raw TCP", "x", ratios(shard_rates, raw_rates), at_least=0.3),
+        Figure("blob transfer / raw TCP", "x", ratios(shard_rates, raw_rates), at_least=0.3),
         Figure("cipher and hash on a bare socket / raw TCP", "x", ratios(bare_rates[1:], raw_rates)),
     ]
 

@@ -1,4 +1,4 @@
-"""``gossamer`` as usual, except that all shards it serves are rotten: somebody to join by, in a benchmark."""
+"""Runs ``gossamer`` with a blob server that corrupts everything it serves, for the joining benchmark."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from gossamer.gossip.blobs.store import ShardStore
 from gossamer.netsim.world.attackers import RottenStore
 
 
-class _LyingServer(ShardServer):
+class _CorruptServer(ShardServer):
     def __init__(self, *, store: ShardStore, **others: Any) -> None:
         super().__init__(store=cast(ShardStore, RottenStore(store)), **others)
 
 
 if __name__ == "__main__":
-    gossamer.node.node.ShardServer = _LyingServer  # type: ignore[misc]
+    gossamer.node.node.ShardServer = _CorruptServer  # type: ignore[misc]
     raise SystemExit(main())

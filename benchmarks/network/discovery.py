@@ -1,9 +1,9 @@
-"""A swarm found by its run id alone: twenty real hosts on loopback, one address known, and three in ten killed.
+"""Finding a swarm by its run id alone, among twenty real hosts on loopback of which up to 30% are killed.
 
-The hosts are rendezvous of four runs. They publish no heartbeat, so peer exchange has nothing to pass on; all that
-they were told is the first one's address. A newcomer knows that address and the id of one of the other runs. It has
-found the swarm once it has the spec and is linked to a member that is up. For each try of the second kind other hosts
-are killed, just before it, and started again after it.
+The hosts are rendezvous nodes of four runs and are given only the first host's address. They publish no
+heartbeats, so peer exchange cannot help. A newcomer knows that address and the id of one of the other runs.
+It succeeds once it has the spec and is connected to a live member. In the second series, different hosts are
+killed just before each trial and restarted after it.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ HOSTS, RUNS, KILLED = 20, 4, 6
 TRIES = 20
 FOUND_S_MAX = 30.0
 WARM_S = 150.0
-"""From the start of the hosts to the first newcomer."""
+"""Delay between starting the hosts and the first trial."""
 REVIVED_S = 15.0
-"""From the start of those that were killed to the next newcomer."""
-BARS = {0: 20, KILLED: 18}
-"""By hosts killed: tries of TRIES that must find the swarm in time."""
+"""Delay between restarting killed hosts and the next trial."""
+SUCCESSES_MIN = {0: 20, KILLED: 18}
+"""Required number of successful trials, by number of hosts killed."""
 
 
 class Hosts:
-    """The machines: keys, ports and disks, and a process on each that is up."""
+    """The hosts. Each keeps its key, port and disk across restarts."""
 
     def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
         self.runs = [
@@ -60,39 +60,38 @@ class Hosts:
         self._up: dict[int, trio.CancelScope] = {}
 
     @property
-    def gate(self) -> str:
-        """The one address that anybody is told."""
+    def bootstrap_address(self) -> str:
+        """The only address that hosts and newcomers are given."""
         return f"/ip4/127.0.0.1/tcp/{self._ports[0]}/p2p/{self._identities[0].peer}"
 
     def members_up(self, run: RunSpec) -> set[str]:
-        """The peers of one run that can be found."""
+        """Return the running members of ``run``."""
         return {self._identities[number].peer for number in self._up if self.runs[number % RUNS] == run}
 
     def start(self, numbers: Sequence[int]) -> None:
-        """Have processes on these."""
         for number in numbers:
             self._up[number] = trio.CancelScope()
-            self._nursery.start_soon(self._live, number, self._up[number])
+            self._nursery.start_soon(self._run_host, number, self._up[number])
 
     def kill(self, numbers: Sequence[int]) -> None:
-        """End those on these."""
         for number in numbers:
             self._up.pop(number).cancel()
 
-    async def _live(self, number: int, scope: trio.CancelScope) -> None:
+    async def _run_host(self, number: int, scope: trio.CancelScope) -> None:
         identity, run = self._identities[number], self.runs[number % RUNS]
         with scope:
             async with open_libp2p(
                 identity, listen=[f"/ip4/127.0.0.1/tcp/{self._ports[number]}"]
             ) as transport:
                 disk = LocalDisk(self._folder / str(number))
-                await rendezvous(transport, identity, disk, run, [self.gate] if number else []).run()
+                await rendezvous(
+                    transport, identity, disk, run, [self.bootstrap_address] if number else []
+                ).run()
 
 
 def rendezvous(
     transport: Transport, identity: Identity, disk: LocalDisk, run: RunSpec, bootstrap: Sequence[str]
 ) -> Rendezvous:
-    """The smallest node there is."""
     return Rendezvous(
         transport=transport,
         disk=disk,
@@ -104,8 +103,8 @@ def rendezvous(
     )
 
 
-async def found_in_s(hosts: Hosts, run: RunSpec) -> float:
-    """How long a newcomer takes, from its key to its first link; FOUND_S_MAX if it does not find the run."""
+async def time_to_find_s(hosts: Hosts, run: RunSpec) -> float:
+    """Return the seconds from key creation to the first connection to a member, or FOUND_S_MAX on failure."""
     began_s = trio.current_time()
     with tempfile.TemporaryDirectory() as folder, trio.move_on_after(FOUND_S_MAX):
         home = Home.at(Path(folder))
@@ -114,7 +113,9 @@ async def found_in_s(hosts: Hosts, run: RunSpec) -> float:
         config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",))
         try:
             async with (
-                open_surroundings(home, config, spec=None, run=run_id(run), bootstrap=[hosts.gate]) as around,
+                open_surroundings(
+                    home, config, spec=None, run=run_id(run), bootstrap=[hosts.bootstrap_address]
+                ) as around,
                 open_service_nursery() as nursery,
             ):
                 node = rendezvous(
@@ -135,7 +136,7 @@ async def found_in_s(hosts: Hosts, run: RunSpec) -> float:
 
 @asynccontextmanager
 async def open_hosts() -> AsyncIterator[Hosts]:
-    """All of them, up and warm."""
+    """Start all hosts and wait for the DHT to settle."""
     with tempfile.TemporaryDirectory() as folder:
         async with open_service_nursery() as nursery:
             hosts = Hosts(Path(folder), nursery)
@@ -146,25 +147,27 @@ async def open_hosts() -> AsyncIterator[Hosts]:
 
 
 async def measure() -> list[Figure]:
-    """The share of newcomers that find their swarm in time, and how long they take."""
+    """Measure how many newcomers find their swarm in time, and how long they take."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     rng = random.Random(1)
     figures = []
     async with open_hosts() as hosts:
-        for killed, bar in BARS.items():
+        for killed, successes_min in SUCCESSES_MIN.items():
             times_s = []
             for _ in range(TRIES):
                 run = rng.choice(hosts.runs[1:])
                 dead = rng.sample(range(1, HOSTS), killed)
                 hosts.kill(dead)
-                times_s.append(await found_in_s(hosts, run))
+                times_s.append(await time_to_find_s(hosts, run))
                 print(f"{killed} killed, try {len(times_s)}: {times_s[-1]:.2f} s", file=sys.stderr)
                 hosts.start(dead)
                 await trio.sleep(REVIVED_S if dead else 0)
             in_time = sum(each < FOUND_S_MAX for each in times_s)
             what = f"{killed} of {HOSTS} hosts killed"
             figures += [
-                Figure(f"swarm found by its id, {what}", f"of {TRIES}", (float(in_time),), at_least=bar),
+                Figure(
+                    f"swarm found by its id, {what}", f"of {TRIES}", (float(in_time),), at_least=successes_min
+                ),
                 Figure(f"time to find it, {what}", "s", tuple(times_s), at_most=FOUND_S_MAX),
             ]
     return figures

@@ -1,13 +1,12 @@
-"""How soon a newcomer to a run is where the others are: real daemons, a model of 50 MB, a line of 100 Mbit/s.
+"""How fast a newcomer catches up with a run: real daemons, a 50 MB model and a 100 Mbit/s link.
 
-Four members have trained and merged; they do not train on meanwhile, since all share the cores of one machine. A fifth
-comes by the address of one of them, with a line of 100 Mbit/s each way, and needs what the last merge came to: anchor
-and momentum, 100 MB. (To a run so young that all differences are still held, it needs these alone.) The time is from
-its first connection to the moment its weights are on that anchor; what the bytes need is their number over the line's
-rate. It comes three times: with everybody well, with one of the holders killed in the middle, and with one that serves
-wrong bytes.
+Four members train and merge, then stay idle because all processes share one machine. A fifth node bootstraps
+from one of them and fetches the global weights and momentum of the last merge, 100 MB in all. (In a run so
+young that all updates are still stored, it would fetch only those.) The time runs from its first connection
+until it has loaded the global weights, and is compared with the ideal transfer time at the link's rate. There
+are three cases: all providers healthy, one killed mid-transfer, and one serving corrupt data.
 
-It needs root, for the namespaces. Usage: python -m benchmarks.network.joining
+Needs root for network namespaces. Usage: python -m benchmarks.network.joining
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ from gossamer.training.spec.run_spec import parse_run_spec
 MBIT_PER_S = 100
 MEMBERS = 4
 SLOWER_MAX = 1.3
-HOLDERS_MIN = 3
+PROVIDERS_MIN = 3
 ROUNDS_MAX = 2
 WAIT_S_MAX = 400.0
 MERGES_BEFORE = 5
-"""More than those of which members keep the differences."""
+"""More than the number of merges whose updates members retain."""
 KILL_AT = 0.3
-"""Of the bytes: then one of the holders dies."""
+"""The fraction of the transfer after which one provider is killed."""
 SPEC = """
 name = "joining"
 init = "shared"
@@ -58,22 +57,22 @@ wait_s_max = 20
 kind = "nesterov"
 """
 STATE_BYTES = 8 * parse_run_spec(SPEC).model.parameters
-LINE_BYTES_PER_S = MBIT_PER_S * 1e6 / 8
+LINK_BYTES_PER_S = MBIT_PER_S * 1e6 / 8
 
 
-class Joined:
-    """How one newcomer fared."""
+class JoinResult:
+    """The measurements of one newcomer."""
 
     def __init__(self, newcomer: Daemon) -> None:
         self._newcomer = newcomer
         self.seconds = 0.0
-        self.holders = 0
+        self.providers = 0
         self.received = 0
         self.rounds = 0
         self.problems: dict[str, str] = {}
 
     async def watch(self, victim: Daemon | None) -> None:
-        """Until it is on the anchor, and has contributed to a merge."""
+        """Wait until the newcomer has caught up and contributed to a merge. Kills ``victim`` mid-transfer."""
         while (caught_up_s := self._newcomer.told_s("caught up")) is None:
             await trio.sleep(LOOK_S)
             status = await self._newcomer.status()
@@ -86,7 +85,7 @@ class Joined:
         assert connected_s is not None
         self.seconds = caught_up_s - connected_s
         self.received = sum(peer.bytes_pulled for peer in status.peers)
-        self.holders = sum(peer.bytes_pulled > STATE_BYTES // 100 for peer in status.peers)
+        self.providers = sum(peer.bytes_pulled > STATE_BYTES // 100 for peer in status.peers)
         self.problems = {peer.peer: peer.last_problem for peer in status.peers if peer.last_problem}
         while status.last_merge is None or not status.last_merge.contributed:
             await self._newcomer.merge_now()
@@ -95,8 +94,8 @@ class Joined:
 
 
 @contextlib.asynccontextmanager
-async def _swarm(lines: list[Line], folder: Path, *, liar: bool) -> AsyncIterator[list[Daemon]]:
-    """Members that have merged; the last of them serves wrong bytes if there is a ``liar``."""
+async def _swarm(lines: list[Line], folder: Path, *, corrupt: bool) -> AsyncIterator[list[Daemon]]:
+    """Start members and let them merge. With ``corrupt``, the last one serves corrupt blobs."""
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC)
     with contextlib.ExitStack() as running:
@@ -105,14 +104,14 @@ async def _swarm(lines: list[Line], folder: Path, *, liar: bool) -> AsyncIterato
             arguments: list[str | Path] = ["--run", spec_file, "--part", f"{number + 1}/{MEMBERS}"]
             if members:
                 arguments += ["--bootstrap", members[0].address]
-            program = [corrupt_provider.__file__] if liar and number == MEMBERS - 1 else ["-m", "gossamer"]
+            program = [corrupt_provider.__file__] if corrupt and number == MEMBERS - 1 else ["-m", "gossamer"]
             members.append(running.enter_context(Daemon(line, folder, arguments, program=program)))
         await _until_merged(members)
         yield members
 
 
 async def _until_merged(members: list[Daemon]) -> None:
-    """They merge once at the end of their training, and then as often as they are told to."""
+    """Wait for the merge at the end of training, then request MERGES_BEFORE more."""
     with trio.move_on_after(WAIT_S_MAX):
         for member in members:
             await member.until(lambda status: status.phase == "finished")
@@ -122,44 +121,47 @@ async def _until_merged(members: list[Daemon]) -> None:
     raise SystemExit(f"the members did not merge: {members[0].last_words()}")
 
 
-async def join(lines: list[Line], *, killed: bool = False, liar: bool = False) -> tuple[Joined, list[Daemon]]:
-    """One newcomer to a swarm of its own."""
+async def join(
+    lines: list[Line], *, killed: bool = False, corrupt: bool = False
+) -> tuple[JoinResult, list[Daemon]]:
+    """Start a new swarm and measure one newcomer."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        async with _swarm(lines, folder, liar=liar) as members:
+        async with _swarm(lines, folder, corrupt=corrupt) as members:
             arguments = ["--run", folder / "run.toml", "--bootstrap", members[0].address]
             with Daemon(lines[MEMBERS], folder, arguments) as newcomer:
-                joined = Joined(newcomer)
+                joined = JoinResult(newcomer)
                 with trio.move_on_after(WAIT_S_MAX) as deadline:
                     await joined.watch(members[1] if killed else None)
                 if deadline.cancelled_caught:
-                    raise SystemExit(f"the newcomer is still not one of them: {newcomer.last_words()}")
+                    raise SystemExit(f"the newcomer did not join: {newcomer.last_words()}")
     return joined, members
 
 
 async def measure() -> list[Figure]:
-    """Three newcomers."""
-    needed_s = STATE_BYTES / LINE_BYTES_PER_S
+    needed_s = STATE_BYTES / LINK_BYTES_PER_S
     figures = []
     with home_lines([0] * MEMBERS + [MBIT_PER_S]) as lines:
-        for title, killed, liar in (
-            ("all well", False, False),
+        for title, killed, corrupt in (
+            ("healthy", False, False),
             ("one killed", True, False),
-            ("a liar", False, True),
+            ("one corrupt", False, True),
         ):
-            joined, members = await join(lines, killed=killed, liar=liar)
+            joined, members = await join(lines, killed=killed, corrupt=corrupt)
             slower = joined.seconds / needed_s
             figures += [
-                Figure(f"{title}: seconds, {needed_s:.1f} for the bytes", "s", (joined.seconds,)),
-                Figure(f"{title}: of what the bytes need", "times", (slower,), at_most=SLOWER_MAX),
-                Figure(f"{title}: received, of what is needed", "times", (joined.received / STATE_BYTES,)),
-                Figure(f"{title}: holders it came from", "", (float(joined.holders),), at_least=HOLDERS_MIN),
-                Figure(f"{title}: merges until its part", "", (float(joined.rounds),), at_most=ROUNDS_MAX),
+                Figure(f"{title}: time to catch up (ideal: {needed_s:.1f} s)", "s", (joined.seconds,)),
+                Figure(f"{title}: time / ideal time", "times", (slower,), at_most=SLOWER_MAX),
+                Figure(f"{title}: bytes received / needed", "times", (joined.received / STATE_BYTES,)),
+                Figure(f"{title}: providers used", "", (float(joined.providers),), at_least=PROVIDERS_MIN),
+                Figure(
+                    f"{title}: merges until it contributes", "", (float(joined.rounds),), at_most=ROUNDS_MAX
+                ),
             ]
-            if liar:
+            if corrupt:
                 named = members[-1].peer in joined.problems
-                figures.append(Figure("a liar: named", "", (float(named),), at_least=1))
-            for figure in figures[-6 if liar else -5 :]:
+                figures.append(Figure("one corrupt: reported", "", (float(named),), at_least=1))
+            for figure in figures[-6 if corrupt else -5 :]:
                 print(figure.line(), flush=True)
             for peer, problem in joined.problems.items():
                 print(f"    of {peer[-8:]}: {problem}", flush=True)
@@ -167,7 +169,7 @@ async def measure() -> list[Figure]:
 
 
 def main() -> int:
-    """Exit 1 when a bar is missed."""
+    """Return 1 if a target is missed."""
     return 0 if all(figure.met is not False for figure in trio.run(measure)) else 1
 
 

@@ -1,4 +1,4 @@
-"""Nodes of js-libp2p with its hash table, as they come from npm: libp2p_nodes/table.mjs, and how it is asked."""
+"""Starts and queries js-libp2p DHT nodes through libp2p_nodes/table.mjs."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ NODE = FOLDER / "node_modules" / ".bin" / "node"
 
 
 def install() -> None:
-    """Have npm bring them, unless they are there."""
+    """Install the npm packages if they are missing."""
     if not NODE.exists():
         subprocess.run(["npm", "install", "--no-audit", "--no-fund"], cwd=FOLDER, check=True)
 
 
 class JsNodes:
-    """``count`` nodes in one process, at ports of the IP address ``host``; ``within``: the command that runs it."""
+    """``count`` nodes in one process, listening on the IP address ``host``. ``within`` is a command prefix."""
 
     def __init__(self, host: str, count: int, *, within: Sequence[str] = ()) -> None:
         self._command = [*within, str(NODE), "table.mjs", host, str(count)]
         self._process: subprocess.Popen[str] | None = None
         self.addresses: list[str] = []
 
-    def start(self, elsewhere: list[str]) -> None:
-        """Come up, knowing the first of ``elsewhere``, if there is any."""
+    def start(self, bootstrap: list[str]) -> None:
+        """Start the nodes and bootstrap from the first address in ``bootstrap``, if there is one."""
         self._process = subprocess.Popen(
-            [*self._command, *elsewhere[:1]],
+            [*self._command, *bootstrap[:1]],
             cwd=FOLDER,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -39,7 +39,7 @@ class JsNodes:
         self.addresses = self._answer()
 
     def ask(self, **question: str) -> Any:
-        """What table.mjs answers."""
+        """Send one request to table.mjs and return its reply."""
         assert self._process is not None
         assert self._process.stdin is not None
         self._process.stdin.write(msgspec.json.encode(question).decode() + "\n")
@@ -52,7 +52,7 @@ class JsNodes:
         return msgspec.json.decode(self._process.stdout.readline())
 
     def kill(self) -> None:
-        """As a power cut would."""
+        """Kill the process without a graceful shutdown."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()

@@ -1,6 +1,6 @@
-"""What the key of a private swarm costs on loopback: setting a connection up, also over a slow line, and moving bytes.
+"""The cost of a swarm key on loopback: connection setup, with and without latency, and throughput.
 
-Both sides share one process and one core, so the times are sums over both.
+Both sides share one process and one core, so each time is the sum of both sides.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ SLOW_CONNECTIONS = 3
 ONE_WAY_S = 0.05
 STREAM_BYTES = 64 << 20
 WRITE_BYTES = 1 << 20
-ANYWHERE = ("/ip4/127.0.0.1/tcp/0",)
+LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 SINK = ProtocolName("/bench/sink/1")
 
 
 async def measure(repeats: int = 5) -> list[Figure]:
-    """Milliseconds and MB/s, open and private in turn, and the ratios."""
+    """Measure open and private swarms alternately. Returns milliseconds, MB/s and the ratios."""
     keys = {"open": None, "private": SwarmKey.generate()}
     figures: dict[str, dict[str, list[float]]] = {
         name: {kind: [] for kind in keys} for name in ("set-up", "slow set-up", "rate")
@@ -37,12 +37,12 @@ async def measure(repeats: int = 5) -> list[Figure]:
     for _ in range(repeats + 1):
         for kind, key in keys.items():
             async with (
-                open_libp2p(Identity.generate(), listen=ANYWHERE, swarm_key=key) as far,
+                open_libp2p(Identity.generate(), listen=LOOPBACK, swarm_key=key) as far,
                 open_libp2p(Identity.generate(), listen=(), swarm_key=key) as near,
-                _slow_line(far.local) as slowly,
+                _delaying_proxy(far.local) as delayed,
             ):
                 figures["set-up"][kind].append(await _set_up_ms(near, far.local, CONNECTIONS))
-                figures["slow set-up"][kind].append(await _set_up_ms(near, slowly, SLOW_CONNECTIONS))
+                figures["slow set-up"][kind].append(await _set_up_ms(near, delayed, SLOW_CONNECTIONS))
                 figures["rate"][kind].append(await _rate(near, far))
     lines = []
     for name, unit in (("set-up", "ms"), ("slow set-up", "ms"), ("rate", "MB/s")):
@@ -87,8 +87,8 @@ async def _rate(near: Libp2pTransport, far: Libp2pTransport) -> float:
 
 
 @contextlib.asynccontextmanager
-async def _slow_line(target: PeerRecord) -> AsyncIterator[PeerRecord]:
-    """``target`` behind a line of ONE_WAY_S in each direction, but for TCP's own handshake."""
+async def _delaying_proxy(target: PeerRecord) -> AsyncIterator[PeerRecord]:
+    """Yield a proxy for ``target`` that adds ONE_WAY_S in each direction, except to the TCP handshake."""
     port = int(target.addresses[0].rpartition("/")[2])
 
     async def delay(source: trio.SocketStream, sink: trio.SocketStream, nursery: trio.Nursery) -> None:

@@ -26,14 +26,14 @@ LOOKUP_TIMEOUT_S = 120
 
 
 def is_listed(host: Host, home: Path, options: list[str]) -> bool:
-    """Whether ``gossamer swarms`` on ``host`` prints the swarm's name."""
+    """Return whether ``gossamer swarms`` on ``host`` lists the swarm."""
     command = host.command(sys.executable, "-P", "-m", "gossamer", "swarms", "--home", home, *options)
     done = subprocess.run(command, capture_output=True, text=True, timeout=LOOKUP_TIMEOUT_S, check=False)
     return NAME in done.stdout
 
 
 def measure(folder: Path, ipfs: str, minutes: list[int], *, hidden: bool) -> int:
-    """Look the swarm up so many ``minutes`` after its start; returns how often it was found."""
+    """Look the swarm up at each of ``minutes`` after its start, and return how often it was found."""
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC.format(steps=20, merges=1))
     places = [*KUBO_PLACES, Place(4, 20, hidden=hidden), Place(5, 20, hidden=True)]
@@ -53,20 +53,20 @@ def measure(folder: Path, ipfs: str, minutes: list[int], *, hidden: bool) -> int
 
 
 def main() -> int:
-    """Returns the exit code: 1 if any lookup failed."""
+    """Return 1 if any lookup failed."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--minutes", type=int, default=40, help="time of the last lookup")
     parser.add_argument("--every", type=int, default=4, help="minutes between lookups")
     parser.add_argument("--hidden", action="store_true", help="put the member behind NAT, with no open port")
     add_ipfs_option(parser)
-    given = parser.parse_args()
-    minutes = [*range(given.every, given.minutes, given.every), given.minutes]
+    options = parser.parse_args()
+    minutes = [*range(options.every, options.minutes, options.every), options.minutes]
     try:
         with tempfile.TemporaryDirectory(prefix="gossamer-lifetime-") as folder:
-            found = measure(Path(folder), given.ipfs, minutes, hidden=given.hidden)
+            found = measure(Path(folder), options.ipfs, minutes, hidden=options.hidden)
     except Unavailable as error:
         sys.exit(str(error))
-    print(f"found by name in {found} of {len(minutes)} lookups, the last after {given.minutes} min")
+    print(f"found by name in {found} of {len(minutes)} lookups, the last after {options.minutes} min")
     return int(found < len(minutes))
 
 

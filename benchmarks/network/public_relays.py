@@ -36,7 +36,7 @@ HOME_MBIT_PER_S = 20
 TRY_S_MAX = 180.0
 WARNING_S_MAX = 60.0
 POLL_S = 0.5
-ENOUGH = 0.8
+SUCCESS_RATE_MIN = 0.8
 WARNING = "hole punching failed"
 SPEC = """
 name = "between-homes"
@@ -54,11 +54,11 @@ batch = 2
 preset = "custom"
 phases = [{ until = 1.0, merges = 200 }]
 """
-"""Its weights are many times what one circuit carries."""
+"""The model's weights are many times larger than the data limit of one circuit."""
 
 
 async def wait_for(nodes: Sequence[SingleNode], condition: Callable[[list[NodeStatus]], bool]) -> float:
-    """The time at which the statuses of ``nodes`` meet ``condition``. Raises ChildProcessError if one exits."""
+    """Return the time at which the nodes' statuses meet ``condition``. Raises ChildProcessError if a node exits."""
     while True:
         for node in nodes:
             if not node.up:
@@ -71,30 +71,29 @@ async def wait_for(nodes: Sequence[SingleNode], condition: Callable[[list[NodeSt
 
 
 def all_direct(statuses: list[NodeStatus]) -> bool:
-    """Whether every pair is connected without a relay."""
+    """Return whether every pair is connected without a relay."""
     direct = [[peer for peer in each.peers if peer.connected and peer.relay is None] for each in statuses]
     return all(len(peers) == len(statuses) - 1 for peers in direct)
 
 
 def merged_directly(statuses: list[NodeStatus]) -> bool:
-    """Whether they are, and have one merge to which all contributed."""
+    """Return whether all nodes are connected directly and have the same merge, to which all contributed."""
     merge = statuses[0].last_merge
     complete = merge is not None and len(merge.contributors) == len(statuses)
     return complete and merged_alike(statuses, 1) and all_direct(statuses)
 
 
 def all_warn(statuses: list[NodeStatus]) -> bool:
-    """Whether every status says that hole punching failed."""
+    """Return whether every status reports that hole punching failed."""
     return all(any(WARNING in problem for problem in status.problems) for status in statuses)
 
 
 def log_of(node: SingleNode) -> str:
-    """All that ``node`` has printed."""
     return (node.home.logs_folder / "node.log").read_text(errors="replace")
 
 
 async def play(nodes: Sequence[SingleNode], options: Sequence[str], *, expect_warning: bool) -> float | None:
-    """Seconds from ``join`` to the merge, or from the first contact to the warning; None if the try failed."""
+    """Return the seconds from ``join`` to the merge, or from first contact to the warning, or None on failure."""
     founder, *friends = nodes
     with contextlib.ExitStack() as running:
         running.enter_context(founder.running(*options, "--threads", "1", "--wait-for", str(len(nodes))))
@@ -129,35 +128,35 @@ async def try_once(folder: Path, homes: Sequence[Host], options: list[str], *, w
     return took_s
 
 
-def measure(folder: Path, given: argparse.Namespace) -> list[float]:
-    """The times of the tries that succeeded."""
-    spec_file = given.run or folder / "run.toml"
-    if given.run is None:
+def measure(folder: Path, arguments: argparse.Namespace) -> list[float]:
+    """Return the times of the successful tries."""
+    spec_file = arguments.run or folder / "run.toml"
+    if arguments.run is None:
         spec_file.write_text(SPEC)
-    delays_ms = itertools.cycle(map(float, given.delay_ms.split(",")))
+    delays_ms = itertools.cycle(map(float, arguments.delay_ms.split(",")))
     homes = [
         Place(
             4 + number,
             HOME_MBIT_PER_S,
             hidden=True,
-            random_ports=given.random_ports,
+            random_ports=arguments.random_ports,
             delay_ms=next(delays_ms),
         )
-        for number in range(given.homes)
+        for number in range(arguments.homes)
     ]
     times_s = []
-    for number in range(1, given.tries + 1):
+    for number in range(1, arguments.tries + 1):
         place = folder / f"try{number}"
         place.mkdir()
         # Everything is new in each try: a relay grants one IP address only eight slots.
         with (
             internet([*KUBO_PLACES, *homes]) as hosts,
-            kubo_network(given.ipfs, hosts[: len(KUBO_PLACES)], place) as kubos,
+            kubo_network(arguments.ipfs, hosts[: len(KUBO_PLACES)], place) as kubos,
         ):
             options = ["--run", str(spec_file), "--relays", "--bootstrap", kubos[0].address]
-            options += ["--private"] if given.private else []
+            options += ["--private"] if arguments.private else []
             took_s = trio.run(
-                partial(try_once, place, hosts[len(KUBO_PLACES) :], options, warns=given.random_ports)
+                partial(try_once, place, hosts[len(KUBO_PLACES) :], options, warns=arguments.random_ports)
             )
         print(f"try {number}: {'FAILED' if took_s is None else f'{took_s:.1f} s'}", flush=True)
         times_s += [] if took_s is None else [took_s]
@@ -165,32 +164,32 @@ def measure(folder: Path, given: argparse.Namespace) -> list[float]:
 
 
 def main() -> int:
-    """Returns the exit code: 1 if fewer than eight tries in ten succeed."""
+    """Return 1 if fewer than 80% of the tries succeed."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--tries", type=int, default=10)
     parser.add_argument("--homes", type=int, default=2)
     parser.add_argument("--private", action="store_true", help="a private swarm")
     parser.add_argument("--random-ports", action="store_true", help="routers on which hole punching fails")
-    parser.add_argument("--delay-ms", default="0", help="one-way delay of each home's line, such as 10,60")
+    parser.add_argument("--delay-ms", default="0", help="one-way delay of each home's link, such as 10,60")
     parser.add_argument("--run", type=Path, help="a run spec to use instead of the built-in one")
     parser.add_argument("--keep", type=Path, help="a new folder in which the homes and their logs are kept")
     add_ipfs_option(parser)
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     try:
         with tempfile.TemporaryDirectory(prefix="gossamer-relays-") as temporary:
-            folder = (given.keep or Path(temporary)).resolve()
+            folder = (arguments.keep or Path(temporary)).resolve()
             folder.mkdir(exist_ok=True)
-            times_s = measure(folder, given)
+            times_s = measure(folder, arguments)
     except Unavailable as error:
         sys.exit(str(error))
     outcome = (
-        "warned in time, after the first contact" if given.random_ports else "merged directly, after join"
+        "warned in time, after the first contact" if arguments.random_ports else "merged directly, after join"
     )
     spread = ""
     if times_s:
         spread = f": median {statistics.median(times_s):.1f} s ({min(times_s):.1f} to {max(times_s):.1f})"
-    print(f"{len(times_s)} of {given.tries} {outcome}{spread}")
-    return int(len(times_s) < ENOUGH * given.tries)
+    print(f"{len(times_s)} of {arguments.tries} {outcome}{spread}")
+    return int(len(times_s) < SUCCESS_RATE_MIN * arguments.tries)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""What the page to look at costs a node that trains: processor time of its event loop, beside that of a node without a
-page, and of what its model writes.
+"""The CPU cost of the dashboard on a training node: event loop time, and generating text samples.
 
-Both are real processes, one swarm. The page is made a hundred times as often as it is for people, because once a second
-is less than can be measured; texts are written as often as always. Linux only.
+Two real processes form one swarm, and only one serves the dashboard. Its normal refresh, once a second, is
+too cheap to measure, so it refreshes 100 times as often here. Samples are generated at the normal rate. Linux
+only.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from gossamer.node.daemon.control.socket import ask
 
 WINDOW_S = 5.0
 STEPS_BEFORE = 20
-"""By then both nodes have met and train."""
+"""By this step both nodes are connected and training."""
 TEXTS_S = 150.0
-"""Some texts, with the pauses after them."""
-TIMES = 100
+"""Long enough for several samples and the pauses between them."""
+SPEEDUP = 100
 SPEC = """
 name = "dashboard-bench"
 [data]
@@ -35,55 +35,55 @@ held_out_bytes = 4096
 [train]
 steps = 100000
 """
-OFTEN = f"""
+INSTRUMENTED_NODE = f"""
 import sys
 from gossamer.cli.main import main
 from gossamer.node.daemon.dashboard import live
 from gossamer.node.daemon.dashboard.local_node import OwnNode
-live.LOOK_EVERY_S, live.LOOK_S_PER_MEMBER, live.UNSEEN_S_MAX = {1 / TIMES}, 0.0, 0.0
-told, write = open(sys.argv.pop(1), "a"), OwnNode.write
-async def tell(node, count):
+live.LOOK_EVERY_S, live.LOOK_S_PER_MEMBER, live.UNSEEN_S_MAX = {1 / SPEEDUP}, 0.0, 0.0
+log, write = open(sys.argv.pop(1), "a"), OwnNode.write
+async def timed_write(node, count):
     written = await write(node, count)
     if written is not None:
-        print(written.cpu_s, file=told, flush=True)
+        print(written.cpu_s, file=log, flush=True)
     return written
-OwnNode.write = tell
+OwnNode.write = timed_write
 sys.exit(main())
 """
-"""A node that notes, in a file, what each text takes of a processor."""
+"""Runs a node with a fast dashboard refresh that logs the CPU time of each sample to a file."""
 
 
 async def measure(repeats: int = 6) -> list[Figure]:
-    """Windows with the page closed and open, in turn; then one that stays open."""
+    """Alternate windows with the dashboard closed and open, then keep it open to measure sampling."""
     with tempfile.TemporaryDirectory() as folder:
         spec_file, texts = Path(folder) / "run.toml", Path(folder) / "texts"
         spec_file.write_text(SPEC)
-        seen, other = [
+        measured, other = [
             NodeProcess(Path(folder), f"n{port}", port=port, part="1/1", spec_file=spec_file, alone=False)
             for port in free_ports(2)
         ]
-        prepare_home(seen.home)
+        prepare_home(measured.home)
         environment = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
-        arguments = seen.command([])
+        arguments = measured.command([])
         process = await trio.lowlevel.open_process(
-            [sys.executable, "-c", OFTEN, str(texts), *arguments[arguments.index("run") :]],
+            [sys.executable, "-c", INSTRUMENTED_NODE, str(texts), *arguments[arguments.index("run") :]],
             stderr=subprocess.DEVNULL,
             env=environment | {"OMP_NUM_THREADS": "1"},
         )
         try:
-            other.start([seen.address])
+            other.start([measured.address])
             while other.status is None or other.status.step < STEPS_BEFORE:
                 await trio.sleep(0.5)
                 await other.look()
-            without = other.row().pid
-            assert without is not None
-            url = (await ask(seen.home.control_socket, "dashboard"))["url"]
+            baseline_pid = other.row().pid
+            assert baseline_pid is not None
+            url = (await ask(measured.home.control_socket, "dashboard"))["url"]
             closed, opened = [], []
             for _ in range(repeats):
-                closed.append(await _more_than(without, process.pid))
-                async with _looking_at(url):
-                    opened.append(await _more_than(without, process.pid))
-            async with _looking_at(url):
+                closed.append(await _extra_cpu_percent(baseline_pid, process.pid))
+                async with _watching(url):
+                    opened.append(await _extra_cpu_percent(baseline_pid, process.pid))
+            async with _watching(url):
                 before, began_s = _written_s(texts), trio.current_time()
                 await trio.sleep(TEXTS_S)
                 share = 100 * (_written_s(texts) - before) / (trio.current_time() - began_s)
@@ -92,9 +92,9 @@ async def measure(repeats: int = 6) -> list[Figure]:
             process.kill()
             await process.wait()
     return [
-        Figure("a page that nobody has open", "% core", tuple(closed), at_most=0.1),
-        Figure("a page that somebody has open", "% core", tuple(opened), at_most=0.15),
-        Figure("what the model writes for it", "% core", (share,), at_most=0.34),
+        Figure("dashboard closed", "% core", tuple(closed), at_most=0.1),
+        Figure("dashboard open", "% core", tuple(opened), at_most=0.15),
+        Figure("generating text samples", "% core", (share,), at_most=0.34),
     ]
 
 
@@ -102,12 +102,12 @@ def _written_s(texts: Path) -> float:
     return sum(map(float, texts.read_text().split()))
 
 
-async def _more_than(without: int, seen: int) -> float:
-    """How much more of a core the event loop of the process ``seen`` takes for its page, in percent."""
-    began_s, before_ns = trio.current_time(), _spent_ns(seen) - _spent_ns(without)
+async def _extra_cpu_percent(baseline_pid: int, measured: int) -> float:
+    """Return the extra event loop time of process ``measured`` at the normal refresh rate, in percent of a core."""
+    began_s, before_ns = trio.current_time(), _spent_ns(measured) - _spent_ns(baseline_pid)
     await trio.sleep(WINDOW_S)
-    spent_ns = _spent_ns(seen) - _spent_ns(without) - before_ns
-    return spent_ns / 1e7 / (trio.current_time() - began_s) / TIMES
+    spent_ns = _spent_ns(measured) - _spent_ns(baseline_pid) - before_ns
+    return spent_ns / 1e7 / (trio.current_time() - began_s) / SPEEDUP
 
 
 def _spent_ns(pid: int) -> int:
@@ -115,17 +115,17 @@ def _spent_ns(pid: int) -> int:
 
 
 @asynccontextmanager
-async def _looking_at(url: str) -> AsyncIterator[None]:
-    """Read the page's events meanwhile, as a browser does."""
-    place, _, path = url.removeprefix("http://").partition("/")
-    host, _, port = place.partition(":")
+async def _watching(url: str) -> AsyncIterator[None]:
+    """Read the dashboard's event stream during the block, as a browser would."""
+    authority, _, path = url.removeprefix("http://").partition("/")
+    host, _, port = authority.partition(":")
 
     async def read_on() -> None:
         async for _ in stream:
             pass
 
     async with await trio.open_tcp_stream(host, int(port)) as stream, trio.open_nursery() as nursery:
-        await stream.send_all(f"GET /{path}events HTTP/1.1\r\nHost: {place}\r\n\r\n".encode())
+        await stream.send_all(f"GET /{path}events HTTP/1.1\r\nHost: {authority}\r\n\r\n".encode())
         await stream.receive_some()
         nursery.start_soon(read_on)
         yield

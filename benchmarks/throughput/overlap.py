@@ -1,10 +1,9 @@
-"""What communication costs training over a home link: two daemons, each in a network namespace and on its own core.
+"""How much communication slows training over a home link, with two daemons in network namespaces on one core each.
 
-The two are joined by a line of 20 Mbit/s each way. In turn each pair of runs is alone, where nothing is exchanged, and
-a swarm with the default run (``training.spec.defaults``), from its start to its end, so that merges are as frequent as
-they are in life. The share of inner steps that the swarm takes less in a second is what training loses to everything
-else the daemon does. On a shared machine that figure is off by more than its size, so the share of the
-processor is told too that the thread which trains has less. It needs root, for the namespaces, and two cores.
+The link has 20 Mbit/s each way. Runs alternate between two isolated nodes and a swarm. The swarm uses the
+whole default run (``training.spec.defaults``), so merges are as frequent as in production. The drop in inner
+steps per second is the cost of everything else that the daemon does. On a shared machine the noise exceeds
+that drop, so the drop in the training thread's CPU share is reported too. Needs root and two cores.
 """
 
 from __future__ import annotations
@@ -25,17 +24,17 @@ from gossamer.training.spec.sections import ScheduleSpec
 
 MBIT_PER_S = 20
 WARM_UP_STEPS = 20
-"""Until both know each other and the first merges are over."""
+"""Steps until the nodes are connected and the first merges are over."""
 LAST_STEPS = 10
-"""Near its end a run waits for others."""
+"""Final steps that are not measured, because a node waits for the others near the end."""
 START_S_MAX = 90.0
 RUN_S_MAX = 900.0
-LOOK_S = 0.5
+POLL_S = 0.5
 
 
 @contextlib.contextmanager
 def pair(lines: Sequence[Line], folder: Path, spec: RunSpec, *, together: bool) -> Iterator[list[Daemon]]:
-    """Two daemons, each on a line and a core of its own."""
+    """Start two daemons, each with its own link and core."""
     spec_file = folder / "run.toml"
     spec_file.write_text(spec_as_toml(spec))
     with contextlib.ExitStack() as running:
@@ -48,8 +47,8 @@ def pair(lines: Sequence[Line], folder: Path, spec: RunSpec, *, together: bool) 
         yield daemons
 
 
-async def paces(daemons: Sequence[Daemon], steps: int) -> tuple[float, float]:
-    """Of a run of so many steps, but for its very start and end: steps per second, and training's share of a core."""
+async def measure_speed(daemons: Sequence[Daemon], steps: int) -> tuple[float, float]:
+    """Return steps per second and the training thread's share of a core, excluding the start and end of the run."""
     began_at = await _reach(daemons, WARM_UP_STEPS, START_S_MAX)
     began_s, before_s = trio.current_time(), sum(daemon.training_s() for daemon in daemons)
     ended_at = await _reach(daemons, steps - LAST_STEPS, RUN_S_MAX)
@@ -58,15 +57,15 @@ async def paces(daemons: Sequence[Daemon], steps: int) -> tuple[float, float]:
 
 
 async def _reach(daemons: Sequence[Daemon], step: int, timeout_s: float) -> float:
-    """The step of both on average, as soon as one of them has reached ``step``."""
+    """Wait until one daemon reaches ``step``, and return the mean step of both."""
     with trio.move_on_after(timeout_s):
         while True:
             steps = await _steps(daemons)
             if max(steps) >= step:
                 return sum(steps) / len(steps)
-            await trio.sleep(LOOK_S)
-    words = " / ".join(daemon.last_words() for daemon in daemons)
-    raise SystemExit(f"the daemons did not reach step {step}: {words}")
+            await trio.sleep(POLL_S)
+    logs = " / ".join(daemon.last_words() for daemon in daemons)
+    raise SystemExit(f"the daemons did not reach step {step}: {logs}")
 
 
 async def _steps(daemons: Sequence[Daemon]) -> list[int]:
@@ -75,7 +74,7 @@ async def _steps(daemons: Sequence[Daemon]) -> list[int]:
 
 
 async def measure(repeats: int = 3) -> list[Figure]:
-    """Steps per second alone and together, in turn."""
+    """Measure steps per second alone and in a swarm, alternately."""
     default = default_run("overlap")
     quiet = msgspec.structs.replace(default, schedule=ScheduleSpec(preset="final-only"))
     runs_alone: list[tuple[float, float]] = []
@@ -88,15 +87,15 @@ async def measure(repeats: int = 3) -> list[Figure]:
                     tempfile.TemporaryDirectory() as folder,
                     pair(lines, Path(folder), spec, together=spec is default) as daemons,
                 ):
-                    rates.append(await paces(daemons, spec.train.steps))
+                    rates.append(await measure_speed(daemons, spec.train.steps))
                     if spec is default:
                         statuses = [await daemon.status() for daemon in daemons]
                         sent.append(sum(status.bytes_sent for status in statuses if status) / 1e6)
     (alone, share_alone), (together, share) = zip(*runs_alone, strict=True), zip(*runs_together, strict=True)
     return [
-        Figure("inner steps of a daemon alone, two of them on a core each", "1/s", tuple(alone)),
-        Figure("inner steps of it in a swarm, 20 Mbit/s between them", "1/s", tuple(together)),
-        Figure("  sent by both meanwhile", "MB", tuple(sent)),
+        Figure("inner steps alone, two daemons on one core each", "1/s", tuple(alone)),
+        Figure("inner steps in a swarm over 20 Mbit/s", "1/s", tuple(together)),
+        Figure("  sent by both nodes", "MB", tuple(sent)),
         Figure("training lost to communication", "%", lost(together, alone), at_most=1.0),
-        Figure("  by the time that training has of its core", "%", lost(share, share_alone), at_most=1.0),
+        Figure("  measured by the training thread's CPU share", "%", lost(share, share_alone), at_most=1.0),
     ]

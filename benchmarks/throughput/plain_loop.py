@@ -1,10 +1,10 @@
-"""One node that fine-tunes a model beside a plain loop of transformers and peft, in turn on this machine.
+"""Compares one fine-tuning node with a plain transformers and peft training loop, run alternately.
 
     python -m benchmarks.throughput.plain_loop [--whole] [--rounds 3] [--steps 12] [--threads 1]
 
-Both train distilgpt2 with the same adapters, or with ``--whole`` all of it, on the same rows of the same conversations,
-with AdamW and on as many threads. The node is the one that people run, without peers. It prints tokens a second, from
-the third step on, and the most memory that each process held. Exit code 1 where the node has less than 0.97 of the
+Both train distilgpt2 with the same LoRA adapters (or all weights, with ``--whole``), the same sequences,
+AdamW and the same number of threads. The node is an ordinary one without peers. Prints tokens per second from
+the third step on, and the peak memory of each process. Exits with 1 if the node has less than 0.97 times the
 loop's speed or more than 1.2 times its memory.
 """
 
@@ -39,15 +39,13 @@ from gossamer.training.spec.run_spec import RunSpec, load_run_spec, spec_as_toml
 from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.tokenization import ModelEncoder
 
-FIRST = 2
-"""Steps that are not timed: memory is new, and a node greets and measures."""
+WARM_UP_STEPS = 2
+"""Steps that are not timed, because they include first allocations and the node's start-up work."""
 SPEED_MIN, MEMORY_MAX = 0.97, 1.2
 STARTUP_S_MAX = 300.0
 
 
-class Measured(NamedTuple):
-    """What one process came to."""
-
+class Measurement(NamedTuple):
     tokens_per_s: float
     peak_bytes: int
 
@@ -67,22 +65,22 @@ def main() -> int:
         torch.set_num_threads(arguments.threads)
         print(*plain_loop(arguments.loop, arguments.steps))
         return 0
-    found: dict[str, list[Measured]] = {"node": [], "plain loop": []}
+    results: dict[str, list[Measurement]] = {"node": [], "plain loop": []}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "run.toml").write_text(spec_as_toml(_spec(whole=arguments.whole)))
         python_questions.main(folder / "questions.jsonl")
         for number in range(arguments.rounds):
             home = folder / f"node-{number}"
-            found["node"].append(node(folder, home, arguments.steps, arguments.threads))
-            found["plain loop"].append(_in_a_process(folder, arguments.steps, arguments.threads))
-    for who, each in found.items():
-        speeds = [one.tokens_per_s for one in each]
+            results["node"].append(node(folder, home, arguments.steps, arguments.threads))
+            results["plain loop"].append(_in_a_process(folder, arguments.steps, arguments.threads))
+    for label, measurements in results.items():
+        speeds = [result.tokens_per_s for result in measurements]
         print(
-            f"{who:<11} {statistics.median(speeds):7.1f} tokens/s ({min(speeds):.1f} to {max(speeds):.1f})  "
-            f"{statistics.median(one.peak_bytes for one in each) / 2**20:,.0f} MiB"
+            f"{label:<11} {statistics.median(speeds):7.1f} tokens/s ({min(speeds):.1f} to {max(speeds):.1f})  "
+            f"{statistics.median(result.peak_bytes for result in measurements) / 2**20:,.0f} MiB"
         )
-    ours, plain = found["node"], found["plain loop"]
+    ours, plain = results["node"], results["plain loop"]
     speed = statistics.median(a.tokens_per_s for a in ours) / statistics.median(b.tokens_per_s for b in plain)
     memory = statistics.median(a.peak_bytes for a in ours) / statistics.median(b.peak_bytes for b in plain)
     print(f"the node has {speed:.2f} times the speed and {memory:.2f} times the memory")
@@ -99,8 +97,8 @@ def _spec(*, whole: bool) -> RunSpec:
 # --- the node ---------------------------------------------------------------------------------------------------------
 
 
-def node(folder: Path, home: Path, steps: int, threads: int) -> Measured:
-    """Start a node, and watch it take its steps."""
+def node(folder: Path, home: Path, steps: int, threads: int) -> Measurement:
+    """Start a node and measure its speed and peak memory."""
     gossamer = [sys.executable, "-m", "gossamer"]
     subprocess.run([*gossamer, "init", "--home", str(home)], check=True, stdout=subprocess.DEVNULL)
     command = [*gossamer, "run", "--home", str(home), "--run", str(folder / "run.toml"), "--device", "cpu"]
@@ -109,17 +107,17 @@ def node(folder: Path, home: Path, steps: int, threads: int) -> Measured:
     with (home / "log").open("wb") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
-        began_s = _when_at(home, FIRST)
-        ended_s = _when_at(home, steps)
+        began_s = _time_at_step(home, WARM_UP_STEPS)
+        ended_s = _time_at_step(home, steps)
         peak = _peak_bytes(process.pid)
     finally:
         process.terminate()
         process.wait()
-    return Measured((steps - FIRST) * PROCESSOR_TOKENS_PER_STEP / (ended_s - began_s), peak)
+    return Measurement((steps - WARM_UP_STEPS) * PROCESSOR_TOKENS_PER_STEP / (ended_s - began_s), peak)
 
 
-def _when_at(home: Path, step: int) -> float:
-    """The moment at which the node in ``home`` has taken ``step`` steps."""
+def _time_at_step(home: Path, step: int) -> float:
+    """Wait until the node in ``home`` reaches ``step``, and return the time."""
     latest_s = time.perf_counter() + STARTUP_S_MAX
     while time.perf_counter() < latest_s:
         try:
@@ -140,15 +138,15 @@ def _peak_bytes(pid: int | str) -> int:
 # --- the plain loop ---------------------------------------------------------------------------------------------------
 
 
-def _in_a_process(folder: Path, steps: int, threads: int) -> Measured:
+def _in_a_process(folder: Path, steps: int, threads: int) -> Measurement:
     command = [sys.executable, "-m", "benchmarks.throughput.plain_loop", "--loop", str(folder)]
     command += ["--steps", str(steps), "--threads", str(threads)]
     speed, peak = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.split()[-2:]
-    return Measured(float(speed), int(peak))
+    return Measurement(float(speed), int(peak))
 
 
-def plain_loop(folder: Path, steps: int) -> Measured:
-    """What people write: a model, an optimizer, and a loop over batches."""
+def plain_loop(folder: Path, steps: int) -> Measurement:
+    """Measure a typical training loop: a model, an optimizer and a loop over batches."""
     import peft
 
     spec = load_run_spec(folder / "run.toml")
@@ -162,7 +160,7 @@ def plain_loop(folder: Path, steps: int) -> Measured:
     optimizer = torch.optim.AdamW(trained, lr=spec.optimizer.learning_rate, fused=True)
     began_s = 0.0
     for step in range(steps):
-        if step == FIRST:
+        if step == WARM_UP_STEPS:
             began_s = time.perf_counter()
         tokens, positions, targets = (torch.from_numpy(part).long() for part in rows.at(step))
         labels = torch.cat([torch.full_like(targets[:, :1], NOT_LEARNED), targets[:, :-1]], 1)
@@ -171,7 +169,7 @@ def plain_loop(folder: Path, steps: int) -> Measured:
         optimizer.step()
         optimizer.zero_grad()
     elapsed_s = time.perf_counter() - began_s
-    return Measured((steps - FIRST) * PROCESSOR_TOKENS_PER_STEP / elapsed_s, _peak_bytes("self"))
+    return Measurement((steps - WARM_UP_STEPS) * PROCESSOR_TOKENS_PER_STEP / elapsed_s, _peak_bytes("self"))
 
 
 def _rows(folder: Path, spec: RunSpec, model: Path) -> Any:

@@ -1,8 +1,9 @@
-"""Training beside the network: tokens per second alone, and while receiving and sending 100 MB/s at the same time.
+"""Training throughput alone, and while sending and receiving 100 MB/s.
 
-One process trains as the daemon does (slices in the train lane of ThreadCompute) and holds one connection to a peer
-process. In loaded windows each pulls shards from the other, paced to 100 MB/s by the product's own pacer. Run as a
-module it is that peer. Training has one thread and a core to itself; the event loop and the peer share the others.
+One process trains as the daemon does, in slices on the training worker, and is connected to a peer process.
+In loaded windows each fetches blobs from the other, limited to 100 MB/s by the product's rate limiter. Run as
+a module, this is the peer. Training has one thread on its own core; the event loop and the peer share the
+other cores.
 """
 
 from __future__ import annotations
@@ -44,12 +45,12 @@ from gossamer.training.spec.run_spec import parse_run_spec, run_id
 RATE_BYTES_PER_S = 100_000_000
 SHARD_BYTES = 32 << 20
 WINDOW_S = 2.0
-ANYWHERE = ("/ip4/127.0.0.1/tcp/0",)
+LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 LIMITS = Limits()
 
 
 class Traffic:
-    """Pulls the other side's shard over and over while ``on``; one per process."""
+    """Fetches the other process's blob repeatedly."""
 
     def __init__(self, transport: Transport, peer: PeerRecord, shard: ShardRef) -> None:
         self._peer = peer
@@ -63,7 +64,7 @@ class Traffic:
         )
 
     async def pull_for(self, seconds: float) -> None:
-        """Pull at the paced rate for ``seconds``."""
+        """Fetch at the limited rate for ``seconds``."""
         pacer = Pacer(RATE_BYTES_PER_S, late_s_max=0.1)
         with trio.move_on_after(seconds):
             while True:
@@ -77,35 +78,35 @@ async def _store(transport: Transport, folder: str) -> tuple[ShardStore, ShardRe
     return store, shard
 
 
-def _tell(transport: Transport, shard: ShardRef) -> str:
+def _encode_offer(transport: Transport, shard: ShardRef) -> str:
     return json.dumps(
         {"peer": transport.local.peer, "addresses": transport.local.addresses, "root": shard.root.hex()}
     )
 
 
-def _told(line: str) -> tuple[PeerRecord, ShardRef]:
-    where = json.loads(line)
-    record = PeerRecord(PeerId(where["peer"]), tuple(where["addresses"]))
-    return record, ShardRef(root=bytes.fromhex(where["root"]), size=SHARD_BYTES)
+def _decode_offer(line: str) -> tuple[PeerRecord, ShardRef]:
+    offer = json.loads(line)
+    record = PeerRecord(PeerId(offer["peer"]), tuple(offer["addresses"]))
+    return record, ShardRef(root=bytes.fromhex(offer["root"]), size=SHARD_BYTES)
 
 
 async def peer() -> None:
-    """The other process: on each line of standing input it pulls for as many seconds as the line says."""
-    # In life it is on another machine, and never takes the core from an event loop that holds the interpreter.
+    """Run the peer process. Each line of standard input is a number of seconds to fetch for."""
+    # In production the peer is on another machine, so it must never preempt an event loop that holds the GIL.
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     settle()
     with tempfile.TemporaryDirectory() as folder:
-        async with open_libp2p(Identity.generate(), listen=ANYWHERE, limits=LIMITS) as transport:
+        async with open_libp2p(Identity.generate(), listen=LOOPBACK, limits=LIMITS) as transport:
             _, shard = await _store(transport, folder)
-            print(_tell(transport, shard), flush=True)
+            print(_encode_offer(transport, shard), flush=True)
             lines = trio.wrap_file(sys.stdin)
-            traffic = Traffic(transport, *_told(await lines.readline()))
+            traffic = Traffic(transport, *_decode_offer(await lines.readline()))
             async for line in lines:
                 await traffic.pull_for(float(line))
 
 
 async def measure(repeats: int = 21) -> list[Figure]:
-    """Tokens/s in windows with and without traffic, in turn, and their ratio."""
+    """Measure tokens per second in alternating windows with and without traffic."""
     spec = parse_run_spec('name = "load-bench"')
     identity = Identity.generate()
     corpus = await trio.to_thread.run_sync(partial(Corpus.load, "stdlib", None))
@@ -124,10 +125,10 @@ async def measure(repeats: int = 21) -> list[Figure]:
         assert process.stdout is not None
         assert process.stdin is not None
         with tempfile.TemporaryDirectory() as folder:
-            async with open_libp2p(identity, listen=ANYWHERE, limits=LIMITS) as transport:
+            async with open_libp2p(identity, listen=LOOPBACK, limits=LIMITS) as transport:
                 _, shard = await _store(transport, folder)
-                traffic = Traffic(transport, *_told((await process.stdout.receive_some()).decode()))
-                await process.stdin.send_all(f"{_tell(transport, shard)}\n".encode())
+                traffic = Traffic(transport, *_decode_offer((await process.stdout.receive_some()).decode()))
+                await process.stdin.send_all(f"{_encode_offer(transport, shard)}\n".encode())
                 await _train_for(trainer, compute, WINDOW_S)
                 for _ in range(repeats):
                     quiet.append(await _train_for(trainer, compute, WINDOW_S))
@@ -149,14 +150,14 @@ async def measure(repeats: int = 21) -> list[Figure]:
     return [
         Figure("training alone", "tokens/s", alone),
         Figure("training while sending and receiving", "tokens/s", beside),
-        Figure("  rate of each direction meanwhile", "MB/s", tuple(rates)),
-        Figure("training lost to that", "%", lost(beside, alone), at_most=3.0),
-        Figure("  by the time that training has of its core", "%", lost(share, share_alone), at_most=3.0),
+        Figure("  rate in each direction", "MB/s", tuple(rates)),
+        Figure("training lost to traffic", "%", lost(beside, alone), at_most=3.0),
+        Figure("  measured by the training thread's CPU share", "%", lost(share, share_alone), at_most=3.0),
     ]
 
 
 async def _train_for(trainer: Trainer, compute: ThreadCompute, seconds: float) -> tuple[float, float]:
-    """Over a window of about ``seconds``: tokens per second, and training's share of its core."""
+    """Train for about ``seconds``. Return tokens per second and the training thread's share of its core."""
     trained_s = partial(compute.run, time.thread_time, lane="train", cost_s=0.0)
     live, before_s = LiveWeights(trainer, compute, Costs()), await trained_s()
     began_s, tokens, steps = trio.current_time(), 0, 1
