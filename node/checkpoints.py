@@ -1,12 +1,12 @@
-"""Checkpoints: the trainer's state on disk, in two generations, each named by its own hash.
+"""Trainer checkpoints on disk. The newest two generations are kept.
 
-Owns the ``checkpoints/`` folder of a run. A generation is one file,
-``<serial>-<step>-<BLAKE3 hex>-<merge>.safetensors``: the name says what the bytes must hash to and which merge the
-weights stand on, so no manifest can disagree with them. The serial number tells which is newer: a step does not,
-because a merge changes the weights between two steps. A new generation is durable before the oldest is deleted; loading
-takes the newest whose bytes match their name and falls back one.
+A generation is one file in the run's ``checkpoints/`` folder, named ``<serial>-<step>-<BLAKE3
+hex>-<merge>.safetensors``. The name carries the content hash and the merge that the weights are based on, so
+there is no manifest that could get out of sync. The serial number orders the generations. The step cannot,
+because a merge changes the weights between two steps.
 
-Relies on: Disk.write_parts (old bytes or new, never a mix). Never looks inside the state.
+A new generation is written atomically and is durable before the oldest is deleted. Loading returns the newest
+one whose contents match its hash. The state itself is opaque to this module.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ class Checkpoint:
     serial: int
     is_newest: bool
     on: bytes | None
-    """The merge that it stands on; None where an earlier version wrote it."""
+    """The merge that the weights are based on; None if an older release wrote the checkpoint."""
 
 
-async def _at_once(work: Callable[[], Data]) -> Data:
+async def _run_inline(work: Callable[[], Data]) -> Data:
     return work()
 
 
 class Checkpoints:
-    """Saves and finds the trainer's state of one run."""
+    """Saves and loads the trainer checkpoints of one run."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -58,11 +58,12 @@ class Checkpoints:
         step: int,
         state: bytes | Iterable[Data],
         on: bytes = b"",
-        run: Callable[[Callable[[], Data]], Awaitable[Data]] = _at_once,
+        run: Callable[[Callable[[], Data]], Awaitable[Data]] = _run_inline,
     ) -> str:
-        """Make ``state`` the newest generation, durably, and return its hash. Raises OSError, the older ones intact.
+        """Durably write ``state`` as the newest generation and return its hash.
 
-        ``on``: the merge that it stands on. ``run``: where its parts are read and hashed, one at a time.
+        ``based_on`` is the merge that the weights are based on. ``run`` executes the reading and hashing of
+        each part, one at a time. Raises OSError, in which case the older generations are intact.
         """
         newest = next(iter(await self._generations()), None)
         serial = 1 + (_parse(newest)[0] if newest is not None else 0)
@@ -82,9 +83,10 @@ class Checkpoints:
         return hasher.hexdigest()
 
     async def load(self, *, below: int | None = None) -> Checkpoint | None:
-        """The newest generation whose bytes are whole, or None. Damaged ones are logged and left for inspection.
+        """Return the newest intact generation, or None. Damaged ones are logged and left in place for inspection.
 
-        ``below``: older than the one with this serial number."""
+        With ``below``, consider only generations with a lower serial number.
+        """
         generations = await self._generations()
         for path in generations:
             serial, step, named_hash = _parse(path)
@@ -98,11 +100,11 @@ class Checkpoints:
             if blake3(state).hexdigest() == named_hash:
                 self.step = step
                 return Checkpoint(step, state, serial, is_newest=path == generations[0], on=_merge_in(path))
-            log.warning("checkpoint damaged, trying the one before", path=path)
+            log.warning("checkpoint damaged, trying the previous one", path=path)
         return None
 
     async def _generations(self) -> list[str]:
-        """Paths, newest first; other files in the folder are not ours to touch."""
+        """Return the checkpoint paths, newest first. Other files in the folder are ignored."""
         paths = [path for path, _ in await self._disk.list(FOLDER) if _is_generation(path)]
         return sorted(paths, reverse=True)
 
@@ -112,7 +114,7 @@ def _is_generation(path: str) -> bool:
 
 
 def _parse(path: str) -> tuple[int, int, str]:
-    """Serial number, step and hash."""
+    """Return the serial number, step and hash in a checkpoint's path."""
     name = NAME.fullmatch(path.rsplit("/", 1)[-1])
     assert name is not None, "only generations are parsed"
     return int(name[1]), int(name[2]), name[3]
@@ -124,6 +126,6 @@ def _merge_in(path: str) -> bytes | None:
 
 
 def step_in(name: str) -> int | None:
-    """The step that the file called ``name`` was taken at; None where it is no checkpoint."""
+    """Return the step in a checkpoint's file name, or None if ``name`` is not a checkpoint."""
     generation = NAME.fullmatch(name)
     return None if generation is None else int(generation[2])

@@ -1,8 +1,8 @@
-"""The Compute seam: where mathematics runs, so that it never blocks the event loop nor breaks virtual time.
+"""The Compute interface: runs numerical work without blocking the event loop or breaking virtual time.
 
-``ThreadCompute`` (life) runs each call in a worker thread, at most one per lane; netsim's runs it inline and
-charges ``cost_s`` of virtual time (an autojump clock does not see threads, so a thread there would let
-every timeout fire while it works).
+In production, ``ThreadCompute`` runs each call on one of two worker threads. The simulator runs it inline and
+charges ``cost_s`` of virtual time. An autojump clock does not see threads, so it would fire every timeout
+while a thread works.
 """
 
 from __future__ import annotations
@@ -20,99 +20,106 @@ import trio
 
 T = TypeVar("T")
 Lane = Literal["train", "side"]
-"""``train`` is the one writer of live weights; ``side`` is everything else: encoding, mixing, hashing, sums."""
+"""``train`` is the only writer of the live weights. ``side`` does the background work: encoding, mixing,
+hashing, sums.
+"""
 
 THREAD_SWITCH_S = 0.0005
-"""How long a thread that wants the interpreter waits before the one that has it must let go. Training asks for it at
-every operation; by default it would wait 5 ms each time the event loop is busy with received bytes."""
+"""How long a thread waits for the GIL before the holder must release it. Training needs the GIL for every
+operation, and by default would wait 5 ms each time the event loop is busy with received data.
+"""
 
 
 class Compute(Protocol):
-    """Runs pure, synchronous functions. Calls in one lane run one at a time, in order of asking."""
+    """Runs pure, synchronous functions. Calls on the same worker run one at a time, in FIFO order."""
 
     async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
-        """The result of ``function()``. ``cost_s`` is the virtual time it takes in netsim, ignored in life."""
+        """Return ``function()``. ``cost_s`` is the virtual time that the simulator charges; production ignores it."""
 
     def is_wanted(self, lane: Lane) -> bool:
-        """Whether more is waiting for that lane, which what runs there may ask. Never in netsim: its time is charged
-        before it runs."""
+        """Return whether more calls are queued for the worker. The running job may call this.
+
+        Always False in the simulator, which charges a job's time before running it.
+        """
 
     def busy_s(self, lane: Lane) -> float:
-        """For how long what runs in that lane has been running, which it may ask. In netsim no time passes so."""
+        """Return how long the worker's current job has run. The job may call this. In the simulator, no time passes."""
 
     def is_loop_busy(self) -> bool:
-        """Whether the event loop is at work, and would be slow to give a lane its next job. Never in netsim."""
+        """Return whether the event loop is busy and would be slow to dispatch the next job. False in the simulator."""
 
 
 class ThreadCompute:
-    """Compute on two threads of its own, one per lane: training never waits for a mix, weights have one writer.
+    """Compute on two dedicated threads, so that training never waits for background work and weights have one
+    writer.
 
-    Each lane keeps its thread. On whichever of a pool is free the same mathematics takes some percent longer, since
-    every thread has its own stretch of memory to take tensors from.
+    Each worker keeps its thread. A thread pool is a few percent slower, because each thread allocates tensors
+    from its own memory arena.
     """
 
     def __init__(self) -> None:
         sys.setswitchinterval(THREAD_SWITCH_S)
-        self._lanes: dict[Lane, _LaneThread] = {"train": _LaneThread("train"), "side": _LaneThread("side")}
+        self._workers: dict[Lane, _WorkerThread] = {
+            "train": _WorkerThread("train"),
+            "side": _WorkerThread("side"),
+        }
         self._loop = _LoopWatch()
 
     async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
-        """Run ``function`` in this lane's thread. Not abandoned on cancellation: weights are never half written."""
-        trio.lowlevel.add_instrument(self._loop)  # Nothing happens where it was added before.
-        return await self._lanes[lane].run(function)
+        """Run ``function`` on the worker's thread. Cancellation waits for it, so weights are never half written."""
+        trio.lowlevel.add_instrument(self._loop)  # Idempotent.
+        return await self._workers[lane].run(function)
 
     def is_wanted(self, lane: Lane) -> bool:
-        """Whether more is waiting for it."""
-        return self._lanes[lane].is_wanted
+        return self._workers[lane].is_wanted
 
     def busy_s(self, lane: Lane) -> float:
-        """Since what runs there began."""
-        return time.perf_counter() - self._lanes[lane].began_s
+        return time.perf_counter() - self._workers[lane].began_s
 
     def is_loop_busy(self) -> bool:
-        """Whether it does anything but wait."""
-        return not self._loop.waits
+        return not self._loop.is_idle
 
 
 class _LoopWatch(trio.abc.Instrument):
-    """Whether the event loop waits for something to do; may be read by any thread."""
+    """Tracks whether the event loop is idle. Any thread may read ``is_idle``."""
 
-    waits = False
+    is_idle = False
 
     def before_io_wait(self, timeout: float) -> None:
-        self.waits = timeout > 0
+        self.is_idle = timeout > 0
 
     def after_io_wait(self, timeout: float) -> None:
-        self.waits = False
+        self.is_idle = False
 
 
-class _LaneThread:
-    """A thread that works off what is asked of it, in order; it ends with the program."""
+class _WorkerThread:
+    """A daemon thread that runs submitted functions in order."""
 
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
         self.began_s = 0.0
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
     @property
     def is_wanted(self) -> bool:
-        """Whether somebody waits for a turn. May be asked from any thread."""
-        return self._turn.statistics().tasks_waiting > 0
+        """True if a caller is waiting for this worker. Thread-safe."""
+        return self._lock.statistics().tasks_waiting > 0
 
     async def run(self, function: Callable[[], T]) -> T:
-        """The result of ``function()``, or its exception. Can be cancelled until its turn comes."""
+        """Return ``function()`` or raise its exception. Cancellable only while the call is queued."""
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
-            self._turn.acquire_nowait()  # Between two slices of training each turn of a busy event loop is a pause.
+            # Skip the trio checkpoint: a pass through a busy event loop would pause training between two slices.
+            self._lock.acquire_nowait()
         except trio.WouldBlock:
-            await self._turn.acquire()
+            await self._lock.acquire()
         try:
-            return await self._hand_over(function)
+            return await self._submit(function)
         finally:
-            self._turn.release()
+            self._lock.release()
 
-    async def _hand_over(self, function: Callable[[], T]) -> T:
+    async def _submit(self, function: Callable[[], T]) -> T:
         if self._thread.ident is None:
             self._thread.start()
         task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()

@@ -1,8 +1,9 @@
-"""Contact: in touch with one run's swarm. What a member and a rendezvous have in common.
+"""Contact: a peer's networking in one run's swarm, shared by members and rendezvous peers.
 
-Owns the parts that find, hear and pass on: ledger, notices, members, address book, links, reachability,
-reconciliation, hash table, adverts of swarms, and what goes between them. Of its own it says where it is, and where its
-owner wants that, what its run is for: who publishes a heartbeat is a member, and only ``node.node`` does.
+It builds and connects the components for discovery and gossip: reputation, registers, member table, address
+book, connections, reachability, anti-entropy, DHT and adverts. It announces only its addresses and, if
+configured, an advert of the run. It publishes no heartbeat, because a heartbeat makes a peer a member;
+``node.node`` does that.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerRecord, Peer
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 
 OUT_OF_REACH_S = 30.0
-"""Without a connection to any member that is up, though they are heard of."""
+"""Report a problem after this long without a connection to any member that is known to be alive."""
 OWN_ADVERTISED_MAX = 4
 """Leaves half of an advert's addresses to other members."""
 
@@ -54,7 +55,7 @@ class Contact(abc.ABC):
     """One peer's contact with the swarm of ``spec``."""
 
     pace = 1.0
-    """How much more rarely than usual a mode beats and reconciles: its members wait for nobody's heartbeat."""
+    """Slowdown factor for heartbeats and anti-entropy, for modes in which no member waits for a heartbeat."""
 
     def __init__(
         self,
@@ -68,9 +69,9 @@ class Contact(abc.ABC):
         incarnation: int,
         wall_time_s: Callable[[], float],
     ) -> None:
-        """``incarnation``: of the notices that this peer publishes, if it does.
+        """``incarnation`` goes into any registers that this peer publishes.
 
-        Raises GossamerError where a private swarm is to be advertised.
+        Raises GossamerError if the options ask to advertise a private swarm.
         """
         self.spec = spec
         self.run_id = run_id(spec)
@@ -116,58 +117,58 @@ class Contact(abc.ABC):
         self.adverts = self._build_adverts(wall_time_s) if options.dht or options.advertise else None
         self.began_s = trio.current_time()
         self._in_touch_s = self.began_s
-        """When a member was last connected or came or went."""
+        """When a member last connected or disconnected."""
         self.bytes_sent_today = 0
-        """Since 00:00 UTC, by this and earlier processes; ``node.daemon.network.daily_budget`` counts."""
+        """Since 00:00 UTC, including earlier processes. Updated by ``node.daemon.network.daily_budget``."""
         self.bytes_received_today = 0
 
     @abc.abstractmethod
     async def run(self) -> None:
-        """Live until ``stop`` is called."""
+        """Run until ``stop`` is called."""
 
     @abc.abstractmethod
     def stop(self) -> None:
-        """Ask this peer to end; ``run`` then returns."""
+        """Ask this peer to shut down, which makes ``run`` return."""
 
     async def rest(self, why: str) -> None:
-        """Leave the swarm in order and be in touch with nobody, until ``resume``; ``why`` is for people."""
+        """Leave the swarm gracefully and stay disconnected until ``resume``. ``why`` is shown to the user."""
         self.links.rest(why)
         if self.links.neighbours:
             await self._say_goodbye()
         await self.links.part_with_all("resting")
 
     def resume(self) -> None:
-        """Come back, like a machine that slept."""
+        """Rejoin the swarm after a pause, as a machine does when it wakes from sleep."""
         self.links.resume()
 
     @abc.abstractmethod
     async def _say_goodbye(self) -> None:
-        """Tell the neighbours that this peer leaves, if they think that it is there."""
+        """Announce to the neighbours that this peer is leaving, if they count it as a member."""
 
     def problems(self) -> list[str]:
-        """What stands in the way now, for people, the gravest first."""
+        """Return the current problems as user-facing text, most serious first."""
         if self.ledger.resting:
             return [self.ledger.resting]
         problems = (self.key_use.problem, self.links.problem, self._out_of_reach_problem())
         return [problem for problem in problems if problem]
 
     def _out_of_reach_problem(self) -> str:
-        """That members are heard of by way of others, and none can be connected."""
+        """Return a problem if members are known to be alive through gossip but none of them is connected."""
         now_s = trio.current_time()
         alive = set(self.members.alive(now_s))
         if not alive or alive & self.transport.peers() or now_s - self._in_touch_s < OUT_OF_REACH_S:
             return ""
         return (
-            f"{len(alive)} other members are up, and this node is connected with none of them: it cannot dial them, nor"
-            " they it. Which ways are closed: gossamer doctor"
+            f"{len(alive)} other members are up, but this node is connected with none of them: neither side can dial"
+            " the other. To find out why, run: gossamer doctor"
         )
 
     def current_problem(self) -> str:
-        """The first of them; empty when nothing does."""
+        """Return the most serious problem, or an empty string."""
         return next(iter(self.problems()), "")
 
     def refusals(self) -> dict[str, int]:
-        """What peers were refused for, by reason: connections by the transport, the rest by the ledger."""
+        """Return rejection counts by reason, from both the transport and the reputation table."""
         return dict(self.ledger.refusals + Counter(self.transport.traffic().connections_refused))
 
     @property
@@ -176,7 +177,9 @@ class Contact(abc.ABC):
         return self.reachability.addresses
 
     def known_addresses(self) -> list[str]:
-        """Full addresses for strangers: this peer's public ones, or else its best, and one of each neighbour."""
+        """Return full addresses for invites and adverts: this peer's public ones (or its best), and one per
+        neighbour.
+        """
         ranked = self.own_addresses.ranked()
         own = [each for each in ranked if scope_of(each) in ("anyone", "ipv6")][
             :OWN_ADVERTISED_MAX
@@ -184,18 +187,20 @@ class Contact(abc.ABC):
         near = (self.book.record(peer) for peer in self.links.neighbours)
         return [
             *(f"{address}/p2p/{self.local}" for address in own),
-            *(f"{self._best_of(each)}/p2p/{each.peer}" for each in near if each and each.addresses),
+            *(f"{self._best_address_of(each)}/p2p/{each.peer}" for each in near if each and each.addresses),
         ]
 
-    def _best_of(self, neighbour: PeerRecord) -> str:
-        """A public address that we dialled, or else a circuit: the neighbour's other public ones may be guesses."""
+    def _best_address_of(self, neighbour: PeerRecord) -> str:
+        """Prefer a public address that we have dialled, or a relay circuit. Its other public addresses may be
+        guesses.
+        """
         dialled = self.transport.dialled(neighbour.peer)
         addresses = without_foreign_relays(neighbour.addresses)
         safe = [each for each in addresses if each == dialled or split_circuit(each) is not None]
         return best_for_strangers([each for each in safe if scope_of(each) == "anyone"] or addresses)
 
     def advert(self, about: str, expires_unix_s: int) -> Advert:
-        """This peer's word that the run is there. Raises GossamerError in a private swarm."""
+        """Return a signed advert of the run. Raises GossamerError in a private swarm."""
         self._check_open()
         claim = Claim(
             name=self.spec.name,
@@ -211,18 +216,18 @@ class Contact(abc.ABC):
         if self.swarm_key is not None:
             raise GossamerError(
                 "this swarm is private",
-                why="an advert is for everybody, and without the swarm's key nobody can connect",
-                fix="invite those whom you want: gossamer invite    and leave out --public, and public and advertise"
-                " in config.toml",
+                why="adverts are public, but peers cannot connect without the swarm key",
+                fix="use invites instead: gossamer invite    and remove --public, and the settings public and"
+                " advertise in config.toml",
             )
 
     @abc.abstractmethod
     def _heard(self, author: PeerId, beat: Heartbeat) -> None:
-        """A member's newest heartbeat has arrived."""
+        """Handle a member's newest heartbeat."""
 
     def _keep_contact(self, nursery: trio.Nursery) -> None:
-        """Begin, once the address book is loaded and whatever we say of ourselves is said."""
-        self.notices.on_change(self._heed)
+        """Start the networking tasks. Call this after loading the address book and publishing our own registers."""
+        self.notices.on_change(self._on_register_change)
         nursery.start_soon(self.links.run)
         nursery.start_soon(self.reachability.run)
         nursery.start_soon(self.anti_entropy.run)
@@ -255,7 +260,7 @@ class Contact(abc.ABC):
         )
 
     def _dht_seeds(self) -> Iterator[PeerRecord]:
-        """Whom to begin with, of any run: without any of them there is no hash table to take part in."""
+        """Yield DHT bootstrap candidates, which may belong to any run. At least one is needed to join the DHT."""
         yield from self._bootstrap
         for peer in self.links.neighbours:
             if (record := self.book.record(peer)) is not None:
@@ -282,8 +287,8 @@ class Contact(abc.ABC):
             known=known,
         )
 
-    def _heed(self, author: PeerId, kind: str, body: Message | None) -> None:
-        """Heartbeats, however they arrive, are for the member table and the mode."""
+    def _on_register_change(self, author: PeerId, kind: str, body: Message | None) -> None:
+        """Pass heartbeats, however they arrived, to the member table and to the mode."""
         if kind != "heartbeat" or author == self.local:
             return
         notice = self.notices.get(author, kind)
@@ -306,7 +311,7 @@ class Contact(abc.ABC):
 
 
 def bootstrap_records(bootstrap: Sequence[str], limits: Limits) -> list[PeerRecord]:
-    """The peers that texts like ``ADDRESS/p2p/PEER`` name, each with all its addresses. Raises AddressError."""
+    """Parse ``ADDRESS/p2p/PEER`` strings into one record per peer. Raises AddressError."""
     addresses: dict[PeerId, list[str]] = {}
     for text in dict.fromkeys(bootstrap):
         peer, address = parse_peer_address(text, chars_max=limits.address_chars_max)

@@ -1,4 +1,4 @@
-"""What computing costs in virtual seconds, where the seam cannot measure it. Ignored outside netsim."""
+"""The virtual time that the simulator charges for computation. Ignored in production."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A newcomer: knows a run's id, perhaps somebody's address, and asks around until it has the run's spec.
+"""Fetches a run's spec from peers, given the run id and perhaps some addresses.
 
-Owns the order of asking: everybody it is told of, whoever the local network announces, and, where one of them follows
-another run, the hash table by way of that one. Believes nobody: the spec is what the run id is the hash of.
+The bootstrap peers and the peers found on the local network are asked concurrently. If a bootstrap peer
+belongs to another run, it serves as an entry to the DHT. No peer is trusted: the run id is the hash of the
+spec.
 """
 
 from __future__ import annotations
@@ -36,18 +37,18 @@ from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 
 LAN_WAIT_S = 15.0
-"""For somebody on the local network who knows the run, where only its id is known here."""
+"""How long to search the local network for a member of the run."""
 STARTING_ATTEMPTS, STARTING_RETRY_S = 40, 1.5
-"""A minute for a peer that is up and answers nothing yet, because it is just starting itself."""
+"""Retry for a minute if a peer accepts connections but is still starting."""
 DHT_WAIT_S, DHT_RETRY_S = 60.0, 2.0
-"""For the hash table, and between two lookups there."""
+"""Total time for the DHT search, and the pause between two lookups."""
 PROGRESS_S = 4.0
 
 log = structlog.get_logger()
 
 
 class Newcomer:
-    """Asks for the spec of ``run``; ``transport`` is its own and nothing else uses it yet."""
+    """Fetches the spec of ``run``. Nothing else may be using ``transport`` yet."""
 
     def __init__(
         self,
@@ -62,8 +63,8 @@ class Newcomer:
         self._transport = transport
         self._limits = limits
         self._visits = Visits(transport, guests_max=0)
-        self._elsewhere: list[PeerRecord] = []
-        """Those who have answered that they follow another run."""
+        self._other_run_peers: list[PeerRecord] = []
+        """Peers that replied that they belong to another run."""
         self._search = DhtSearch(
             transport=transport,
             visits=self._visits,
@@ -71,48 +72,50 @@ class Newcomer:
             ledger=PeerLedger(),
             limits=limits,
             wall_time_s=wall_time_s,
-            seeds=lambda: self._elsewhere,
+            seeds=lambda: self._other_run_peers,
         )
         self._answer: tuple[bytes, str] | None = None
         self._failures: list[str] = []
-        self._silent = False
-        """Whether somebody did not answer at all."""
+        self._any_failed = False
+        """True if a peer failed for any reason other than belonging to another run."""
         self._connected = False
-        """Whether any peer answered, if only to refuse the connection."""
+        """True if any peer answered, even if only to refuse the connection."""
 
     async def fetch_spec(
         self, bootstrap: Sequence[str], found: trio.MemoryReceiveChannel[PeerRecord] | None, *, dht: bool
     ) -> tuple[bytes, str]:
-        """The canonical bytes of the spec, and the full address of who gave it: the first of all to answer.
+        """Return the spec's canonical bytes and the full address of the first peer that supplied them.
 
-        ``found``: whom the local network announces. Raises PeerUnreachable, OtherRun where nobody
-        else answered, or AddressError.
+        ``found`` yields the peers discovered on the local network. Raises OtherRun if all peers belong to
+        another run, and otherwise PeerUnreachable or AddressError.
         """
         records = bootstrap_records(bootstrap, self._limits)
         if records and found is None and all(each.peer == self._transport.local.peer for each in records):
             raise PeerUnreachable(
-                "that is the address of this node itself, by its key",
-                why="the invite was made in this home, or in one that this home is a copy of, key included",
-                fix="give a copy a key of its own: gossamer keys renew    then use the invite again",
+                "the address points to this node itself: it has the same key",
+                why="the invite was created in this home, or this home is a copy of the inviter's",
+                fix="if it is a copy, give it a new key: gossamer keys renew    then use the invite again",
             )
         async with open_service_nursery() as services:
             services.start_soon(self._log_progress)
             await self._ask_all(records, found, dht)
-        if self._answer is None and self._elsewhere and not self._silent:
+        if self._answer is None and self._other_run_peers and not self._any_failed:
             raise OtherRun(
-                "whoever answered takes part in another run",
+                "every peer that answered belongs to another run",
                 why="; ".join(self._failures),
                 fix="check the run id, or ask a member of the run for a fresh invite",
             )
         if self._answer is None and records and not self._connected:
             raise _unreachable(records, self._failures)
         if self._answer is None:
-            nobody = (
-                "no bootstrap address was given" if found is None else "nobody on the local network has it"
+            reason = (
+                "no bootstrap address was given"
+                if found is None
+                else "no member was found on the local network"
             )
             raise PeerUnreachable(
-                "nobody could be reached who knows this run",
-                why="; ".join(self._failures) or nobody,
+                "cannot reach any member of this run",
+                why="; ".join(self._failures) or reason,
                 fix="check the run id, the addresses and the firewall, or ask for a fresh invite",
             )
         return self._answer
@@ -129,7 +132,9 @@ class Newcomer:
                         nursery.start_soon(self._ask_until_up, nursery, record, False)
 
     def _without_own_address(self, record: PeerRecord) -> PeerRecord:
-        """Homes share private addresses: dialling the inviter's may reach this node, with a misleading error."""
+        """Drop our own LAN address. Households reuse private addresses, so dialling it would give a
+        misleading error.
+        """
         own = [each for each in self._transport.local.addresses if split_circuit(each) is None]
         others = tuple(
             each for each in record.addresses if each not in own or scope_of(each) != "local-network"
@@ -144,7 +149,7 @@ class Newcomer:
             log.info(event, waited_s=round(trio.current_time() - began_s))
 
     async def _ask_until_up(self, nursery: trio.Nursery, record: PeerRecord, dht: bool) -> None:
-        """Ask somebody who may be of the run, and if it is of another, with ``dht``, the hash table."""
+        """Ask one peer for the spec. If it belongs to another run and ``dht`` is set, search the DHT through it."""
         for attempt in range(1, STARTING_ATTEMPTS + 1):
             try:
                 await self._transport.connect(record)
@@ -157,17 +162,17 @@ class Newcomer:
                 self._failures.append(f"{self._full_address(record)}: {error.what}")
                 self._connected |= isinstance(error, SwarmKeyMismatch | NotAllowed)
                 if not isinstance(error, CallRefused) or error.code != "wrong-run":
-                    self._silent = True
+                    self._any_failed = True
                     return
-                self._elsewhere.append(record)
-                if dht and len(self._elsewhere) == 1:
-                    nursery.start_soon(self._search_table, nursery)
+                self._other_run_peers.append(record)
+                if dht and len(self._other_run_peers) == 1:
+                    nursery.start_soon(self._search_dht, nursery)
             return
 
-    async def _search_table(self, nursery: trio.Nursery) -> None:
+    async def _search_dht(self, nursery: trio.Nursery) -> None:
         hints = 0
 
-        def found(record: ProviderRecord) -> None:
+        def on_provider(record: ProviderRecord) -> None:
             nonlocal hints
             hints += 1
             if hints <= HINTS_MAX:
@@ -178,11 +183,12 @@ class Newcomer:
         with trio.move_on_after(DHT_WAIT_S):
             while True:
                 hints = 0
-                log.info("looking for the run in the hash table", nodes=len(self._search.table))
-                await self._search.find(run_key(self._run), found)
+                log.info("looking for the run in the DHT", nodes=len(self._search.table))
+                await self._search.find(run_key(self._run), on_provider)
                 await trio.sleep(DHT_RETRY_S)
-        named = "nobody answered whom the hash table names" if hints else "the hash table names nobody"
-        self._failures.append(named)
+        self._failures.append(
+            "no member listed in the DHT answered" if hints else "the DHT lists no member of this run"
+        )
 
     async def _ask_provider(self, nursery: trio.Nursery, record: PeerRecord) -> None:
         try:
@@ -192,7 +198,7 @@ class Newcomer:
             log.debug("a provider did not answer", peer=record.peer, error=error.what)
 
     async def _ask(self, nursery: trio.Nursery, record: PeerRecord) -> None:
-        """Ask a connected peer; the first answer ends all asking. Raises GossamerError."""
+        """Ask a connected peer. The first answer cancels all other requests. Raises GossamerError."""
         data = await fetch_spec(
             self._transport, record.peer, self._run, timeout_s=self._limits.call_timeout_s
         )
@@ -204,9 +210,9 @@ class Newcomer:
 
 
 def _unreachable(records: Sequence[PeerRecord], failures: Sequence[str]) -> PeerUnreachable:
-    """The error for addresses none of which accepted a connection, with the most likely cause."""
+    """Return the error for the case that no address accepted a connection, with the most likely cause."""
     addresses = [address for record in records for address in record.addresses]
-    ask = "ask the inviter to check that the node runs and who can use its invite; there: gossamer invite"
+    ask = "ask the inviter to check that the node is running and reachable, with: gossamer invite"
     match widest_scope(addresses):
         case "this-machine":
             cause = "all addresses are loopback addresses, which work only on the inviter's machine"
@@ -223,6 +229,4 @@ def _unreachable(records: Sequence[PeerRecord], failures: Sequence[str]) -> Peer
             cause = "the inviter's node has stopped, or no longer uses the relays in its invite"
         case "anyone":
             cause = "the inviter's node has stopped, its address has changed, or its port is not forwarded"
-    return PeerUnreachable(
-        f"nobody could be reached who knows this run: {cause}", why="; ".join(failures), fix=ask
-    )
+    return PeerUnreachable(f"cannot reach any member of this run: {cause}", why="; ".join(failures), fix=ask)

@@ -1,11 +1,14 @@
-"""Node: one peer of one run, in whatever mode it learns. Opens the root nursery; everything happens inside it.
+"""Node: the base class of a training member. It opens the root nursery, in which all of the node's tasks run.
 
-Owns what every mode needs: being a member, the parts that serve others, and the order of starting and stopping; the
-parts that find and hear others are ``node.contact``'s. Contains no protocol and no mathematics. The modes are
-``node.weights.gossip_node`` and ``node.one_byte.one_byte_node``.
+It provides what both modes need: membership, blob serving, and the startup and shutdown order. Discovery and
+gossip are in ``node.contact``, and the modes in ``node.weights.gossip_node`` and
+``node.one_byte.one_byte_node``.
 
-Promises: training is never stopped by the network; weights are written only in the ``train`` lane; a request to
-stop ends with a goodbye and a checkpoint of the last step, and every stage of it has a timeout.
+Invariants:
+
+* The network never blocks training.
+* Only the training worker writes weights.
+* A graceful stop sends a goodbye and checkpoints the last step, and each of its stages has a timeout.
 """
 
 from __future__ import annotations
@@ -39,20 +42,22 @@ from gossamer.training.spec.run_spec import RunSpec
 log = structlog.get_logger()
 
 HEARTBEAT_GROWTH = 4.0
-"""The first heartbeats come fast and ever less so, whatever the size of the swarm: the second one that is heard proves
-that we are there, near by at once, and where news takes longer by a later one."""
+"""The heartbeat interval starts short, whatever the swarm's size, and grows by this factor. A peer counts us
+as alive once it has seen two heartbeats: nearby peers do so at once, and distant ones after a later
+heartbeat.
+"""
 ADDRESSES_LOOK_S = 10.0
-"""How soon others are told that this machine is at another address: until then nobody can dial it."""
+"""How often to check whether this machine's addresses changed. Peers cannot dial it until they learn the new ones."""
 STOP_TIMEOUT_S = 8.0
 GOODBYE_S = 2.0
 SERVE_ON_S = 3.0
-"""How long a stopping node serves transfers under way: it may be the last holder of a merge's results."""
+"""How long a stopping node continues running transfers. It may be the last holder of a merge's results."""
 LATE_S_MAX = 0.25
-"""What a transfer under a cap makes up for: training shares the processor with it."""
+"""How much delay a rate-limited transfer may catch up on. It competes with training for the CPU."""
 STALL_S, STALL_STEPS = 600.0, 20.0
-"""Training that takes no step for so long, and for so many times as long as one took before, is told of."""
+"""Training counts as stalled after both STALL_S and STALL_STEPS times the usual step time without a step."""
 LOSS_TOLD_MAX = 1e9
-"""What a heartbeat can carry; a peer that sent more would be taken for hostile."""
+"""The highest loss that a heartbeat can carry. Peers treat a higher value as hostile."""
 
 
 Which = Literal["live", "anchor"]
@@ -60,15 +65,14 @@ Which = Literal["live", "anchor"]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Weights:
-    """A model's fp32 tensors by name, copied, and a hash by which people tell whether two nodes hold the same."""
+    """A copy of a model's fp32 tensors by name, and a hash with which users can compare nodes."""
 
     tensors: dict[str, Tensor]
     hash: bytes
 
 
 class Node(Contact):
-    """What both modes have in common. Built by ``node.daemon.node_daemon`` in life and by netsim's world in
-    simulations."""
+    """The base of both modes. Built by ``node.daemon.node_daemon`` in production and by the simulator's world."""
 
     def __init__(
         self,
@@ -79,7 +83,7 @@ class Node(Contact):
         state: NodeState,
         shards: ShardServer | None = None,
     ) -> None:
-        """``shards``: who answers for them already, and from then on for this node."""
+        """``blobs`` is a blob server that is already running, which this node takes over."""
         transport, disk, rng = runtime.transport, runtime.disk, runtime.rng
         super().__init__(
             transport=transport,
@@ -114,7 +118,7 @@ class Node(Contact):
         """When the last step ended."""
         self._problem = ""
 
-    # --- what a mode says, does and remembers -------------------------------------------------------------------------
+    # --- implemented by each mode -------------------------------------------------------------------------------------
 
     @property
     @abc.abstractmethod
@@ -124,51 +128,51 @@ class Node(Contact):
     @property
     @abc.abstractmethod
     def tokens(self) -> int:
-        """What they learned from."""
+        """Tokens trained on since the run began."""
 
     @abc.abstractmethod
     def facts(self) -> dict[str, int]:
-        """Counters worth a line of the log."""
+        """Return the counters to include in progress log lines."""
 
     @abc.abstractmethod
     async def weights(self, which: Which) -> Weights:
-        """The model as it is now (``live``), or as the last merge left it (``anchor``). Raises GossamerError."""
+        """Return the live weights (``live``) or the last merge's global weights (``anchor``). Raises GossamerError."""
 
     @abc.abstractmethod
     async def wait_finished(self) -> None:
-        """Return once everything that the spec asks for is done and remembered."""
+        """Wait until the run is complete and its result is on disk."""
 
     @abc.abstractmethod
     def _heartbeat(self) -> Heartbeat:
-        """What to tell everybody about this node."""
+        """Build this node's current heartbeat."""
 
     @abc.abstractmethod
     async def _remember(self) -> None:
-        """Take up what the disk holds of earlier lives. The parts that both modes have are loaded already."""
+        """Restore the mode's state from disk. The blob store and the address book are already loaded."""
 
     @abc.abstractmethod
     def _begin(self, nursery: trio.Nursery) -> None:
-        """Start the tasks of the mode."""
+        """Start the mode's tasks."""
 
     @abc.abstractmethod
     async def wait_settled(self) -> None:
-        """Return at a moment at which stopping costs nothing but time."""
+        """Wait for a moment at which the node can stop without losing work."""
 
     async def _withdraw(self) -> None:
-        """Finish, within a few seconds, what the other members are counting on. The goodbye follows."""
+        """Finish, within a few seconds, any work that other members depend on. Called before the goodbye."""
 
     @abc.abstractmethod
     async def _make_durable(self) -> None:
-        """Write what must outlast the process, in ``STOP_TIMEOUT_S`` and what a step takes."""
+        """Persist the mode's state, within ``STOP_TIMEOUT_S`` plus the duration of one step."""
 
     # --- starting and stopping --------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Ask the node to checkpoint, say goodbye and end; ``run`` then returns."""
+        """Ask the node to say goodbye, checkpoint and shut down, which makes ``run`` return."""
         self._stopping.set()
 
     def hold_training(self) -> None:
-        """Take no step until ``release_training``. Call before ``run``; the node is a member meanwhile."""
+        """Delay training until ``release_training``. Call this before ``run``. The node is a member in the meantime."""
         self._held = True
 
     def release_training(self) -> None:
@@ -182,7 +186,7 @@ class Node(Contact):
             await self._progress.wait()
 
     async def run(self) -> None:
-        """Live until ``stop`` is called. Cancelling instead skips the checkpoint and the goodbye."""
+        """Run until ``stop`` is called. Cancellation skips the checkpoint and the goodbye."""
         await self.store.load()
         await self.book.load()
         await self._remember()
@@ -192,7 +196,7 @@ class Node(Contact):
         async with trio.open_nursery() as nursery:
             self._keep_contact(nursery)
             nursery.start_soon(self._beat)
-            nursery.start_soon(self._tell_of_moves)
+            nursery.start_soon(self._announce_address_changes)
             nursery.start_soon(self.fetcher.kept.watch)
             self._begin(nursery)
             await self._stopping.wait()
@@ -207,13 +211,13 @@ class Node(Contact):
             nursery.cancel_scope.cancel()
 
     async def _say_goodbye(self) -> None:
-        """A goodbye stands until a heartbeat that takes it back."""
+        """Publish a goodbye heartbeat. It stays in effect until a later heartbeat replaces it."""
         self._publish_heartbeat()
         with trio.move_on_after(GOODBYE_S):
             await self.anti_entropy.reconcile_with_all()
 
     def resume(self) -> None:
-        """Come back, and take the goodbye back."""
+        """Rejoin the swarm and retract the goodbye."""
         super().resume()
         self._publish_heartbeat()
 
@@ -225,7 +229,7 @@ class Node(Contact):
 
     @property
     def _leaving(self) -> bool:
-        """Whether others are not to count on this node: it stops, or rests."""
+        """True if the node is stopping or paused, so that other members should not count on it."""
         return self._withdrawn or bool(self.ledger.resting)
 
     def _heartbeat_of(self, peer: PeerId) -> Heartbeat | None:
@@ -243,17 +247,17 @@ class Node(Contact):
                 HEARTBEAT_GROWTH * pause_s, heartbeat_interval_s(len(self.swarm.alive()), self.pace)
             )
 
-    async def _tell_of_moves(self) -> None:
+    async def _announce_address_changes(self) -> None:
         while True:
             await trio.sleep(ADDRESSES_LOOK_S)
-            said = self._heartbeat_of(self.local)
+            heartbeat = self._heartbeat_of(self.local)
             addresses = self.transport.local.addresses[: self.limits.addresses_per_peer_max]
-            if said is not None and said.addresses != list(addresses):
+            if heartbeat is not None and heartbeat.addresses != list(addresses):
                 self._publish_heartbeat()
-                # What neighbours have confirmed was true of the place where this machine has been.
+                # The neighbours' reachability confirmations applied to the old network.
                 self.reachability.mapped_at(self.reachability.mapped)
 
-    # --- how fast and how well it learns --------------------------------------------------------------------------
+    # --- training speed and loss --------------------------------------------------------------------------------------
 
     @property
     def loss(self) -> float | None:
@@ -261,18 +265,20 @@ class Node(Contact):
         return self.losses.loss
 
     def _stall_problem(self) -> str:
-        silent_s = trio.current_time() - self._stepped_s
-        patience_s = max(STALL_S, STALL_STEPS / self.steps_per_s if self.steps_per_s else math.inf)
-        if self.phase != "training" or silent_s < patience_s:
+        stalled_s = trio.current_time() - self._stepped_s
+        timeout_s = max(STALL_S, STALL_STEPS / self.steps_per_s if self.steps_per_s else math.inf)
+        if self.phase != "training" or stalled_s < timeout_s:
             return ""
         return (
-            f"no step has ended for {silent_s / 60:.0f} minutes, and one took {1 / self.steps_per_s:.3g} s before: does"
-            " the device hang? Try it: gossamer doctor"
+            f"no step has finished for {stalled_s / 60:.0f} minutes, though steps took {1 / self.steps_per_s:.3g} s"
+            " before. The device may be hung. To test it, run: gossamer doctor"
         )
 
     def _took(self, steps: int, tokens: int, loss: float, elapsed_s: float) -> None:
-        """Fold in what ``steps`` steps came to. Waiting for others in the lane is part of what a step takes, and so of
-        the advertised speed."""
+        """Update the smoothed loss and speed after ``steps`` steps.
+
+        ``elapsed_s`` includes time spent queued for the training worker, so the advertised speed does too.
+        """
         self._stepped_s = trio.current_time()
         self.losses.took(self.step, steps, loss)
         keep = math.exp(-steps / SMOOTHING_STEPS)
@@ -282,7 +288,7 @@ class Node(Contact):
 
 
 def open_shards(transport: Transport, disk: Disk, options: NodeOptions) -> ShardServer:
-    """The shards on ``disk``, and who answers for them once it is told to."""
+    """Return a server for the blobs on ``disk``. It starts answering when ``serve`` is called."""
     return ShardServer(
         transport=transport,
         store=ShardStore(disk, quota_bytes=options.store_bytes_max),
@@ -292,5 +298,5 @@ def open_shards(transport: Transport, disk: Disk, options: NodeOptions) -> Shard
 
 
 def pacer_of(bytes_per_s_max: int) -> Pacer | None:
-    """Who keeps to a rate; nobody where it is 0."""
+    """Return a rate limiter, or None if the limit is 0."""
     return Pacer(bytes_per_s_max, late_s_max=LATE_S_MAX) if bytes_per_s_max else None

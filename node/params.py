@@ -1,4 +1,4 @@
-"""The base of what is asked over the control socket."""
+"""The base class of control-socket requests."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""NodeState: the few facts of a node's life that outlast its process, beside checkpoints and promises.
+"""Node state that survives restarts, apart from checkpoints and consensus promises.
 
-Owns ``node.json`` in the run's folder, which holds its own hash: one rotten digit would send a node back in time, or
-have it report weights that it does not hold. The incarnation is durable before the node says its first word, so the
-notices of a restarted node always supersede those of its earlier lives.
+It is stored in ``node.json`` in the run folder, together with its hash. Without the hash, one corrupted digit
+could lower the incarnation or make the node report weights that it does not have. The incarnation is durable
+before the node sends its first message, so the registers of a restarted node always supersede its earlier
+ones.
 """
 
 from __future__ import annotations
@@ -24,22 +25,20 @@ log = structlog.get_logger()
 
 
 class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a node must remember about itself."""
-
     incarnation: int = 0
-    """Grows by one with every start."""
+    """Incremented on every start."""
     tokens_at_anchor: int = 0
-    """Tokens whose learning is in the last merge that was adopted: what the next merge weight counts from."""
+    """This node's token count at the last adopted merge. Its weight in the next merge counts from here."""
     last_merge: MergeReport | None = None
-    """The merge whose anchor the newest checkpoint builds on; None before the first."""
+    """The merge that the newest checkpoint is based on; None before the first merge."""
     tokens_merged: int = 0
-    """Tokens of all members whose learning is in the merges that were taken here."""
+    """Tokens of all members in the merges that this node has adopted."""
     loss_at_start: float | None = None
     """Held-out loss of the weights that the run began with, if it was measured."""
 
 
 class NodeMemory:
-    """The state of a node that lives now. Its incarnation is that of its notices."""
+    """The persistent state of a running node. It takes the incarnation from the node's register table."""
 
     def __init__(self, disk: Disk, state: NodeState, notices: NoticeTable) -> None:
         self.state = state
@@ -47,30 +46,30 @@ class NodeMemory:
         self._notices = notices
 
     async def save(self, **changes: Any) -> None:
-        """Make ``changes`` to the state, durable on return. Raises OSError, and knows them nevertheless."""
+        """Apply ``changes`` and write the state durably. On OSError, the changes still apply in memory."""
         self.state = replace(self.state, incarnation=self._notices.incarnation, **changes)
         await save_state(self._disk, self.state)
 
 
 async def read_state(disk: Disk) -> NodeState:
-    """What the last life has left; nothing where that is lost or damaged."""
+    """Return the stored state, or the defaults if it is missing or damaged."""
     try:
-        return _decoded(await disk.read(PATH))
+        return _decode_state(await disk.read(PATH))
     except (OSError, ValueError):
         return NodeState()
 
 
 async def begin_life(disk: Disk, *, wall_time_s: float) -> NodeState:
-    """Load the state and start the next incarnation, durable on return.
+    """Load the state, increment the incarnation and write it durably.
 
-    A lost or damaged file must not send a node back in time, so the wall clock stands in for the lost counter.
+    The incarnation must never decrease, so the wall clock replaces the counter if the file is missing or damaged.
     """
     try:
-        state = _decoded(await disk.read(PATH))
+        state = _decode_state(await disk.read(PATH))
     except FileNotFoundError:
         state = NodeState(incarnation=int(wall_time_s))
     except (OSError, ValueError) as error:
-        log.warning("node state damaged, starting a new count", path=PATH, error=str(error))
+        log.warning("node state damaged, resetting it", path=PATH, error=str(error))
         state = NodeState(incarnation=int(wall_time_s))
     state = replace(state, incarnation=state.incarnation + 1)
     await save_state(disk, state)
@@ -78,7 +77,6 @@ async def begin_life(disk: Disk, *, wall_time_s: float) -> NodeState:
 
 
 async def save_state(disk: Disk, state: NodeState) -> None:
-    """Make ``state`` durable."""
     data = msgspec.json.encode(state)
     await disk.write_atomic(
         PATH, msgspec.json.encode(_Stored(hash=blake3(data).hexdigest(), state=msgspec.Raw(data)))
@@ -86,14 +84,14 @@ async def save_state(disk: Disk, state: NodeState) -> None:
 
 
 class _Stored(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The file: ``state`` is the JSON of a NodeState, ``hash`` the BLAKE3 of those bytes in hex."""
+    """The file format: ``state`` is a NodeState as JSON, and ``hash`` is the BLAKE3 of those bytes in hex."""
 
     hash: str
     state: msgspec.Raw
 
 
-def _decoded(data: bytes) -> NodeState:
-    """The state in the bytes of a file. Raises ValueError when a bit of it has changed."""
+def _decode_state(data: bytes) -> NodeState:
+    """Decode the file's contents. Raises ValueError if they are corrupted."""
     try:
         stored = msgspec.json.decode(data, type=_Stored)
         if blake3(bytes(stored.state)).hexdigest() != stored.hash:

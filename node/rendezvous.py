@@ -1,10 +1,9 @@
-"""Rendezvous: where the members of a run find each other. It holds no weights and is no member.
+"""Rendezvous: a peer through which the members of a run find each other. It has no weights and is not a member.
 
-Owns the order of its starting and stopping; everything it does is ``node.contact``'s: it greets, serves the spec,
-answers peer exchange, passes notices on and keeps the address book.
-
-Promises: it publishes no notice, so no member table has it. Who is in nobody's table is not asked for weights, called
-to a merge, named in a roster or counted for a quorum: no member has to know that it is different.
+All of its behaviour comes from ``node.contact``: handshakes, serving the spec, peer exchange, forwarding
+registers and the address book. It publishes no register, so it is in no member table. It is therefore never
+asked for weights, called to a merge, listed in a roster or counted for a quorum, and members need no special
+case for it.
 """
 
 from __future__ import annotations
@@ -24,8 +23,6 @@ from gossamer.training.spec.run_spec import RunSpec
 
 
 class Rendezvous(Contact):
-    """One peer that introduces the members of ``spec``'s run to each other."""
-
     def __init__(
         self,
         *,
@@ -50,11 +47,9 @@ class Rendezvous(Contact):
         self._stopping = trio.Event()
 
     def stop(self) -> None:
-        """Ask it to end; ``run`` then returns."""
         self._stopping.set()
 
     async def run(self) -> None:
-        """Live until ``stop`` is called."""
         await self.book.load()
         async with trio.open_nursery() as nursery:
             self._keep_contact(nursery)
@@ -62,7 +57,7 @@ class Rendezvous(Contact):
             nursery.cancel_scope.cancel()
 
     async def _say_goodbye(self) -> None:
-        """Nobody thinks that it is there."""
+        """Do nothing: no peer counts a rendezvous as a member."""
 
     def _heard(self, author: PeerId, beat: Heartbeat) -> None:
-        """What members do is nothing to it."""
+        """Ignore heartbeats."""

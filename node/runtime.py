@@ -1,4 +1,4 @@
-"""What a node is handed: the whole world as it sees it, so that life and netsim run the same node, and its options."""
+"""A node's injected dependencies and its options. They let production and the simulator run the same node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossamer.p2p.transport import PeerId, Transport
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """The seams. Time is ``trio.current_time()`` in both worlds and needs no field."""
+    """The node's interfaces to the outside world. Monotonic time is always ``trio.current_time()``."""
 
     transport: Transport
     disk: Disk
@@ -32,31 +32,30 @@ class Runtime:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContactOptions:
-    """What is one peer's own, and no part of its run's spec."""
+    """Local networking options, which are not part of the run spec."""
 
     agent: str
-    """The program and its version, as others are told it."""
+    """The program name and version that peers see."""
     bootstrap: Sequence[str] = ()
-    """Addresses to begin with, each ending in ``/p2p/<peer id>``."""
+    """Bootstrap addresses, each ending in ``/p2p/<peer id>``."""
     limits: Limits
     allowed: frozenset[PeerId] = frozenset()
-    """With whom it may deal; none named means all."""
+    """The allow-list of peers. If empty, all peers are allowed."""
     swarm_key: SwarmKey | None = None
-    """Of its private swarm, for invites; the transport has its own copy."""
+    """A private swarm's key, for use in invites. The transport has its own copy."""
     dht: bool = False
-    """Whether to take part in the hash table."""
     advertise: str = ""
-    """What the run is for, told to everybody; nobody is told of the run where it is empty."""
+    """The description in the run's public advert. If empty, the run is not advertised."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions(ContactOptions):
-    """The same of a node, which holds a model."""
+    """Additional options of a node that holds a model."""
 
     store_bytes_max: int
     upload_bytes_per_s_max: int = 0
-    """Of shards served; 0: no cap."""
+    """Rate limit for serving blobs; 0 means unlimited."""
     download_bytes_per_s_max: int = 0
-    """Of shards that are mixed; 0: no cap."""
+    """Rate limit for fetching blobs to mix; 0 means unlimited."""
     measures: Collection[Measured] = ("own", "merged")
-    """Which models a held-out loss is worked out of: takes as long as many steps where the model is large."""
+    """Which held-out losses to measure. For a large model, each costs as much as many steps."""

@@ -1,4 +1,4 @@
-"""NodeStatus: one frozen snapshot of a node, the same for ``status``, ``--json``, the live view and tests."""
+"""NodeStatus: an immutable snapshot of a node, shared by ``status``, ``--json``, the live views and tests."""
 
 from __future__ import annotations
 
@@ -9,116 +9,116 @@ import msgspec
 from gossamer.node.version import VERSION
 
 PHASES = ("starting", "joining", "training", "waiting", "merging", "finished", "stopping", "rendezvous")
-"""What ``NodeStatus.phase`` may be. Joining occurs only in one-byte mode, merging only in gossip mode."""
+"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` only in gossip mode."""
 
 MEMBER_STATES = ("alive", "suspect", "gone", "left", "banned")
-"""What ``PeerStatus.state`` may be."""
+"""Values of ``PeerStatus.state``."""
 
 WAIT_ADVICE = "invite others: gossamer invite    or start without them: gossamer start"
 
 
 class MixReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The last mix: which rule, with whom, and what it did to the weights' variance."""
+    """The last mix: its rule, its peers and its effect on the variance of the weights."""
 
     rule: str
     fragment: int
     peers: list[str]
     step: int
     variance_ratio_before: float
-    """Variance of the plain mean over the mean variance of the models that went in (1.0 for alike models)."""
+    """Variance of the plain mean divided by the mean variance of the input models (1.0 for identical models)."""
     variance_ratio_after: float
     """The same ratio after the rule has been applied."""
 
 
 class MergeReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The last committed global merge as this node knows it."""
+    """The last committed global merge known to this node."""
 
     record: str
     """Hash of the committed merge record, hex."""
     height: int
     contributors: list[str]
     weights_hash: str
-    """BLAKE3 of the anchor's fp32 little-endian weights, hex; equal wherever the record is equal."""
+    """BLAKE3 of the global weights (fp32, little-endian), hex. Equal on all nodes with the same merge record."""
     contributed: bool
-    """Whether this node's weights are in it."""
+    """True if this node's contribution is in the merge."""
     loss_before: float | None
-    """This node's held-out loss just before it took the anchor; None when it was not measured."""
+    """This node's held-out loss just before it adopted the global weights; None if not measured."""
     loss_merged: float | None
-    """Held-out loss of the anchor itself."""
+    """Held-out loss of the global weights."""
     duration_s: float
 
 
 class Arrival(msgspec.Struct, frozen=True, kw_only=True):
-    """The weights of a merge on their way here: what a newcomer, or whoever was away, waits for."""
+    """Progress of downloading the merged weights, on a node that has just joined or was offline."""
 
     received: int
-    """Checked bytes, of ``total``."""
+    """Verified bytes so far, out of ``total``."""
     total: int
     holders: list[str]
-    """Who has sent parts of it."""
+    """Peers that have sent data."""
 
 
 class RecordStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One-byte mode: what the weights hold, and who holds the same."""
+    """One-byte mode: which probes are applied to the weights, and how many members agree."""
 
     applied: int
-    """Records that the weights hold, of everybody."""
+    """Probes from all members that are applied to the weights."""
     waiting: int
-    """Records that are held and do not count yet."""
+    """Probes that are stored but do not count yet."""
     unsent: int
-    """Our own that are not in a batch yet."""
+    """This node's probes that are not in a batch yet."""
     duplicates: int
-    """Batches that neighbours pushed although they were held. A few are normal; replays show in ``refusals`` too."""
+    """Batches received more than once. A few are normal; replays also appear in ``refusals``."""
     logs: int
     forked: int
     log: str
-    """The name of the log that this node writes, hex."""
+    """The id of the probe log that this node writes, hex."""
     vector: str
-    """The digest of the version vector, hex: who reports the same holds the same records."""
+    """Digest of the version vector, hex. Nodes with the same digest have the same probes."""
     state: str | None
-    """The state hash at that vector, hex; None while records are on the way into the weights."""
+    """The state hash at that version vector, hex; None while probes are being applied."""
     agree: int
-    """Members alive that report the same vector and the same state."""
+    """Number of live members that report the same version vector and state hash."""
     ceiling: float | None
-    """How many peers like this one a peer could follow before applying records took as long as making them."""
+    """The number of equally fast peers at which applying their probes would take as long as computing one's own."""
 
 
 class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One log, as far as this node holds it."""
+    """This node's copy of one probe log."""
 
     log: str
-    """Its name, hex."""
+    """The log's id, hex."""
     author: str
     incarnation: int
     batches: int
     records: int
-    """That count."""
+    """Probes that count."""
     waiting: int
-    """That are held and do not count yet."""
+    """Probes that are stored but do not count yet."""
     clock: int
-    """Of the last batch."""
+    """Logical clock of the last batch."""
     last: str
-    """The name of the last batch, hex."""
+    """The id of the last batch, hex."""
     forked: bool
 
 
 class Verification(msgspec.Struct, frozen=True, kw_only=True):
-    """What ``gossamer log verify`` found out."""
+    """The result of ``gossamer log verify``."""
 
     batches: int
-    """Held, and checked again."""
+    """Stored batches that were verified again."""
     records: int
-    """In them, and taken back."""
+    """Probes in those batches, which the check undid."""
     settled: int
-    """Records of the snapshot that they go on from; 0: they go on from the base weights."""
+    """Probes in the snapshot that the batches build on; 0 if they build on the base weights."""
     state: str
     """The state hash, hex."""
     counts_alike: bool
-    """Whether the batches that are held, read anew, make the same records count."""
+    """True if the same probes count when the stored batches are read again."""
     comes_back: bool
-    """Whether the weights without these records are those that they go on from, bit for bit."""
+    """True if undoing the probes restores the snapshot or base weights bit for bit."""
     damaged: list[str]
-    """Files of records that are not what was written any more, below the folder of the run."""
+    """Damaged probe files, relative to the run folder."""
 
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,12 +128,12 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     """One of MEMBER_STATES."""
     name: str = ""
-    """The display name that it has chosen; empty if it has none, or was never connected to this node."""
+    """The member's display name; empty if it has none or has never been connected to this node."""
     phase: str = ""
-    """``waiting`` or ``finished`` if a member that is alive is known not to be training; otherwise empty."""
+    """``waiting`` or ``finished`` if a live member is known not to be training; otherwise empty."""
     connected: bool
     relay: str | None = None
-    """Who carries the connection, if it is not direct."""
+    """The relay that carries the connection; None if it is direct."""
     addresses: list[str]
     step: int
     loss: float | None
@@ -143,13 +143,13 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_problem: str
     bytes_pulled: int
     records: int | None = None
-    """One-byte mode: records of this member that our weights hold."""
+    """One-byte mode: probes of this member that are applied to our weights."""
     behind: int | None = None
-    """By how many records it said it holds less than we do; negative: more."""
+    """How many fewer probes the member reports than we have; negative if it has more."""
     influence: float | None = None
-    """Its part of all that records have moved our weights, 0 to 1."""
+    """The member's share, from 0 to 1, of the total change that probes have made to our weights."""
     agrees: bool | None = None
-    """Whether it reports our vector with our state hash; None where its vector is another."""
+    """True if the member reports our state hash; None if its version vector differs from ours."""
 
 
 class Newcomer(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,22 +166,22 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
 
     wanted: int
     ready: list[str]
-    """Their names and short peer ids. This node comes first, once it is ready itself."""
+    """Names and short peer ids of the ready members. This node comes first once it is ready."""
 
 
 class Foretold(msgspec.Struct, frozen=True, kw_only=True):
-    """What a global merge would come to, on the same held-out data for all."""
+    """The preview of a global merge. All losses are measured on the same held-out data."""
 
     losses: dict[str, float]
-    """Of each model that could be had, by peer."""
+    """Loss of each model that could be fetched, by peer."""
     local: float
-    """Their mean."""
+    """The mean of ``losses``."""
     merged: float
-    """Of the average of all of them."""
+    """Loss of the average of those models."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything a person or a program asks of a running node. ``schema`` changes when a field does."""
+    """A snapshot of a running node. ``schema`` changes when a field does."""
 
     schema: int = 1
     peer: str
@@ -193,72 +193,74 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     uptime_s: float
     addresses: list[str]
     reach: Literal["unknown", "public", "private"] = "unknown"
-    """Whether others can dial this node, as far as neighbours could tell."""
+    """Whether peers can dial this node, according to its neighbours' probe dials."""
     relays: list[str] = []
-    """Through whom it is reached, where nobody can."""
+    """Relays through which this node is reachable if it cannot be dialled directly."""
     mapped: list[str] = []
-    """Where the router says that it forwards to this node, asked by UPnP."""
+    """External addresses that the router reports as forwarded to this node."""
     run_id: str
     run_name: str
     private: bool = False
-    """Whether only who has the swarm's key can connect."""
+    """True if peers need the swarm key to connect."""
     phase: str
-    """One of PHASES. In a rendezvous all that is about a model is nothing."""
+    """One of PHASES. For a rendezvous, all fields about the model are zero or empty."""
     doing: str = ""
-    """How far a node is that is about to start; empty once it is up."""
+    """The current startup activity; empty once the node is up."""
     measuring: bool = False
-    """Whether the final merge is done, and the phase is still merging because its held-out loss is being measured."""
+    """True if the final merge is done and the phase is still ``merging`` because the held-out loss is being
+    measured.
+    """
     waiting: Waiting | None = None
     newcomers: list[Newcomer] = []
     problem: str
-    """What stands in the way right now, with what to do about it; empty when nothing does."""
+    """The most serious current problem and its fix; empty if there is none."""
     problems: list[str] = []
-    """All that does, the gravest first: ``problem`` is the first of them."""
+    """All current problems, most serious first."""
     device: str
     parameters: int
     parameters_trained: int | None = None
-    """How many of them are trained, merged and sent; None: all."""
+    """How many parameters are trained, merged and sent; None means all."""
     data: str = ""
-    """What it learns from and what was left out, in a line; empty where there is nothing to say."""
+    """One-line summary of the training data and of anything that was skipped; may be empty."""
     held_out_bytes: int | None = None
-    """On which losses are measured."""
+    """Size of the held-out data."""
     held_out_digest: str | None = None
-    """Whoever has the same is measured on the same, hex."""
+    """Digest of the held-out data, hex. Losses of nodes with the same digest are comparable."""
     step: int
-    """May exceed ``steps_total``: a member that is done trains on while it waits for slower ones."""
+    """May exceed ``steps_total``: a member that is done keeps training while it waits for slower ones."""
     steps_total: int
     loss: float | None
-    """Training loss, smoothed over about 20 steps, nats per ``unit``."""
+    """Training loss in nats per ``unit``, smoothed over about 20 steps."""
     unit: str = "byte"
-    """What is learned from, and what tokens are: byte, token or example."""
+    """The unit of losses and token counts: byte, token or example."""
     tokens_per_s: float
-    """Smoothed too; 0 while it does not train."""
+    """Smoothed like ``loss``; 0 while the node is not training."""
     tokens: int
     mixing: bool = True
-    """Whether this run exchanges weights between merges at all."""
+    """True if this run exchanges weights between merges."""
     mixes: int
     mixes_failed: int
     mixes_one_sided: int
-    """Meetings after which the other may have stepped and this node has not."""
+    """Pairwise exchanges that the partner may have applied but this node did not."""
     loss_at_start: float | None = None
-    """Held-out loss of the trained model that the run began with; None where it was not measured."""
+    """Held-out loss of the pretrained model that the run started from; None if not measured."""
     last_mix: MixReport | None
     last_merge: MergeReport | None
     last_merge_s_ago: float | None = None
-    """Since this process took its anchor; None for a merge that it remembers from an earlier life."""
+    """Seconds since this process adopted the last merge; None if that happened before a restart."""
     merges: int
     arrival: Arrival | None = None
-    """None while no weights are on their way."""
+    """None unless merged weights are being downloaded."""
     records: RecordStatus | None = None
     """None in gossip mode."""
     bytes_sent: int
     bytes_received: int
     bytes_sent_today: int = 0
-    """Since 00:00 UTC, earlier processes included."""
+    """Since 00:00 UTC, including earlier processes."""
     bytes_received_today: int = 0
     peers: list[PeerStatus]
     refusals: dict[str, int]
-    """Counted, logged refusals by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
+    """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
     checkpoint_step: int
     disk_bytes: int
 
@@ -294,39 +296,39 @@ WITHOUT_MODEL = NodeStatus(
     checkpoint_step=0,
     disk_bytes=0,
 )
-"""The status of a node that has no model, to be filled in with what is known."""
+"""The template for the status of a node that has no model."""
 
 
 def counted(count: int, noun: str) -> str:
-    """``1 member``, ``2 members``."""
+    """Format a count with its noun: ``1 member``, ``2 members``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def duration(seconds: float) -> str:
-    """Seconds as 42s, 3m07s, 2h05m or 4d03h."""
-    whole = int(seconds)
-    if whole < 60:
-        return f"{whole}s"
-    if whole < 3600:
-        return f"{whole // 60}m{whole % 60:02}s"
-    if whole < 86400:
-        return f"{whole // 3600}h{whole % 3600 // 60:02}m"
-    return f"{whole // 86400}d{whole % 86400 // 3600:02}h"
+    """Format seconds as 42s, 3m07s, 2h05m or 4d03h."""
+    total = int(seconds)
+    if total < 60:
+        return f"{total}s"
+    if total < 3600:
+        return f"{total // 60}m{total % 60:02}s"
+    if total < 86400:
+        return f"{total // 3600}h{total % 3600 // 60:02}m"
+    return f"{total // 86400}d{total % 86400 // 3600:02}h"
 
 
 def phase_text(status: NodeStatus) -> str:
-    """The phase, for people."""
+    """Return the phase as it is shown to users."""
     return "measuring the held-out loss" if status.measuring else status.phase
 
 
 def steps_text(step: int, total: int) -> str:
-    """Progress for people. Steps beyond the planned ones are counted separately."""
+    """Format the step count for users. Steps beyond the planned total are shown separately."""
     text = f"step {min(step, total):,} of {total:,}"
     return text if step <= total else f"{text} (+{step - total:,} while waiting for others)"
 
 
 def members_by_state(status: NodeStatus) -> dict[str, int]:
-    """How many of the other members are in each of MEMBER_STATES."""
+    """Count the other members in each of MEMBER_STATES."""
     counts = dict.fromkeys(MEMBER_STATES, 0)
     for peer in status.peers:
         counts[peer.state] += 1

@@ -1,3 +1,3 @@
-"""The version of this program, as it tells people and peers."""
+"""The program version that users and peers see."""
 
 VERSION = "0.1.0"

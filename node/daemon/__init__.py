@@ -1,1 +1,1 @@
-"""The process around a node: home, settings, control socket, logs, metrics, services."""
+"""The process around a node: startup, control socket, logs, metrics and other services."""

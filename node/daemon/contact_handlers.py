@@ -1,4 +1,4 @@
-"""What a person may ask of whoever is in touch with a swarm, a node that trains or a rendezvous."""
+"""Control-socket handlers shared by training nodes and rendezvous peers."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from gossamer.node.status import NodeStatus
 
 
 class ContactCommands(abc.ABC):
-    """The handlers of one ``contact``. ``name`` is what people call it; ``stop_now`` ends it at once."""
+    """The handlers for ``contact``. ``name`` is its label in the status, and ``stop_now`` stops it immediately."""
 
     def __init__(self, contact: Contact, name: str, stop_now: Callable[[], None]) -> None:
         self._contact = contact
         self._name = name
         self._stop_now = stop_now
         self.handed_over = False
-        """Whether somebody asked for it to be stopped so that another process goes on."""
+        """True if it was stopped so that another process can take over."""
 
     def handlers(self) -> dict[str, Handler]:
-        """By method name, for ``serve_control``."""
+        """Return the handlers by method name, for ``serve_control``."""
         return {
             "status": self.status,
             "stop": self.stop,
@@ -46,14 +46,13 @@ class ContactCommands(abc.ABC):
 
     @abc.abstractmethod
     def snapshot(self) -> NodeStatus:
-        """Everything there is to know about it now."""
+        """Return the current status."""
 
     async def status(self, _: GetStatus) -> NodeStatus:
-        """The same for who asks."""
         return self.snapshot()
 
     async def stop(self, request: Stop) -> dict[str, Any]:
-        """Begin to stop; the answer comes before the end."""
+        """Begin to stop. The reply is sent before the shutdown completes."""
         if request.now:
             self._stop_now()
         else:
@@ -61,23 +60,19 @@ class ContactCommands(abc.ABC):
         return {}
 
     async def hand_over(self, _: HandOver) -> dict[str, Any]:
-        """Stop, for another process to go on."""
+        """Stop, so that another process can take over."""
         self.handed_over = True
         self._contact.stop()
         return {"settled": True}
 
     async def invite(self, request: MakeInvite) -> dict[str, Any]:
-        """One line that lets others join: the run, and addresses of this peer and of others it can vouch for."""
         return make_invite(self._contact, request, wall_time_s)
 
     async def advert(self, request: MakeAdvert) -> dict[str, Any]:
-        """A signed line for a list of swarms."""
         return make_advert(self._contact, request, wall_time_s)
 
     async def adverts(self, _: GetAdverts) -> dict[str, Any]:
-        """Which swarms it knows of."""
         return tell_adverts(self._contact)
 
     async def spec(self, _: GetSpec) -> dict[str, Any]:
-        """The run spec as TOML, and the hash of its canonical bytes."""
         return show_spec(self._contact.spec)

@@ -1,8 +1,8 @@
-"""What every daemon finds around it, whatever it does in its run: home, key, sockets, local network, spec.
+"""Sets up the resources that every daemon needs: home, keys, sockets, LAN discovery and the run spec.
 
-Owns the order in which they are had, which matters: lock the home, load the keys, open the transport and the metrics'
-socket (which claims the ports), begin the search of the local network where that is wanted and ask the router for the
-port, learn the spec (from peers when only its hash is known). Never imports torch: a rendezvous needs none.
+The order matters: lock the home, load the keys, claim the ports by opening the transport and the metrics
+socket, start port mapping and LAN discovery, and then get the spec, from peers if only its hash is known.
+This module never imports torch, because a rendezvous does not need it.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, check_star
 
 T = TypeVar("T")
 MEMBERS_ASKED_MAX = 16
-"""For the spec, of those that an earlier life has met."""
+"""The most peers from the stored address book to ask for the spec."""
 
 log = structlog.get_logger()
 AGENT = f"gossamer/{VERSION}"
@@ -62,7 +62,7 @@ Found = trio.MemoryReceiveChannel[PeerRecord]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DaemonContext:
-    """All there is before a node is built."""
+    """The resources that exist before a node is built."""
 
     home: Home
     config: NodeConfig
@@ -71,26 +71,26 @@ class DaemonContext:
     transport: Libp2pTransport
     spec: RunSpec
     disk: LocalDisk
-    """Of the run."""
+    """The run folder."""
     bootstrap: Sequence[str]
-    """Addresses to begin with, each ending in ``/p2p/<peer id>``."""
+    """Bootstrap addresses, each ending in ``/p2p/<peer id>``."""
     entrances: Sequence[str]
     """Bootstrap nodes of libp2p's public DHT; empty without ``--public`` or ``--relays``."""
     allowed: frozenset[PeerId]
-    """With whom the node may deal; none named means all."""
+    """The allow-list of peers. If empty, all peers are allowed."""
     swarm_key: SwarmKey | None
-    """Of the run's swarm, where it is a private one."""
+    """None unless the swarm is private."""
     found: Found | None
-    """Whom the local network announces; None where it is not searched."""
+    """Peers discovered on the local network; None if LAN discovery is off."""
     addresses: OwnAddresses
     """The addresses that this node announces."""
     relays: PublicRelays
     relay_problem: Callable[[], str]
-    """What is wrong with the public relays or the connections through them; empty if nothing is."""
+    """Returns the current problem with the public relays or their connections, or an empty string."""
     metrics: trio.SocketListener | None
-    """Where Prometheus may ask; None where nobody is to be answered."""
+    """The listener for Prometheus; None if metrics are off."""
     startup: Startup
-    """Who answers on the control socket, until a node takes it over."""
+    """Answers on the control socket until the node takes over."""
 
     @property
     def listed(self) -> bool:
@@ -99,7 +99,7 @@ class DaemonContext:
 
     @property
     def about(self) -> str:
-        """What whoever looks for swarms is told that this one is for; empty where nobody is to be told of it."""
+        """The description in the swarm's advert; empty if the swarm is not advertised."""
         return self.config.advertise or (PUBLIC_ABOUT if self.listed else "")
 
 
@@ -114,20 +114,21 @@ async def open_surroundings(
     entrances: Sequence[str] = (),
     startup: Startup | None = None,
 ) -> AsyncIterator[DaemonContext]:
-    """Everything a daemon needs, for the length of the block. Raises GossamerError for whatever the user can mend.
+    """Open a daemon's resources for the duration of the block. Raises GossamerError for problems that users
+    can fix.
 
-    ``startup`` answers people from the moment that there are sockets.
+    ``startup`` answers control requests as soon as the sockets are open.
     """
     limits = Limits()
     startup = startup or Startup(config.name, wall_time_s=wall_time_s)
     run = run_id(spec) if spec is not None else run or home.last_run()
     with home.lock():
         identity = Identity.load(home.identity_file)
-        for address in (*config.announce, *filter(named_relay, config.listen)):  # Others are told of these.
+        for address in (*config.announce, *filter(named_relay, config.listen)):  # These are sent to peers.
             check_address(address, chars_max=limits.address_chars_max)
         swarm_key = _swarm_key(home.swarm_key_file(run))
         allowed = frozenset(map(PeerId, config.allow))
-        _tell_who_may_connect(home.swarm_key_file(run) if swarm_key else None, allowed)
+        _log_access_rules(home.swarm_key_file(run) if swarm_key else None, allowed)
         async with (
             open_libp2p(
                 identity,
@@ -164,7 +165,7 @@ async def open_surroundings(
             await services.start(serve_control, home.control_socket, startup.handlers)
             startup.page_url = ""
             if config.dashboard_port:
-                # The same after a restart, so that a page that is open finds the node again.
+                # The key is stable across restarts, so that an open dashboard can reconnect.
                 key = blake3(identity.sign("dashboard", b"")).hexdigest(16)
                 page = partial(serve_page, OwnNode(startup, home.typed), port=config.dashboard_port, key=key)
                 startup.page_url = await services.start(page)
@@ -185,10 +186,10 @@ async def open_surroundings(
                     run=run, transport=transport, signer=identity, limits=limits, wall_time_s=wall_time_s
                 )
                 known = await _known_members(home, run, identity.peer, limits)
-                data, giver = await newcomer.fetch_spec(
+                data, spec_source = await newcomer.fetch_spec(
                     [*bootstrap, *known], found, dht=config.dht and swarm_key is None
                 )
-                spec, bootstrap = spec_from_bytes(data), list(dict.fromkeys([*bootstrap, giver]))
+                spec, bootstrap = spec_from_bytes(data), list(dict.fromkeys([*bootstrap, spec_source]))
             # Until now only addresses that the user gave, or that lead to the run they named, were dialled.
             transport.relay_access.may_contact = relays.may_contact
             check_startable(spec)
@@ -218,15 +219,15 @@ async def open_surroundings(
 
 
 def _swarm_key(file: Path) -> SwarmKey | None:
-    """The key of a private swarm. Raises SwarmKeyError where there was one: without it everybody could join."""
+    """Load a private swarm's key. Raises SwarmKeyError if it is missing, because the swarm would then be open."""
     key, mark = SwarmKey.load(file), file.with_name("private")
     if key is not None:
-        with contextlib.suppress(OSError):  # A full disk is no reason not to start.
+        with contextlib.suppress(OSError):  # A full disk should not prevent startup.
             mark.touch(mode=0o600)
     elif mark.exists():
         raise SwarmKeyError(
-            f"{file} is gone",
-            why="the swarm of this run is private, and without its key it would be open to everybody",
+            f"{file} is missing",
+            why="this swarm is private, and running without its key would let any peer connect",
             fix="restore it from a backup, or join again: gossamer join 'INVITE'"
             f"    or open the swarm: rm {shlex.quote(str(mark))}",
         )
@@ -234,9 +235,10 @@ def _swarm_key(file: Path) -> SwarmKey | None:
 
 
 async def run_telling(home: Home, name: str, spec: RunSpec, work: Callable[[], Awaitable[T]]) -> T | None:
-    """What ``work`` comes to, without which ``spec`` is not complete and no node can start.
+    """Run ``work``, which completes ``spec`` before a node can start, while ``gossamer status`` reports its
+    progress.
 
-    ``gossamer status`` says how far it is. None where somebody asked to stop meanwhile. Raises what ``work`` raises.
+    Returns the result, or None if the user stopped the node in the meantime. Exceptions from ``work`` propagate.
     """
     startup = Startup(name, wall_time_s=wall_time_s)
     startup.run_name = spec.name
@@ -249,12 +251,12 @@ async def run_telling(home: Home, name: str, spec: RunSpec, work: Callable[[], A
 
 
 def wall_time_s() -> float:
-    """Seconds since the epoch."""
+    """Return the seconds since the Unix epoch."""
     return time.time()  # noqa: TID251 - the one place that reads the wall clock
 
 
 def _invited_relays(bootstrap: Sequence[str]) -> list[PeerRecord]:
-    """The relays in the addresses to begin with. Logs that they will be contacted."""
+    """Return the relays in the bootstrap addresses, and log that they will be contacted."""
     relays = relays_in(address.rpartition("/p2p/")[0] for address in bootstrap)
     if relays:
         log.info(
@@ -267,7 +269,7 @@ def _invited_relays(bootstrap: Sequence[str]) -> list[PeerRecord]:
 def _start_relays(
     services: trio.Nursery, relays: PublicRelays, transport: Libp2pTransport
 ) -> Callable[[], str]:
-    """Keep the reservations and watch the circuits; returns a function that names their current problem."""
+    """Start the tasks that keep relay reservations and watch circuits. Return a function that gives their problem."""
     watch = RelayWatch()
     services.start_soon(relays.run)
     services.start_soon(watch.run, transport)
@@ -283,7 +285,7 @@ def _relay_terms(config: NodeConfig) -> RelayTerms | None:
 def _port_mapping(
     home: Home, config: NodeConfig, transport: Libp2pTransport, identity: Identity
 ) -> PortMapping | None:
-    """Whoever announces addresses has seen to it that they lead here."""
+    """Return a port mapping if one is useful. A user who sets ``announce`` has set up forwarding already."""
     if not config.upnp or config.announce:
         return None
     socket = worth_mapping(transport.listening, transport.local.addresses)
@@ -294,15 +296,15 @@ def _port_mapping(
     return PortMapping(routers, port, LocalDisk(home.state_folder))
 
 
-def _tell_who_may_connect(key_file: Path | None, allowed: Collection[PeerId]) -> None:
+def _log_access_rules(key_file: Path | None, allowed: Collection[PeerId]) -> None:
     if key_file is not None:
         log.info("private swarm: only peers with its key can connect", key_file=str(key_file))
     if allowed:
-        log.info("allow-list: nobody else is connected", peers=len(allowed))
+        log.info("allow-list: only the listed peers can connect", peers=len(allowed))
 
 
 async def _known_members(home: Home, run: bytes, local: PeerId, limits: Limits) -> list[str]:
-    """Where an earlier life of this node has met others of ``run``."""
+    """Return the addresses of members of ``run`` from the stored address book."""
     if not home.run_folder(run).exists():
         return []
     book = AddressBook(LocalDisk(home.run_folder(run)), local=local, limits=limits, rng=random.Random())
@@ -314,12 +316,12 @@ async def _known_members(home: Home, run: bytes, local: PeerId, limits: Limits) 
 
 
 async def _stored_spec(home: Home, run: bytes) -> RunSpec | None:
-    """The spec of ``run`` as an earlier life has left it."""
+    """Return the stored spec of ``run``, or None if it is missing or damaged."""
     stored = home.run_folder(run) / SPEC_FILE
     if not stored.exists():
         return None
     data = await trio.Path(stored).read_bytes()
     if blake3(data).digest() != run:
-        log.warning("the run's stored rules are damaged: asking peers for them", file=str(stored))
+        log.warning("the stored run spec is damaged; fetching it from peers", file=str(stored))
         return None
     return spec_from_bytes(data)

@@ -1,8 +1,7 @@
-"""What a person may ask of a running node: the handlers behind the control socket.
+"""Control-socket handlers of a training node. The requests are defined in ``node.daemon.control.socket``.
 
-Owns the translation between control requests (``node.daemon.control.socket``) and the node's parts. Every handler
-either answers or raises a GossamerError that says what to do; none of them can stop training for longer than one
-slice, except ``evaluate`` and ``sample``, which need the model.
+Every handler either replies or raises a GossamerError that says what to do. None of them pauses training for
+longer than one slice, except ``evaluate`` and ``sample``, which need the model.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ MERGE_NOW_TIMEOUT_S = 120.0
 
 
 class Commands(ContactCommands):
-    """The handlers of one ``node`` that learns ``task``."""
+    """The handlers for ``node``, which trains on ``task``."""
 
     def __init__(self, node: Node, task: Task, lobby: Lobby, name: str) -> None:
         super().__init__(node, name, node.stop)
@@ -56,12 +55,11 @@ class Commands(ContactCommands):
         self._lobby = lobby
 
     def stopping_by(self, stop_now: Callable[[], None]) -> Commands:
-        """These commands, with ``stop_now`` as the way to end the node at once."""
+        """Set the function that stops the node immediately, and return self."""
         self._stop_now = stop_now
         return self
 
     def handlers(self) -> dict[str, Handler]:
-        """By method name, for ``serve_control``."""
         return super().handlers() | {
             "start": self._lobby.start,
             "merge_now": self.merge_now,
@@ -74,7 +72,6 @@ class Commands(ContactCommands):
         }
 
     def snapshot(self) -> NodeStatus:
-        """Everything there is to know about the node now."""
         task = self._task
         parameters = list(task.model.parameters())
         trained = self._count_trained(parameters)
@@ -93,23 +90,23 @@ class Commands(ContactCommands):
 
     def _count_trained(self, parameters: Iterable[Parameter]) -> int:
         learner = self._node.learner if isinstance(self._node, OneByteNode) else None
-        if isinstance(learner, OneByteLearner):  # which asks for no gradients, and learns all the same
+        if isinstance(learner, OneByteLearner):  # It trains without gradients, so requires_grad is not set.
             return sum(span.stop - span.start for span in learner.state.grid.spans)
         return _count(parameter for parameter in parameters if parameter.requires_grad)
 
     async def hand_over(self, request: HandOver) -> dict[str, Any]:
-        """Stop at a good moment, for another process to go on; the answer comes once that moment is there."""
+        """Wait until stopping loses no work, then stop so that another process can take over."""
         with trio.move_on_after(request.wait_s) as waiting:
             await self._node.wait_settled()
         await super().hand_over(request)
         return {"settled": not waiting.cancelled_caught}
 
     async def merge_now(self, _: MergeNow) -> MergeReport:
-        """Merge with whoever is alive, at once."""
+        """Merge immediately with all live members."""
         return await self._gossip_node().merges.merge_now(MERGE_NOW_TIMEOUT_S)
 
     async def foretell_merge(self, request: ForetellMerge) -> Foretold:
-        """What that would come to."""
+        """Preview the result of a merge without adopting it."""
         return await self._gossip_node().foretell(request.bytes_max)
 
     def _gossip_node(self) -> GossipNode:
@@ -117,12 +114,12 @@ class Commands(ContactCommands):
             return self._node
         raise GossamerError(
             "there is nothing to merge in one-byte mode",
-            why="nodes that hold the same records hold the same weights at every moment",
-            fix="see who holds what: gossamer status",
+            why="nodes that have the same probes always have the same weights",
+            fix="see which members are in sync: gossamer status",
         )
 
     async def export(self, request: Export) -> dict[str, Any]:
-        """Write the model in a form that other programs load."""
+        """Write the model in a format that other programs can load."""
         node = self._node
         merges = node.merges if isinstance(node, GossipNode) else None
         behind = self._far_behind() if request.which == "anchor" else None
@@ -149,9 +146,9 @@ class Commands(ContactCommands):
         return far_behind(node.spec, step=node.step, tokens=node.tokens, tokens_merged=merged, point=point)
 
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
-        """Held-out loss of the live weights or the anchor."""
+        """Measure the held-out loss of the live or the global weights."""
         weights = await self._node.weights(request.which)
-        loss = await self._in_lane(
+        loss = await self._on_training_worker(
             lambda: held_out_loss(self._task, self._on_device(weights), request.bytes_max)
         )
         if request.which == "anchor" and request.bytes_max is None and isinstance(self._node, GossipNode):
@@ -165,37 +162,36 @@ class Commands(ContactCommands):
         }
 
     async def sample(self, request: Sample) -> dict[str, Any]:
-        """Text the model writes after a prompt; bytes that are not UTF-8 are replaced."""
+        """Generate text from a prompt. Bytes that are not valid UTF-8 are replaced."""
         weights = await self._node.weights(request.which)
 
-        def write() -> tuple[bytes, float]:
+        def generate() -> tuple[bytes, float]:
             began_s = time.thread_time()
             prompt = request.prompt.encode()
-            written = self._task.sample(self._on_device(weights), prompt, request.count, request.temperature)
-            return written, time.thread_time() - began_s
+            output = self._task.sample(self._on_device(weights), prompt, request.count, request.temperature)
+            return output, time.thread_time() - began_s
 
-        written, cpu_s = await self._in_lane(write)
-        return {"text": written.decode(errors="replace"), "cpu_s": cpu_s}
+        output, cpu_s = await self._on_training_worker(generate)
+        return {"text": output.decode(errors="replace"), "cpu_s": cpu_s}
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:
-        """Every log that this node holds."""
         return describe_logs(self._one_byte_node())
 
     async def verify_logs(self, _: VerifyLogs) -> Verification:
-        """Check all batches again, and that the weights are what they say."""
+        """Verify all probe batches again, and check that the weights match them."""
         return await self._one_byte_node().keeper.verify()
 
     def _one_byte_node(self) -> OneByteNode:
         if not isinstance(self._node, OneByteNode):
             raise GossamerError(
-                "this run has no logs of records",
+                "this run has no probe logs",
                 why="its nodes exchange weights and merge them (gossip mode)",
                 fix="see its merges: gossamer status",
             )
         if not self._node.remembers:
             raise GossamerError(
-                "the node is still reading its records",
-                why="after weeks there are many, and each is checked again",
+                "the node is still loading its probe logs",
+                why="a long run has many probes, and each is verified at startup",
                 fix="try again in a minute",
             )
         return self._node
@@ -204,7 +200,7 @@ class Commands(ContactCommands):
         device = next(self._task.model.parameters()).device
         return {name: tensor.to(device) for name, tensor in weights.tensors.items()}
 
-    async def _in_lane(self, work: Callable[[], T]) -> T:
+    async def _on_training_worker(self, work: Callable[[], T]) -> T:
         runtime = self._node.runtime
         return await runtime.compute.run(work, lane="train", cost_s=runtime.costs.evaluate_s)
 

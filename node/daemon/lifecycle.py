@@ -1,7 +1,8 @@
-"""A daemon's life, the same for a node that trains and for a rendezvous: it starts, is asked and told things, and ends.
+"""The daemon lifecycle, shared by training nodes and rendezvous peers: start, serve and stop.
 
-Owns the order of these, and what runs beside whoever lives here: signals, the control socket's answers, Prometheus, the
-local network, the router, the day's budget, the service manager. Never imports torch: a rendezvous needs none.
+This module also runs the side services: signal handling, control requests, Prometheus, LAN discovery, the
+daily data budget and service-manager notifications. It never imports torch, because a rendezvous does not
+need it.
 """
 
 from __future__ import annotations
@@ -30,41 +31,43 @@ from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import RunSpec
 
-Live = Callable[[DaemonContext], Awaitable[bool]]
-"""What a daemon does once it has all that it needs; returns whether it handed over."""
+DaemonMain = Callable[[DaemonContext], Awaitable[bool]]
+"""A daemon's main function, called once its resources are open. Returns whether it handed over."""
 
 log = structlog.get_logger()
 
 
-def run_daemon(home: Home, life: Callable[[], Awaitable[bool]]) -> bool:
-    """What ``life``, that of a daemon in ``home``, comes to in an event loop of its own."""
+def run_daemon(home: Home, main: Callable[[], Awaitable[bool]]) -> bool:
+    """Run ``main`` in a new event loop and return its result. File system errors become HomeError."""
     with home.explaining():
-        return trio.run(life, strict_exception_groups=True)
+        return trio.run(main, strict_exception_groups=True)
 
 
 async def live_from_start(
     home: Home,
     config: NodeConfig,
-    live: Live,
+    main: DaemonMain,
     *,
     spec: RunSpec | None,
     run: bytes | None,
     bootstrap: Sequence[str],
     entrances: Sequence[str] = (),
 ) -> bool:
-    """Have a daemon ``live`` until it is told to stop.
+    """Open the daemon's resources and run ``main`` until the daemon is stopped.
 
-    The run is given by its ``spec``, or by its id ``run``, whose spec is then taken from disk or from the ``bootstrap``
-    peers (multiaddrs that end in ``/p2p/<peer id>``). ``entrances`` are nodes of libp2p's public DHT, in which
-    relays are looked for and a public run is listed. Returns whether the daemon handed over to a process that is to go
-    on in this home. Raises GossamerError for whatever the user can mend.
+    The run is given by its ``spec`` or by its id ``run``. In the second case the spec comes from disk or from
+    the ``bootstrap`` peers (multiaddrs that end in ``/p2p/<peer id>``). ``public_bootstrap`` lists nodes of
+    libp2p's public DHT, which is used to find relays and to list a public run.
+
+    Returns whether the daemon handed over to another process in this home. Raises GossamerError for problems
+    that users can fix.
     """
     startup = Startup(config.name, wall_time_s=wall_time_s)
     with startup.scope:
         async with open_surroundings(
             home, config, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances, startup=startup
         ) as context:
-            return await live(context)
+            return await main(context)
     return startup.handed_over
 
 
@@ -77,11 +80,12 @@ async def live_among_people(
     in_words: Callable[[], str],
     beside: Sequence[Callable[[], Awaitable[None]]] = (),
 ) -> bool:
-    """Let ``contact``, of that ``kind``, live until it is stopped; returns whether it handed over.
+    """Run ``contact`` and the side services until it stops. Return whether it handed over.
 
-    ``commands_of(stop_now)``: what people may ask of it. ``in_words``: how it is. ``beside``: what else runs meanwhile.
+    ``kind`` names it in the log. ``make_handlers(stop_now)`` builds its control handlers, ``status_text``
+    returns a one-line status for the service manager, and ``background`` lists further tasks to run.
     """
-    keeper = await _keep_budget(contact, context)
+    keeper = await _load_budget(contact, context)
     async with trio.open_nursery() as nursery:
         commands = commands_of(nursery.cancel_scope.cancel)
         nursery.start_soon(obey_signals, contact.stop, nursery.cancel_scope)
@@ -107,7 +111,7 @@ async def live_among_people(
 
 
 def _attach_relays(contact: Contact, context: DaemonContext) -> None:
-    """Connect the public relays, which have been kept since the start, with the node that exists now."""
+    """Connect the public relays, which have been running since startup, to the newly built node."""
     contact.links.relay_problem = context.relay_problem
     context.relays.needed = lambda: contact.reachability.reach != "public" and not contact.ledger.resting
     context.relays.is_member = lambda peer: contact.book.record(peer) is not None
@@ -115,32 +119,34 @@ def _attach_relays(contact: Contact, context: DaemonContext) -> None:
 
 
 async def obey_signals(stop: Callable[[], None], scope: trio.CancelScope) -> None:
-    """First SIGINT or SIGTERM: ``stop``. Later: end at once, by ``scope``. SIGHUP is whoever's that set up the log."""
+    """Call ``stop`` on the first SIGINT or SIGTERM, and cancel ``scope`` on a later one. SIGHUP is handled
+    elsewhere.
+    """
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         ending = EndSignals()
         async for _ in signals:
             match ending.heard(trio.current_time()):
-                case "at once":
+                case "force":
                     scope.cancel()
-                case "stop already said":
+                case "duplicate":
                     continue
-            # A terminal that closes may say so several times, and none of them is a person in a hurry.
+            # A closing terminal may send several SIGHUPs, which must not interrupt the shutdown.
             signal.signal(signal.SIGHUP, signal.SIG_IGN)
-            log.info("stopping; once more to stop at once")
+            log.info("stopping; press Ctrl-C again to stop immediately")
             stop()
 
 
-async def _serve_status(listener: trio.SocketListener, look: Callable[[], NodeStatus]) -> None:
-    """Tell Prometheus what ``look()`` says, until cancelled."""
-    page = MetricsPage(look)
+async def _serve_status(listener: trio.SocketListener, get_status: Callable[[], NodeStatus]) -> None:
+    """Serve ``get_status()`` as Prometheus metrics until cancelled."""
+    page = MetricsPage(get_status)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(page.watch_lag)
         nursery.start_soon(serve_metrics, listener, page.text)
         log.info("metrics served", address=listener.socket.getsockname()[:2])
 
 
-async def _keep_budget(contact: Contact, context: DaemonContext) -> BudgetKeeper:
-    """Who counts what ``contact`` moves in a day, and has it rest; to be run and finished."""
+async def _load_budget(contact: Contact, context: DaemonContext) -> BudgetKeeper:
+    """Return the daily budget keeper for ``contact``. The caller must run it and then call ``finish``."""
     file = context.home.day_traffic_file
     keeper = BudgetKeeper(
         contact,
@@ -155,6 +161,6 @@ async def _keep_budget(contact: Contact, context: DaemonContext) -> BudgetKeeper
 
 
 async def _follow_lan(found: Found, links: Links) -> None:
-    """Try whoever the local network announces, until cancelled."""
+    """Dial the peers discovered on the local network, until cancelled."""
     async for record in found:
         links.try_soon(record, "lan")

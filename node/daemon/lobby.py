@@ -1,8 +1,8 @@
 """Holds a node's training until enough members are ready (``--wait-for``), and reports their progress.
 
-Connects the roster protocol and the start gate (``gossip.presence``) to the node, the log and ``start.json`` in
-the run's folder. A member counts as ready when its heartbeats arrive: every release sends them once its model is
-loaded.
+Connects the presence protocol and the start gate (``gossip.presence``) to the node, the log and
+``start.json`` in the run folder. A member counts as ready when its heartbeats arrive, because every release
+sends them once its model is loaded.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ STATE_FILE = "start.json"
 TICK_S = 0.25
 REMIND_S = 30.0
 GREET_EVERY_S = 5.0
-"""Well within the time after which a member closes a connection that has not greeted it."""
+"""Well below the time after which a member closes a connection that has had no handshake."""
 NAMES_LOGGED_MAX = 16
 
 log = structlog.get_logger()
 
 
 class HeldNode(Protocol):
-    """What the lobby needs of a node."""
+    """The part of a node that the lobby uses."""
 
     phase: str
     links: Links
@@ -53,14 +53,14 @@ class HeldNode(Protocol):
         """Steps taken since the run began."""
 
     def hold_training(self) -> None:
-        """Take no step until released."""
+        """Delay training until it is released."""
 
     def release_training(self) -> None:
         """Begin to train."""
 
 
 async def load_gate_state(disk: Disk) -> GateState:
-    """What an earlier process stored in this run's folder; the defaults if that is missing or damaged."""
+    """Return the gate state stored in the run folder, or the defaults if it is missing or damaged."""
     try:
         return msgspec.json.decode(await disk.read(STATE_FILE), type=GateState)
     except (OSError, ValueError, msgspec.MsgspecError):
@@ -69,8 +69,6 @@ async def load_gate_state(disk: Disk) -> GateState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LobbyOptions:
-    """The settings of a Lobby."""
-
     run: bytes
     agent: str
     limits: Limits
@@ -106,7 +104,7 @@ class Lobby:
             self._downloads -= 1
 
     def attach(self, node: HeldNode) -> None:
-        """Take charge of ``node``, which is loaded and does not run yet."""
+        """Take control of ``node``, which is loaded but not running yet."""
         self._node = node
         if self.gate.wait_for == 0:
             self.gate.open()
@@ -114,7 +112,7 @@ class Lobby:
             node.hold_training()
 
     async def run(self) -> None:
-        """Serve the roster and watch the gate, until cancelled."""
+        """Serve the presence protocol and watch the gate, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.roster.run, self._candidates)
             nursery.start_soon(self._store_changes)
@@ -130,7 +128,7 @@ class Lobby:
         return {"was_waiting": was_waiting, "ready": len(self._ready())}
 
     def added_to(self, status: NodeStatus) -> NodeStatus:
-        """``status`` with display names, and the readiness of each member."""
+        """Return ``status`` with display names and each member's readiness added."""
         waiting = {peer for peer, presence in self.roster.present().items() if not presence.started}
 
         def described(peer: PeerStatus) -> PeerStatus:
@@ -147,13 +145,13 @@ class Lobby:
         )
 
     def waiting(self) -> Waiting | None:
-        """The ready members, while training is on hold for more members."""
+        """Return the ready members, or None if training is not on hold."""
         if not self.gate.waiting:
             return None
         return Waiting(wanted=self.gate.state.wait_for, ready=[*map(self._label, self._ready())])
 
     def newcomers(self) -> list[Newcomer]:
-        """Connected peers that do not count as ready yet."""
+        """Return the connected peers that do not count as ready yet."""
         ready = set(self._ready())
         return [
             Newcomer(
@@ -234,13 +232,13 @@ class Lobby:
         while not self.gate.state.started:
             waiting = self.waiting()
             if waiting is not None and self._node is not None and self._node.phase != "starting":
-                facts = self._facts(waiting)
+                facts = self._log_fields(waiting)
                 if not self._node.step and (facts != logged or trio.current_time() - logged_s >= REMIND_S):
                     log.info("waiting for members", **facts, next=self._options.typed(WAIT_ADVICE))
                     logged, logged_s = facts, trio.current_time()
             await trio.sleep(1.0)
 
-    def _facts(self, waiting: Waiting) -> dict[str, object]:
+    def _log_fields(self, waiting: Waiting) -> dict[str, object]:
         facts: dict[str, object] = {
             "ready": len(waiting.ready),
             "of": waiting.wanted,

@@ -1,7 +1,7 @@
-"""The real world around a node: what ``gossamer run`` calls.
+"""The entry point of ``gossamer run``: builds a node from real components and runs it.
 
-Owns the composition for life on a machine; netsim composes the same node from simulated parts. What every daemon needs
-is had in ``node.daemon.context``; then comes the learner, and with it the node's life.
+The simulator builds the same node from simulated components. ``node.daemon.context`` opens the resources that
+every daemon needs, and this module adds the learner and the node.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ PROGRESS_EVERY_S = 30.0
 ARRIVAL_EVERY_S = 3.0
 ACTIVITY_EVERY_S = 1.0
 START_WEIGHTS_MAX = 1 << 24
-"""The most trained parameters of which a copy is kept (64 MiB), to measure the starting point when the run ends."""
+"""If at most this many parameters are trained (64 MiB), the initial weights are kept to measure their loss at
+the end.
+"""
 
 
 def run_node(
@@ -64,20 +66,20 @@ def run_node(
     entrances: Sequence[str] = (),
     linger: bool = True,
 ) -> bool:
-    """Run a node until it is told to stop; with ``linger`` False also until its run is finished.
+    """Run a node until it is stopped or, if ``linger`` is False, until its run finishes.
 
-    All else is as ``live_from_start`` says.
+    See ``start_daemon`` for the other arguments and the result.
     """
     keep_freed_memory()
-    live = partial(live_with, linger=linger)
-    life = partial(
-        live_from_start, home, config, live, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
+    node_main = partial(live_with, linger=linger)
+    main = partial(
+        live_from_start, home, config, node_main, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
     )
-    return run_daemon(home, life)
+    return run_daemon(home, main)
 
 
 async def live_with(context: DaemonContext, *, linger: bool) -> bool:
-    """The life of a node; with ``linger`` False it ends with its run. Returns whether it handed over."""
+    """Run a node with the open resources in ``context``. Return whether it handed over."""
     remove_start_note(context.home)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model")
@@ -134,10 +136,12 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         swarm_key=context.swarm_key,
         dht=config.dht and context.swarm_key is None,
         advertise=context.about,
-        # A joiner has a merge to contribute to, so it puts off measuring the start unless the swarm is waiting anyway.
+        # A joining node should contribute to the next merge, so it defers measuring the initial loss unless
+        # the swarm is waiting anyway.
         measures=[loss for loss in config.measure if loss != "start" or not context.bootstrap],
     )
-    # Who starts together needs what the first has, and that may take minutes to be up.
+    # Serve blobs before loading the model, which may take minutes: nodes that start together need the first
+    # one's files.
     shards = open_shards(context.transport, context.disk, options)
     await shards.store.load()
     shards.serve()
@@ -150,7 +154,7 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         node = OneByteNode(runtime, options, spec=context.spec, state=state, learner=learner, shards=shards)
     else:
         node = GossipNode(runtime, options, spec=context.spec, state=state, trainer=learner, shards=shards)
-    # What is there by now stays. A search for garbage that looks through all of torch takes 130 ms, otherwise one.
+    # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
     gc.collect()
     gc.freeze()
     give_back_freed_memory()
@@ -179,11 +183,11 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
 
 
 async def _start_weights(context: DaemonContext, learner: Trainer | OneByteLearner) -> Tensor | None:
-    """A copy of the weights that the run began with, if they are few. Call before a checkpoint is loaded."""
+    """Return a copy of the run's initial weights if they are small enough. Call this before a checkpoint is loaded."""
     if isinstance(learner, OneByteLearner) or "start" not in context.config.measure:
         return None
     if context.spec.start and (past := past_run(context.home, run_id(context.spec))) and past.step:
-        return None  # A node with a checkpoint may have started without them.
+        return None  # A node with a checkpoint may not have them.
     return await trio.to_thread.run_sync(learner.read) if learner.layout.total <= START_WEIGHTS_MAX else None
 
 
@@ -230,7 +234,7 @@ async def _show_activity(commands: Commands, summary: Summary) -> None:
 
 
 async def _log_progress(node: Node) -> None:
-    """A line now and then; each single mix is told at debug level."""
+    """Log training progress periodically. Individual mixes are logged only at debug level."""
     total = node.spec.train.steps
     while True:
         await trio.sleep(PROGRESS_EVERY_S)
@@ -246,7 +250,7 @@ async def _log_progress(node: Node) -> None:
 
 
 async def _log_arrivals(node: GossipNode) -> None:
-    """A line now and then while the weights of a merge take their time to come."""
+    """Log progress periodically while a slow download of merged weights is under way."""
     waited = False
     while True:
         await trio.sleep(ARRIVAL_EVERY_S)

@@ -1,7 +1,7 @@
-"""Keeping a public run where anybody finds it: in the public hash table of libp2p.
+"""Keeps a public run listed in libp2p's public DHT, and finds other members and other runs there.
 
-Owns when the table is told, and what is made of the other members and runs that it names. Like every source of
-addresses it gives hints, and nothing waits for it. What it moves counts towards the day's budget.
+Like every source of addresses, the DHT gives only hints, and nothing waits for it. Its traffic counts towards
+the daily data budget.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from gossamer.p2p.transport import PeerRecord
 
 LOOK_S = 5.0
 AGAIN_S_MIN, AGAIN_S_MAX = 30.0, 20 * 60.0
-"""Between two publications. DHT nodes need to keep a provider's addresses for only 30 minutes."""
+"""Bounds of the republishing interval. DHT nodes need to keep a provider's addresses for only 30 minutes."""
 ADDRESSES_WAIT_S, PENDING_POLL_S = 20.0, 0.1
 """The first publication waits this long at most for the router and the relays, so that it has their addresses."""
 SESSION_S = 90.0
 RUNS_ASKED = 8
-"""Members of other public runs that are asked for adverts each time."""
+"""How many members of other public runs to ask for adverts after each publication."""
 
 log = structlog.get_logger()
 
 
 def public_run(contact: Contact, context: DaemonContext) -> PublicRun:
-    """Who keeps the run of ``contact`` findable."""
+    """Return the publisher for the run of ``contact``."""
     return PublicRun(
         contact,
         transport=context.transport,
@@ -44,7 +44,7 @@ def public_run(contact: Contact, context: DaemonContext) -> PublicRun:
 
 
 class PublicRun:
-    """Tells the table of one node, ``contact``, by way of ``entrances``."""
+    """Publishes the provider records of ``contact`` in the public DHT."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class PublicRun:
         self._rng = rng
         self._table = PublicTable(lambda record: contact.links.try_soon(record, "bootstrap"))
         self._others: list[PeerRecord] = []
-        """Who provides the key of all public runs."""
+        """Providers of the key that all public runs share."""
 
     async def keep_told(self) -> None:
         """Publish the provider records until cancelled.
@@ -80,54 +80,54 @@ class PublicRun:
             settled = stored and addresses == published and self._contact.links.neighbours
             due = trio.current_time() - last_s > (AGAIN_S_MAX if settled else retry_s)
             if due and not self._contact.ledger.resting:
-                stored = await self._tell(addresses)
+                stored = await self._publish(addresses)
                 published, last_s = addresses, trio.current_time()
                 retry_s = min(2 * retry_s, AGAIN_S_MAX)
             await trio.sleep(LOOK_S)
 
-    async def _tell(self, addresses: tuple[str, ...]) -> bool:
-        """Publish once; returns whether any node received a record."""
+    async def _publish(self, addresses: tuple[str, ...]) -> bool:
+        """Publish once, and return whether any DHT node received a record."""
         asked = holders = 0
         self._others = []
         # A relay is a DHT node too, and may send a circuit over any connection that has our id.
-        abroad = self._transport.relay_access.public
+        public_transport = self._transport.relay_access.public
 
-        async def provide(key: bytes, found: Callable[[PeerRecord], None]) -> None:
+        async def provide(key: bytes, on_provider: Callable[[PeerRecord], None]) -> None:
             nonlocal asked, holders
-            closest = await self._table.find(abroad, entrances, key, found)
+            closest = await self._table.find(public_transport, entrances, key, on_provider)
             asked += len(closest)
-            took = await self._table.provide(abroad, key, closest if addresses else (), addresses)
-            holders += took
+            accepted = await self._table.provide(
+                public_transport, key, closest if addresses else (), addresses
+            )
+            holders += accepted
 
         with trio.move_on_after(SESSION_S):
             entrances = await look_up_entrances(self._entrances)
             if any(leads_there(address) for record in entrances for address in record.addresses):
-                # Nobody on the internet learns of addresses in a local network, nor has any use for them.
+                # Do not publish LAN addresses to the internet, where they are useless.
                 addresses = tuple(filter(leads_there, addresses))
             async with trio.open_nursery() as nursery:
                 run = key_of_run(self._contact.run_id)
                 nursery.start_soon(provide, run, lambda record: self._contact.links.try_soon(record, "dht"))
                 nursery.start_soon(provide, PUBLIC_RUNS, self._others.append)
         if holders:
-            log.info("the public hash table knows this run", nodes=holders, addresses=addresses)
+            log.info("run listed in the public DHT", nodes=holders, addresses=addresses)
         elif asked:
-            log.info(
-                "the public hash table is told of this run once this node has an address on the internet"
-            )
+            log.info("the run will be listed in the public DHT once this node has a public address")
         else:
-            log.warning("no node of the public hash table has taken word of this run", tried=self._entrances)
-        await self._look_at_others()
+            log.warning("cannot list the run: no node of the public DHT answered", tried=self._entrances)
+        await self._fetch_other_adverts()
         return holders > 0
 
-    async def _look_at_others(self) -> None:
-        """Know other public runs, so that whoever asks this node hears of them, and say so where a name is taken."""
+    async def _fetch_other_adverts(self) -> None:
+        """Collect the adverts of other public runs to pass them on, and warn if one has this run's name."""
         adverts = self._contact.adverts
         assert adverts is not None, "a public run is advertised"
         for record in self._rng.sample(self._others, min(RUNS_ASKED, len(self._others))):
             await adverts.ask(record)
         for run in adverts.table.called(self._contact.spec.name) - {self._contact.run_id.hex()}:
             log.warning(
-                "another swarm has the name of this one: who joins by name has to choose by its id",
+                "another swarm has the same name; users who join by name must choose by run id",
                 name=self._contact.spec.name,
                 other=run,
                 this=self._contact.run_id.hex(),

@@ -1,6 +1,6 @@
-"""The real world around a rendezvous: what ``gossamer run --bootstrap-only`` calls.
+"""The entry point of ``gossamer run --bootstrap-only``: builds a rendezvous and its control handlers.
 
-Owns its composition, and what a person may ask of it. Never imports torch, so that the smallest machine will do.
+This module never imports torch, so a rendezvous runs on very small machines.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ def run_rendezvous(
     bootstrap: Sequence[str] = (),
     entrances: Sequence[str] = (),
 ) -> bool:
-    """Run a rendezvous until it is told to stop. All else is as ``live_from_start`` says."""
-    life = partial(
+    """Run a rendezvous until it is stopped. See ``start_daemon`` for the arguments and the result."""
+    main = partial(
         live_from_start, home, config, live_with, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
     )
-    return run_daemon(home, life)
+    return run_daemon(home, main)
 
 
 async def live_with(context: DaemonContext) -> bool:
-    """The life of a rendezvous. Returns whether it handed over."""
+    """Run a rendezvous with the open resources in ``context``. Return whether it handed over."""
     config = context.config
     rendezvous = Rendezvous(
         transport=context.transport,
@@ -79,22 +79,19 @@ async def live_with(context: DaemonContext) -> bool:
 
 
 class RendezvousCommands(ContactCommands):
-    """The handlers of one rendezvous."""
+    """Control handlers of a rendezvous. Requests that need a model are rejected."""
 
     def handlers(self) -> dict[str, Handler]:
-        """By method name, for ``serve_control``; what needs a model is declined."""
         return dict.fromkeys(METHODS, self.decline) | super().handlers()
 
     async def decline(self, _: Params) -> None:
-        """Raises GossamerError."""
         raise GossamerError(
             "this is a rendezvous: it holds no model",
-            why="started with --bootstrap-only it introduces the members of a run to each other, and no more",
-            fix="ask a node that trains; which there are: gossamer peers",
+            why="it was started with --bootstrap-only, so it only introduces members to each other",
+            fix="use a node that trains; to list them: gossamer peers",
         )
 
     def snapshot(self) -> NodeStatus:
-        """Everything there is to know about it now."""
         rendezvous, now_s = self._contact, trio.current_time()
         transport = rendezvous.transport
         traffic = transport.traffic()

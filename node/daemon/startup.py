@@ -1,7 +1,7 @@
-"""A node before it is one: while what it starts from is on its way, it says how far it is, and can be stopped.
+"""Answers control requests while a node is starting, so that users can see its progress and stop it.
 
-Owns what the control socket answers until there is a node, which then answers in its place (``take_over``). What is
-logged while a node starts says how far it is, so the current activity is its status. Never imports torch.
+Once the node exists, ``take_over`` installs its handlers. Until then the reported status is the current
+activity, which follows the log. This module never imports torch.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from gossamer.training.spec.run_spec import RunSpec
 
 
 class Startup:
-    """What there is to say and to do before there is a node. Whoever starts it fills in what it knows by then."""
+    """The control handlers used before the node exists. The startup code fills in attributes as they become known."""
 
     def __init__(self, name: str, *, wall_time_s: Callable[[], float]) -> None:
         self.peer = PeerId("")
@@ -47,18 +47,18 @@ class Startup:
         self.swarm_key: SwarmKey | None = None
         self.transport: Transport | None = None
         self.bootstrap: Sequence[str] = ()
-        """Addresses that it was told of itself."""
+        """The bootstrap addresses that this node was given."""
         self.own_addresses: OwnAddresses | None = None
-        """What the node announces; None until it listens."""
+        """The addresses that the node announces; None until it listens."""
         self.problem: Callable[[], str] = lambda: ""
-        """What stands in the way of starting, if anything."""
+        """Returns the problem that is delaying startup, or an empty string."""
         self.lobby: Lobby | None = None
         self.page_url: str | None = None
-        """Where its page is; empty where it has none, None before that is known."""
+        """The dashboard's URL; empty if there is no dashboard, and None until that is known."""
         self.scope = trio.CancelScope()
-        """Around all that is done to start; cancelled when somebody asks to stop."""
+        """Encloses the startup. A stop request cancels it."""
         self.handed_over = False
-        """Whether that was for another process to go on."""
+        """True if the startup was cancelled so that another process can take over."""
         self.handlers: dict[str, Handler] = {
             **dict.fromkeys(METHODS, self.decline),
             "status": self.status,
@@ -74,16 +74,14 @@ class Startup:
         self._began_s = trio.current_time()
 
     def take_over(self, handlers: Mapping[str, Handler]) -> None:
-        """There is a node, and from now on it answers. The page stays where it is."""
+        """Switch to the node's handlers. The dashboard handler stays."""
         self.handlers.clear()
         self.handlers.update({**handlers, "dashboard": self.dashboard})
 
     async def decline(self, _: Params) -> None:
-        """Raises NoDaemon."""
         raise _not_yet()
 
     async def status(self, _: GetStatus) -> NodeStatus:
-        """How far it is."""
         spec = self.spec
         traffic = None if self.transport is None else self.transport.traffic()
         problem = self.problem()
@@ -110,24 +108,26 @@ class Startup:
         return status if self.lobby is None else self.lobby.added_to(status)
 
     async def stop(self, _: Stop) -> dict[str, Any]:
-        """Give up starting; there is nothing to write yet."""
+        """Cancel the startup. There is nothing to save yet."""
         self.scope.cancel()
         return {}
 
     async def hand_over(self, _: HandOver) -> dict[str, Any]:
-        """The same, for another process to go on."""
+        """Cancel the startup so that another process can take over."""
         self.handed_over = True
         self.scope.cancel()
         return {"settled": True}
 
     async def invite(self, request: MakeInvite) -> dict[str, Any]:
-        """One line that lets others join, who wait until this node is up. Raises NoDaemon while nothing listens."""
+        """Return an invite; peers that use it wait until this node is up. Raises NoDaemon if no address is
+        known yet.
+        """
         if not self.known_addresses():
             raise _not_yet()
         return make_invite(self, request, self._wall_time_s)
 
     def known_addresses(self) -> Sequence[str]:
-        """Of this node, and of whom it was told itself."""
+        """Return this node's first address and its bootstrap addresses."""
         return [*self._own_addresses()[:1], *self.bootstrap]
 
     def _own_addresses(self) -> list[str]:
@@ -135,19 +135,19 @@ class Startup:
         return [f"{address}/p2p/{self.peer}" for address in here]
 
     async def dashboard(self, _: GetDashboard) -> dict[str, Any]:
-        """Where the page about this node is. Raises GossamerError where there is none."""
+        """Return the dashboard's URL. Raises GossamerError if there is no dashboard."""
         if self.page_url is None:
             raise _not_yet()
         if not self.page_url:
             raise GossamerError(
-                "this node has no page to look at",
-                why="dashboard_port is 0, or no port was to be had when it started",
-                fix="set dashboard_port = 4180 in config.toml, and start the node again    or look here: gossamer top",
+                "this node has no dashboard",
+                why="dashboard_port is 0, or no port was free when the node started",
+                fix="set dashboard_port = 4180 in config.toml and restart the node    or use: gossamer top",
             )
         return {"url": self.page_url}
 
     async def show_spec(self, _: GetSpec) -> dict[str, Any]:
-        """The run spec. Raises NoDaemon while it is on its way."""
+        """Return the run spec. Raises NoDaemon while it is being fetched."""
         if self.spec is None:
             raise _not_yet()
         return show_spec(self.spec)
@@ -156,6 +156,6 @@ class Startup:
 def _not_yet() -> NoDaemon:
     return NoDaemon(
         "the node is still starting",
-        why=ACTIVITY.text or "what it starts from is on its way",
-        fix="see how far it is: gossamer status    then try again",
+        why=ACTIVITY.text or "it is fetching the base model",
+        fix="check its progress: gossamer status    then try again",
     )

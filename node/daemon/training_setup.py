@@ -1,7 +1,7 @@
-"""What a node learns with: model, data and trainer, put together from its run's spec, its settings and its run's base.
+"""Builds a node's model, data and trainer from the run spec, the settings and the run's base model.
 
-Owns the order: what the run starts from is had first, then the data are read, then training is set up. All of it
-happens before there is a node, so the log says how far it is.
+The base model is obtained first, then the data is read, and then training is set up. The node does not exist
+yet, so progress is reported through the log.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ async def build_learner(
     store: ShardStore,
     downloading: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> Trainer | OneByteLearner:
-    """Whoever learns in this run. What others may need for that too is in ``store`` then. Raises GossamerError."""
+    """Build the run's learner, and put the base files that other members may need in ``store``. Raises
+    GossamerError.
+    """
     # Most integrated graphics can never be used, which is not worth a warning at every start.
     if (unused := await _in_thread(unused_gpu, context.config.device)) and unused.fix:
         log.warning(f"training on the CPU: {unused.what}", why=unused.why, fix=context.home.typed(unused.fix))
@@ -73,7 +75,7 @@ async def build_learner(
 
 
 async def _in_thread(work: Callable[..., T], *arguments: object) -> T:
-    """What ``work`` comes to. It may take minutes, and nobody who stops the node waits for it."""
+    """Run ``work`` in a thread. It may take minutes, so cancellation abandons it."""
     return await trio.to_thread.run_sync(partial(work, *arguments), abandon_on_cancel=True)  # type: ignore[call-arg]
 
 
@@ -85,8 +87,8 @@ async def _build_trainer(context: DaemonContext, source: BaseSource) -> Trainer:
         fit = await _in_thread(fit_for, config, spec)
     else:
         pretrained = await source.pretrained(files, spec)
-        # Importing the libraries that know a model takes as long as a part of it on its way.
-        fit, folder = await _both(
+        # Importing the model's libraries is slow, so overlap it with the download.
+        fit, folder = await _gather(
             partial(_in_thread, fit_for, config, spec, pretrained.config),
             partial(_model_folder, context, source, pretrained),
         )
@@ -97,10 +99,10 @@ async def _build_trainer(context: DaemonContext, source: BaseSource) -> Trainer:
         try:
             await trio.to_thread.run_sync(trainer.write, await source.start(start, trainer.layout))
         except BaseError as error:
-            if not await _is_under_way(context):
+            if not await _can_resume_without_start(context):
                 raise
             log.warning(
-                "going on from the last checkpoint without what the run began with", reason=error.what
+                "resuming from the last checkpoint without the run's initial weights", reason=error.what
             )
     return trainer
 
@@ -111,15 +113,17 @@ async def _model_folder(context: DaemonContext, source: BaseSource, pretrained: 
     return folder
 
 
-async def _is_under_way(context: DaemonContext) -> bool:
-    """Whether nothing here depends any more on what the run began with: there are weights, and a merge if merges tell
-    of differences."""
+async def _can_resume_without_start(context: DaemonContext) -> bool:
+    """Return whether the initial weights are no longer needed.
+
+    That requires a checkpoint, and also a committed merge if merges exchange pseudo-gradients.
+    """
     merged = updates_of(context.spec.outer) is None or await context.disk.list(RECORDS)
     return bool(merged) and await Checkpoints(context.disk).load() is not None
 
 
-async def _both(first: Callable[[], Awaitable[S]], second: Callable[[], Awaitable[T]]) -> tuple[S, T]:
-    """What both come to, at the same time; a GossamerError of one ends the other, and is raised."""
+async def _gather(first: Callable[[], Awaitable[S]], second: Callable[[], Awaitable[T]]) -> tuple[S, T]:
+    """Run both calls concurrently and return their results. A GossamerError in one cancels the other and is raised."""
     failures: list[GossamerError] = []
     results: dict[str, Any] = {}
 
@@ -170,7 +174,7 @@ def _trainer_of(context: DaemonContext, make_task: Callable[..., Task], fit: Fit
 
 
 def check_data(home: Home, config: NodeConfig, spec: RunSpec) -> None:
-    """Raise DataError where there is nothing that a Hugging Face model could learn, before minutes are spent on it."""
+    """Raise DataError if a Hugging Face run has no usable data, before minutes are spent on loading the model."""
     source = source_of(spec.data)
     if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib":
         next(OwnData(source, _data_place(home, config), Account()).documents(Account()))
@@ -212,7 +216,7 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
 
 
 async def _holders(context: DaemonContext) -> Holders:
-    """Whoever was named, and whom an earlier life of this node has known."""
+    """Return the peers to fetch the base model from: the bootstrap peers and those in the stored address book."""
     book = AddressBook(context.disk, local=context.identity.peer, limits=context.limits, rng=random.Random())
     await book.load()
     known = [record for peer in book.peers()[:HOLDERS_KNOWN_MAX] if (record := book.record(peer)) is not None]

@@ -1,1 +1,1 @@
-"""What belongs to one node and outlasts it: its folder, its settings, its disk."""
+"""A node's local, persistent files: its home folder, settings and disk access."""

@@ -1,7 +1,7 @@
-"""A file that gets its name once it is whole, so that a power cut leaves the old bytes or the new.
+"""Atomic file replacement: after a power cut, a file has either its old or its new contents.
 
-What is large and has to be synced anyway goes to the disk past the system's cache, where the file system allows it.
-Through the cache it takes more of a processor than the merge that it is of, and as much memory again.
+Large writes that must be synced anyway use direct I/O if the file system supports it. Writing a merge result
+through the page cache costs more CPU time than the merge itself and doubles its memory use.
 """
 
 from __future__ import annotations
@@ -17,13 +17,16 @@ from gossamer.common import fsync
 from gossamer.common.buffers import REUSED_BYTES_MIN, Data, buffer_of
 
 BLOCK_BYTES = 4096
-"""Past the cache only whole blocks are written, from memory that begins with one."""
+"""Direct I/O requires whole blocks, written from block-aligned memory."""
 WRITE_BYTES = 4 << 20
 _DIRECT = getattr(os, "O_DIRECT", 0)
 
 
 class NewFile:
-    """Written under the name ``temporary``. ``sync``: whether it is to outlast a power cut. All raise OSError."""
+    """A file that is written to ``temporary`` and then renamed. All methods raise OSError.
+
+    With ``sync``, the file survives a power cut once it has been renamed.
+    """
 
     def __init__(self, temporary: Path, *, sync: bool) -> None:
         temporary.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -34,7 +37,6 @@ class NewFile:
         self._size = 0
 
     def append(self, data: Data) -> None:
-        """Write ``data`` after what is there."""
         rest = memoryview(data)
         if self._direct and len(rest) >= REUSED_BYTES_MIN:
             start, head = self._size, -self._size % BLOCK_BYTES
@@ -44,13 +46,13 @@ class NewFile:
         self._write(rest)
 
     def _write_blocks(self, data: memoryview) -> None:
-        """Past the cache, as far as that is allowed."""
+        """Write whole blocks with direct I/O. Stop early if the file system rejects it."""
         aligned = buffer_of(WRITE_BYTES)
         try:
             fcntl.fcntl(self._descriptor, fcntl.F_SETFL, _DIRECT)
             for start in range(0, len(data), WRITE_BYTES):
                 part = data[start : start + WRITE_BYTES]
-                # Other threads have the interpreter while numpy copies.
+                # numpy releases the GIL while it copies.
                 np.copyto(np.asarray(aligned[: len(part)]), np.asarray(part))
                 self._write(aligned[: len(part)])
         except OSError as error:
@@ -66,8 +68,8 @@ class NewFile:
             data = data[count:]
 
     def become(self, target: Path) -> None:
-        """Take the place of ``target``, which is in the same folder."""
-        assert self._temporary is not None, "it has a name already"
+        """Rename the file to ``target``, which must be in the same folder."""
+        assert self._temporary is not None, "the file was already renamed"
         if self._sync:
             fsync.sync(self._descriptor)
         os.replace(self._temporary, target)
@@ -80,7 +82,7 @@ class NewFile:
                 os.close(folder)
 
     def close(self) -> None:
-        """Without a name it is deleted: a full disk must not also keep the half-written file that filled it."""
+        """Close the file and delete it unless it was renamed, so that a failed write does not keep the disk full."""
         try:
             os.close(self._descriptor)
         finally:

@@ -1,4 +1,4 @@
-"""Settings as they are read: from config.toml, the environment and the command line, later ones over earlier ones."""
+"""Loads settings from config.toml, the environment and command-line flags, in increasing order of precedence."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _NOT_SETTINGS = frozenset({"GOSSAMER_HOME"})
 
 @dataclass(frozen=True, slots=True)
 class LoadedConfig:
-    """A configuration and, for each of its keys, the place its value came from."""
+    """The settings, and the origin of each value."""
 
     config: NodeConfig
     origins: Mapping[str, str]
@@ -36,9 +36,10 @@ class LoadedConfig:
 def load_config(
     file: Path, environ: Mapping[str, str], flags: Mapping[str, object | None] | None = None
 ) -> LoadedConfig:
-    """The settings in force: ``flags`` that are not None, over the environment, over ``file`` if it exists.
+    """Return the effective settings: ``flags`` that are not None override the environment, which overrides
+    ``file``.
 
-    Raises ConfigError for a file that is not TOML, an unknown key, or a value outside its range.
+    ``file`` need not exist. Raises ConfigError for invalid TOML, an unknown key or an out-of-range value.
     """
     values: dict[str, object] = {}
     origins = dict.fromkeys(NodeConfig.__struct_fields__, "default")
@@ -68,25 +69,29 @@ def _from_file(file: Path) -> list[tuple[str, str, object]]:
     except FileNotFoundError:
         return []
     except OSError as error:
-        raise _unreadable(file, error.strerror or str(error), f"see whose it is: ls -l {file}") from error
+        raise _unreadable(
+            file, error.strerror or str(error), f"check its owner and permissions: ls -l {file}"
+        ) from error
     except UnreadableText as error:
         raise _unreadable(file, str(error), error.fix) from error
-    found: list[tuple[str, str, object]] = []
+    entries: list[tuple[str, str, object]] = []
     for name, value in table.items():
         origin = f"{file}:{_line_of(name, text)}"
         if isinstance(value, dict):
-            found += [(f"{name}_{key}", origin, inner) for key, inner in value.items()]
+            entries += [(f"{name}_{key}", origin, inner) for key, inner in value.items()]
         else:
-            found.append((name, origin, value))
-    return found
+            entries.append((name, origin, value))
+    return entries
 
 
 def _unreadable(file: Path, reason: str, fix: str) -> ConfigError:
-    return ConfigError(f"cannot read {file}: {reason}", why="a node does not guess its settings", fix=fix)
+    return ConfigError(
+        f"cannot read {file}: {reason}", why="the node cannot start without its settings", fix=fix
+    )
 
 
 def _from_environment(environ: Mapping[str, str]) -> list[tuple[str, str, object]]:
-    # Kubernetes tells every pod of every service: GOSSAMER_SERVICE_HOST, GOSSAMER_PORT and so on of one named gossamer.
+    # Kubernetes sets GOSSAMER_SERVICE_HOST, GOSSAMER_PORT and so on in every pod if a service is named gossamer.
     services = [name.removesuffix("_SERVICE_HOST") for name in environ if name.endswith("_SERVICE_HOST")]
     injected = tuple(f"{service}_{word}" for service in services for word in ("SERVICE_", "PORT"))
     return [
@@ -109,7 +114,7 @@ def _convert(key: str, written: object, origin: str) -> object:
         converted = msgspec.convert(
             value, SETTING_TYPES[key], strict=False, dec_hook=lambda kind, plain: kind(plain)
         )
-        NodeConfig(**{key: converted})  # runs the checks that no type expresses
+        NodeConfig(**{key: converted})  # Runs the checks in __post_init__.
         return converted.expanduser() if isinstance(converted, Path) else converted
     except (msgspec.ValidationError, ValueError, RuntimeError) as error:
         raise ConfigError(
@@ -120,14 +125,14 @@ def _convert(key: str, written: object, origin: str) -> object:
 
 
 def _flag_of(key: str) -> str:
-    """What sets ``key`` on a command line."""
+    """Return the command-line flag for the setting ``key``."""
     return "--" + key.removesuffix("_path").replace("_", "-")
 
 
 def _empty_flag(flag: str) -> ConfigError:
     return ConfigError(
         f"{flag} is empty",
-        why="a variable that the command takes it from may not be set",
+        why="the command may use a shell variable that is not set",
         fix=f"give it a value: {flag} VALUE    or leave {flag} out",
     )
 
@@ -136,19 +141,19 @@ def _unknown_key(key: str, origin: str) -> ConfigError:
     near = difflib.get_close_matches(key, NodeConfig.__struct_fields__, n=1)
     return ConfigError(
         f"{origin}: unknown setting {key!r}",
-        why="a misspelt setting that is ignored would be found out too late",
-        fix=f"did you mean {near[0]}?" if near else "see the settings that exist: gossamer config show",
+        why="unknown settings are rejected so that typos do not go unnoticed",
+        fix=f"did you mean {near[0]}?" if near else "list all settings: gossamer config show",
     )
 
 
 def _line_of(key: str, text: str) -> int:
-    """The line of a top-level ``key``, or of the table that has its name."""
+    """Return the line number of the top-level key or table named ``key``."""
     pattern = re.compile(rf"\s*(\[+\s*)?[\"']?{re.escape(key)}\b")
     return next((number for number, line in enumerate(text.splitlines(), 1) if pattern.match(line)), 1)
 
 
 _MAY_BE_EMPTY = ("name", "display_name", "announce", "allow", "swarms", "advertise", "measure")
-"""Settings for which empty text is a value. Of all others an environment variable without text says nothing."""
+"""Settings for which an empty string is a valid value. For all others, an empty environment variable is ignored."""
 
 _OPTIONAL = (Path | None, str | None, tuple[int, int] | None)
-"""Types of settings without a default. In the file they may be written as ``config show`` shows them then: empty."""
+"""Types of the settings without a default. An empty string in the file leaves them unset, as in ``config show``."""

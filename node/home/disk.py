@@ -1,8 +1,8 @@
-"""LocalDisk: the Disk seam on one folder of the local file system.
+"""The Disk interface, implemented on one folder of the local file system.
 
-Owns the folder it is given: every path stays inside. Writes go to a temporary file beside the target, which is
-renamed over it; with ``sync`` the file is synced before the rename and the folder after it, so a power
-cut leaves the old bytes or the new. Never checks what the bytes mean.
+No path can leave the folder. A write goes to a temporary file that is then renamed over the target. With
+``sync``, the file is synced before the rename and the folder after it, so a power cut leaves either the old
+or the new contents.
 """
 
 from __future__ import annotations
@@ -31,19 +31,16 @@ class LocalDisk:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     async def read(self, path: str) -> bytes:
-        """The bytes of ``path``."""
         return await trio.to_thread.run_sync(self._inside(path).read_bytes)
 
     async def read_part(self, path: str, start: int, size: int) -> bytes:
-        """Up to ``size`` bytes of ``path`` from ``start`` on."""
-        return await trio.to_thread.run_sync(_part, self._inside(path), start, size)
+        return await trio.to_thread.run_sync(_read_range, self._inside(path), start, size)
 
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
-        """Replace ``path`` by ``data``, durable on return when ``sync``."""
         await trio.to_thread.run_sync(_replace, self._inside(path), data, sync)
 
     async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
-        """Write a file part by part, durable on return. What is begun is ended, though the node stops meanwhile."""
+        """Write a file in parts, durably. Once started, the write is shielded from cancellation."""
         temporary = self._inside(f"{folder}/unnamed{_TEMPORARY_SUFFIX}")
         with (
             closing(await trio.to_thread.run_sync(partial(NewFile, temporary, sync=True))) as file,
@@ -54,15 +51,13 @@ class LocalDisk:
             await trio.to_thread.run_sync(file.become, self._inside(f"{folder}/{name()}"))
 
     async def delete(self, *paths: str) -> None:
-        """Remove each of ``paths`` that is there."""
         await trio.to_thread.run_sync(_unlink, *map(self._inside, paths))
 
     async def list(self, folder: str) -> _Listing:
-        """(path, bytes) of the files directly in ``folder``; leftovers of interrupted writes are removed."""
+        """Return (path, size) for each file directly in ``folder``, and delete leftovers of interrupted writes."""
         return await trio.to_thread.run_sync(self._list, folder)
 
     async def free_bytes(self) -> int:
-        """Free space of the file system that holds the folder."""
         usage = await trio.to_thread.run_sync(shutil.disk_usage, self._root)
         return usage.free
 
@@ -73,20 +68,20 @@ class LocalDisk:
         return self._root.joinpath(*parts)
 
     def _list(self, folder: str) -> _Listing:
-        found = []
+        listing = []
         try:
             with os.scandir(self._inside(folder)) as entries:
                 for entry in entries:
                     if entry.name.endswith(_TEMPORARY_SUFFIX):
                         _unlink(Path(entry.path))
                     elif entry.is_file(follow_symlinks=False):
-                        found.append((f"{folder}/{entry.name}", entry.stat().st_size))
+                        listing.append((f"{folder}/{entry.name}", entry.stat().st_size))
         except FileNotFoundError:
             return []
-        return sorted(found)
+        return sorted(listing)
 
 
-def _part(path: Path, start: int, size: int) -> bytes:
+def _read_range(path: Path, start: int, size: int) -> bytes:
     with open(path, "rb") as file:
         file.seek(start)
         return file.read(size)

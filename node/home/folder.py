@@ -1,10 +1,10 @@
-"""Where one node keeps its things, and the lock that keeps a second daemon out of them.
+"""The home: the paths of a node's files, the lock that allows one daemon per home, and disk error messages.
 
-Owns every path under a home and nothing inside the files, and what is said when the disk refuses one. A home is one
-folder when the user names one (``--home`` or ``GOSSAMER_HOME``: containers, testnets), and otherwise the folders that
-the platform sets aside for configuration, data and state. Folders are private (0700).
+A home is a single folder if the user names one (``--home`` or ``GOSSAMER_HOME``, as in containers and
+testnets). Otherwise it consists of the platform's configuration, data and state folders. All folders have
+mode 0700.
 
-Relies on: flock, which the kernel releases when a process dies, however it dies.
+The lock is a flock, which the kernel releases however the process dies.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.private_file import cure_for_refusal
 
 SOCKET_PATH_BYTES_MAX = 100
-"""Unix socket paths end at 104 (macOS) or 108 bytes (Linux), the closing zero included."""
+"""Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating zero."""
 SHORT_FOLDER = Path("/tmp")  # noqa: S108 - TMPDIR and XDG_RUNTIME_DIR differ between a login, cron and sudo
 
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
-_NOT_OURS = (errno.EACCES, errno.EPERM)
+_DENIED = (errno.EACCES, errno.EPERM)
 
 
 SPEC_FILE = "spec.cbor"
-"""Of a run, in its folder."""
+"""The run spec's file name in the run folder."""
 
 
 class AlreadyRunning(GossamerError):
@@ -42,33 +42,33 @@ class AlreadyRunning(GossamerError):
 
 
 class HomeError(GossamerError):
-    """The home cannot be written to, or has files that this user may not open."""
+    """The home is not writable, or contains files that this user cannot open."""
 
 
 class DiskFull(HomeError):
-    """No room is left where the home is."""
+    """The disk that holds the home is full."""
 
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """The folders of one node; every file in them has one property here."""
+    """The folders and file paths of one node."""
 
     config_folder: Path
     data_folder: Path
     state_folder: Path
     typed: Callable[[str], str] = field(default=str, compare=False, repr=False)
-    """How commands in a text have to be typed to be about this home."""
+    """Rewrites the commands in a message so that they refer to this home."""
 
     @classmethod
     def at(cls, folder: Path) -> Home:
-        """A home that keeps everything under ``folder``."""
-        # Unlike that of Path this leaves the tilde of an unknown user as it is.
+        """Return a home that keeps everything under ``folder``."""
+        # Unlike Path.expanduser, this does not raise an error for an unknown user.
         folder = Path(os.path.expanduser(folder)).resolve()
         return cls(folder, folder, folder)
 
     @classmethod
     def locate(cls, folder: Path | None, environ: Mapping[str, str]) -> Home:
-        """The home in ``folder``, or in ``GOSSAMER_HOME``, or in the platform's folders for this user."""
+        """Return the home in ``folder``, else in ``GOSSAMER_HOME``, else in the platform's folders for this user."""
         if folder is not None:
             return cls.at(folder)
         if named := environ.get("GOSSAMER_HOME"):
@@ -78,7 +78,6 @@ class Home:
 
     @property
     def config_file(self) -> Path:
-        """What is this node's own business: see node.config."""
         return self.config_folder / "config.toml"
 
     @property
@@ -88,29 +87,28 @@ class Home:
 
     @property
     def runs_folder(self) -> Path:
-        """One folder per run this home has taken part in."""
+        """Contains one folder for each run that this home has joined."""
         return self.data_folder / "runs"
 
     @property
     def logs_folder(self) -> Path:
-        """Where log files go when the user asks for files."""
         return self.state_folder / "logs"
 
     @property
     def lock_file(self) -> Path:
-        """Held by the running daemon, and holding its process id."""
+        """Locked by the running daemon. Contains its process id."""
         return self.state_folder / "node.lock"
 
     @property
     def day_traffic_file(self) -> Path:
-        """What was moved today, whatever the run: see node.day_budget."""
+        """Today's traffic across all runs. See ``node.daemon.network.daily_budget``."""
         return self.state_folder / "day_traffic.json"
 
     @property
     def control_socket(self) -> Path:
-        """The daemon's unix socket; in a short place of its own when the home's path is too long for one.
+        """The daemon's unix socket. It moves to SHORT_FOLDER if the home's path is too long for a socket.
 
-        Beside the lock, so that whoever finds the one finds the other: folders for sockets go with a login.
+        It is next to the lock file because the platform's runtime folder depends on the login session.
         """
         path = self.state_folder / "control.sock"
         if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
@@ -119,22 +117,22 @@ class Home:
         return SHORT_FOLDER / f"gossamer-{os.getuid()}-{digest}" / "control.sock"
 
     def swarm_key_file(self, run: bytes) -> Path:
-        """The key of a private swarm, mode 0600. Where there is none, the run's swarm is an open one."""
+        """Return the path of a private swarm's key (mode 0600). An open swarm has no such file."""
         return self.run_folder(run) / "swarm.key"
 
     def run_folder(self, run: bytes) -> Path:
-        """The folder of one run: its spec, shards, promises and checkpoints."""
+        """Return the folder with a run's spec, blobs, consensus promises and checkpoints."""
         return self.runs_folder / run.hex()[:16]
 
     def remember_run(self, run: bytes) -> None:
-        """Make ``run`` the one that ``gossamer run`` goes on with when it is told nothing else."""
+        """Make ``run`` the one that ``gossamer run`` resumes by default."""
         self.create()
         partial = self.runs_folder / "current.partial"
         partial.write_text(run.hex() + "\n")
         partial.replace(self.runs_folder / "current")
 
     def remembered_run(self) -> bytes | None:
-        """The run of the last ``remember_run``; None when there is none or the note is damaged."""
+        """Return the run last passed to ``remember_run``, or None if there is none or the file is damaged."""
         try:
             with self.explaining():
                 run = bytes.fromhex((self.runs_folder / "current").read_text())
@@ -143,7 +141,7 @@ class Home:
         return run if len(run) == 32 else None
 
     def last_run(self) -> bytes:
-        """The same for who needs one. Raises GossamerError."""
+        """Like ``remembered_run``, but raise GossamerError if there is none."""
         run = self.remembered_run()
         if run is None:
             raise GossamerError(
@@ -155,7 +153,7 @@ class Home:
         return run
 
     def create(self) -> None:
-        """Make the folders that are missing, for this user alone."""
+        """Create any missing folders, accessible only to this user."""
         folders = (
             self.config_folder,
             self.data_folder,
@@ -170,19 +168,19 @@ class Home:
             except OSError as error:
                 raise (DiskFull if error.errno in _FULL else HomeError)(
                     f"cannot create {folder}: {error.strerror}",
-                    why="a node keeps its key, its shards and its checkpoints there",
-                    fix="name another folder: --home PATH, or GOSSAMER_HOME",
+                    why="the node stores its key, weights and checkpoints there",
+                    fix="choose another folder: --home PATH, or GOSSAMER_HOME",
                 ) from error
         short = self.control_socket.parent
         if short.parent == SHORT_FOLDER and short.stat().st_uid != os.getuid():
             raise GossamerError(
                 f"{short} belongs to another user",
-                why="the node's control socket is to be there, and whoever owns the folder could answer in its place",
-                fix="name a shorter home: --home PATH",
+                why="the control socket goes in this folder, and the folder's owner could impersonate the node",
+                fix="choose a home with a shorter path: --home PATH",
             )
 
     def holder(self) -> str | None:
-        """The id of the process that holds this home; None when there is none."""
+        """Return the id of the process that has locked this home, or None."""
         try:
             descriptor = os.open(self.lock_file, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -190,46 +188,46 @@ class Home:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return _process_in(descriptor)
+            return _read_pid(descriptor)
         finally:
             os.close(descriptor)
         return None
 
     @contextlib.contextmanager
     def explaining(self) -> Iterator[None]:
-        """Raise HomeError where the disk refuses something, in place of an OSError, also of one in a group."""
+        """Convert file system errors in the block to HomeError, including those inside exception groups."""
         try:
             yield
         except OSError as error:
-            if not _is_of_disk(error):
+            if not _is_disk_error(error):
                 raise
-            raise self._explained(error) from error
+            raise self._to_home_error(error) from error
         except BaseExceptionGroup as group:
-            of_disk, others = group.split(_is_of_disk)
-            if of_disk is None:
+            disk_errors, others = group.split(_is_disk_error)
+            if disk_errors is None:
                 raise
-            explained = self._explained(_first(of_disk))
+            explained = self._to_home_error(_first(disk_errors))
             if others is None:
                 raise explained from group
             raise BaseExceptionGroup(group.message, [explained, others]) from group
 
-    def _explained(self, error: OSError) -> HomeError:
+    def _to_home_error(self, error: OSError) -> HomeError:
         path = Path(os.fsdecode(error.filename)) if error.filename is not None else self.data_folder
         folders = (self.data_folder, self.state_folder, self.config_folder)
         ours = next((folder for folder in folders if path.is_relative_to(folder)), None)
-        if ours is None and error.errno in _NOT_OURS:
-            fix = f"see who may open it: ls -ld {shlex.quote(str(path))}"
+        if ours is None and error.errno in _DENIED:
+            fix = f"check its owner and permissions: ls -ld {shlex.quote(str(path))}"
         else:
             fix = cure_for(error, ours or path)
         return (DiskFull if error.errno in _FULL else HomeError)(
             f"cannot use {path}: {error.strerror}",
-            why="the node cannot go on without it; what it wrote before is still there",
+            why="the node cannot continue without it; files that it wrote earlier are intact",
             fix=fix,
         )
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
-        """Hold this home for one daemon, from start to end. Raises AlreadyRunning, or HomeError."""
+        """Lock this home for the duration of the block. Raises AlreadyRunning or HomeError."""
         self.create()
         with self.explaining():
             descriptor = os.open(self.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -238,10 +236,10 @@ class Home:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise AlreadyRunning(
-                    f"a node is already running in {self.data_folder} (process {_process_in(descriptor)})",
-                    why="two daemons on one home would speak with one key and overwrite each other's weights",
+                    f"a node is already running in {self.data_folder} (process {_read_pid(descriptor)})",
+                    why="two nodes in one home would share a key and overwrite each other's weights",
                     fix="see it: gossamer status    stop it: gossamer stop"
-                    "    or give this one a home of its own: --home PATH",
+                    "    or give this node its own home: --home PATH",
                 ) from error
             with self.explaining():
                 os.ftruncate(descriptor, 0)
@@ -252,31 +250,31 @@ class Home:
 
 
 def cure_for(error: OSError, path: Path) -> str:
-    """What to type when the disk has refused ``path`` with ``error``."""
+    """Return the suggested fix for the file system error ``error`` on ``path``."""
     quoted = shlex.quote(str(path))
-    move = "or move the home to another disk and name it from then on: --home PATH"
-    cures = {
+    move = "or move the home to another disk and always pass: --home PATH"
+    fixes = {
         errno.ENOSPC: f"free some space: df -h {quoted}    {move}",
         errno.EDQUOT: f"free some of your quota: quota    df -h {quoted}",
-        errno.EROFS: f"mount it to be written to: findmnt -T {quoted}    {move}",
+        errno.EROFS: f"remount it read-write: findmnt -T {quoted}    {move}",
     }
-    if error.errno in cures:
-        return cures[error.errno]
+    if error.errno in fixes:
+        return fixes[error.errno]
     return cure_for_refusal(path)
 
 
 def remedy_for(error: OSError) -> str:
-    """The same for a node that goes on meanwhile."""
+    """Return the suggested fix for a file system error that the node survives."""
     if error.errno in _FULL or not error.filename:
         return "free disk space"
     return cure_for(error, Path(error.filename).parent)
 
 
-def _is_of_disk(error: BaseException) -> bool:
-    """Whether a file system has refused something; a socket's errors name no file."""
+def _is_disk_error(error: BaseException) -> bool:
+    """Return whether ``error`` comes from a file system. Permission errors of sockets have no file name."""
     if not isinstance(error, OSError):
         return False
-    return error.errno in (*_FULL, errno.EROFS) or (error.errno in _NOT_OURS and error.filename is not None)
+    return error.errno in (*_FULL, errno.EROFS) or (error.errno in _DENIED and error.filename is not None)
 
 
 def _first(group: BaseExceptionGroup[BaseException]) -> OSError:
@@ -287,5 +285,5 @@ def _first(group: BaseExceptionGroup[BaseException]) -> OSError:
     return error
 
 
-def _process_in(lock: int) -> str:
+def _read_pid(lock: int) -> str:
     return os.pread(lock, 32, 0).decode(errors="replace").strip() or "unknown"

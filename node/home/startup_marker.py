@@ -1,6 +1,6 @@
-"""A note that a node is starting in this home, for the seconds before it can answer on its control socket.
+"""A marker file that shows that a node is starting, for the seconds before its control socket is up.
 
-The starting process holds a lock on the note, so one that a killed process left behind is ignored.
+The starting process holds a lock on the file, so a marker left behind by a killed process is ignored.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NOTE_BYTES_MAX = 4096
 
 
 class Starting(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known about a node before it listens."""
+    """The status of a node that is not listening yet."""
 
     pid: int
     name: str
@@ -30,14 +30,14 @@ class Starting(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StartNote:
-    """The note of this process. A home that cannot be written to gets none; starting the node will report why."""
+    """This process's marker. Write errors are ignored here, because starting the node reports them."""
 
     def __init__(self, home: Home) -> None:
         self._path = _path(home)
         self._file: IO[bytes] | None = None
 
     def write(self, starting: Starting) -> None:
-        """Publish ``starting``, replacing what was published before."""
+        """Publish ``starting``, replacing the previous contents."""
         partial = self._path.with_suffix(f".{os.getpid()}")
         with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(partial.open("wb", buffering=0))
@@ -51,7 +51,7 @@ class StartNote:
             self._file = file
 
     def close(self) -> None:
-        """Withdraw the note."""
+        """Remove the marker, unless another process has replaced it."""
         if self._file is not None:
             with contextlib.suppress(OSError):
                 if os.path.samestat(self._path.stat(), os.fstat(self._file.fileno())):
@@ -61,13 +61,13 @@ class StartNote:
 
 
 def remove_start_note(home: Home) -> None:
-    """The node in ``home`` answers for itself from now on."""
+    """Remove the marker once the node answers on its control socket."""
     with contextlib.suppress(OSError):
         _path(home).unlink()
 
 
 def read_start_note(home: Home) -> Starting | None:
-    """The note of a live process that is starting a node in ``home``, if there is one."""
+    """Return the marker's contents if a live process is starting a node in ``home``."""
     with contextlib.suppress(OSError, msgspec.MsgspecError), _path(home).open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

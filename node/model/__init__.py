@@ -1,1 +1,1 @@
-"""What a run starts from and what it comes to: models, their files and where they are had."""
+"""A run's base model and its result: identifying, fetching, serving and exporting model files."""

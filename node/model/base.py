@@ -1,6 +1,7 @@
-"""What a run starts from: as its spec names it, by hash, and the spec of a run that starts from what lies here.
+"""Maps between a run spec and its base model, which the spec identifies by hash.
 
-Owns both directions. Getting what is named is ``node.model.base_source``'s.
+This module reads the blob references from a spec, and builds the spec for a run that starts from a local or
+Hub model. ``node.model.base_source`` fetches the referenced blobs.
 """
 
 from __future__ import annotations
@@ -35,45 +36,45 @@ from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import OneByteSpec
 
-_SOME_HASH = "0" * 64
-"""In the place of one that is not known yet."""
+_PLACEHOLDER_HASH = "0" * 64
+"""Placeholder for a hash that is not known yet."""
 
 log = structlog.get_logger()
 
 
-# --- what a spec names ------------------------------------------------------------------------------------------------
+# --- blob references in a spec ----------------------------------------------------------------------------------------
 
 
 def weights_ref(spec: RunSpec) -> ShardRef | None:
-    """The shard of the base weights of a run in one-byte mode; None where they are drawn."""
+    """Return the blob of a one-byte run's base weights, or None if they are randomly initialized."""
     if not isinstance(spec.one_byte, OneByteSpec) or not spec.one_byte.base:
         return None
     return ShardRef(root=bytes.fromhex(spec.one_byte.base), size=4 * spec.model.parameters)
 
 
 def files_ref(spec: RunSpec) -> ShardRef | None:
-    """The shard that says what a Hugging Face model is made of; None where there is nothing of the kind."""
+    """Return the blob that describes a Hugging Face model's files, or None if the spec has none."""
     if not isinstance(spec.model, HuggingFaceSpec) or not spec.model.files:
         return None
     return ShardRef(root=bytes.fromhex(spec.model.files), size=spec.model.files_bytes)
 
 
 def start_ref(spec: RunSpec, trained: int) -> ShardRef | None:
-    """The shard of what the ``trained`` parameters begin with; None where that is as the model comes."""
+    """Return the blob with the initial values of the ``trained`` parameters, or None if the model's own are used."""
     return None if spec.start is UNSET else ShardRef(root=bytes.fromhex(spec.start), size=4 * trained)
 
 
-# --- the spec of a run that starts from what lies here ----------------------------------------------------------------
+# --- building a spec from a base model --------------------------------------------------------------------------------
 
 
 async def spec_based_on(
     spec: RunSpec, path: Path | None, *, begun: Callable[[bytes], bool] = lambda run: False
 ) -> RunSpec:
-    """``spec``, starting from what lies at ``path``: a safetensors file, or the directory of a Hugging Face model.
+    """Return ``spec`` with the model at ``path`` as its base: a safetensors file or a Hugging Face model directory.
 
-    Without a path the model is had from the Hugging Face hub, by its name in the spec. ``begun`` tells whether there is
-    a run of an id already: of two that one model gives, the one is preferred that an earlier version has begun. Raises
-    GossamerError where that cannot be its base.
+    Without a path, the model named in the spec is downloaded from the Hugging Face hub. One model can yield
+    two specs, in the current and in an older format. The older one is chosen if ``has_run`` says that its run
+    already exists. Raises GossamerError if the model cannot be the run's base.
     """
     if isinstance(spec.model, HuggingFaceSpec):
         model, folder = spec.model, path
@@ -87,21 +88,21 @@ async def spec_based_on(
         weights = await trio.to_thread.run_sync(load_base, path, shapes)
         ref, _ = await outline_of(base_to_bytes(weights))
         one_byte = msgspec.structs.replace(spec.one_byte, base=ref.root.hex())
-        return _checked(msgspec.structs.replace(spec, one_byte=one_byte), path)
+        return _validated(msgspec.structs.replace(spec, one_byte=one_byte), path)
     layout = ParameterLayout.of(model_from_nothing(spec), spec.exchange.fragments)
     ref, _ = await outline_of(await trio.to_thread.run_sync(pack_start, path, layout))
-    return _checked(msgspec.structs.replace(spec, init="shared", start=ref.root.hex()), path)
+    return _validated(msgspec.structs.replace(spec, init="shared", start=ref.root.hex()), path)
 
 
 def model_from_nothing(spec: RunSpec) -> nn.Module:
-    """The model of a run that needs nothing but its spec; what its weights are means nothing."""
+    """Build a built-in model from its spec alone. Its weights are arbitrary."""
     assert not isinstance(spec.model, HuggingFaceSpec)
     build = MLP if isinstance(spec.model, MlpSpec) else GPT
     return build(spec.model, torch.Generator())  # type: ignore[arg-type]
 
 
 def pack_start(path: Path, layout: ParameterLayout) -> bytes:
-    """The weights in a safetensors file, as a run that goes on from them names them. Raises BaseError."""
+    """Encode the weights in a safetensors file as a run's start blob. Raises BaseError."""
     weights = load_base(path, {span.name: span.shape for span in layout.spans})
     return FP32.encode(torch.cat([weights[span.name].flatten() for span in layout.spans]))
 
@@ -110,42 +111,44 @@ async def _based_on_model(
     spec: RunSpec, model: HuggingFaceSpec, folder: Path, begun: Callable[[bytes], bool]
 ) -> RunSpec:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
-    sketch = await trio.to_thread.run_sync(_look, spec, model, pretrained.config)
+    sketch = await trio.to_thread.run_sync(_inspect_config, spec, model, pretrained.config)
     await trio.to_thread.run_sync(
         partial(pretrained.check, parameters=sketch.parameters, context=model.context)
     )
     if not isinstance(spec.one_byte, OneByteSpec):
         packed = await pack_model(folder, pretrained)
-        return _checked(msgspec.structs.replace(spec, model=await _naming(model, packed, sketch)), folder)
+        return _validated(
+            msgspec.structs.replace(spec, model=await _with_file_hashes(model, packed, sketch)), folder
+        )
     weights = await trio.to_thread.run_sync(pretrained.read_weights, folder)
     ref, _ = await outline_of(base_to_bytes(weights))
     one_byte = msgspec.structs.replace(spec.one_byte, base=ref.root.hex())
 
-    async def naming(packed: Pretrained) -> RunSpec:
-        named = await _naming(model, packed, sketch)
-        return _checked(msgspec.structs.replace(spec, model=named, one_byte=one_byte), folder)
+    async def spec_with(packed: Pretrained) -> RunSpec:
+        named = await _with_file_hashes(model, packed, sketch)
+        return _validated(msgspec.structs.replace(spec, model=named, one_byte=one_byte), folder)
 
-    as_before = await naming(pretrained.without_beside())
-    return as_before if begun(run_id(as_before)) else await naming(pretrained)
+    legacy = await spec_with(pretrained.without_beside())
+    return legacy if begun(run_id(legacy)) else await spec_with(pretrained)
 
 
-def _look(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggingface.Sketch:
-    """What the text of a config.json makes. Raises GossamerError where this run cannot learn it."""
+def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggingface.Sketch:
+    """Inspect the model that the config.json text describes. Raises GossamerError if this run cannot train it."""
     sketch = huggingface.look(config, model.context)
     try:
-        msgspec.structs.replace(model, files=_SOME_HASH, files_bytes=1, parameters=sketch.parameters)
+        msgspec.structs.replace(model, files=_PLACEHOLDER_HASH, files_bytes=1, parameters=sketch.parameters)
     except ValueError as error:
         adapters = "train adapters: add a section [model.lora] to the run spec    or "
         raise PretrainedError(
             f"this {sketch.architecture} is too large: {error}",
-            why="all that is trained is sent to every member",
+            why="all trained parameters are sent to every member",
             fix=f"{'' if isinstance(spec.one_byte, OneByteSpec) else adapters}choose a smaller model",
         ) from error
     return sketch
 
 
 async def pack_model(folder: Path, pretrained: Pretrained) -> Pretrained:
-    """``pretrained`` with the hashes of the files of weights in ``folder``. Raises GossamerError."""
+    """Return ``pretrained`` with the hashes of the weight files in ``folder``. Raises GossamerError."""
     files = await trio.to_thread.run_sync(checkpoint_files, folder)
     try:
         weights = await describe_files(files)
@@ -154,7 +157,7 @@ async def pack_model(folder: Path, pretrained: Pretrained) -> Pretrained:
     return dataclasses.replace(pretrained, weights=weights)
 
 
-async def _naming(
+async def _with_file_hashes(
     model: HuggingFaceSpec, pretrained: Pretrained, sketch: huggingface.Sketch
 ) -> HuggingFaceSpec:
     files, _ = await outline_of(pretrained.to_bytes())
@@ -163,8 +166,8 @@ async def _naming(
     )
 
 
-def _checked(spec: RunSpec, origin: object) -> RunSpec:
-    """By way of TOML, because that checks the bounds of what was found."""
+def _validated(spec: RunSpec, origin: object) -> RunSpec:
+    """Round-trip ``spec`` through TOML, which checks the bounds of the values that were filled in."""
     return parse_run_spec(spec_as_toml(spec), origin=f"for {origin}")
 
 
@@ -172,65 +175,69 @@ def _checked(spec: RunSpec, origin: object) -> RunSpec:
 
 
 async def _from_hub(spec: RunSpec, model: HuggingFaceSpec) -> tuple[HuggingFaceSpec, Path]:
-    """``model`` with its revision, and the folder that it was downloaded to; refused before its weights are."""
+    """Download ``model``, and return it with its revision and its folder. It is validated before its weights
+    are fetched.
+    """
     if model.name is UNSET:
         raise GossamerError(
             "the run spec does not say which Hugging Face model it starts from",
-            why="a model is known by its name on the hub, or by its directory",
-            fix='set name = "distilbert/distilgpt2" in its section model    or name a directory: --base DIRECTORY',
+            why="a model is identified by its name on the hub or by a local directory",
+            fix='set name = "distilbert/distilgpt2" under [model]    or pass a directory: --base DIRECTORY',
         )
     revision = None if model.revision is UNSET else model.revision
     try:
-        found, folder, weights = await look_on_hub(model.name, revision, partial(_look, spec, model))
+        hub_model, folder, weights = await look_on_hub(
+            model.name, revision, partial(_inspect_config, spec, model)
+        )
     except hub.HubSilent:
-        kept = await trio.to_thread.run_sync(hub.downloaded, model.name, revision)
-        if kept is None or not _is_whole(kept):
+        cached = await trio.to_thread.run_sync(hub.downloaded, model.name, revision)
+        if cached is None or not _is_complete(cached):
             raise
-        log.info("the hub does not answer: taking the model that was downloaded before", folder=str(kept))
-        return msgspec.structs.replace(model, revision=kept.name), kept
-    await hub.download_large(found, weights)
-    return msgspec.structs.replace(model, revision=found.revision), folder
+        log.info("the hub is not responding; using the cached model", folder=str(cached))
+        return msgspec.structs.replace(model, revision=cached.name), cached
+    await hub.download_large(hub_model, weights)
+    return msgspec.structs.replace(model, revision=hub_model.revision), folder
 
 
 async def look_on_hub(
     name: str, revision: str | None, check: Callable[[str], object]
 ) -> tuple[hub.HubModel, Path, list[str]]:
-    """A model on the hub, the folder with everything of it but its weights, and the names of their files.
+    """Download everything except a model's weights. Return the model, its folder and the names of its weight files.
 
-    ``check`` sees the text of its config before anything else is downloaded. Raises GossamerError.
+    ``check`` is called with the config text before anything else is downloaded. Raises GossamerError.
     """
-    found = await hub.find_model(name, revision)
-    if CONFIG not in found.files:
+    hub_model = await hub.find_model(name, revision)
+    if CONFIG not in hub_model.files:
         raise PretrainedError(
-            f"{name} is no language model of transformers: it has no {CONFIG}",
-            why="that file says what a model is",
-            fix="choose the repository with the model itself",
+            f"{name} is not a transformers language model: it has no {CONFIG}",
+            why="that file defines the model's architecture",
+            fix="choose the repository that contains the model itself",
         )
-    folder = await hub.download(found, {CONFIG})
+    folder = await hub.download(hub_model, {CONFIG})
     text = await trio.Path(folder / CONFIG).read_text()
     await trio.to_thread.run_sync(check, text)
-    await hub.download(found, found.files & {TOKENIZER, INDEX, *BESIDE})
+    await hub.download(hub_model, hub_model.files & {TOKENIZER, INDEX, *BESIDE})
     await trio.to_thread.run_sync(Pretrained.read, folder)
-    return found, folder, _weights_files(found, folder)
+    return hub_model, folder, _weights_files(hub_model, folder)
 
 
-def _weights_files(found: hub.HubModel, folder: Path) -> list[str]:
-    if WEIGHTS in found.files:
+def _weights_files(hub_model: hub.HubModel, folder: Path) -> list[str]:
+    if WEIGHTS in hub_model.files:
         return [WEIGHTS]
-    if INDEX not in found.files:
+    if INDEX not in hub_model.files:
         raise PretrainedError(
-            f"{found.name} has no weights in safetensors files on the Hugging Face hub",
-            why="weights are read from nothing else: older formats can carry code",
+            f"{hub_model.name} has no weights in safetensors files on the Hugging Face hub",
+            why="only safetensors is supported, because older formats can contain executable code",
             fix="choose a newer revision, or another model",
         )
     try:
         return names_in_index((folder / INDEX).read_bytes())
     except ValueError as error:
         fix = "choose another revision, or another model"
-        raise unusable(f"{INDEX} of {found.name}", str(error), fix=fix) from error
+        raise unusable(f"{INDEX} of {hub_model.name}", str(error), fix=fix) from error
 
 
-def _is_whole(folder: Path) -> bool:
+def _is_complete(folder: Path) -> bool:
     try:
         return (folder / TOKENIZER).exists() and all(file.exists() for file in checkpoint_files(folder))
     except PretrainedError:

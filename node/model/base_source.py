@@ -1,8 +1,7 @@
-"""Where a node gets what its run starts from, and where those who come later get it from this node.
+"""Obtains a run's base model and stores it, so that later members can fetch it from this node.
 
-Owns the order of places to look: what was fetched before, a file or directory of one's own, what this machine has
-downloaded by the model's name, and then the hub and the members. Whatever the place, the bytes must hash to what the
-spec names.
+Sources are tried in this order: the blob store, the user's own file or directory, the local Hugging Face
+cache, and then the hub and other members. Whatever the source, the bytes must match the hashes in the spec.
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ from gossamer.training.spec.sections import OneByteSpec
 
 
 class BaseSource:
-    """What is to be had of a run's base. ``path``: a file or directory of one's own, if any.
+    """Provides a run's base model. ``path`` is the user's own file or directory, if any.
 
-    ``store`` holds everything that was obtained from then on, for those who come later. ``downloading()`` is entered
-    while something comes over the network.
+    Everything obtained is put in ``store`` for other members. ``downloading()`` is entered during network
+    transfers.
     """
 
     def __init__(
@@ -55,23 +54,23 @@ class BaseSource:
         self._holders = holders
 
     async def pretrained(self, ref: ShardRef, spec: RunSpec) -> Pretrained:
-        """What the Hugging Face model that ``ref`` names is made of, but for its weights. Raises GossamerError."""
-        folder = await _downloaded(spec) if self._path is None else self._path
+        """Return the description of the Hugging Face model ``ref``, without its weights. Raises GossamerError."""
+        folder = await _cached_folder(spec) if self._path is None else self._path
         own = None
         if folder is not None and folder.is_dir():
             own = partial(_packed_files, folder, with_weights=not isinstance(spec.one_byte, OneByteSpec))
             if self._path is None:
-                own = partial(_if_whole, own)
-        # Where the texts of a directory differ, its weights may still be those of the run.
+                own = partial(_empty_if_incomplete, own)
+        # A directory may have the run's weights even if its config or tokenizer files differ.
         strict = self._path == folder and not self._holders.anybody
         return Pretrained.from_bytes(await self._obtain(ref, own, strict=strict))
 
     async def weights(
         self, ref: ShardRef, shapes: Shapes, pretrained: Pretrained | None
     ) -> dict[str, Tensor]:
-        """The weights that ``ref`` names, of a model of ``shapes``, which is made of ``pretrained`` if of anything.
+        """Return the weights ``ref`` of a model with ``shapes``. Raises GossamerError.
 
-        Raises GossamerError.
+        ``pretrained`` describes the model if it is a Hugging Face model.
         """
         own = None
         if self._path is not None:
@@ -79,7 +78,7 @@ class BaseSource:
         return base_from_bytes(await self._obtain(ref, own, strict=True), shapes)
 
     async def start(self, ref: ShardRef, layout: ParameterLayout) -> Tensor:
-        """The trained weights that all begin with, flat, in the order of ``layout``. Raises GossamerError."""
+        """Return the initial values of the trained parameters, flattened in ``layout`` order. Raises GossamerError."""
         own = None
         if self._path is not None and self._path.is_file():
             own = partial(_packed_start, self._path, layout)
@@ -88,15 +87,15 @@ class BaseSource:
             return await trio.to_thread.run_sync(FP32.decode, data, ref.size // 4)
         except ValueError as error:
             raise BaseError(
-                f"what this run goes on from is of no use: {error}",
-                why="whoever started it named these very weights",
+                f"the initial weights of this run are invalid: {error}",
+                why="the run's creator specified exactly these weights",
                 fix="ask for an invite to another run",
             ) from error
 
     async def folder(self, run_folder: Path, pretrained: Pretrained, spec: RunSpec) -> Path:
-        """The directory with the whole model, below the folder of the run. Raises GossamerError."""
+        """Return a directory in the run folder that contains the complete model. Raises GossamerError."""
         folder = ModelFolder(run_folder, self._store)
-        downloaded = await _downloaded(spec)
+        downloaded = await _cached_folder(spec)
         elsewhere = [] if downloaded is None else [downloaded]
         elsewhere += [other for other in run_folder.parent.glob(f"*/{FOLDER}") if other != folder.path]
         await folder.take(pretrained, own=self._path, elsewhere=elsewhere)
@@ -107,19 +106,19 @@ class BaseSource:
     async def _obtain(
         self, ref: ShardRef, own: Callable[[], Awaitable[Sequence[bytes]]] | None, *, strict: bool
     ) -> bytes:
-        """``own`` makes what it may be, of which one must be it if ``strict``."""
+        """Return the blob ``ref``. ``own`` produces local candidates; with ``strict``, one of them must match."""
         with contextlib.suppress(ShardMissing):
             return await self._store.get(ref)
         data = None
         if own is not None:
-            for made in await own():
-                if (await outline_of(made))[0] == ref:
-                    data = made
+            for candidate in await own():
+                if (await outline_of(candidate))[0] == ref:
+                    data = candidate
             if data is None and strict:
                 raise BaseError(
-                    f"{self._path} holds another model than the run starts from",
-                    why="its spec names weights, config and tokenizer by their hash",
-                    fix="leave base_path out: they are fetched from the members then",
+                    f"{self._path} is not the base model of this run",
+                    why="the run spec identifies the weights, config and tokenizer by hash",
+                    fix="remove --base or base_path, so that the model is fetched from other members",
                 )
         if data is None:
             with self._downloading():
@@ -135,16 +134,18 @@ def _on_hub(spec: RunSpec) -> HubSource | None:
     return HubSource(model.name, model.revision)
 
 
-async def _downloaded(spec: RunSpec) -> Path | None:
-    """Where this machine keeps the model that it has from the hub, if it has."""
+async def _cached_folder(spec: RunSpec) -> Path | None:
+    """Return the model's folder in the local Hugging Face cache, if it is there."""
     source = _on_hub(spec)
     if source is None:
         return None
     return await trio.to_thread.run_sync(hub.downloaded, source.name, source.revision)
 
 
-async def _if_whole(packed: Callable[[], Awaitable[list[bytes]]]) -> list[bytes]:
-    """Nothing where some of the model is missing: of what was downloaded by name, this machine may have a part."""
+async def _empty_if_incomplete(packed: Callable[[], Awaitable[list[bytes]]]) -> list[bytes]:
+    """Return ``packed()``, or no candidates if files are missing. The Hugging Face cache may hold only part
+    of a model.
+    """
     try:
         return await packed()
     except GossamerError:
@@ -152,7 +153,7 @@ async def _if_whole(packed: Callable[[], Awaitable[list[bytes]]]) -> list[bytes]
 
 
 async def _packed_files(folder: Path, *, with_weights: bool) -> list[bytes]:
-    """The forms that versions of this program give to what lies in ``folder``."""
+    """Encode the model in ``folder`` in each format that a release has used."""
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     if with_weights:
         return [(await pack_model(folder, pretrained)).to_bytes()]

@@ -1,7 +1,7 @@
-"""A new run that goes on from what a home's last one has come to.
+"""Creates a run that continues from the final weights of a home's last run.
 
-The weights become a shard, which the new run's spec names by hash. ``node.model.past_runs`` brings it along when that
-run starts in the same home, and whoever joins gets it from a member.
+The weights are stored as a blob, which the new spec identifies by hash. ``node.model.past_runs`` copies the
+blob when the new run starts in the same home, and joining nodes fetch it from a member.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from gossamer.training.spec.sections import MuonSpec, OptimizerSpec
 async def continue_run(
     home: Home, run: PastRun, *, steps: int | None, learning_rate: float | None
 ) -> RunSpec:
-    """The spec of a run like ``run`` that starts from its weights in ``home``; None leaves a value as it was.
+    """Return a spec like that of ``run`` that starts from its weights in ``home``. None leaves a value unchanged.
 
-    The caller holds the home's lock. Raises GossamerError where there are no weights.
+    The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
     weights = await live_weights(home, run)
     store = ShardStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62)
@@ -38,7 +38,7 @@ async def continue_run(
 
 
 def at_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:
-    """``optimizer`` at another rate; where it has two, the second one in proportion."""
+    """Return ``optimizer`` with a new learning rate. Muon's AdamW rate is scaled in proportion."""
     changed = msgspec.structs.replace(optimizer, learning_rate=learning_rate)
     if isinstance(changed, MuonSpec):
         other = changed.adamw_learning_rate * learning_rate / optimizer.learning_rate

@@ -1,4 +1,4 @@
-"""How a model is run on this machine, by its settings."""
+"""Chooses how to run a model on this machine, given the node's settings."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from gossamer.training.spec.run_spec import RunSpec
 
 
 def fit_for(config: NodeConfig, spec: RunSpec, model: str | None = None) -> Fit | None:
-    """How this machine runs what ``spec`` trains; ``model`` is the config of a Hugging Face model.
+    """Return the execution plan for the model of ``spec``. ``model`` is a Hugging Face model's config text.
 
-    None for a model that fits everywhere. Raises FitError for one that does not fit, of which no weights are needed to
-    know it.
+    Returns None for a model that fits on any machine. Raises FitError if the model does not fit. No weights
+    are needed.
     """
     work = work_of(spec, model)
     if work is None:

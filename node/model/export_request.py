@@ -1,4 +1,4 @@
-"""What is asked of an export, on a command line or over the control socket."""
+"""The parameters of an export, from the command line or the control socket."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from gossamer.node.params import Params
 
 
 class Export(Params, frozen=True, omit_defaults=True):
-    """``export`` -> {path, bytes, weights_hash, kind}: write the model, to a directory if it is a Hugging Face one and
-    ``path`` does not end in .safetensors.
+    """``export`` -> {path, bytes, weights_hash, kind}: write the model.
 
-    Defaults are not sent, so that a node of an earlier version understands all that it can do.
+    A Hugging Face model is written as a directory unless ``path`` ends in .safetensors. Defaults are omitted
+    from the request, so that older nodes accept every request that they can handle.
     """
 
     path: str
     dtype: Literal["fp32", "bf16"] | None = None
-    """None: fp32 in a file, and in a directory that of the model which the run began with."""
+    """None means fp32 for a file, and the base model's dtype for a directory."""
     which: Literal["anchor", "live"] = "anchor"
     merged: bool = False
-    """Whether adapters are folded into the model, which is then written as a whole."""
+    """If True, merge the adapters into the base model and write the full model."""

@@ -1,8 +1,8 @@
-"""The pieces of a model that are on no disk here: from the Hugging Face hub while it answers, from members otherwise.
+"""Downloads the missing segments of a model from the Hugging Face hub, falling back to other members.
 
-Owns whom to ask for which piece. The hub comes first, because the lines of members have other things to carry. Where it
-is silent for a few seconds members are asked in its place, and what it still owed is asked of them too. Several pieces
-are on their way at once; each is checked and written by itself (``node.model.files``).
+The hub comes first, to spare the members' bandwidth. If it is silent for a few seconds, members are asked
+instead, also for the segments that the hub has not delivered. Several segments are in flight at once, and
+each is verified and written independently (``node.model.files``).
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from gossamer.node.model.files import ModelFolder, Piece
 from gossamer.node.model.providers import ATTEMPTS, RETRY_S, Holders, nobody_has_it
 
 FROM_HUB, FROM_MEMBERS = 2, 3
-"""Pieces that are asked for at the same time."""
+"""Concurrent segment requests to each source."""
 HUB_PATIENCE_S = 5.0
-"""Without a byte from the hub for so long, members are asked too."""
+"""Members are asked too once the hub has sent nothing for this long."""
 HUB_STALL_S = 20.0
-"""Without a byte of a piece for so long, the hub need not bring it any more."""
+"""A segment request to the hub is abandoned after this long without data."""
 HUB_RETRY_S = 30.0
 GIVE_UP_S = ATTEMPTS * RETRY_S
-"""Without a byte from anybody."""
+"""The download fails after this long without data from any source."""
 TOLD_EVERY_S = 3.0
 
 log = structlog.get_logger()
@@ -37,42 +37,42 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class HubSource:
-    """Where the hub has the model."""
+    """A model's location on the hub."""
 
     name: str
     revision: str
 
 
 class ModelFetch:
-    """Completes ``folder``."""
+    """Downloads the segments that ``folder`` lacks."""
 
     def __init__(self, folder: ModelFolder, holders: Holders, source: HubSource | None) -> None:
-        """``source`` None: the hub does not know the model."""
+        """``source`` is None if the model is not on the hub."""
         self._folder = folder
         self._holders = holders
         self._source = source
         self._wanted = deque(folder.missing)
-        self._on_their_way: dict[Piece, int] = {}
-        """With the bytes that the hub has sent of each; of what members send the fetcher knows."""
-        self._size = sum(piece.ref.size for piece in self._wanted)
-        self._size_kept = 0
+        self._in_flight: dict[Piece, int] = {}
+        """Bytes received from the hub for each segment in flight. The blob fetcher tracks the bytes from members."""
+        self._size = sum(segment.ref.size for segment in self._wanted)
+        self._size_stored = 0
         self._hub_heard_s = -math.inf
-        self._why = "no member is known"
-        self._news = Progress()
+        self._last_error = "no member is known"
+        self._changed = Progress()
 
     @property
     def received(self) -> int:
-        """Bytes that are here, of pieces that are not complete too."""
-        coming = sum(
-            max(size, self._holders.received(piece.ref)) for piece, size in self._on_their_way.items()
+        """Bytes received so far, including incomplete segments."""
+        in_flight = sum(
+            max(size, self._holders.received(segment.ref)) for segment, size in self._in_flight.items()
         )
-        return self._size_kept + coming
+        return self._size_stored + in_flight
 
     async def run(self) -> None:
-        """Return once the folder has everything. Raises BaseError after two minutes without another byte."""
+        """Download all missing segments. Raises BaseError after two minutes without progress."""
         if not self._wanted:
             return
-        log.info("fetching the model", size=format_bytes(self._size), pieces=len(self._wanted))
+        log.info("fetching the model", size=format_bytes(self._size), segments=len(self._wanted))
         async with trio.open_nursery() as nursery:
             if self._source is not None:
                 self._hub_heard_s = trio.current_time()
@@ -81,14 +81,14 @@ class ModelFetch:
             for _ in range(FROM_MEMBERS if self._holders.anybody else 0):
                 nursery.start_soon(self._ask_members)
             nursery.start_soon(self._watch, nursery.cancel_scope)
-            while self._size_kept < self._size:
-                await self._news.wait()
+            while self._size_stored < self._size:
+                await self._changed.wait()
             nursery.cancel_scope.cancel()
-        if self._size_kept < self._size:
-            raise nobody_has_it(self._why)
+        if self._size_stored < self._size:
+            raise nobody_has_it(self._last_error)
 
     async def _watch(self, scope: trio.CancelScope) -> None:
-        """Tell how far it is, and give up when nothing comes any more."""
+        """Log progress, and cancel ``scope`` if the download stalls."""
         most, grown_s = 0, trio.current_time()
         while trio.current_time() - grown_s < GIVE_UP_S:
             await trio.sleep(TOLD_EVERY_S)
@@ -100,33 +100,33 @@ class ModelFetch:
 
     async def _ask_hub(self, source: HubSource) -> None:
         while True:
-            piece = await self._next()
+            segment = await self._next()
             try:
-                if not await self._keep(piece, await self._from_hub(source, piece)):
+                if not await self._store(segment, await self._from_hub(source, segment)):
                     raise hub.HubError(
-                        "the hub has another model", why=f"{piece.file} has another hash there"
+                        "the hub has a different model", why=f"the hash of {segment.file} does not match"
                     )
             except hub.HubError as error:
                 if self._hub_heard_s > -math.inf:
-                    log.info("the hub does not deliver: asking members", why=error.why)
-                self._hand_back(piece, error)
+                    log.info("download from the hub failed; asking members", why=error.why)
+                self._requeue(segment, error)
                 self._hub_heard_s = -math.inf
                 if not isinstance(error, hub.HubSilent):
                     return
                 await trio.sleep(HUB_RETRY_S)
 
-    async def _from_hub(self, source: HubSource, piece: Piece) -> bytes:
-        def came(size: int) -> None:
-            self._on_their_way[piece] += size
+    async def _from_hub(self, source: HubSource, segment: Piece) -> bytes:
+        def on_progress(size: int) -> None:
+            self._in_flight[segment] += size
             self._hub_heard_s = trio.current_time()
             stall.deadline = self._hub_heard_s + HUB_STALL_S
 
         with trio.move_on_after(HUB_STALL_S) as stall:
             return await hub.read_part(
-                source.name, source.revision, piece.file, piece.start, piece.ref.size, came
+                source.name, source.revision, segment.file, segment.start, segment.ref.size, on_progress
             )
         raise hub.HubSilent(
-            "the hub has stopped sending", why=f"no byte of {piece.file} in {HUB_STALL_S:g} s"
+            "the hub has stopped sending", why=f"no data for {segment.file} in {HUB_STALL_S:g} s"
         )
 
     async def _ask_members(self) -> None:
@@ -134,33 +134,33 @@ class ModelFetch:
             if (pause_s := self._hub_heard_s + HUB_PATIENCE_S - trio.current_time()) > 0:
                 await trio.sleep(pause_s)
                 continue
-            piece = await self._next()
+            segment = await self._next()
             try:
-                await self._keep(piece, await self._holders.fetch_now(piece.ref))
+                await self._store(segment, await self._holders.fetch_now(segment.ref))
             except GossamerError as error:
-                self._hand_back(piece, error)
+                self._requeue(segment, error)
                 await trio.sleep(RETRY_S)
                 await self._holders.look()
 
     async def _next(self) -> Piece:
         while not self._wanted:
-            await self._news.wait()
-        piece = self._wanted.popleft()
-        self._on_their_way[piece] = 0
-        return piece
+            await self._changed.wait()
+        segment = self._wanted.popleft()
+        self._in_flight[segment] = 0
+        return segment
 
-    async def _keep(self, piece: Piece, data: bytes) -> bool:
-        self._on_their_way[piece] = len(data)
-        if not await self._folder.keep(piece, data):
+    async def _store(self, segment: Piece, data: bytes) -> bool:
+        self._in_flight[segment] = len(data)
+        if not await self._folder.keep(segment, data):
             return False
-        del self._on_their_way[piece]
-        self._size_kept += piece.ref.size
-        self._news.made()
+        del self._in_flight[segment]
+        self._size_stored += segment.ref.size
+        self._changed.made()
         return True
 
-    def _hand_back(self, piece: Piece, error: GossamerError) -> None:
-        self._why = error.why or error.what
-        log.debug("a piece of the model did not come", file=piece.file, start=piece.start, why=self._why)
-        del self._on_their_way[piece]
-        self._wanted.appendleft(piece)
-        self._news.made()
+    def _requeue(self, segment: Piece, error: GossamerError) -> None:
+        self._last_error = error.why or error.what
+        log.debug("model segment not received", file=segment.file, start=segment.start, why=self._last_error)
+        del self._in_flight[segment]
+        self._wanted.appendleft(segment)
+        self._changed.made()

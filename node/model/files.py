@@ -1,11 +1,11 @@
-"""The files of weights of a Hugging Face model: as pieces with a hash each, and in the folder that every member has.
+"""A Hugging Face model's weight files: their division into hashed segments, and the folder that holds them.
 
-Owns ``runs/<run>/base/``, with config, tokenizer and weights. A file of weights there is a link to where it lies here
-already, or was put together from pieces (``node.model.fetch``), each written at its place in a ``.part`` file: a later
-life fetches only what is missing. Whichever way a file came, all of it was read and checked before anybody uses it, and
-members are served from it (``ShardStore.lend``).
+``runs/<run>/base/`` contains the config, the tokenizer and the weights. Each weight file is either a link to
+an existing local copy or is assembled from segments (``node.model.fetch``). Segments are written in place in
+a ``.part`` file, so a restart fetches only the missing ones. Every file is fully verified before use, and
+other members are served directly from it as file-backed blobs.
 
-Reading, hashing and writing happen in threads, a piece at a time.
+Reading, hashing and writing run in threads, one segment at a time.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from gossamer.training.models.base_weights import BaseError
 from gossamer.training.models.pretrained import PIECE_BYTES, Pretrained, WeightsFile
 
 FOLDER = "base"
-"""Below the folder of the run."""
+"""Relative to the run folder."""
 PART_SUFFIX = ".part"
 
 log = structlog.get_logger()
@@ -38,7 +38,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A part of a file, which travels as a shard."""
+    """A byte range of a weight file that is transferred as one blob."""
 
     file: str
     start: int
@@ -46,7 +46,7 @@ class Piece:
 
 
 def pieces_of(file: WeightsFile) -> list[Piece]:
-    """The pieces that make up ``file``, in order."""
+    """Return the segments of ``file``, in order."""
     return [
         Piece(file.name, start, ShardRef(root=bytes.fromhex(root), size=min(PIECE_BYTES, file.size - start)))
         for start, root in zip(range(0, file.size, PIECE_BYTES), file.pieces, strict=True)
@@ -54,20 +54,20 @@ def pieces_of(file: WeightsFile) -> list[Piece]:
 
 
 async def describe_files(files: Iterable[Path]) -> tuple[WeightsFile, ...]:
-    """``files`` of weights as everybody will check them. Raises OSError."""
-    found = []
+    """Return the name, size and segment hashes of each weight file. Raises OSError."""
+    described = []
     for file in files:
         size = file.stat().st_size
         roots = [
             ref_of(await trio.to_thread.run_sync(_outline_in, file, start, PIECE_BYTES)).root.hex()
             for start in range(0, size, PIECE_BYTES)
         ]
-        found.append(WeightsFile(name=file.name, size=size, pieces=tuple(roots)))
-    return tuple(found)
+        described.append(WeightsFile(name=file.name, size=size, pieces=tuple(roots)))
+    return tuple(described)
 
 
 class ModelFolder:
-    """The model of a run below ``run_folder``, the root of the disk that ``store`` is on."""
+    """A run's model folder. ``run_folder`` must be the root of the disk that ``store`` uses."""
 
     def __init__(self, run_folder: Path, store: ShardStore) -> None:
         self.path = run_folder / FOLDER
@@ -77,64 +77,65 @@ class ModelFolder:
 
     @property
     def missing(self) -> list[Piece]:
-        """The pieces that are not here, in the order of the model."""
+        """The segments that still have to be fetched, in file order."""
         return [
-            piece
+            segment
             for name, missing in self._missing.items()
-            for piece in pieces_of(self._files[name])
-            if piece in missing
+            for segment in pieces_of(self._files[name])
+            if segment in missing
         ]
 
     async def take(self, pretrained: Pretrained, *, own: Path | None, elsewhere: Sequence[Path]) -> None:
-        """Have what this machine has of the model; the rest is ``missing`` then.
+        """Fill the folder from local copies of the model. Whatever is not found is then listed in ``missing``.
 
-        ``own`` is a directory that must hold this very model, ``elsewhere`` are those that may. Raises BaseError where
-        ``own`` differs, and where there is no room for what is missing.
+        ``own`` is a directory that must contain exactly this model, and ``elsewhere`` lists directories that
+        might. Raises BaseError if ``own`` differs, or if there is not enough disk space for the missing
+        segments.
         """
         await trio.to_thread.run_sync(_write_texts, self.path, pretrained.files())
         size = sum(file.size for file in pretrained.weights)
         log.info("checking the model's files", folder=str(self.path), size=format_bytes(size))
         for file in pretrained.weights:
             self._files[file.name] = file
-            if not await self._is_here(file, own, elsewhere):
+            if not await self._link_if_local(file, own, elsewhere):
                 part = self._part(file)
-                sound = await _sound(part, pieces_of(file), all_of_it=False)
-                self._lend(sound, part)
-                self._missing[file.name] = set(pieces_of(file)) - sound.keys()
+                valid = await _valid_segments(part, pieces_of(file), require_all=False)
+                self._serve_from(valid, part)
+                self._missing[file.name] = set(pieces_of(file)) - valid.keys()
                 if not self._missing[file.name]:
                     self._finish(file)
-        self._check_room()
+        self._check_free_space()
 
-    async def keep(self, piece: Piece, data: bytes) -> bool:
-        """Put a piece in its place, if ``data`` is what its hash says. Raises OSError."""
+    async def keep(self, segment: Piece, data: bytes) -> bool:
+        """Write a segment and return True, or return False if ``data`` does not match its hash. Raises OSError."""
         outline = await trio.to_thread.run_sync(lambda: Shard.of(data).outline)
-        if ref_of(outline) != piece.ref:
+        if ref_of(outline) != segment.ref:
             return False
-        file = self._files[piece.file]
+        file = self._files[segment.file]
         part = self._part(file)
-        await trio.to_thread.run_sync(_write_at, part, piece.start, data, file.size)
-        self._lend({piece: outline}, part)
-        self._missing[file.name].discard(piece)
+        await trio.to_thread.run_sync(_write_at, part, segment.start, data, file.size)
+        self._serve_from({segment: outline}, part)
+        self._missing[file.name].discard(segment)
         if not self._missing[file.name]:
             self._finish(file)
         return True
 
-    async def _is_here(self, file: WeightsFile, own: Path | None, elsewhere: Sequence[Path]) -> bool:
-        """Whether the whole file is in the folder, or could be linked into it."""
+    async def _link_if_local(self, file: WeightsFile, own: Path | None, elsewhere: Sequence[Path]) -> bool:
+        """Return whether the complete file is in the folder, after linking it there from a local copy if possible."""
         target = self.path / file.name
         places = [self.path, *([own] if own is not None else elsewhere)]
         for place in places:
-            sound = await _sound(place / file.name, pieces_of(file), all_of_it=True)
-            if sound:
+            valid = await _valid_segments(place / file.name, pieces_of(file), require_all=True)
+            if valid:
                 if place != self.path:
                     await trio.to_thread.run_sync(_link, place / file.name, target)
-                self._lend(sound, target)
+                self._serve_from(valid, target)
                 return True
             if place == own:
                 raise BaseError(
-                    f"{own / file.name} is not what this run starts from",
-                    why="all members start from the same files, which the run spec names by hash",
-                    fix="leave --base out, and base_path in config.toml: the model is fetched then",
+                    f"{own / file.name} does not match the base model of this run",
+                    why="all members start from the same files, which the run spec identifies by hash",
+                    fix="remove --base, and base_path in config.toml, so that the model is downloaded",
                 )
         if target.is_file() and not target.is_symlink():
             target.replace(self._part(file))  # Most of a damaged file is still good.
@@ -145,41 +146,45 @@ class ModelFolder:
         self._part(file).replace(self.path / file.name)
         self._store.moved(f"{FOLDER}/{self._part(file).name}", f"{FOLDER}/{file.name}")
 
-    def _lend(self, outlines: Mapping[Piece, Outline], path: Path) -> None:
-        for piece, outline in outlines.items():
-            self._store.lend(outline, f"{FOLDER}/{path.name}", piece.start)
+    def _serve_from(self, outlines: Mapping[Piece, Outline], path: Path) -> None:
+        for segment, outline in outlines.items():
+            self._store.lend(outline, f"{FOLDER}/{path.name}", segment.start)
 
     def _part(self, file: WeightsFile) -> Path:
         return self.path / (file.name + PART_SUFFIX)
 
-    def _check_room(self) -> None:
-        needed, free = sum(piece.ref.size for piece in self.missing), shutil.disk_usage(self.path).free
+    def _check_free_space(self) -> None:
+        needed, free = sum(segment.ref.size for segment in self.missing), shutil.disk_usage(self.path).free
         if needed > free:
             raise BaseError(
-                f"there is no room for the model: {format_bytes(needed)} are missing, {format_bytes(free)} are free",
-                why=f"every member keeps it, in {self.path}",
-                fix="free some space    or name another folder: --home PATH",
+                f"not enough disk space for the model: {format_bytes(needed)} needed, {format_bytes(free)} free",
+                why=f"every member stores a copy, in {self.path}",
+                fix="free some space    or choose another folder: --home PATH",
             )
 
 
 # --- in threads -------------------------------------------------------------------------------------------------------
 
 
-async def _sound(path: Path, pieces: Sequence[Piece], *, all_of_it: bool) -> dict[Piece, Outline]:
-    """The pieces that ``path`` has, with the hashes of their chunks; none unless all, where ``all_of_it`` is asked."""
-    found: dict[Piece, Outline] = {}
-    if all_of_it and await trio.to_thread.run_sync(_size_of, path) != sum(piece.ref.size for piece in pieces):
+async def _valid_segments(
+    path: Path, segments: Sequence[Piece], *, require_all: bool
+) -> dict[Piece, Outline]:
+    """Return the intact segments in ``path`` with their manifests. With ``require_all``, return all of them or none."""
+    valid: dict[Piece, Outline] = {}
+    if require_all and await trio.to_thread.run_sync(_size_of, path) != sum(
+        segment.ref.size for segment in segments
+    ):
         return {}
-    for piece in pieces:
+    for segment in segments:
         try:
-            outline = await trio.to_thread.run_sync(_outline_in, path, piece.start, piece.ref.size)
+            outline = await trio.to_thread.run_sync(_outline_in, path, segment.start, segment.ref.size)
         except OSError:
             return {}
-        if ref_of(outline) == piece.ref:
-            found[piece] = outline
-        elif all_of_it:
+        if ref_of(outline) == segment.ref:
+            valid[segment] = outline
+        elif require_all:
             return {}
-    return found
+    return valid
 
 
 def _size_of(path: Path) -> int | None:
@@ -218,15 +223,14 @@ def _write_at(path: Path, start: int, data: bytes, file_size: int) -> None:
         os.close(descriptor)
 
 
-def _link(found: Path, target: Path) -> None:
-    """Have ``found`` at ``target`` too, without a copy where the file system allows it."""
+def _link(source: Path, target: Path) -> None:
+    """Make ``source`` available at ``target``, copying only if the file system cannot link."""
     target.unlink(missing_ok=True)
-    found = found.resolve()
+    source = source.resolve()
     with contextlib.suppress(OSError):
-        if found.is_relative_to(target.parents[2].resolve()):
-            return os.link(
-                found, target
-            )  # Of another run in this home, whose folder may be deleted any time.
-        return target.symlink_to(found)
-    shutil.copyfile(found, target)
+        if source.is_relative_to(target.parents[2].resolve()):
+            # The source is in another run's folder, which may be deleted at any time, so use a hard link.
+            return os.link(source, target)
+        return target.symlink_to(source)
+    shutil.copyfile(source, target)
     return None

@@ -1,4 +1,4 @@
-"""What is known of a Hugging Face model before its weights are here, for whoever is about to write a run of it."""
+"""Inspects a Hugging Face model without downloading its weights, in order to write a run spec for it."""
 
 from __future__ import annotations
 
@@ -19,43 +19,41 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 CONTEXT_MIN = 8
-"""The shortest that a run may have."""
+"""The shortest context length that a run may have."""
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class ModelLook:
-    """A model by its config and its tokenizer."""
+    """A model as described by its config and tokenizer."""
 
     name: str | None
-    """On the hub; None for one in a directory."""
+    """The name on the hub; None for a local directory."""
     revision: str | None
     pretrained: Pretrained
     sketch: huggingface.Sketch
 
 
 async def look_at_model(named: str | Path, revision: str | None = None) -> ModelLook:
-    """The model in a directory, or on the hub under a name, there as it is today unless a ``revision`` is given.
+    """Inspect the model in a directory, or the one with that name on the hub (by default its latest revision).
 
-    Raises GossamerError for one that cannot be trained, before any weights are downloaded.
+    Raises GossamerError if the model cannot be trained. No weights are downloaded.
     """
     if isinstance(named, Path):
-        return await _in(named, name=None, revision=None)
+        return await _inspect_folder(named, name=None, revision=None)
     try:
-        found, folder, _ = await look_on_hub(named, revision, _sketch)
+        hub_model, folder, _ = await look_on_hub(named, revision, _sketch)
     except hub.HubSilent:
         downloaded = await trio.to_thread.run_sync(hub.downloaded, named, revision)
         if downloaded is None:
             raise
-        log.info(
-            "the hub does not answer: taking the model that was downloaded before", folder=str(downloaded)
-        )
-        return await _in(downloaded, name=named, revision=downloaded.name)
-    return await _in(folder, name=named, revision=found.revision)
+        log.info("the hub is not responding; using the cached model", folder=str(downloaded))
+        return await _inspect_folder(downloaded, name=named, revision=downloaded.name)
+    return await _inspect_folder(folder, name=named, revision=hub_model.revision)
 
 
-async def _in(folder: Path, *, name: str | None, revision: str | None) -> ModelLook:
+async def _inspect_folder(folder: Path, *, name: str | None, revision: str | None) -> ModelLook:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     sketch = await trio.to_thread.run_sync(_sketch, pretrained.config)
     await trio.to_thread.run_sync(pretrained.check_tokenizer, sketch.vocabulary)
@@ -67,9 +65,9 @@ def _sketch(config: str) -> huggingface.Sketch:
 
 
 async def check_fits(spec: RunSpec, config: NodeConfig) -> None:
-    """Raise FitError if this machine cannot train the model that ``spec`` names on the hub: before it is downloaded."""
+    """Raise FitError if this machine cannot train the hub model in ``spec``, before its weights are downloaded."""
     model = spec.model
     if isinstance(model, HuggingFaceSpec) and model.name is not UNSET and spec.one_byte is UNSET:
         revision = None if model.revision is UNSET else model.revision
-        found = await look_at_model(model.name, revision)
-        await trio.to_thread.run_sync(fit_for, config, spec, found.pretrained.config)
+        hub_model = await look_at_model(model.name, revision)
+        await trio.to_thread.run_sync(fit_for, config, spec, hub_model.pretrained.config)

@@ -1,7 +1,6 @@
-"""What a run has come to in a home in which no node runs: from its last checkpoint and its last merge.
+"""Reads a run's result from its last checkpoint and last merge while no node is running.
 
-Owns the way from files to weights without a swarm. Reads what the node itself would read, and writes nothing there; the
-caller holds the home's lock.
+It reads the same files as the node would and modifies none of them. The caller must hold the home's lock.
 """
 
 from __future__ import annotations
@@ -51,37 +50,37 @@ T = TypeVar("T")
 DATA = {
     "stdlib": "Python's standard library",
     "text": "its own texts",
-    "jsonl": "its own records",
+    "jsonl": "its own examples",
     "npz": "its own examples",
 }
-"""What was learned from, as far as the spec knows, by its source."""
+"""Descriptions of the training data for the model card, by the spec's data source."""
 
 
 async def live_weights(home: Home, run: PastRun) -> Tensor:
-    """The flat weights in the newest checkpoint of ``run``. Raises GossamerError where there is none."""
+    """Return the flat weights in the newest checkpoint of ``run``. Raises GossamerError if there is none."""
     return (await _last_checkpoint(home, run))[0]
 
 
 async def _last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, str]]:
-    """Its flat weights and its metadata."""
+    """Return the flat weights and the metadata of the newest checkpoint."""
     checkpoint = await Checkpoints(LocalDisk(home.run_folder(run.id))).load()
     if checkpoint is None or run.spec.one_byte is not UNSET:
         raise GossamerError(
             f"the run {run.spec.name} has left no weights in this home",
             why="no checkpoint was taken"
             if checkpoint is None
-            else "in one-byte mode they are made from records",
+            else "in one-byte mode the weights are rebuilt from the probe logs",
             fix="start the node again: gossamer run"
             if checkpoint is None
-            else "have the node write them: gossamer run, and then gossamer export --out base.safetensors"
-            "    a new run starts from that with: --base base.safetensors",
+            else "export them from a running node: gossamer run, and then gossamer export --out base.safetensors"
+            "    then start the new run with: --base base.safetensors",
         )
     tensors, metadata = read_safetensors(checkpoint.state)
     return tensors["weights"], metadata
 
 
 async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, Any]:
-    """Write what ``request`` asks of a node that does not run. Raises GossamerError."""
+    """Export the model of a node that is not running. Raises GossamerError."""
     live, progress = await _last_checkpoint(home, run)
     model, layout = await _model_of(home, run)
     state = await read_state(LocalDisk(home.run_folder(run.id)))
@@ -114,7 +113,7 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
 async def _merged(
     home: Home, run: PastRun, chain: MergeChain, live: Tensor, layout: ParameterLayout, state: NodeState
 ) -> Tensor:
-    """The weights of the last merge; those of the checkpoint are the same where nothing was learned since."""
+    """Return the global weights of the last merge. They equal ``live`` if no step was taken since."""
     if state.last_merge is not None and weights_hash(live).hex() == state.last_merge.weights_hash:
         return live
     disk = LocalDisk(home.run_folder(run.id))
@@ -122,27 +121,27 @@ async def _merged(
         raise GossamerError(
             "there is no merged model yet",
             why="no global merge has been committed in this run",
-            fix="take this node's own weights: --which live",
+            fix="export this node's own weights: --which live",
         )
     store = ShardStore(disk, quota_bytes=1 << 62)
     await store.load()
     pieces, parts = merge_pieces(layout, run.spec.outer), []
-    way = Way(chain, store, run.spec)
+    replay = MergeReplay(chain, store, run.spec)
     for piece in range(len(pieces)):
-        part = await way.state_after(chain.head_record.record, piece, pieces.size(piece))
+        part = await replay.state_after(chain.head_record.record, piece, pieces.size(piece))
         if part is None:
             raise GossamerError(
-                "the last merged model is not whole in this home",
+                "the last merged model is incomplete in this home",
                 why="the node was fetching it when it stopped",
-                fix="start it again: gossamer run    or take its own weights: --which live",
+                fix="start it again: gossamer run    or export its own weights: --which live",
             )
         parts.append(part.anchor)
     return torch.cat(parts)
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
-    """From results that are on disk to those of later merges, of which the updates are."""
+class MergeReplay:
+    """Reconstructs a merge result from an earlier full result on disk and the updates since then."""
 
     chain: MergeChain
     store: ShardStore
@@ -151,7 +150,7 @@ class Way:
     async def state_after(
         self, record: MergeRecord, piece: int, count: int, steps: int = 0
     ) -> OuterState | None:
-        """What ``record`` came to in a piece of ``count`` values; None where that cannot be told."""
+        """Return the state of one partition of ``count`` values after ``record``, or None if it cannot be rebuilt."""
         state = await self._read(record.results[piece], lambda data: decode_state(data, count))
         if state is not None or steps == UPDATES_KEPT:
             return state
@@ -168,13 +167,13 @@ class Way:
 
     async def _read(self, ref: ShardRef, decode: Callable[[bytes], T | Refused]) -> T | None:
         with suppress(ShardMissing):
-            found = decode(await self.store.get(ref))
-            return None if isinstance(found, Refused) else found
+            decoded = decode(await self.store.get(ref))
+            return None if isinstance(decoded, Refused) else decoded
         return None
 
 
 async def _model_of(home: Home, run: PastRun) -> tuple[TunedModel | None, ParameterLayout]:
-    """What its files are made of where it is a Hugging Face model, and where its tensors lie."""
+    """Return the run's Hugging Face model (None for a built-in one) and its parameter layout."""
     spec: RunSpec = run.spec
     if isinstance(spec.model, HuggingFaceSpec):
         folder = home.run_folder(run.id) / FOLDER
@@ -186,7 +185,7 @@ async def _model_of(home: Home, run: PastRun) -> tuple[TunedModel | None, Parame
 
 
 async def _pretrained(home: Home, run: PastRun) -> Pretrained:
-    """What the model of ``run`` was made of, as its spec names it: that knows which files the weights lie in."""
+    """Return the model description that the spec refers to, which lists the weight files."""
     store, files = ShardStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62), files_ref(run.spec)
     await store.load()
     if files is not None:

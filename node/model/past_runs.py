@@ -1,6 +1,6 @@
-"""Runs that a home has taken part in: what they were, how far they came, and what of them the next one needs.
+"""Reads the spec and progress of a home's earlier runs, and copies their blobs for a new run.
 
-Changes nothing of the runs that it looks at, so that it may do so beside a running node.
+It never modifies the runs that it reads, so it is safe to use while a node is running.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ class PastRun:
     id: bytes
     spec: RunSpec
     step: int
-    """Of the newest checkpoint; 0 without one."""
+    """The step of the newest checkpoint; 0 if there is none."""
 
 
 def past_run(home: Home, run: bytes | None) -> PastRun | None:
-    """What ``home`` knows of ``run``; None where that is nothing that this version can read."""
+    """Return the stored ``run``, or None if it is missing or this release cannot read it."""
     if run is None:
         return None
     folder = home.run_folder(run)
@@ -50,7 +50,7 @@ def _newest_step(folder: Path) -> int:
 
 
 def bring_along(home: Home, spec: RunSpec) -> None:
-    """Have what ``spec`` starts from where a node of it looks, if another run in ``home`` has it."""
+    """Link or copy the base blobs that ``spec`` needs into its run folder, if another run in ``home`` has them."""
     wanted = [] if spec.start is UNSET else [spec.start]
     if isinstance(spec.model, HuggingFaceSpec) and spec.model.files:
         wanted.append(spec.model.files)
@@ -58,11 +58,11 @@ def bring_along(home: Home, spec: RunSpec) -> None:
     for root in wanted:
         if any(shards.glob(f"{root}-*")):
             continue
-        for found in home.runs_folder.glob(f"*/{SHARDS}/{root}-*"):
+        for source in home.runs_folder.glob(f"*/{SHARDS}/{root}-*"):
             shards.mkdir(mode=0o700, parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):
                 try:
-                    os.link(found, shards / found.name)
-                except PermissionError:  # Of a file system without links.
-                    shutil.copyfile(found, shards / found.name)
+                    os.link(source, shards / source.name)
+                except PermissionError:  # The file system has no hard links.
+                    shutil.copyfile(source, shards / source.name)
             break

@@ -1,7 +1,6 @@
-"""Members that are asked for what a run starts from, by a node that is no member yet.
+"""Fetches a run's base model from members, on behalf of a node that is not a member yet.
 
-Owns who they are, connecting to them, and how long one waits for somebody who has a shard. Every shard is checked by
-its hash (``gossip.blobs.fetcher``), so nobody has to be trusted.
+Every blob is verified by its hash (``gossip.blobs.fetcher``), so no peer has to be trusted.
 """
 
 from __future__ import annotations
@@ -28,16 +27,16 @@ from gossamer.training.models.base_weights import BaseError
 
 FETCH_TIMEOUT_S = 3600.0
 ATTEMPTS, RETRY_S = 40, 3.0
-"""Two minutes without a byte more, for the first member to be up."""
+"""Give up after two minutes without progress. That leaves time for the first member to start."""
 OTHERS_S = 2.0
-"""For more members, once one was reached."""
+"""How long to wait for further members after the first has connected."""
 TOLD_EVERY_S = 3.0
 
 log = structlog.get_logger()
 
 
 class Holders:
-    """Those of ``told`` that can be reached, and some whom they know."""
+    """The reachable peers among ``seeds``, plus some of the members that they know."""
 
     def __init__(
         self,
@@ -49,9 +48,9 @@ class Holders:
         limits: Limits,
         pacer: Pacer | None = None,
     ) -> None:
-        """``pacer`` bounds what is received from them."""
+        """``pacer`` limits the download rate."""
         self._transport = transport
-        self._told = told
+        self._seeds = told
         self._run = run
         self._agent = agent
         self._limits = limits
@@ -64,86 +63,82 @@ class Holders:
             reach=_reach,
         )
         self._known: list[PeerId] = []
-        self._looking = trio.Lock()
-        self._looked_s = -math.inf
+        self._refresh_lock = trio.Lock()
+        self._refreshed_s = -math.inf
 
     @property
     def anybody(self) -> bool:
-        """Whether there is anybody to ask."""
-        return bool(self._told)
+        """True if there is any peer to ask."""
+        return bool(self._seeds)
 
     @property
     def givers(self) -> set[PeerId]:
-        """Those who have sent anything."""
+        """The peers that have sent data."""
         return set(self._fetcher.bytes_pulled)
 
     def received(self, ref: ShardRef) -> int:
-        """Bytes that are here of a shard on its way."""
+        """Return how many bytes of a blob in flight have arrived."""
         return self._fetcher.progress_of(ref)[0]
 
     async def look(self) -> None:
-        """Find out who can be asked now, unless somebody has just done so."""
-        async with self._looking:
-            if trio.current_time() - self._looked_s < RETRY_S:
+        """Refresh the list of reachable peers, unless that was just done."""
+        async with self._refresh_lock:
+            if trio.current_time() - self._refreshed_s < RETRY_S:
                 return
-            met: dict[PeerId, None] = {}
-            await self._meet(self._told, met)
-            # A rendezvous itself has nothing, but knows members.
-            await self._meet(await self._told_by(list(met)), met)
-            self._known = list(met)
-            self._looked_s = trio.current_time()
+            connected: dict[PeerId, None] = {}
+            await self._connect_all(self._seeds, connected)
+            # A rendezvous has no blobs, but it knows members.
+            await self._connect_all(await self._known_to(list(connected)), connected)
+            self._known = list(connected)
+            self._refreshed_s = trio.current_time()
 
-    async def _meet(self, records: Iterable[PeerRecord], met: dict[PeerId, None]) -> None:
-        """Connect to ``records``; once somebody is ``met``, the others have a moment left."""
+    async def _connect_all(self, records: Iterable[PeerRecord], connected: dict[PeerId, None]) -> None:
+        """Connect to ``records``. After the first success, the others get OTHERS_S more."""
 
-        async def meet(record: PeerRecord) -> None:
+        async def connect_one(record: PeerRecord) -> None:
             with contextlib.suppress(TransportError, MalformedMessage):
                 await self._transport.connect(record)
-                with contextlib.suppress(
-                    ProtocolUnsupported
-                ):  # Who is just starting may have shards, and greets nobody.
+                # A peer that is still starting may serve blobs but not the handshake.
+                with contextlib.suppress(ProtocolUnsupported):
                     await greet(self._transport, record.peer, self._run, self._agent, limits=self._limits)
-                met[record.peer] = None
+                connected[record.peer] = None
                 scope.deadline = min(scope.deadline, trio.current_time() + OTHERS_S)
 
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
                 for record in records:
-                    nursery.start_soon(meet, record)
+                    nursery.start_soon(connect_one, record)
 
-    async def _told_by(self, peers: Iterable[PeerId]) -> Collection[PeerRecord]:
-        """Some members whom ``peers`` know."""
-        found: dict[PeerId, PeerRecord] = {}
+    async def _known_to(self, peers: Iterable[PeerId]) -> Collection[PeerRecord]:
+        """Return some of the members that ``peers`` know."""
+        records: dict[PeerId, PeerRecord] = {}
 
         async def ask(peer: PeerId) -> None:
             with contextlib.suppress(TransportError, MalformedMessage):
                 known = await members_known_to(self._transport, peer, limits=self._limits)
-                found.update((record.peer, record) for record in known[: self._limits.links_target])
+                records.update((record.peer, record) for record in known[: self._limits.links_target])
 
         async with trio.open_nursery() as nursery:
             for peer in peers:
                 nursery.start_soon(ask, peer)
-        return [record for peer, record in found.items() if peer != self._transport.local.peer]
+        return [record for peer, record in records.items() if peer != self._transport.local.peer]
 
     async def fetch_now(self, ref: ShardRef) -> bytes:
-        """A shard from those known by now. Raises GossamerError; what has arrived is kept for the next attempt."""
+        """Fetch a blob from the currently known peers. Raises GossamerError, but keeps partial data for a retry."""
         if self._transport.peers().isdisjoint(self._known):
             await self.look()
         return await self._fetcher.fetch(ref, self._known, timeout_s=FETCH_TIMEOUT_S, pacer=self._pacer)
 
     async def fetch(self, ref: ShardRef) -> bytes:
-        """A shard from whoever answers; a member that is itself just starting serves nothing yet, and is asked again.
-
-        Raises BaseError.
-        """
+        """Fetch a blob with retries, because a member that is still starting serves nothing yet. Raises BaseError."""
         why = "no member is known"
-        log.info("fetching what the run starts from", bytes=ref.size)
+        log.info("fetching the base model", bytes=ref.size)
         failures = received = 0
         while self.anybody and failures < ATTEMPTS:
             try:
                 await self.look()
                 async with open_service_nursery() as services:
-                    services.start_soon(self._tell_progress, ref)
+                    services.start_soon(self._log_progress, ref)
                     return await self.fetch_now(ref)
             except GossamerError as error:
                 why = error.why or error.what
@@ -153,23 +148,23 @@ class Holders:
             await trio.sleep(RETRY_S)
         raise nobody_has_it(why)
 
-    async def _tell_progress(self, ref: ShardRef) -> None:
+    async def _log_progress(self, ref: ShardRef) -> None:
         while True:
             await trio.sleep(TOLD_EVERY_S)
-            received, givers = self._fetcher.progress_of(ref)
+            received, senders = self._fetcher.progress_of(ref)
             log.info(
-                "fetching", received=format_bytes(received), of=format_bytes(ref.size), holders=len(givers)
+                "fetching", received=format_bytes(received), of=format_bytes(ref.size), holders=len(senders)
             )
 
 
 def nobody_has_it(why: str) -> BaseError:
-    """The error for who has asked everybody."""
+    """Return the error for a base model that no source could supply."""
     return BaseError(
-        "what this run starts from could not be fetched",
+        "the base model of this run could not be fetched",
         why=why,
-        fix="join by the invite of a member that is up, or name your own copy: --base PATH",
+        fix="join with an invite from a running member, or pass your own copy: --base PATH",
     )
 
 
 async def _reach(peer: PeerId) -> None:
-    """They are connected, or they are not to be had."""
+    """Do nothing: only peers that are already connected are asked."""

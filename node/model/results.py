@@ -1,6 +1,7 @@
-"""The trained model as files that other programs load: written by a node that runs, and from what a node has left.
+"""Exports the trained model in formats that other programs load, from a running or a stopped node.
 
-Owns what an export is: for a Hugging Face model a directory like its own, and where a file is asked for, safetensors.
+A Hugging Face model is written as a model directory. Otherwise, or if a file is requested, the format is
+safetensors.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 
 WEIGHTS_SUFFIX = ".safetensors"
 FILE_NAME = "model.safetensors"
-"""In a folder that is there, where only a file is written."""
+"""The file name used if a single-file export is given an existing folder."""
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, None: None}
 
 
@@ -47,10 +48,10 @@ def write_result(
     loss_at_start: float | None,
     merge: MergeReport | None,
 ) -> dict[str, Any]:
-    """Write what was asked for and say what was. ``model`` is None for a model that is no Hugging Face one.
+    """Write the export and return a summary of it. Raises GossamerError.
 
-    ``data`` and ``tokens`` are what was learned from, ``merge`` is the one that the weights came of, if any. Raises
-    GossamerError.
+    ``model`` is None unless it is a Hugging Face model. ``data`` and ``tokens`` describe the training data,
+    and ``merge`` is the merge that produced the weights, if any.
     """
     out, run = Path(request.path), run_id(spec).hex()
     try:
@@ -74,8 +75,8 @@ def write_result(
     except OSError as error:
         raise GossamerError(
             f"cannot write {out}: {error.strerror}",
-            why="the node writes it itself, as the user it runs as",
-            fix="name another place: gossamer export --out PATH",
+            why="the node process writes the export, with the permissions of its own user",
+            fix="choose another path: gossamer export --out PATH",
         ) from error
     return {"path": str(out), "bytes": size, "weights_hash": weights.hash.hex(), "kind": kind}
 
@@ -91,9 +92,9 @@ def _write_file(
     if isinstance(model, TunedModel) and model.spec.lora is not UNSET:
         folder = shlex.quote(str(out.with_suffix("")))
         raise ModelFolderError(
-            "adapters are not written to a single file",
-            why="they mean nothing without their config, which says where they belong",
-            fix=f"name a folder: gossamer export --out {folder}    or, for the whole model: gossamer export"
+            "adapters cannot be exported as a single file",
+            why="they are unusable without their config, which lists the layers that they apply to",
+            fix=f"export to a folder: gossamer export --out {folder}    or, for the whole model: gossamer export"
             f" --merged --out {folder}",
         )
     if isinstance(model, TunedModel):
@@ -107,12 +108,12 @@ def _write_file(
 
 
 def _write_beside(file: Path, data: bytes) -> None:
-    """Write ``file`` unless it is there. Raises GossamerError when another model's is."""
+    """Write ``file`` unless it exists. Raises GossamerError if it exists with different contents."""
     if not file.exists():
         file.write_bytes(data)
     elif file.read_bytes() != data:
         raise GossamerError(
             f"{file} belongs to another model",
-            why="the weights are of no use without their own, which is written beside them",
-            fix="name a new folder: gossamer export --out FOLDER",
+            why="the exported weights need their own version of this file next to them",
+            fix="choose a new folder: gossamer export --out FOLDER",
         )

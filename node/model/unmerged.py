@@ -1,4 +1,4 @@
-"""Whether the last merge is so far behind a node's live weights that exporting it deserves a warning."""
+"""Detects when the last merge is so far behind a node's live weights that exporting it deserves a warning."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 
 FAR_SHARE = 0.1
-"""Of the steps taken."""
+"""Warn if the merge lacks more than this fraction of the steps taken."""
 FAR_INTERVALS = 2
-"""Between scheduled merges."""
+"""Also warn if it lacks more than this many merge intervals."""
 
 
 def far_behind(
     spec: RunSpec, *, step: int, tokens: int, tokens_merged: int, point: int
 ) -> dict[str, int] | None:
-    """``{steps, of}``: about how many of this node's steps the last merge lacks; None if they are few.
+    """Return ``{steps, of}``, about how many of this node's steps the last merge lacks, or None if they are few.
 
-    ``tokens`` were learned in ``step`` steps, ``tokens_merged`` of them before the merge, which passed ``point`` of the
-    run's scheduled merges. A run's final merge is its result, whatever was learned afterwards.
+    The node trained on ``tokens`` in ``step`` steps, ``tokens_merged`` of them before the merge. ``point`` is
+    how many scheduled merges that merge had reached. A run's final merge is its result and is never reported
+    as behind.
     """
     points = Schedule.of(spec).merge_points
     if not tokens or (point >= len(points) and points[-1:] == (1.0,)):

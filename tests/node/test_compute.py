@@ -1,4 +1,4 @@
-"""Lanes for mathematics: who waits for one is seen by what runs in it."""
+"""Worker threads: what a running job can observe about the queue and the event loop."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from gossamer.node.weights.live import SLICE_S_MAX, LiveWeights
 from gossamer.training.inner.learner import SliceReport
 
 
-async def test_what_runs_in_a_lane_sees_that_somebody_waits_for_it() -> None:
-    compute, seen, looked = ThreadCompute(), threading.Event(), threading.Event()
+async def test_running_job_sees_queued_jobs() -> None:
+    compute, seen, checked = ThreadCompute(), threading.Event(), threading.Event()
 
     def run_on(is_wanted: Callable[[], bool]) -> bool:
         before = is_wanted()
-        looked.set()
+        checked.set()
         while not is_wanted():
             seen.wait(0.001)
         return before
@@ -33,33 +33,33 @@ async def test_what_runs_in_a_lane_sees_that_somebody_waits_for_it() -> None:
             assert not await compute.run(partial(run_on, wanted), lane="train", cost_s=0.0)
 
         nursery.start_soon(run)
-        await trio.to_thread.run_sync(looked.wait)
+        await trio.to_thread.run_sync(checked.wait)
         with trio.fail_after(60):
             assert await compute.run(lambda: 5, lane="train", cost_s=0.0) == 5
     assert not compute.is_wanted("train")
 
 
-async def test_what_runs_in_a_lane_sees_whether_the_event_loop_is_at_work() -> None:
-    compute, idle, held, looked = ThreadCompute(), trio.Event(), threading.Event(), threading.Event()
+async def test_running_job_sees_whether_the_event_loop_is_busy() -> None:
+    compute, idle, held, checked = ThreadCompute(), trio.Event(), threading.Event(), threading.Event()
     token = trio.lowlevel.current_trio_token()
 
-    def look() -> bool:
+    def check() -> bool:
         while compute.is_loop_busy():
             held.wait(0.001)
         token.run_sync_soon(idle.set)
         held.wait()
         busy = compute.is_loop_busy()
-        looked.set()
+        checked.set()
         return busy
 
     async def hold_the_loop() -> None:
         await idle.wait()
         held.set()
-        looked.wait()
+        checked.wait()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(hold_the_loop)
-        assert await compute.run(look, lane="train", cost_s=0.0)
+        assert await compute.run(check, lane="train", cost_s=0.0)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ async def test_what_runs_in_a_lane_sees_whether_the_event_loop_is_at_work() -> N
         (True, False, SLICE_S_MAX / 3.5, 4),
     ],
 )
-async def test_a_slice_goes_on_while_the_loop_is_busy(
+async def test_slice_is_extended_while_the_loop_is_busy(
     busy: bool, wanted: bool, step_s: float, taken: int
 ) -> None:
     losses: list[float] = []

@@ -1,4 +1,4 @@
-"""When a node tells others of itself."""
+"""Heartbeat timing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.netsim.small_world import open_small_world
 from tests.netsim.world.test_world import SPEC, finished, until
 
 
-async def test_others_hear_soon_where_a_node_has_moved(
+async def test_address_change_is_announced_promptly(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossamer.node.node.heartbeat_interval_s", lambda members, pace: 1000.0)
@@ -31,7 +31,7 @@ async def test_others_hear_soon_where_a_node_has_moved(
         await until(known, seconds=15)
 
 
-async def test_members_that_are_gone_do_not_slow_the_heartbeats_of_the_living(
+async def test_departed_members_do_not_slow_heartbeats(
     autojump_clock: MockClock,
 ) -> None:
     async with open_small_world(SPEC, machines=2, seed=1) as world:
@@ -41,7 +41,7 @@ async def test_members_that_are_gone_do_not_slow_the_heartbeats_of_the_living(
                 node.members.heard(PeerId(str(number)), heartbeat(), trio.current_time(), said_s=0.0)
         await until(lambda: finished(nodes), seconds=60)
         await trio.sleep(60)
-        said: list[PeerId] = []
-        nodes[0].notices.on_change(lambda author, kind, body: said.append(author))
+        authors: list[PeerId] = []
+        nodes[0].notices.on_change(lambda author, kind, body: authors.append(author))
         await trio.sleep(60)
-        assert all(said.count(node.local) > 20 for node in nodes)
+        assert all(authors.count(node.local) > 20 for node in nodes)

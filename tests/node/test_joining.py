@@ -1,4 +1,4 @@
-"""What a newcomer does with the addresses of an invite, and what it says when none of them works."""
+"""How a joining node dials an invite's addresses, and its error if none of them works."""
 
 from __future__ import annotations
 
@@ -51,27 +51,27 @@ class SilentNetwork:
 async def test_unreachable_addresses_cost_one_timeout_and_are_explained(
     autojump_clock, monkeypatch, addresses, cause
 ):
-    said_s = [trio.current_time()]
+    logged_s = [trio.current_time()]
     monkeypatch.setattr(
-        joining, "log", SimpleNamespace(info=lambda *_, **__: said_s.append(trio.current_time()))
+        joining, "log", SimpleNamespace(info=lambda *_, **__: logged_s.append(trio.current_time()))
     )
     network, inviter = SilentNetwork(), IDENTITIES[1].peer
-    asking = Newcomer(
+    fetcher = Newcomer(
         run=bytes(32), transport=network, signer=IDENTITIES[0], limits=LIMITS, wall_time_s=lambda: 0
     )
     with pytest.raises(PeerUnreachable) as raised:
-        await asking.fetch_spec([f"{each}/p2p/{inviter}" for each in addresses], None, dht=True)
+        await fetcher.fetch_spec([f"{each}/p2p/{inviter}" for each in addresses], None, dht=True)
     assert cause in raised.value.what
     assert network.attempts == [PeerRecord(inviter, tuple(addresses))]
-    assert max(b - a for a, b in itertools.pairwise([*said_s, trio.current_time()])) <= 5
+    assert max(b - a for a, b in itertools.pairwise([*logged_s, trio.current_time()])) <= 5
 
 
 async def test_an_inviter_with_the_same_private_address_is_dialled_at_its_others(autojump_clock):
     network, inviter = SilentNetwork(), IDENTITIES[1].peer
     network.local = PeerRecord(network.local.peer, (LAN,))
-    asking = Newcomer(
+    fetcher = Newcomer(
         run=bytes(32), transport=network, signer=IDENTITIES[0], limits=LIMITS, wall_time_s=lambda: 0
     )
     with pytest.raises(PeerUnreachable):
-        await asking.fetch_spec([f"{each}/p2p/{inviter}" for each in (LAN, PUBLIC)], None, dht=True)
+        await fetcher.fetch_spec([f"{each}/p2p/{inviter}" for each in (LAN, PUBLIC)], None, dht=True)
     assert network.attempts == [PeerRecord(inviter, (PUBLIC,))]

@@ -1,4 +1,4 @@
-"""Whether a run learns, by its losses: a run that fails says so, and one that does well is left alone."""
+"""The loss monitor warns about failing runs and stays silent about healthy ones."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ EXAMPLES = parse_run_spec(
 )
 
 
-def watched(spec: RunSpec, losses: Iterable[float], *, before: int = 0) -> LossWatch:
-    watch = LossWatch(spec)
+def monitored(spec: RunSpec, losses: Iterable[float], *, before: int = 0) -> LossWatch:
+    monitor = LossWatch(spec)
     for step, loss in enumerate(losses, before + 1):
-        watch.took(step, 1, loss)
-    return watch
+        monitor.took(step, 1, loss)
+    return monitor
 
 
 def falling(start: float, end: float, steps: int, *, noise: float = 0.3, seed: int = 0) -> list[float]:
@@ -33,63 +33,63 @@ def falling(start: float, end: float, steps: int, *, noise: float = 0.3, seed: i
 
 @pytest.mark.parametrize("spec", [SPEC, ONE_BYTE, TUNED, EXAMPLES], ids=lambda spec: spec.name)
 @pytest.mark.parametrize("seed", range(5))
-def test_a_run_that_learns_is_left_alone(spec: RunSpec, seed: int) -> None:
+def test_learning_run_has_no_warning(spec: RunSpec, seed: int) -> None:
     start = (loss_of_guessing(spec) or 3.9) + 0.2  # Initial weights are a little worse than guessing.
     losses = falling(start, start / 2, 400, seed=seed)
     for steps in (1, 20, 100, 400):
-        assert watched(spec, losses[:steps]).problem() == ""
-    assert watched(spec, losses).problem(finished=True) == ""
+        assert monitored(spec, losses[:steps]).problem() == ""
+    assert monitored(spec, losses).problem(finished=True) == ""
 
 
-def test_a_short_trouble_is_no_reason_for_a_word() -> None:
+def test_brief_spike_has_no_warning() -> None:
     losses = [*falling(5.6, 3.0, 100), *([9.0] * 40), *falling(5.6, 3.0, 60), *([math.inf] * 10)]
     for steps in range(len(losses)):
-        assert watched(SPEC, losses[:steps]).problem() == ""
+        assert monitored(SPEC, losses[:steps]).problem() == ""
 
 
 @pytest.mark.parametrize(
-    ("spec", "losses", "said", "change"),
+    ("spec", "losses", "expected", "change"),
     [
-        (SPEC, [47.0] * 100, "worse than guessing, which comes to 5.55", "learning_rate under [optimizer]"),
-        (ONE_BYTE, [47.0] * 100, "worse than guessing, which comes to 5.55", "step_size under [one_byte]"),
-        (EXAMPLES, [3.0] * 100, "worse than guessing, which comes to 2.30", "learning_rate"),
+        (SPEC, [47.0] * 100, "worse than guessing (loss 5.55)", "learning_rate under [optimizer]"),
+        (ONE_BYTE, [47.0] * 100, "worse than guessing (loss 5.55)", "step_size under [one_byte]"),
+        (EXAMPLES, [3.0] * 100, "worse than guessing (loss 2.30)", "learning_rate"),
         (TUNED, [3.9] * 20 + [7.5] * 100, "worse than it was when the run began", "learning_rate"),
-        (SPEC, [math.nan] * 20, "the last 20 steps have taught the model nothing", "learning_rate"),
+        (SPEC, [math.nan] * 20, "20 steps were skipped", "learning_rate"),
     ],
 )
-def test_a_run_that_fails_says_why_and_what_to_change(
-    spec: RunSpec, losses: list[float], said: str, change: str
+def test_failing_run_gets_a_warning_with_advice(
+    spec: RunSpec, losses: list[float], expected: str, change: str
 ) -> None:
-    problem = watched(spec, losses).problem()
-    assert said in problem
+    problem = monitored(spec, losses).problem()
+    assert expected in problem
     assert f"lower {change}" in problem
 
 
-def test_who_came_later_does_not_know_how_a_trained_model_began() -> None:
-    assert watched(TUNED, [7.5] * 100, before=300).problem() == ""
+def test_late_joiner_has_no_baseline_for_a_pretrained_model() -> None:
+    assert monitored(TUNED, [7.5] * 100, before=300).problem() == ""
 
 
 def test_a_run_that_ends_where_it_began_has_learned_nothing() -> None:
-    watch = watched(SPEC, [5.54] * 200)
-    assert watch.problem() == ""
-    assert "raise steps" in watch.problem(finished=True)
+    monitor = monitored(SPEC, [5.54] * 200)
+    assert monitor.problem() == ""
+    assert "raise steps" in monitor.problem(finished=True)
 
 
 @pytest.mark.parametrize(
-    ("spec", "merged", "at_start", "said"),
+    ("spec", "merged", "at_start", "expected"),
     [
         (SPEC, None, None, ""),
         (SPEC, 3.0, None, ""),
         (SPEC, 6.2, None, "worse than guessing"),
         (TUNED, 3.4, 3.9, ""),
         (TUNED, 3.91, 3.9, ""),
-        (TUNED, 4.3, 3.9, "worse than the one that the run began with"),
+        (TUNED, 4.3, 3.9, "worse than the initial model"),
         (TUNED, 4.3, None, ""),
     ],
 )
-def test_a_merged_model_is_judged_by_what_is_held_out(
-    spec: RunSpec, merged: float | None, at_start: float | None, said: str
+def test_merged_model_is_judged_by_held_out_loss(
+    spec: RunSpec, merged: float | None, at_start: float | None, expected: str
 ) -> None:
     problem = merged_problem(spec, merged, at_start)
-    assert said in problem
-    assert bool(problem) == bool(said)
+    assert expected in problem
+    assert bool(problem) == bool(expected)

@@ -1,4 +1,4 @@
-"""A rendezvous in the simulated network: members find each other by it, and it is none of them."""
+"""A rendezvous in the simulated network introduces members without being one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.netsim.world.test_world import SPEC, anchors, finished, live, until
 
 @contextlib.asynccontextmanager
 async def rendezvous_on(world: World, machine: Machine) -> AsyncIterator[Rendezvous]:
-    """A process on ``machine``, which the world itself does not start."""
+    """Run a rendezvous on ``machine``, outside the world's own process management."""
     async with world.network.open_host(machine.peer) as transport, open_service_nursery() as nursery:
         rendezvous = Rendezvous(
             transport=transport,
@@ -40,7 +40,7 @@ async def rendezvous_on(world: World, machine: Machine) -> AsyncIterator[Rendezv
         yield rendezvous
 
 
-async def test_members_find_each_other_by_it_merge_without_it_and_outlive_it(
+async def test_members_meet_through_a_rendezvous_and_merge_without_it(
     autojump_clock: MockClock,
 ) -> None:
     async with open_small_world(SPEC, machines=4, seed=7) as world:
@@ -49,7 +49,7 @@ async def test_members_find_each_other_by_it_merge_without_it_and_outlive_it(
             nodes = [await world.start(number, bootstrap=3) for number in range(3)]
             await until(lambda: all(node.merges.count == 1 for node in nodes), seconds=60)
             assert sorted(rendezvous.members.peers()) == sorted(node.local for node in nodes)
-            # One mechanism keeps it out of everything: it has said nothing.
+            # It is excluded from everything simply because it publishes no register.
             for node in nodes:
                 assert place.peer in node.transport.peers()
                 assert place.peer not in node.notices.authors()
@@ -62,13 +62,15 @@ async def test_members_find_each_other_by_it_merge_without_it_and_outlive_it(
             assert [entry.peer for entry in record.roster] == sorted(node.local for node in nodes)
             assert len(record.contributors) == 3
             assert node.ledger.refusals.total() == 0
-        # And what a life of it has learned is there in the next, though nobody tells it anything.
+        # After a restart it finds the members again from its address book, without bootstrap peers.
         assert live(world) == nodes
         async with rendezvous_on(world, place) as again:
             await until(lambda: len(again.members.peers()) == 3, seconds=30)
 
 
-async def test_a_newcomer_gets_spec_members_and_base_from_whom_it_names(autojump_clock: MockClock) -> None:
+async def test_joining_node_gets_spec_members_and_base_through_a_rendezvous(
+    autojump_clock: MockClock,
+) -> None:
     data = bytes(range(256)) * 40
     async with open_small_world(SPEC, machines=2, seed=8) as world:
         member, place = world.machines

@@ -1,1 +1,1 @@
-"""The control socket and the replies that it carries."""
+"""The control socket and its replies."""

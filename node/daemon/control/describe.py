@@ -1,4 +1,4 @@
-"""From a live node to its NodeStatus: the one place that gathers what people and programs are shown."""
+"""Builds the NodeStatus of a running node."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def describe(
     held_out_bytes: int | None = None,
     held_out_digest: str | None = None,
 ) -> NodeStatus:
-    """A snapshot of ``node`` now. What is not the node's but its task's is given."""
+    """Return a snapshot of ``node``. The keyword arguments supply its name and the details of its training task."""
     traffic = node.runtime.transport.traffic()
     now_s = trio.current_time()
     problems = node.problems()
@@ -74,7 +74,7 @@ def describe(
         last_merge_s_ago=_merged_s_ago(gossip) if gossip else None,
         merges=gossip.merges.count if gossip else 0,
         arrival=gossip.merges.arrival if gossip else None,
-        records=_describe_records(node) if isinstance(node, OneByteNode) and node.remembers else None,
+        records=_describe_probes(node) if isinstance(node, OneByteNode) and node.remembers else None,
         bytes_sent=traffic.bytes_sent,
         bytes_received=traffic.bytes_received,
         bytes_sent_today=node.bytes_sent_today,
@@ -96,7 +96,7 @@ def _merged_s_ago(node: GossipNode) -> float | None:
     return None if node.merges.last_s is None else trio.current_time() - node.merges.last_s
 
 
-def _describe_records(node: OneByteNode) -> RecordStatus:
+def _describe_probes(node: OneByteNode) -> RecordStatus:
     heads = node.logs.heads()
     state = node.keeper.state_hash
     beats = [beat for _, beat, _ in node.members.latest_heartbeats(trio.current_time())]
@@ -117,12 +117,12 @@ def _describe_records(node: OneByteNode) -> RecordStatus:
 
 
 def describe_logs(node: OneByteNode) -> list[LogStatus]:
-    """Every log that ``node`` holds, the longest first."""
-    found = []
+    """Return the status of every probe log that ``node`` has, longest first."""
+    statuses = []
     for head in node.logs.heads():
         author, incarnation, records, waiting = node.logs.describe(head.log)
         last = node.logs.last(head.log)
-        found.append(
+        statuses.append(
             LogStatus(
                 log=head.log.hex(),
                 author=author,
@@ -135,11 +135,11 @@ def describe_logs(node: OneByteNode) -> list[LogStatus]:
                 forked=head.forked,
             )
         )
-    return sorted(found, key=lambda log: -log.records)
+    return sorted(statuses, key=lambda log: -log.records)
 
 
 def _has_finished(node: Node, member: Member) -> bool:
-    """Whether ``member`` is alive and has the run's final merge or, in one-byte mode, has taken its last step."""
+    """Return whether ``member`` is alive and has the final merge or, in one-byte mode, has taken its last step."""
     if member.state != "alive":
         return False
     if isinstance(node, GossipNode):
@@ -148,7 +148,7 @@ def _has_finished(node: Node, member: Member) -> bool:
 
 
 def _describe_peer(node: Node, member: Member, vector: bytes) -> PeerStatus:
-    """``vector``: the digest of the records that ``node`` holds."""
+    """Describe ``member``. ``vector`` is the digest of this node's version vector."""
     beat = member.heartbeat
     described = describe_member(node, member, bytes_pulled=node.fetcher.bytes_pulled[member.peer])
     if _has_finished(node, member):

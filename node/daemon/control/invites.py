@@ -1,4 +1,4 @@
-"""Which addresses go into an invite, and who can use them. No I/O."""
+"""Chooses the addresses for an invite and determines who can use them. No I/O."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 
 MEMBERS_FIRST = 2
-"""Addresses of other members that take precedence over the inviter's secondary ones: the inviter may leave."""
+"""This many addresses of other members precede the inviter's secondary ones, because the inviter may leave."""
 OWN_ADDRESSES_MAX = 6
-"""A newcomer keeps an invite's addresses for good, and needs room for those that the inviter announces later."""
+"""A joining node keeps an invite's addresses forever, and needs capacity for those that the inviter announces later."""
 ADDRESS_CHARS_MAX = 256
 _HOST_AND_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:/]+))(?::(?P<port>[0-9]+))?")
 
 
 class Network(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows about its connection, from which ``gossamer invite`` derives its advice."""
+    """Facts about a node's network, from which ``gossamer invite`` derives its advice."""
 
     local_host: str | None = None
     """The node's IPv4 address on the local network."""
@@ -32,15 +32,15 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
     router_host: str | None = None
     """The external address that the router reports; 0.0.0.0 if it says that it has none."""
     second_nat: bool = False
-    """Whether the router is itself behind a NAT, so that forwarding a port on it is not enough."""
+    """True if the router is itself behind a NAT, so that forwarding a port on it is not enough."""
     unverified: tuple[str, ...] = ()
     """Addresses in the invite that work only if the port was forwarded by hand."""
     unreachable: tuple[str, ...] = ()
-    """Public addresses of this node that other members dialled in vain."""
+    """Public addresses of this node that other members failed to dial."""
 
 
 def choose_addresses(own: OwnAddresses, known: Sequence[str]) -> list[str]:
-    """Full addresses for an invite, the most useful first. ``known``: full addresses of members."""
+    """Return full addresses for an invite, most useful first. ``known`` holds the full addresses of members."""
     ranked = own.ranked()[:OWN_ADDRESSES_MAX]
     outward = [each for each in ranked if scope_of(each) == "anyone" and not own.is_doubtful(each)]
     first = outward or ranked[:1]
@@ -60,12 +60,12 @@ def choose_addresses(own: OwnAddresses, known: Sequence[str]) -> list[str]:
 
 
 def audience_of(own: OwnAddresses, invited: Sequence[str]) -> Scope:
-    """Who can use an invite with the full addresses ``invited``."""
+    """Return the scope from which an invite with the full addresses ``invited`` can be used."""
     return widest_scope(each for each in map(_without_peer, invited) if not own.is_doubtful(each))
 
 
 def describe_network(own: OwnAddresses, invited: Sequence[str]) -> Network:
-    """The facts behind the audience of an invite with the full addresses ``invited``."""
+    """Return the facts that explain the audience of an invite with the full addresses ``invited``."""
     local = (each for each in _direct(own) if each.startswith("/ip4/") and scope_of(each) == "local-network")
     host, port = next(map(host_and_port, local), (None, None))
     return Network(
@@ -81,9 +81,9 @@ def describe_network(own: OwnAddresses, invited: Sequence[str]) -> Network:
 
 
 def parse_public_address(text: str, own: OwnAddresses) -> str:
-    """The multiaddr for ``text``: a multiaddr, ``HOST`` or ``HOST:PORT``. Raises AddressError.
+    """Convert a multiaddr, ``HOST`` or ``HOST:PORT`` to a multiaddr. Raises AddressError.
 
-    Without a port it is the one that the node listens on.
+    The port defaults to the one that the node listens on.
     """
     try:
         return check_address(_as_multiaddr(text.strip(), _own_port(own)), chars_max=ADDRESS_CHARS_MAX)

@@ -1,4 +1,4 @@
-"""What every daemon answers over its control socket, a member or a rendezvous: members, invites, adverts, the spec."""
+"""Control-socket replies shared by members and rendezvous peers: member status, invites, adverts and the spec."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id, sp
 
 
 def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) -> PeerStatus:
-    """One member as ``contact`` sees it; ``bytes_pulled``: of shards that it served."""
+    """Describe ``member`` as ``contact`` sees it. ``bytes_pulled`` counts the blob bytes fetched from it."""
     beat = member.heartbeat
     return PeerStatus(
         peer=member.peer,
@@ -32,7 +32,7 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
         relay=contact.transport.relay_of(member.peer),
         addresses=beat.addresses,
         step=beat.step,
-        loss=beat.loss or None,  # A node that has not taken a step since its start does not know it.
+        loss=beat.loss or None,  # 0 until the member's first step since it started.
         heard_s_ago=member.unheard_s,
         head_height=beat.head_height,
         standing=contact.ledger.standing(member.peer),
@@ -42,28 +42,28 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
 
 
 class Inviter(Protocol):
-    """Who others may join by."""
+    """A peer that can issue invites."""
 
     @property
     def run_id(self) -> bytes:
-        """Of the run that they join."""
+        """The run to join."""
 
     @property
     def swarm_key(self) -> SwarmKey | None:
-        """Where its swarm is private."""
+        """The swarm key, if the swarm is private."""
 
     @property
     def own_addresses(self) -> OwnAddresses | None:
-        """What it announces; None until it listens, and no invite can be made until then."""
+        """The announced addresses; None until it listens, and no invite can be made until then."""
 
     def known_addresses(self) -> Sequence[str]:
-        """Of members, its own first."""
+        """Return the addresses of members, starting with its own."""
 
 
 def make_invite(inviter: Inviter, request: MakeInvite, wall_time_s: Callable[[], float]) -> dict[str, Any]:
-    """One line that lets others join: the run, and addresses of this peer and of others it can vouch for.
+    """Create an invite that contains the run id and addresses of this peer and of other known members.
 
-    Raises AddressError for a ``request.address`` that cannot be dialled, and if no address is known at all.
+    Raises AddressError if ``request.address`` cannot be dialled, or if no address is known at all.
     """
     own = inviter.own_addresses
     assert own is not None
@@ -83,7 +83,7 @@ def make_invite(inviter: Inviter, request: MakeInvite, wall_time_s: Callable[[],
         swarm_key=inviter.swarm_key,
         expires_unix_s=expires,
     ).format()
-    invited = Invite.parse(line, now_unix_s=0).addresses  # Those that fit into the line.
+    invited = Invite.parse(line, now_unix_s=0).addresses  # Only those that fit in the invite.
     return {
         "invite": line,
         "secret": inviter.swarm_key is not None,
@@ -95,18 +95,18 @@ def make_invite(inviter: Inviter, request: MakeInvite, wall_time_s: Callable[[],
 
 
 def make_advert(contact: Contact, request: MakeAdvert, wall_time_s: Callable[[], float]) -> dict[str, Any]:
-    """One signed line for a list of swarms. Raises GossamerError in a private one."""
+    """Create a signed advert for a swarm list. Raises GossamerError in a private swarm."""
     return {"advert": contact.advert(request.about, int(wall_time_s()) + request.expires_s).line()}
 
 
 def tell_adverts(contact: Contact) -> dict[str, Any]:
-    """The lines that anybody who asks is told, as text; none where the node takes no part in this."""
-    told = contact.adverts.told() if contact.adverts is not None else []
-    return {"adverts": [line.decode() for line in told]}
+    """Return the adverts that this node serves to peers, as text. The list is empty if advert exchange is off."""
+    lines = contact.adverts.told() if contact.adverts is not None else []
+    return {"adverts": [line.decode() for line in lines]}
 
 
 def show_spec(spec: RunSpec) -> dict[str, Any]:
-    """The run spec as TOML, and the hash of its canonical bytes."""
+    """Return the run spec as TOML, with the hash and size of its canonical bytes."""
     return {
         "toml": spec_as_toml(spec),
         "run_id": run_id(spec).hex(),

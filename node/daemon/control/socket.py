@@ -1,13 +1,13 @@
-"""The control socket: how the command line talks to the daemon on the same machine, and nobody else does.
+"""The control socket, through which the command line talks to the daemon on the same machine.
 
-Owns the requests a daemon answers and their JSON form. One connection carries one request and one reply, each
-one line of at most ``Limits.control_line_bytes_max`` bytes:
+Each connection carries one request and one reply. Both are single JSON lines of at most
+``Limits.control_line_bytes_max`` bytes:
 
     {"method": "stop", "params": {"now": false}}
     {"result": ...}    or    {"error": {"code": ..., "what": ..., "why": ..., "fix": ...}}
 
-The socket is a unix socket with mode 0600 in a private folder; there is no TCP. An exception in a handler
-costs that request and never the daemon. Stale sockets are replaced: whoever serves holds the home's lock.
+It is a unix socket with mode 0600 in a private folder, and never TCP. An exception in a handler fails only
+that request. A stale socket is replaced, which is safe because the server holds the home's lock.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ log = structlog.get_logger()
 
 
 class NoDaemon(GossamerError):
-    """Nobody listens on the control socket of this home."""
+    """No daemon is listening on this home's control socket."""
 
 
 class ControlError(GossamerError):
-    """The daemon declined a request; ``code`` is the class name of the error it raised."""
+    """The daemon rejected a request. ``code`` is the class name of the error that it raised."""
 
     def __init__(self, code: str, what: str, *, why: str = "", fix: str = "") -> None:
         super().__init__(what, why=why, fix=fix)
@@ -63,9 +63,9 @@ class Start(Params, frozen=True):
 
 
 class HandOver(Params, frozen=True):
-    """``hand_over`` -> {settled}: let a merge under way end, then stop, for another process to go on in this home.
+    """``hand_over`` -> {settled}: wait for a merge in progress, then stop so that another process can take over.
 
-    ``settled`` is false when the merge had not ended ``wait_s`` later; the node stops all the same.
+    ``settled`` is false if the merge had not finished after ``wait_s``. The node stops anyway.
     """
 
     wait_s: Annotated[float, Meta(ge=0, le=600)]
@@ -76,7 +76,7 @@ class MergeNow(Params, frozen=True):
 
 
 class ForetellMerge(Params, frozen=True):
-    """``foretell_merge`` -> Foretold: what a merge would come to; adopts nothing, and pulls everybody's weights."""
+    """``foretell_merge`` -> MergePreview: fetch all members' weights and evaluate their merge without adopting it."""
 
     bytes_max: Annotated[int, Meta(ge=1)] = 1 << 16
 
@@ -89,7 +89,7 @@ class Evaluate(Params, frozen=True):
 
 
 class Sample(Params, frozen=True):
-    """``sample`` -> {text, cpu_s}: let the model go on after ``prompt`` for ``count`` bytes; what that took."""
+    """``sample`` -> {text, cpu_s}: generate ``count`` bytes after ``prompt``, and report the CPU time used."""
 
     prompt: str = ""
     count: Annotated[int, Meta(ge=1, le=65536)] = 400
@@ -101,9 +101,9 @@ EXPIRES_S_MAX = 100 * 365 * 86400
 
 
 class MakeInvite(Params, frozen=True, omit_defaults=True):
-    """``invite`` -> {invite, secret, expires_unix_s, audience, pending, network}: a line that lets others join.
+    """``invite`` -> {invite, secret, expires_unix_s, audience, pending, network}: create an invite.
 
-    It names up to ``peers`` addresses. ``secret``: whether it has the key of a private swarm in it.
+    It contains up to ``peers`` addresses. ``secret`` is true if it contains a private swarm's key.
     """
 
     peers: Annotated[int, Meta(ge=1, le=8)] = 6
@@ -113,30 +113,30 @@ class MakeInvite(Params, frozen=True, omit_defaults=True):
 
 
 class MakeAdvert(Params, frozen=True):
-    """``advert`` -> {advert}: a signed line for a list of swarms, with an address of a few members."""
+    """``advert`` -> {advert}: create a signed line for a swarm list, with the addresses of a few members."""
 
     expires_s: Annotated[int, Meta(ge=1, le=EXPIRES_S_MAX)]
     about: Annotated[str, Meta(max_length=200)] = ""
 
 
 class GetAdverts(Params, frozen=True):
-    """``adverts`` -> {adverts}: the signed lines of swarms that the node holds for others, its own first."""
+    """``adverts`` -> {adverts}: the swarm adverts that the node serves, starting with its own."""
 
 
 class GetDashboard(Params, frozen=True):
-    """``dashboard`` -> {url}: where the page about the node is, for a browser on this machine."""
+    """``dashboard`` -> {url}: the dashboard's URL, for a browser on this machine."""
 
 
 class GetSpec(Params, frozen=True):
-    """``spec`` -> {toml, run_id}: the run spec this node works on."""
+    """``spec`` -> {toml, run_id}: this node's run spec."""
 
 
 class GetLogs(Params, frozen=True):
-    """``logs`` -> list of LogStatus: one-byte mode, every log that is held."""
+    """``logs`` -> list of LogStatus: all stored probe logs (one-byte mode)."""
 
 
 class VerifyLogs(Params, frozen=True):
-    """``verify_logs`` -> Verification: one-byte mode, check all that is held again."""
+    """``verify_logs`` -> LogVerification: verify all stored probe logs again (one-byte mode)."""
 
 
 METHODS: Mapping[str, type[Params]] = {
@@ -178,9 +178,9 @@ async def serve_control(
     limits: Limits = LIMITS,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Answer requests on the unix socket ``path`` until cancelled, and remove the socket then.
+    """Answer requests on the unix socket ``path`` until cancelled, then remove the socket.
 
-    Call it through ``nursery.start``; it must only run under the home's lock.
+    Start it with ``nursery.start``, and only while holding the home's lock.
     """
     answer = partial(_answer, handlers, methods, limits)
     clients = trio.CapacityLimiter(limits.control_clients_max)
@@ -210,16 +210,14 @@ def _listening(path: Path, *, backlog: int) -> Iterator[trio.SocketListener]:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         sock.bind(os.fspath(path))
-        path.chmod(
-            0o600
-        )  # nobody can connect between the two: the folder is private, and nothing listens yet
+        path.chmod(0o600)  # No race: the folder is private, and the socket is not listening yet.
         sock.listen(backlog)
     except OSError as error:
         sock.close()
         raise GossamerError(
             f"cannot listen on {path}: {error.strerror}",
-            why="without its control socket a node can only be killed, not asked",
-            fix="name a shorter or another home: --home PATH",
+            why="commands such as status and stop need the control socket",
+            fix="choose a home with a shorter or different path: --home PATH",
         ) from error
     sock.setblocking(False)
     try:
@@ -242,7 +240,7 @@ async def _answer(
     try:
         request = msgspec.json.decode(line, type=_Request)
         if request.method not in methods or request.method not in handlers:
-            raise ValueError(f"unknown method {request.method!r}; there are {', '.join(handlers)}")
+            raise ValueError(f"unknown method {request.method!r}; the methods are {', '.join(handlers)}")
         params = msgspec.json.decode(request.params, type=methods[request.method])
         reply = {"result": await handlers[request.method](params)}
     except GossamerError as error:
@@ -253,7 +251,7 @@ async def _answer(
     except Exception as error:
         log.exception("control request failed")
         reply = _error_reply("InternalError", f"{type(error).__name__}: {error}", "this is a bug in gossamer")
-    # Shielded, because what was asked may be to end at once, this task included.
+    # Shielded, because the request may have been to stop immediately, which cancels this task too.
     with trio.CancelScope(shield=True, deadline=trio.current_time() + limits.stream_timeout_s):
         await stream.send_all(msgspec.json.encode(reply) + b"\n")
 
@@ -274,9 +272,9 @@ async def ask(
     timeout_s: float = 30.0,
     limits: Limits = LIMITS,
 ) -> T:
-    """The daemon's answer to ``method``.
+    """Send a request and return the daemon's reply.
 
-    Raises NoDaemon when nobody listens, ControlError when the daemon declined or did not answer in time.
+    Raises NoDaemon if no daemon is listening, and ControlError if it rejects the request or times out.
     """
     try:
         with trio.fail_after(timeout_s):
@@ -288,28 +286,28 @@ async def ask(
             "Timeout",
             f"the node did not answer {method} within {timeout_s:g} s",
             why="it is overloaded or stuck",
-            fix="wait, and look at its log    or stop it at once: gossamer stop --now",
+            fix="wait and check its log    or stop it immediately: gossamer stop --now",
         ) from error
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ECONNREFUSED):
             raise GossamerError(
                 f"cannot open the control socket {path}: {error.strerror}",
                 why="only the user that runs the node may talk to it",
-                fix="type the same as that user, or as root",
+                fix="run the command as that user, or as root",
             ) from error
         raise NoDaemon(
             "no node is running in this home",
-            why=f"nobody listens on {path}",
-            fix="start one: gossamer run    or name the home it runs in: --home PATH",
+            why=f"nothing is listening on {path}",
+            fix="start one: gossamer run    or pass the home that it runs in: --home PATH",
         ) from error
     except trio.BrokenResourceError:
         line = b""
     if not line:
         raise ControlError(
             "Gone",
-            "the node went away before it answered",
+            "the node closed the connection before it answered",
             why="it has stopped, or was stopped",
-            fix="see whether it is up again: gossamer status",
+            fix="check whether it is running: gossamer status",
         )
     reply = msgspec.json.decode(line)
     if "error" in reply:
@@ -325,12 +323,12 @@ def call(
     result_type: type[T] = dict,  # type: ignore[assignment]
     timeout_s: float = 30.0,
 ) -> T:
-    """``ask`` for programs that have no event loop of their own."""
+    """Synchronous version of ``ask``, for callers without an event loop."""
     return trio.run(partial(ask, path, method, params, result_type=result_type, timeout_s=timeout_s))
 
 
 async def _read_line(stream: trio.SocketStream, bytes_max: int) -> bytes:
-    """Bytes up to the first newline, without it; empty when the other side said nothing or too much."""
+    """Read one line without its newline. Return empty bytes if the stream ends early or the line is too long."""
     received = bytearray()
     while len(received) <= bytes_max:
         chunk = await stream.receive_some()

@@ -1,1 +1,1 @@
-"""The page to look at: a picture of the swarm, live in a browser on the same machine."""
+"""The dashboard: a live view of the swarm for a browser on the same machine."""

@@ -1,4 +1,4 @@
-"""What a node's loss was, for as long as its process lives: bounded in memory, thinned out as it grows."""
+"""In-memory history of losses and merges for the dashboard, downsampled as it grows to bound its size."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from array import array
 import msgspec
 
 POINTS_MAX = 1 << 14
-"""Then every second one goes, and from there on they come half as often."""
+"""At this size, every second point is dropped and the sampling rate is halved."""
 MERGES_MAX = 1 << 10
 
 
@@ -15,7 +15,7 @@ class Points(msgspec.Struct, frozen=True):
     """A part of a curve, as three lists of the same length."""
 
     at_s: list[float]
-    """On the clock of the page."""
+    """Seconds since the dashboard started."""
     step: list[int]
     loss: list[float]
 
@@ -30,7 +30,7 @@ class Curve:
         self._every_s = 0.0
 
     def add(self, at_s: float, step: int, loss: float) -> bool:
-        """Whether the point is kept: it says something new, and does not come sooner than the others did."""
+        """Add a point and return True, unless the step is unchanged or the sampling interval has not passed."""
         if self._at_s and (step == self._step[-1] or at_s - self._at_s[-1] < self._every_s):
             return False
         self._at_s.append(at_s)
@@ -43,7 +43,6 @@ class Curve:
         return True
 
     def points(self) -> Points:
-        """All that are kept."""
         return Points(
             [round(at_s, 2) for at_s in self._at_s],
             self._step.tolist(),
@@ -52,7 +51,7 @@ class Curve:
 
 
 class Merge(msgspec.Struct, frozen=True):
-    """A merge, when it was taken over here."""
+    """A merge, and the time at which it was adopted here."""
 
     at_s: float
     height: int
@@ -60,14 +59,14 @@ class Merge(msgspec.Struct, frozen=True):
 
 
 class MergeMarks:
-    """The merges of one run, each once, however many nodes tell of it."""
+    """The merges of one run, without duplicates if several nodes report them."""
 
     def __init__(self) -> None:
         self.kept: list[Merge] = []
         self._height = 0
 
     def add(self, merge: Merge) -> bool:
-        """Whether it is news."""
+        """Add ``merge`` and return True, unless it is already known."""
         if merge.height <= self._height:
             return False
         self._height = merge.height

@@ -1,7 +1,7 @@
-"""The page's side of a node: it looks now and then, remembers the losses, and tells whoever has the page open.
+"""The dashboard's back end: polls node status, keeps the loss history and pushes updates to open browser windows.
 
-Owns the rhythm and what it may cost. While nobody looks, a look is all that is done. Who looks gets everything once and
-then what is new; a window that falls behind is let go of, and its browser comes back and gets everything again.
+While no window is open it only polls. A new window gets the full history once, then incremental updates. A
+window that falls behind is disconnected; its browser reconnects and gets the full history again.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from gossamer.node.daemon.dashboard.scene import Scene, Watched, scene_of
 
 LOOK_EVERY_S = 1.0
 LOOK_S_PER_MEMBER = 0.005
-"""To be added: a look takes 10 us for each member."""
+"""Added to the polling interval for each member, because a poll takes 10 us per member."""
 UNSEEN_S_MAX = 5.0
 UNSEEN_SHARE = 1 / 200
-"""Of its age, between looks that nobody waits for, at most the above: a chart shows no more than that."""
+"""With no window open, the interval is this fraction of the uptime, up to UNSEEN_S_MAX. Charts resolve no more."""
 WINDOWS_MAX = 8
 MESSAGES_BEHIND_MAX = 8
 FAULT_PAUSE_S = 60.0
@@ -34,17 +34,17 @@ log = structlog.get_logger()
 
 
 class Subject(Protocol):
-    """Whom a page is about."""
+    """The node or nodes that a dashboard shows."""
 
     async def look(self) -> Sequence[Watched]:
-        """The nodes as they are now."""
+        """Return the current state of the nodes."""
 
     async def write(self, count: int) -> Written | None:
-        """About ``count`` bytes that the model writes after its prompt; None while there is nothing to show."""
+        """Generate about ``count`` bytes of sample text, or return None if there is nothing to show."""
 
 
 class Text(msgspec.Struct, frozen=True):
-    """What a model wrote, whose, and when that was."""
+    """Sample text, the node that generated it, and when."""
 
     at_s: float
     name: str
@@ -52,10 +52,10 @@ class Text(msgspec.Struct, frozen=True):
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
-    """What a window is told."""
+    """One server-sent event."""
 
     everything: bool
-    """Whether this is all that there is; otherwise it is what is new."""
+    """True for the full history, False for an incremental update."""
     at_s: float
     scene: Scene
     curves: dict[str, Points]
@@ -64,12 +64,12 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Dashboard:
-    """Looks at ``subject`` for as long as it runs."""
+    """Polls ``subject`` and feeds the open windows."""
 
     def __init__(self, subject: Subject) -> None:
         self._subject = subject
         self._began_s = trio.current_time()
-        self._seen: Sequence[Watched] = ()
+        self._nodes: Sequence[Watched] = ()
         self._curves: dict[str, Curve] = {}
         self._merges = MergeMarks()
         self._text: Text | None = None
@@ -77,13 +77,13 @@ class Dashboard:
         self._opened = Progress()
 
     async def run(self) -> None:
-        """Look, remember, tell and have the model write, until cancelled. A fault costs the page, never the node."""
+        """Poll and generate samples until cancelled. Exceptions are logged and never reach the node."""
         async with trio.open_nursery() as nursery:
-            for work in (self._follow, self._let_write):
-                nursery.start_soon(_keep_at, work)
+            for work in (self._poll_forever, self._generate_samples):
+                nursery.start_soon(_restart_on_error, work)
 
     def open_window(self) -> trio.MemoryReceiveChannel[bytes] | None:
-        """All that there is, and then what is new; None when too many look."""
+        """Return a stream of the full history followed by updates, or None if too many windows are open."""
         if len(self._windows) == WINDOWS_MAX:
             return None
         send, receive = trio.open_memory_channel[bytes](MESSAGES_BEHIND_MAX)
@@ -93,24 +93,24 @@ class Dashboard:
         self._opened.made()
         return receive
 
-    async def _follow(self) -> None:
+    async def _poll_forever(self) -> None:
         while True:
-            self._seen = await self._subject.look()
-            curves, merges = self._remember()
+            self._nodes = await self._subject.look()
+            curves, merges = self._update_history()
             if self._windows:
-                self._tell(self._message(curves, merges))
+                self._broadcast(self._message(curves, merges))
             with trio.move_on_after(self._pause_s()):
                 await self._opened.wait()
 
     def _pause_s(self) -> float:
-        members = max((len(each.status.peers) for each in self._seen if each.status), default=0)
+        members = max((len(each.status.peers) for each in self._nodes if each.status), default=0)
         pause_s = LOOK_EVERY_S + LOOK_S_PER_MEMBER * members
         return pause_s if self._windows else max(pause_s, min(UNSEEN_S_MAX, UNSEEN_SHARE * self._now_s()))
 
-    def _remember(self) -> tuple[dict[str, Points], list[Merge]]:
-        """Take up what was seen; returns what of it is new."""
+    def _update_history(self) -> tuple[dict[str, Points], list[Merge]]:
+        """Add the last poll to the history, and return the new points and merges."""
         at_s, points, merges = self._now_s(), {}, []
-        for watched in self._seen:
+        for watched in self._nodes:
             status = watched.status
             if status is None or not watched.up:
                 continue
@@ -129,14 +129,14 @@ class Dashboard:
         message = Message(
             everything=everything,
             at_s=round(self._now_s(), 2),
-            scene=scene_of(self._seen),
+            scene=scene_of(self._nodes),
             curves=curves,
             merges=merges,
             text=self._text,
         )
         return b"data: " + msgspec.json.encode(message) + b"\n\n"
 
-    def _tell(self, message: bytes) -> None:
+    def _broadcast(self, message: bytes) -> None:
         for window in [*self._windows]:
             try:
                 window.send_nowait(message)
@@ -144,27 +144,27 @@ class Dashboard:
                 window.close()
                 self._windows.remove(window)
 
-    async def _let_write(self) -> None:
-        """Have the model write while somebody looks."""
-        allowance = Allowance()
+    async def _generate_samples(self) -> None:
+        """Generate sample text while a window is open."""
+        budget = Allowance()
         while True:
             while not self._windows:
                 await self._opened.wait()
-            written = None
-            # A node that is starting, or has no model, declines.
+            sample = None
+            # Fails if the node is still starting or has no model.
             with contextlib.suppress(GossamerError):
-                written = await self._subject.write(allowance.bytes)
-            if written is not None:
-                self._text = Text(round(self._now_s(), 2), written.name, written.text)
-            await trio.sleep(allowance.pause_s(written))
+                sample = await self._subject.write(budget.bytes)
+            if sample is not None:
+                self._text = Text(round(self._now_s(), 2), sample.name, sample.text)
+            await trio.sleep(budget.pause_s(sample))
 
     def _now_s(self) -> float:
-        """On the clock of the page, which began with this object."""
+        """Return the seconds since the dashboard started."""
         return trio.current_time() - self._began_s
 
 
-async def _keep_at(work: Callable[[], Awaitable[None]]) -> None:
-    """Do ``work``, which has no end, again after a fault."""
+async def _restart_on_error(work: Callable[[], Awaitable[None]]) -> None:
+    """Run the endless task ``work``, and restart it after an exception."""
     while True:
         try:
             await work()

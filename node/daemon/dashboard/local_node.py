@@ -1,4 +1,4 @@
-"""The node of this process as its page sees it: what it answers to people, from its start on."""
+"""The dashboard's data source for the node in this process, available from startup on."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from gossamer.node.status import WAIT_ADVICE, phase_text
 
 
 class OwnNode:
-    """Implements Subject. Whoever answers on the control socket answers here.
+    """A DashboardSource that calls the control socket's handlers directly.
 
-    ``typed``: how commands in what it says have to be typed here.
+    ``adapt_commands`` rewrites the commands in a message so that they refer to this home.
     """
 
     def __init__(self, startup: Startup, typed: Callable[[str], str]) -> None:
@@ -25,7 +25,6 @@ class OwnNode:
         self._typed = typed
 
     async def look(self) -> Sequence[Watched]:
-        """The one node."""
         status: Any = await self._startup.handlers["status"](GetStatus())
         status = replace(status, problems=[self._typed(problem) for problem in status.problems])
         advice = ""
@@ -35,7 +34,6 @@ class OwnNode:
         return [Watched(status.display_name or status.name, phase_text(status), status, advice=advice)]
 
     async def write(self, count: int) -> Written | None:
-        """What its own weights write."""
         spec = self._startup.spec
         prompt = "" if spec is None else prompt_of(spec)
         if prompt is None:

@@ -1,6 +1,6 @@
-"""What the model writes now, for who looks at it: a few words now and then, so that training does not notice.
+"""Rate limiting for the dashboard's sample text, so that generating it does not slow down training.
 
-Owns how often and how much: what one text took of a processor decides when the next is due, and how long it is.
+The CPU time of each sample determines the length of the next one and the pause before it.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec
 
 SHARE = 1 / 300
-"""Of a processor core, at most, on average."""
+"""The maximum average fraction of one CPU core to spend on samples."""
 PAUSE_S_MIN = 5.0
 WORK_S = 0.25
-"""What one text may take; more only where a model needs that for the shortest."""
+"""Target CPU time per sample. It is exceeded only if the shortest sample takes longer."""
 BYTES_MIN, BYTES_MAX = 16, 200
 
 
 class Written(NamedTuple):
-    """A text, by whom, and what it took."""
+    """A generated sample, its author and its cost."""
 
     name: str
-    """Empty where there is only one who writes."""
+    """The node's name; empty if there is only one node."""
     text: str
     cpu_s: float
     writers: int = 1
-    """Who take turns."""
+    """The number of nodes that take turns generating."""
 
 
 def prompt_of(spec: RunSpec) -> str | None:
-    """What to let the model of ``spec`` go on after; None where what it wrote would show nothing."""
+    """Return the prompt for samples, or None if samples of this run's model would not be informative."""
     if isinstance(spec.model, MlpSpec):
         return None
     if isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec):
@@ -40,13 +40,13 @@ def prompt_of(spec: RunSpec) -> str | None:
 
 
 class Allowance:
-    """How many bytes may be written next, and when."""
+    """Chooses the length and timing of the next sample."""
 
     def __init__(self) -> None:
         self.bytes = BYTES_MIN
 
     def pause_s(self, written: Written | None) -> float:
-        """How long to wait after this one, or after none; chooses how many bytes are next."""
+        """Return how long to wait after this sample (None if there was none), and set the next sample's length."""
         if written is None:
             return PAUSE_S_MIN
         affordable = int(self.bytes * WORK_S / max(written.cpu_s, 1e-3))

@@ -1,6 +1,6 @@
-"""From the statuses of one node or several to what the page draws: who is there, who is linked to whom, what is wrong.
+"""Pure functions that turn node statuses into what the dashboard draws: nodes, connections and problems.
 
-Pure functions. Nodes that are watched say everything of themselves; of all others it is known what those say of them.
+Monitored nodes report their own status. All other members are drawn from what the monitored nodes know about them.
 """
 
 from __future__ import annotations
@@ -15,31 +15,31 @@ from gossamer.gossip.presence.names import member_label
 from gossamer.node.status import Newcomer, NodeStatus, PeerStatus, steps_text
 
 NODES_MAX = 200
-"""In the picture; of a larger swarm it shows those that are connected or advanced, and says how many it leaves out."""
+"""The most nodes drawn. In a larger swarm, those that are up and furthest ahead are drawn and the rest are counted."""
 GONE = ("gone", "left", "banned", "killed", "died")
 
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """A node that can be asked, and what it last said."""
+    """A monitored node and its last status."""
 
     name: str
     state: str
     """Its phase, or how it ended."""
     status: NodeStatus | None
     alone: bool = False
-    """Trains without exchanging anything, for comparison."""
+    """True for a baseline node that trains without exchanging anything."""
     advice: str = ""
-    """What it waits for and what to type, while it waits for members."""
+    """While the node waits for members: how many are ready, and the command to run."""
 
     @property
     def key(self) -> str:
-        """What the page knows it by."""
+        """The node's id in the dashboard."""
         return self.status.peer if self.status is not None else self.name
 
     @property
     def up(self) -> bool:
-        """Whether what it said is still so."""
+        """True if the node is running, so that its status is current."""
         return self.status is not None and self.state.partition(" ")[0] not in GONE
 
 
@@ -55,7 +55,7 @@ class Dot(msgspec.Struct, frozen=True, kw_only=True):
     loss: float | None = None
     heard_s_ago: float = 0.0
     problem: str = ""
-    """The last with it, as others saw it."""
+    """The last problem that other nodes had with it."""
     watched: bool = False
     alone: bool = False
     speed: float = 0.0
@@ -69,30 +69,30 @@ class Link(msgspec.Struct, frozen=True, omit_defaults=True):
     a: str
     b: str
     relay: str = ""
-    """Who carries it, if it is not direct."""
+    """The relay that carries the connection; empty if it is direct."""
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """What stands in a node's way, and what to type."""
+    """A node's problem and its suggested fix."""
 
     name: str
     text: str
 
 
 class Scene(msgspec.Struct, frozen=True, kw_only=True):
-    """All that the page shows of one moment. What no node has said yet is nothing."""
+    """Everything that the dashboard shows at one moment. Fields that no node has reported yet are zero or empty."""
 
     phase: str
     dots: list[Dot]
     left_out: int
-    """Nodes that are not in the picture."""
+    """The number of nodes that are not drawn."""
     links: list[Link]
     problems: list[Problem]
     run: str = ""
     doing: str = ""
-    """How far a node is that is about to start."""
+    """The current activity of a node that is starting."""
     progress: str = ""
-    """The steps taken, in words."""
+    """The step count as text."""
     waiting: str = ""
     """The ready members and the next command, while training is on hold for more members."""
     private: bool = False
@@ -107,28 +107,28 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     received_today: int = 0
 
 
-def scene_of(seen: Sequence[Watched]) -> Scene:
-    """What ``seen`` say, put together."""
-    others = sorted(_others(seen), key=lambda dot: (dot.health != "up", -dot.step, dot.key))
-    dots = [*map(_dot, seen), *others]
+def scene_of(nodes: Sequence[Watched]) -> Scene:
+    """Combine the statuses of the monitored nodes into a scene."""
+    others = sorted(_others(nodes), key=lambda dot: (dot.health != "up", -dot.step, dot.key))
+    dots = [*map(_dot, nodes), *others]
     shown = {dot.key for dot in dots[:NODES_MAX]}
     scene = Scene(
-        phase=next((watched.state for watched in sorted(seen, key=lambda each: not each.up)), "starting"),
+        phase=next((watched.state for watched in sorted(nodes, key=lambda each: not each.up)), "starting"),
         dots=dots[:NODES_MAX],
         left_out=max(0, len(dots) - NODES_MAX),
-        links=[link for link in _links(seen) if {link.a, link.b} <= shown],
-        problems=list(_problems(seen)),
+        links=[link for link in _links(nodes) if {link.a, link.b} <= shown],
+        problems=list(_problems(nodes)),
     )
-    statuses = [watched.status for watched in seen if watched.status is not None]
+    statuses = [watched.status for watched in nodes if watched.status is not None]
     if not statuses:
         return scene
-    first = next((each.status for each in seen if each.up and each.status is not None), statuses[0])
+    first = next((each.status for each in nodes if each.up and each.status is not None), statuses[0])
     return replace(
         scene,
         run=first.run_name,
         doing=first.doing,
         progress=steps_text(step, first.steps_total) if (step := max(each.step for each in statuses)) else "",
-        waiting=next((each.advice for each in seen if each.advice), ""),
+        waiting=next((each.advice for each in nodes if each.advice), ""),
         private=first.private,
         steps_total=first.steps_total,
         unit=first.unit,
@@ -167,31 +167,31 @@ def _dot(watched: Watched) -> Dot:
     )
 
 
-def _others(seen: Sequence[Watched]) -> Iterable[Dot]:
-    """Members that cannot be asked, each as it was heard of last."""
-    asked = {watched.key for watched in seen}
-    heard: dict[str, PeerStatus] = {}
-    for _, peer in _told(seen):
-        if peer.peer not in asked and (
-            peer.peer not in heard or peer.heard_s_ago < heard[peer.peer].heard_s_ago
+def _others(nodes: Sequence[Watched]) -> Iterable[Dot]:
+    """Return dots for the members that are not monitored, each from the most recent report about it."""
+    monitored = {watched.key for watched in nodes}
+    latest: dict[str, PeerStatus] = {}
+    for _, peer in _reported_peers(nodes):
+        if peer.peer not in monitored and (
+            peer.peer not in latest or peer.heard_s_ago < latest[peer.peer].heard_s_ago
         ):
-            heard[peer.peer] = peer
-    dots = {peer.peer: _heard_dot(peer) for peer in heard.values()}
-    for _, newcomer in _newcomers(seen):
-        if newcomer.peer not in asked:
+            latest[peer.peer] = peer
+    dots = {peer.peer: _peer_dot(peer) for peer in latest.values()}
+    for _, newcomer in _newcomers(nodes):
+        if newcomer.peer not in monitored:
             name = member_label(newcomer.peer, newcomer.name)
             dots[newcomer.peer] = Dot(key=newcomer.peer, name=name, state=newcomer.stage, health="joining")
     return dots.values()
 
 
-def _newcomers(seen: Sequence[Watched]) -> Iterator[tuple[str, Newcomer]]:
-    for watched in seen:
+def _newcomers(nodes: Sequence[Watched]) -> Iterator[tuple[str, Newcomer]]:
+    for watched in nodes:
         if watched.up and watched.status is not None:
             for newcomer in watched.status.newcomers:
                 yield watched.key, newcomer
 
 
-def _heard_dot(peer: PeerStatus) -> Dot:
+def _peer_dot(peer: PeerStatus) -> Dot:
     health = {"alive": "up", "suspect": "silent"}.get(peer.state, "gone")
     return Dot(
         key=peer.peer,
@@ -205,28 +205,28 @@ def _heard_dot(peer: PeerStatus) -> Dot:
     )
 
 
-def _links(seen: Sequence[Watched]) -> Iterable[Link]:
-    """Each once, although both ends tell of it."""
-    gone = {watched.key for watched in seen if not watched.up}
+def _links(nodes: Sequence[Watched]) -> Iterable[Link]:
+    """Return each connection once, even if both ends report it."""
+    gone = {watched.key for watched in nodes if not watched.up}
     links: dict[frozenset[str], Link] = {}
-    for key, peer in _told(seen):
+    for key, peer in _reported_peers(nodes):
         if peer.connected and peer.peer not in gone:
             links.setdefault(frozenset((key, peer.peer)), Link(key, peer.peer, peer.relay or ""))
-    for key, newcomer in _newcomers(seen):
+    for key, newcomer in _newcomers(nodes):
         links.setdefault(frozenset((key, newcomer.peer)), Link(key, newcomer.peer))
     return links.values()
 
 
-def _told(seen: Sequence[Watched]) -> Iterator[tuple[str, PeerStatus]]:
-    """Who says what of whom."""
-    for watched in seen:
+def _reported_peers(nodes: Sequence[Watched]) -> Iterator[tuple[str, PeerStatus]]:
+    """Yield (key of the reporting node, peer status) pairs."""
+    for watched in nodes:
         if watched.up and watched.status is not None:
             for peer in watched.status.peers:
                 yield watched.key, peer
 
 
-def _problems(seen: Sequence[Watched]) -> Iterator[Problem]:
-    for watched in seen:
+def _problems(nodes: Sequence[Watched]) -> Iterator[Problem]:
+    for watched in nodes:
         if watched.up and watched.status is not None:
             for text in watched.status.problems:
                 yield Problem(watched.name, text)

@@ -1,8 +1,8 @@
-"""The page over HTTP, for browsers on this machine and for nobody else, not even for other sites that they show.
+"""The dashboard's HTTP server. Only the node's own user, in a browser on this machine, can read it.
 
-Owns the address and who may read what is there. It listens on loopback alone. A path begins with a key that only who
-may talk to the node can know, which keeps out other users of the machine and what is on other web sites. Those are kept
-out a second time: a name that leads here (DNS rebinding) shows in ``Host``, a script of theirs in ``Origin``.
+It listens on loopback only. Every path starts with a secret key that is available only through the control
+socket, which keeps out other local users and other web sites. As a second defence against web sites, it
+checks ``Host`` (DNS rebinding) and ``Origin`` (cross-site scripts).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from gossamer.node.daemon.monitoring.http_server import BACKLOG, Reply, serve_ht
 
 HOST = "127.0.0.1"
 NAMES = (b"127.0.0.1", b"localhost", b"[::1]")
-"""What browsers on this machine call it; a port that SSH forwards may be any."""
+"""Accepted host names. Any port is accepted, because SSH may forward the dashboard to a different one."""
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 HEADERS = (
     (
@@ -42,9 +42,10 @@ log = structlog.get_logger()
 async def serve_page(
     subject: Subject, *, port: int, key: str, task_status: Any = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Serve the page about ``subject`` until cancelled; starts with its address.
+    """Serve the dashboard until cancelled, and pass its URL to ``task_status.started``.
 
-    Where ``port`` is taken it has another one. Where there is none to be had it has no address: that stops no node.
+    If ``port`` is in use, a free port is chosen. If listening fails altogether, the URL is empty and the node
+    runs on.
     """
     listener = await _listen(port)
     if listener is None:
@@ -68,42 +69,42 @@ async def _listen(port: int) -> trio.SocketListener | None:
             return listener
         except OSError as error:
             problem = error.strerror
-    log.warning("no dashboard", problem=problem)
+    log.warning("cannot serve the dashboard", problem=problem)
     return None
 
 
 class Site:
-    """What is under the address."""
+    """Routes the dashboard's requests."""
 
     def __init__(self, key: str, dashboard: Dashboard) -> None:
         self._key = key.encode()
         self._dashboard = dashboard
 
     async def answer(self, request: h11.Request) -> Reply:
-        """A file of the page, or its events."""
+        """Return a static file or the event stream."""
         if request.method != b"GET":
             return _refusal(405, "")
-        if not _is_from_here(request):
-            return _refusal(403, "this page is for browsers on this machine: gossamer dashboard")
+        if not _is_same_origin(request):
+            return _refusal(403, "the dashboard is available only on this machine: gossamer dashboard")
         key, _, name = request.target.removeprefix(b"/").partition(b"/")
         if not secrets.compare_digest(key, self._key):
-            return _refusal(404, "this page has another address: gossamer dashboard")
+            return _refusal(404, "wrong dashboard URL; to get the right one, run: gossamer dashboard")
         if name == b"events":
             return self._events()
         file = FILES.get(name.decode(errors="replace") or "index.html")
         if file is None:
-            return _refusal(404, "there is nothing here")
+            return _refusal(404, "not found")
         return _reply(200, TYPES[file.name.partition(".")[2]], file.read_bytes())
 
     def _events(self) -> Reply:
         events = self._dashboard.open_window()
         if events is None:
-            return _refusal(503, "this page is open in too many windows")
+            return _refusal(503, "the dashboard is open in too many windows")
         return Reply(200, headers=(("Content-Type", "text/event-stream"), *HEADERS), events=events)
 
 
-def _is_from_here(request: h11.Request) -> bool:
-    """Whether a browser that asks shows this page and no other."""
+def _is_same_origin(request: h11.Request) -> bool:
+    """Return whether ``Host`` is a loopback name and ``Origin``, if present, matches it."""
     headers = dict(request.headers)
     host = headers.get(b"host", b"")
     name = host if host.endswith(b"]") else host.rpartition(b":")[0] or host

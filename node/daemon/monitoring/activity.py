@@ -1,8 +1,8 @@
-"""What this process is doing right now, and the thread that keeps a long wait from being silent.
+"""Tracks the process's current activity and reports it during long waits.
 
-On a terminal the activity is one line below the log, redrawn in place. Elsewhere it is reported after a few seconds
-without other output. A thread does this because the longest waits, such as importing torch, block the event loop or
-come before it exists.
+On a terminal, the activity is a status line below the log that is redrawn in place. Otherwise it is logged
+after a few seconds without other output. This runs in a thread because the longest waits, such as importing
+torch, block the event loop or happen before it exists.
 """
 
 from __future__ import annotations
@@ -35,24 +35,24 @@ class Activity:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.text = ""
         self.follows_log = True
-        """Whether log lines set the activity; true until a node is up and describes itself."""
+        """True while log lines set the activity, which is until the node is up and reports its own status."""
         self._clock = clock
         self._kind = ""
         self._idle = self.is_shown = False
         self._began_s = self._output_s = clock()
 
     def set(self, kind: str, text: str = "", *, idle: bool = False) -> None:
-        """Name the activity; its duration counts from when ``kind`` changed. An idle one is never reported."""
+        """Set the activity. Its duration counts from when ``kind`` last changed. An idle activity is never logged."""
         if kind != self._kind:
             self._kind, self._began_s = kind, self._clock()
         self.text, self._idle = text or kind, idle
 
     def note_output(self) -> None:
-        """Something was logged, so the wait has not been silent."""
+        """Record that something was logged, which postpones the next report."""
         self._output_s = self._clock()
 
     def line(self) -> str:
-        """The activity and its duration, for a terminal; empty while it is too short to mention."""
+        """Return the status line, or an empty string while the activity is too brief to show."""
         lasted_s = self._clock() - self._began_s
         if self._idle:
             return self.text
@@ -69,10 +69,10 @@ class Activity:
 
     @contextlib.contextmanager
     def shown(self, kind: str, report: Report, *, in_place: bool) -> Iterator[None]:
-        """Begin with ``kind``, and show the activity during the block.
+        """Set the activity to ``kind``, and show the current activity during the block.
 
-        With ``in_place``, standard error is a terminal on which it may be redrawn; otherwise ``report`` is called.
-        An inner block leaves the showing to the outer one.
+        With ``in_place``, it is redrawn on standard error, which must be a terminal. Otherwise ``report`` is
+        called. Nested calls have no effect.
         """
         if self.is_shown:
             yield
@@ -105,20 +105,19 @@ class Activity:
 
 
 class StatusLine:
-    """Stands in for standard error, and erases its status line before anything else is written there."""
+    """Wraps standard error, and erases the status line before anything else is written."""
 
     def __init__(self, terminal: IO[str]) -> None:
         self._terminal = terminal
         self._lock = threading.RLock()
         self._drawn = ""
         self._mid_line = False
-        """Whether other output has left a line unfinished, such as a prompt or a library's progress bar."""
+        """True if other output, such as a prompt or a progress bar, has left a line unfinished."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._terminal, name)
 
     def write(self, text: str) -> int:
-        """Write ``text`` where the status line was."""
         with self._lock:
             if text:
                 self.draw("")
@@ -136,7 +135,7 @@ class StatusLine:
             self._terminal.flush()
 
     def is_in_foreground(self) -> bool:
-        """False for a shell's background job, which would draw over the prompt."""
+        """Return False in a shell's background job, which would draw over the prompt."""
         try:
             return os.tcgetpgrp(self._terminal.fileno()) == os.getpgrp()
         except (OSError, ValueError):  # It is not the controlling terminal.
@@ -144,15 +143,15 @@ class StatusLine:
 
 
 def _fitted(text: str, columns: int) -> str:
-    """The printable characters of ``text`` that fit into ``columns``. A line that wraps could not be erased."""
-    kept = ""
+    """Return the printable characters of ``text`` that fit in ``columns``. A wrapped line could not be erased."""
+    fitted = ""
     for char in filter(str.isprintable, text):
         columns -= 2 if unicodedata.east_asian_width(char) in "WF" else 1
         if columns < 0:
             break
-        kept += char
-    return kept
+        fitted += char
+    return fitted
 
 
 ACTIVITY = Activity(time.monotonic)  # noqa: TID251 - also used outside the event loop
-"""There is one for the process, as there is one log."""
+"""The process-wide activity."""

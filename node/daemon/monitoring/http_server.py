@@ -1,8 +1,8 @@
-"""A small HTTP server in which no client costs more than a connection: for metrics, and for the page to look at.
+"""A small HTTP server with bounded resource use, for the metrics and the dashboard.
 
-Owns what strangers may cost: connections, bytes, seconds and the rate of all of them are bounded, and a newcomer takes
-the place of whoever has been connected for longest, so that idle connections keep nobody out. One request for each
-connection. Whoever answers may go on with events, whose number is the answerer's to bound. Never knows what is served.
+The number of connections, the request size, the time per client and the accept rate are all limited. At the
+connection limit, a new client evicts the oldest, so idle connections cannot lock anyone out. Each connection
+carries one request. A reply may be an event stream, and the handler must limit the number of those.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ import trio
 
 CLIENTS_MAX = 16
 CLIENT_S_MAX = 5.0
-"""From being accepted to the last byte of the answer; then for each event."""
+"""The timeout from accepting a connection to the last byte of the reply, and then for each event."""
 REQUEST_BYTES_MAX = 8 << 10
 RECEIVE_BYTES = 4 << 10
 ACCEPT_PAUSE_S = 0.02
-"""Between two connections: fifty a second, whatever comes; the others wait in the kernel's queue."""
+"""Limits the accept rate to 50 connections per second. Others wait in the kernel's queue."""
 BACKLOG = 64
 
 log = structlog.get_logger()
@@ -30,20 +30,18 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """What is answered to a request."""
-
     status: int
     body: bytes = b""
     headers: tuple[tuple[str, str], ...] = ()
     events: trio.MemoryReceiveChannel[bytes] | None = None
-    """What follows, in place of a body, until the channel or the connection ends."""
+    """If set, these events are streamed instead of the body until the channel or the connection closes."""
 
 
 Answer = Callable[[h11.Request], Awaitable[Reply]]
 
 
 async def serve_http(listener: trio.SocketListener, answer: Answer, *, served: str) -> None:
-    """Answer requests with ``answer`` until cancelled; ``served`` is what the log calls it."""
+    """Answer requests with ``answer`` until cancelled. ``served`` names the service in the log."""
     clients: deque[trio.CancelScope] = deque()
 
     async def serve_client(stream: trio.SocketStream, scope: trio.CancelScope) -> None:
@@ -55,14 +53,14 @@ async def serve_http(listener: trio.SocketListener, answer: Answer, *, served: s
             if scope in clients:
                 clients.remove(scope)
             if events is not None:
-                await _follow(connection, stream, events)
+                await _stream_events(connection, stream, events)
 
     async with trio.open_nursery() as nursery:
         while True:
             try:
                 stream = await listener.accept()
             except OSError as error:
-                # No file descriptor is left: whoever waits goes on waiting, and training goes on.
+                # Out of file descriptors. Clients keep waiting, and training continues.
                 log.warning(f"{served} cannot be served", problem=error.strerror)
                 await trio.sleep(CLIENT_S_MAX)
                 continue
@@ -76,7 +74,7 @@ async def serve_http(listener: trio.SocketListener, answer: Answer, *, served: s
 async def _serve(
     connection: h11.Connection, stream: trio.abc.Stream, answer: Answer
 ) -> trio.MemoryReceiveChannel[bytes] | None:
-    """One request and its answer; returns the events that follow it. What goes wrong costs this connection alone."""
+    """Serve one request and return its event stream, if any. Errors affect only this connection."""
     try:
         request = await _read_request(connection, stream)
         if request is None:
@@ -95,7 +93,7 @@ async def _serve(
 
 
 async def _read_request(connection: h11.Connection, stream: trio.abc.Stream) -> h11.Request | None:
-    """What is asked for; None when the client left without asking."""
+    """Return the request, or None if the client disconnected without sending one."""
     while (event := connection.next_event()) is h11.NEED_DATA:
         connection.receive_data(await stream.receive_some(RECEIVE_BYTES))
     return event if isinstance(event, h11.Request) else None
@@ -111,10 +109,10 @@ async def _send(connection: h11.Connection, stream: trio.abc.Stream, reply: Repl
     await stream.send_all(b"".join(connection.send(event) or b"" for event in events))
 
 
-async def _follow(
+async def _stream_events(
     connection: h11.Connection, stream: trio.abc.Stream, events: trio.MemoryReceiveChannel[bytes]
 ) -> None:
-    """Send ``events`` as they come, to who keeps reading them."""
+    """Send ``events`` as they arrive, until the client stops reading."""
     with events, contextlib.suppress(trio.BrokenResourceError):
         async for event in events:
             with trio.move_on_after(CLIENT_S_MAX) as sending:

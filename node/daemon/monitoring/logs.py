@@ -1,8 +1,7 @@
-"""Logging: one structlog set-up for the whole process, as console lines for people or JSON lines for machines.
+"""Process-wide structlog configuration, with console or JSON output.
 
-Owns where log lines go and how they look; what is worth a line is decided where it happens. Peer ids are cut
-to their last eight characters on a console and kept whole in JSON. Warnings of libraries that use the
-standard library's logging come out of the same door.
+Console output shortens peer ids to their last eight characters, and JSON keeps them whole. Warnings from
+libraries that use the standard ``logging`` module go to the same destination.
 """
 
 from __future__ import annotations
@@ -29,9 +28,10 @@ STDERR_FILENO = 2
 
 
 class LogSink:
-    """Where lines are written: standard error, or a file that ``reopen`` opens anew after it was moved.
+    """The log destination: standard error, or a file that can be reopened after rotation.
 
-    A line that cannot be written, because the terminal is closed or the disk full, is lost: a log is no reason to die.
+    A line that cannot be written, for example to a closed terminal or a full disk, is dropped so that the
+    node keeps running.
     """
 
     def __init__(self, file: Path | None) -> None:
@@ -44,37 +44,34 @@ class LogSink:
         return self._file or sys.stderr
 
     def write(self, text: str) -> None:
-        """Write ``text`` as it is."""
         with contextlib.suppress(OSError):
             self._stream.write(text)
 
     def flush(self) -> None:
-        """Hand what is buffered to the operating system."""
         with contextlib.suppress(OSError):
             self._stream.flush()
 
     def isatty(self) -> bool:
-        """Whether a person is looking at it."""
         return self._stream.isatty()
 
     def reopen(self) -> None:
-        """Open the log file again (SIGHUP, after a rotation); a no-op on standard error.
+        """Reopen the log file after rotation (SIGHUP). Does nothing when logging to standard error.
 
-        Safe at any moment and in a signal handler: the stream stays as it is, and what it writes to is exchanged in one
-        system call, so that a line being written lands whole in one of the two files. A file that cannot be opened
-        leaves everything as it was, and is told of on standard error.
+        Safe at any time, including in a signal handler: one ``dup2`` call swaps the file under the stream, so
+        every line lands whole in one of the two files. If the file cannot be opened, the old one stays in use
+        and a message goes to standard error.
         """
         if self._path is None:
             return
         try:
-            anew = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
         except OSError as error:
-            text = f"cannot open {self._path} anew: {error.strerror}; logging goes on where it went before\n"
+            text = f"cannot reopen {self._path}: {error.strerror}; still logging to the old file\n"
             with contextlib.suppress(OSError):
                 os.write(STDERR_FILENO, text.encode(errors="replace"))
             return
-        os.dup2(anew, self._stream.fileno(), inheritable=False)
-        os.close(anew)
+        os.dup2(descriptor, self._stream.fileno(), inheritable=False)
+        os.close(descriptor)
 
 
 def _open_log(path: Path) -> IO[str]:
@@ -89,7 +86,7 @@ def _open_log(path: Path) -> IO[str]:
 
 
 def set_up_logging(config: NodeConfig, *, color: bool = True) -> LogSink:
-    """Send every log line of this process where and how ``config`` says."""
+    """Configure the destination, format and level of this process's log."""
     sink = LogSink(config.log_file)
     as_json = config.log_format == "json" or (config.log_format == "auto" and not sink.isatty())
     level = logging.getLevelNamesMapping()[config.log_level.upper()]
@@ -126,19 +123,19 @@ def set_up_logging(config: NodeConfig, *, color: bool = True) -> LogSink:
 
 
 def announce(event: str, rows: Sequence[tuple[str, str]], **facts: object) -> None:
-    """Log ``event`` with ``facts``. A person sees ``rows`` instead: labelled lines whose commands can be copied."""
+    """Log ``event`` with ``facts``. A terminal shows ``rows`` instead: labelled lines with commands to copy."""
     structlog.get_logger().info(event, **facts, **{_ROWS: rows})
 
 
 def log_progress(doing: str, seconds: int) -> None:
-    """Log that a wait goes on."""
+    """Log that an activity is still in progress."""
     structlog.get_logger().info("progress", doing=doing, seconds=seconds)
 
 
 def _follow_activity(_logger: Any, method: str, event: Any) -> Any:
-    """A structlog processor: an event that begins with a verb in -ing, such as "loading the model", is the activity.
+    """Set the current activity from an info event that starts with an -ing verb, such as "loading the model".
 
-    It runs before the level is filtered, so that ``status`` can report what a starting node does even with ``--quiet``.
+    This runs before the level filter, so that ``status`` can report on a starting node even with ``--quiet``.
     """
     kind = str(event["event"])
     if ACTIVITY.follows_log and method == "info" and kind.partition(" ")[0].endswith("ing"):
@@ -157,7 +154,7 @@ def _note_output(_logger: Any, _method: str, event: Any) -> Any:
 
 
 def _show_rows(log_is_console: bool, log_is_stderr: bool, _logger: Any, _method: str, event: Any) -> Any:
-    """A structlog processor: print an announcement's rows where a person reads standard error."""
+    """Print an announcement's rows if a person is reading standard error."""
     rows = event.pop(_ROWS, None)
     with contextlib.suppress(OSError):
         if rows is not None and (log_is_console if log_is_stderr else sys.stderr.isatty()):
@@ -175,12 +172,12 @@ def _drop_below(level: int, _logger: Any, method: str, event: Any) -> Any:
 
 
 def shorten_peer_ids(_logger: Any, _method: str, event: Any) -> Any:
-    """A structlog processor: peer ids anywhere in the event become their last eight characters."""
+    """Shorten all peer ids in the event to their last eight characters."""
     return {key: _shorten(value) for key, value in event.items()}
 
 
 def short_peer(peer: str) -> str:
-    """The last eight characters of a peer id: the part that tells two peers apart at a glance."""
+    """Return the last eight characters of a peer id, which are enough to distinguish peers."""
     return peer[-8:]
 
 

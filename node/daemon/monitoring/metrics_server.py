@@ -1,9 +1,7 @@
-"""The metrics endpoint: one page over HTTP, for a Prometheus server that comes and asks.
+"""The HTTP endpoint that Prometheus scrapes.
 
-Owns the listening socket. What strangers may cost is bounded by ``node.daemon.monitoring.http_server``. Never
-knows what is on the page (``node.daemon.monitoring.metrics``).
-
-Not the server of prometheus-client, which has a thread for each connection, and bounds neither them nor their time.
+It uses ``node.daemon.monitoring.http_server`` instead of prometheus-client's server, which starts a thread
+per connection and limits neither their number nor their duration.
 """
 
 from __future__ import annotations
@@ -27,20 +25,20 @@ Page = Callable[[], Awaitable[bytes]]
 
 
 async def listen_for_metrics(address: str) -> trio.SocketListener:
-    """A socket that listens on ``address``, such as ``127.0.0.1:9464``. Raises PortInUse or AddressError."""
+    """Listen on ``address``, such as ``127.0.0.1:9464``. Raises PortInUse or AddressError."""
     host, port = parse_host_and_port(address)
     try:
         (listener,) = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise PortInUse(
-                f"port {port} on {host}, where metrics are to be served, is taken",
+                f"cannot serve metrics: port {port} on {host} is in use",
                 why="another program, or another node, is listening there",
                 fix=f"see what it is: {who_listens(port)}    or choose another port: --metrics-listen IP:PORT",
             ) from error
         raise AddressError(
             f"cannot serve metrics on {address}: {error.strerror}",
-            why="the setting metrics_listen asks for it",
+            why="the address comes from the setting metrics_listen",
             fix="listen on an address of this machine and a port above 1023, for example 127.0.0.1:9464",
         ) from error
     return listener

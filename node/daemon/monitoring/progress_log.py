@@ -16,7 +16,7 @@ MEMBERS_LISTED_MAX = 16
 
 
 def progress_text(status: NodeStatus) -> str:
-    """One line about a node that is up, for a terminal's status line and for ``systemctl status``."""
+    """Return a one-line status of a running node, for the terminal's status line and ``systemctl status``."""
     if status.arrival is not None:
         sizes = f"{format_bytes(status.arrival.received)} of {format_bytes(status.arrival.total)}"
         return f"fetching the merged weights: {sizes}"
@@ -39,19 +39,21 @@ def progress_text(status: NodeStatus) -> str:
 
 
 class Summary:
-    """Announces how a node's part in a run ended. ``typed`` adapts the commands in a text to the node's home."""
+    """Announces how a node's part in a run ended. ``adapt_commands`` adapts suggested commands to the
+    node's home.
+    """
 
     def __init__(self, spec: RunSpec, config: NodeConfig, typed: Callable[[str], str]) -> None:
         self._spec = spec
         self._config = config
         self._typed = typed
         self.announced = False
-        """Whether the end of the run has been announced."""
+        """True once the end of the run has been announced."""
 
     def finished(
         self, status: NodeStatus, *, before: float | None, after: float | None, linger: bool
     ) -> None:
-        """The run is over. ``before`` and ``after`` are held-out losses, where they are known."""
+        """Announce that the run is complete. ``before`` and ``after`` are the held-out losses, if known."""
         members, merge = _members(status), status.last_merge
         done = [f"{counted(min(status.step, status.steps_total), 'step')} here"]
         done += [] if merge is None else [counted(merge.height, "merge")]
@@ -79,14 +81,14 @@ class Summary:
         self.announced = True
 
     def stopped(self, status: NodeStatus) -> None:
-        """The node has stopped, before or after the end of the run."""
+        """Announce that the node has stopped, before or after the end of the run."""
         commands = {}
         if self.announced:
             state = "is complete"
         else:
             lost = status.step - status.checkpoint_step if status.records is None else 0
-            kept = f"the last {counted(lost, 'step')} will be repeated" if lost > 0 else "nothing is lost"
-            state = f"is at {steps_text(status.step, status.steps_total)}; {kept}"
+            outcome = f"the last {counted(lost, 'step')} will be repeated" if lost > 0 else "nothing is lost"
+            state = f"is at {steps_text(status.step, status.steps_total)}; {outcome}"
             commands["resume"] = f"repeat the command, or: {self._resume_command()}"
         # In one-byte mode only a running node can export.
         if status.checkpoint_step and status.records is None:
@@ -112,7 +114,7 @@ class Summary:
 
 
 def _members(status: NodeStatus) -> list[str]:
-    """This node and the other members that are known to have trained."""
+    """Return labels for this node and for the other members that are known to have trained."""
     names = {peer.peer: peer.name for peer in status.peers if peer.step}
     for peer in status.last_merge.contributors if status.last_merge else ():
         names.setdefault(peer, "")

@@ -1,14 +1,14 @@
-"""A data budget for each day: how much was moved since 00:00 UTC, and when to keep away from the swarm until the next.
+"""The daily data budget: counts traffic since 00:00 UTC, and pauses the node until the next day once it is spent.
 
-Owns that count, which goes on across restarts, and the decision to rest and to come back. Never touches a connection:
-``node.contact`` leaves and returns when it is told to. Bytes are those that the transport counts, so what carries them
-below (TCP and IP, name lookups, the local network's announcements) comes on top.
+The count survives restarts. It covers the bytes that the transport sees, so TCP/IP overhead, DNS and mDNS
+come on top. ``node.contact`` does the actual disconnecting and reconnecting.
 
-A clock may be wrong. One that goes back does not give back what was spent: until it says a later day than before, what
-is moved belongs to the day before. Only a day that is further ahead than tomorrow is taken for a mistake; then today
-begins with what was spent, and so does that day if the clock comes back to it. A budget is exceeded by what passes
-within ``LOOK_S`` and a goodbye, and a process that is killed forgets at most ``UNSAVED_BYTES_MAX`` and what passed
-since the last look.
+The wall clock may be wrong, and setting it back does not restore the budget. After a jump back of one day,
+traffic still counts towards the later day. After a larger jump, the stored day is considered a clock error:
+its count carries over to the current day, and back again if the clock returns to it.
+
+A budget can be exceeded by the traffic of one polling interval plus a goodbye. A killed process loses at most
+``UNSAVED_BYTES_MAX`` of the count, plus the traffic since the last poll.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from gossamer.node.home.config import format_bytes
 
 DAY_S = 86_400
 LOOK_S = 2.0
-"""Between two looks at what was moved."""
+"""The interval between two reads of the traffic counters."""
 WARN_SHARE = 0.8
-"""Of a budget; once so much is used, that is worth a line of the log."""
+"""A warning is logged when this fraction of a budget is used."""
 UNSAVED_BYTES_MAX = 16 << 20
-"""What may be moved before the count is written again: an idle node writes rarely."""
+"""The count is saved after this much traffic, so an idle node rarely writes."""
 
 log = structlog.get_logger()
 
 
 class DayTraffic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What was moved on one day; the file is this as JSON."""
+    """One day's traffic, stored as JSON."""
 
     day: Annotated[int, Meta(ge=0)] = 0
     """Days since 1970-01-01, UTC."""
@@ -46,63 +46,63 @@ class DayTraffic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DayBudget:
-    """The count and its bounds, of which 0 is none. IO-free: totals and the time are passed in."""
+    """The daily count and its limits (0 means unlimited). No I/O: the caller passes in totals and the time."""
 
     def __init__(self, *, upload_bytes_max: int, download_bytes_max: int) -> None:
         self.today = DayTraffic()
-        """To begin with, what earlier processes have moved, on whichever day that was."""
+        """Initially the count stored by earlier processes, which may be from another day."""
         self._upload_bytes_max = upload_bytes_max
         self._download_bytes_max = download_bytes_max
         self._sent_total = 0
         self._received_total = 0
-        self._given_up: int | None = None
-        """A day that was taken for a mistake of the clock, and may have been none."""
+        self._discarded_day: int | None = None
+        """A day that was considered a clock error but may have been correct."""
 
     def count(self, sent_total: int, received_total: int, now_unix_s: float) -> list[str]:
-        """Add what this process has moved since the last call, given all that it has moved by now.
+        """Add the traffic since the last call, given this process's totals.
 
-        Returns the settings of those budgets of which WARN_SHARE is used as of this call.
+        Returns the setting names of the budgets that crossed WARN_SHARE in this call.
         """
-        before = self._on(int(now_unix_s // DAY_S))
+        before = self._traffic_on(int(now_unix_s // DAY_S))
         self.today = DayTraffic(
             before.day,
             before.bytes_sent + sent_total - self._sent_total,
             before.bytes_received + received_total - self._received_total,
         )
         self._sent_total, self._received_total = sent_total, received_total
-        used_before = [used for _, _, used, _ in self._uses(before)]
+        used_before = [used for _, _, used, _ in self._budgets(before)]
         return [
             setting
             for (setting, _, used, bytes_max), earlier in zip(
-                self._uses(self.today), used_before, strict=True
+                self._budgets(self.today), used_before, strict=True
             )
             if earlier < WARN_SHARE * bytes_max <= used
         ]
 
     @property
     def problem(self) -> str:
-        """That a budget is spent, until when, and what to do about it; empty when none is."""
+        """A user-facing message if a budget is spent; otherwise empty."""
         spent = [
             (setting, f"{format_bytes(used)} {verb}")
-            for setting, verb, used, bytes_max in self._uses(self.today)
+            for setting, verb, used, bytes_max in self._budgets(self.today)
             if used >= bytes_max
         ]
         if not spent:
             return ""
         return (
             f"today's data budget is spent: {', '.join(amount for _, amount in spent)}; "
-            f"in touch again at 00:00 UTC; raise {' and '.join(setting for setting, _ in spent)}"
+            f"reconnecting at 00:00 UTC; raise {' and '.join(setting for setting, _ in spent)}"
         )
 
-    def _on(self, day: int) -> DayTraffic:
-        """What was moved so far on the day that counts when the clock says ``day``."""
-        if day == self._given_up or day < self.today.day - 1:
-            self._given_up = self.today.day if day < self.today.day else None
+    def _traffic_on(self, day: int) -> DayTraffic:
+        """Return the traffic so far on the day that counts when the clock shows ``day``."""
+        if day == self._discarded_day or day < self.today.day - 1:
+            self._discarded_day = self.today.day if day < self.today.day else None
             return msgspec.structs.replace(self.today, day=day)
         return DayTraffic(day) if day > self.today.day else self.today
 
-    def _uses(self, traffic: DayTraffic) -> Iterator[tuple[str, str, int, int]]:
-        """Of each budget there is: its setting, what it bounds, how much of that there was, and the bound."""
+    def _budgets(self, traffic: DayTraffic) -> Iterator[tuple[str, str, int, int]]:
+        """Yield (setting name, verb, bytes used, limit) for each budget that is set."""
         if self._upload_bytes_max:
             yield "upload_bytes_per_day_max", "sent", traffic.bytes_sent, self._upload_bytes_max
         if self._download_bytes_max:
@@ -110,7 +110,7 @@ class DayBudget:
 
 
 class BudgetKeeper:
-    """Keeps ``contact`` within a budget, and the count in the file ``path``, which is the machine's and not a run's."""
+    """Enforces the daily budget on ``contact``. The count is stored in ``path`` and is shared by all runs."""
 
     def __init__(
         self,
@@ -130,37 +130,39 @@ class BudgetKeeper:
         self._unsaved_bytes = 0
 
     async def load(self) -> None:
-        """Take up what earlier processes have counted. A damaged file is reported, and the count begins at zero."""
+        """Load the stored count. If the file is damaged, log a warning and start from zero."""
         try:
             self.budget.today = msgspec.json.decode(await self._disk.read(self._path), type=DayTraffic)
         except FileNotFoundError:
             return
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            log.warning("today's traffic is not known, counting from zero", path=self._path, error=str(error))
+            log.warning(
+                "cannot read today's traffic count; starting from zero", path=self._path, error=str(error)
+            )
 
     async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Look until cancelled. Started once it is known whether there is anything left of today's budget."""
-        await self._look()
+        """Poll until cancelled. The task counts as started after the first budget check."""
+        await self._poll()
         task_status.started()
         while True:
             await trio.sleep(LOOK_S)
-            await self._look()
+            await self._poll()
 
     async def finish(self) -> None:
         """Write the final count, once ``run`` has ended."""
         self._count()
         await self._save()
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         self._count()
-        resting, problem = bool(self._contact.ledger.resting), self.budget.problem
-        if problem and not resting:
-            log.warning("keeping away from the swarm", problem=problem)
+        paused, problem = bool(self._contact.ledger.resting), self.budget.problem
+        if problem and not paused:
+            log.warning("disconnecting from the swarm", problem=problem)
             await self._contact.rest(problem)
-        elif resting and not problem:
-            log.info("a new day, with a new data budget")
+        elif paused and not problem:
+            log.info("daily data budget reset; reconnecting")
             self._contact.resume()
-        if self._unsaved_bytes >= UNSAVED_BYTES_MAX or bool(problem) is not resting:
+        if self._unsaved_bytes >= UNSAVED_BYTES_MAX or bool(problem) is not paused:
             await self._save()
 
     def _count(self) -> None:

@@ -1,17 +1,17 @@
-"""Peers of the same run on the local network: DNS-SD over multicast DNS (RFC 6763, RFC 6762), by way of zeroconf.
+"""Discovers peers of the same run on the local network with DNS-SD over mDNS (RFC 6763, RFC 6762), using zeroconf.
 
-Owns what this node announces there, and the check of what others announce. Never dials, and never believes: an
-announcement is a hint, which a dial confirms or not, since a peer proves its id there and its run in the greeting.
+This module never dials. Announcements are untrusted hints: a peer proves its id when it is dialled, and its
+run in the handshake. To keep announcements from redirecting dials, only addresses on one of this machine's
+own networks are accepted, excluding loopback and link-local ones.
 
-Announced are the listening port, the addresses of this machine, the peer id, and a hash of the run id, by which those
-who know the run find each other and nobody else reads its name. In a private swarm the hashes are keyed and the peer
-id is sealed: who lacks the key sees that somebody listens, and which machines do so together, and no more. So that no
-announcement can send a dial elsewhere, only addresses on a network of this machine's own count, and neither loopback
-nor link-local ones.
+An announcement contains the listening port, this machine's addresses, the peer id and a hash of the run id.
+The hash lets members find each other without revealing the run. In a private swarm the hashes are keyed and
+the peer id is encrypted, so an outsider learns only which machines are listening and that they belong
+together.
 
-Relies on: zeroconf works in threads of its own and bounds its cache. They hand over names through a short queue; one
-at a time is looked up and passed on, CANDIDATE_PAUSE_S apart. Its processor time is not bounded: who floods a network
-with multicast costs every node on it some.
+zeroconf runs its own threads and bounds its cache. The threads pass names through a short queue, and the
+names are resolved one at a time, CANDIDATE_PAUSE_S apart. zeroconf's CPU use is not bounded, so a multicast
+flood costs every node on the network some CPU time.
 """
 
 from __future__ import annotations
@@ -48,17 +48,17 @@ SERVICE = "_gossamer._tcp.local."
 TAG_CHARS = 16
 NONCE_BYTES = 12
 TOLD_BYTES_MAX = 64 + NONCE_BYTES + 16
-"""A peer id, sealed or not."""
+"""The maximum size of an announced peer id, encrypted or not."""
 HASH_KEY_USE = "gossamer 2026-11-29 private swarm lan names"
 SEAL_KEY_USE = "gossamer 2026-11-29 private swarm lan peer ids"
 NAMES_WAITING_MAX = 64
-"""Announcements that were heard and not looked up yet; what else comes meanwhile is dropped."""
+"""Capacity of the queue of unresolved announcements. Further ones are dropped."""
 CANDIDATES_WAITING_MAX = 16
 CANDIDATE_PAUSE_S = 1.0
-"""So at most 60 candidates a minute, whoever announces how many."""
+"""Limits discovery to 60 candidates per minute, however many are announced."""
 LOOK_UP_S = 1.0
 INTERFACES_LOOK_S = 10.0
-"""How soon another network is noticed: a laptop moves, a cable is plugged in."""
+"""How often to check for network changes, such as a laptop moving or a cable being plugged in."""
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
@@ -66,7 +66,7 @@ log = structlog.get_logger()
 
 
 class LanSearch:
-    """Announces one node of ``run`` and finds the others; ``listening``: multiaddrs of its listening sockets."""
+    """Announces one node of ``run`` and finds the others. ``listening`` holds the node's listen multiaddrs."""
 
     def __init__(
         self, *, run: bytes, peer: PeerId, listening: Sequence[str], swarm_key: SwarmKey | None = None
@@ -78,13 +78,13 @@ class LanSearch:
         self._names: queue.Queue[str] = queue.Queue(NAMES_WAITING_MAX)
         self._named = trio.Event()
         self._send, self.found = trio.open_memory_channel[PeerRecord](CANDIDATES_WAITING_MAX)
-        """``found``: where others say that they are; those that are not taken out in time are dropped."""
+        """``found`` yields the announced peers. They are dropped if the channel is full."""
 
     async def run(self) -> None:
-        """Announce and search until cancelled, on whatever networks this machine is at the time."""
+        """Announce and search until cancelled, following changes of this machine's networks."""
         problem = ""
         while True:
-            said, problem = problem, "this machine is on no network"
+            logged, problem = problem, "this machine is not connected to a network"
             try:
                 interfaces = await trio.to_thread.run_sync(own_interfaces)
                 if any(interface.version == 4 for interface in interfaces):
@@ -93,12 +93,12 @@ class LanSearch:
                     continue
             except (OSError, Error) as error:
                 problem = str(error)
-            if problem != said:
-                log.warning("no search of the local network for now", error=problem)
+            if problem != logged:
+                log.warning("local network discovery is unavailable for now", error=problem)
             await trio.sleep(INTERFACES_LOOK_S)
 
     async def _search(self, interfaces: Sequence[Interface]) -> None:
-        """Search while ``interfaces`` are those of this machine. Raises OSError or zeroconf.Error."""
+        """Search until this machine's interfaces differ from ``interfaces``. Raises OSError or zeroconf.Error."""
         addresses = [str(interface.ip) for interface in interfaces if interface.version == 4]
         zeroconf = await trio.to_thread.run_sync(
             partial(Zeroconf, interfaces=addresses, ip_version=IPVersion.V4Only)
@@ -120,7 +120,7 @@ class LanSearch:
     def _announce(
         self, zeroconf: Zeroconf, interfaces: Sequence[Interface], token: trio.lowlevel.TrioToken
     ) -> None:
-        """In a worker thread, because zeroconf waits for its own."""
+        """Register the service and start browsing. Runs in a worker thread, because zeroconf blocks."""
         port, addresses = announced(self._listening, interfaces)
         if addresses:
             info = ServiceInfo(
@@ -131,22 +131,24 @@ class LanSearch:
                 server=f"{self._name.partition('.')[0]}.local.",
                 parsed_addresses=addresses,
             )
-            # Somebody else's use of our name must not keep us from announcing it: a dial tells who is who.
+            # Announce even if another host uses our name. Dialling reveals which one is genuine.
             zeroconf.register_service(info, cooperating_responders=True)
             log.info("announced on the local network", port=port, addresses=addresses)
         else:
-            log.warning("not announced on the local network: nothing listens on an address that others reach")
+            log.warning("not announced on the local network: no listen address is reachable from it")
         tag = self._names_of.tag
 
-        def heard(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
-            """In zeroconf's thread, for whatever anybody announces."""
+        def on_service(
+            zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
+        ) -> None:
+            """Handle any announcement. Runs in zeroconf's thread."""
             if state_change is ServiceStateChange.Removed or not name.startswith(tag) or name == self._name:
                 return
             with contextlib.suppress(queue.Full):
                 self._names.put_nowait(name)
                 token.run_sync_soon(self._wake, idempotent=True)
 
-        ServiceBrowser(zeroconf, SERVICE, handlers=[heard])
+        ServiceBrowser(zeroconf, SERVICE, handlers=[on_service])
 
     def _wake(self) -> None:
         self._named.set()
@@ -155,11 +157,11 @@ class LanSearch:
         while True:
             self._named = trio.Event()
             for name in self._waiting():
-                with contextlib.suppress(Error):  # Of a name that is none, too: anybody may announce one.
+                with contextlib.suppress(Error):  # Any host can announce an invalid name.
                     info = ServiceInfo(SERVICE, name)
                     look_up = partial(info.request, zeroconf, LOOK_UP_S * 1000)
                     if await trio.to_thread.run_sync(look_up):
-                        self._pass_on(info, interfaces)
+                        self._emit_candidate(info, interfaces)
                 await trio.sleep(CANDIDATE_PAUSE_S)
             await self._named.wait()
 
@@ -168,7 +170,7 @@ class LanSearch:
             while True:
                 yield self._names.get_nowait()
 
-    def _pass_on(self, info: ServiceInfo, interfaces: Sequence[Interface]) -> None:
+    def _emit_candidate(self, info: ServiceInfo, interfaces: Sequence[Interface]) -> None:
         peer = self._names_of.heard(info.properties.get(b"peer") or b"")
         record = None
         if peer is not None:
@@ -181,40 +183,40 @@ class LanSearch:
             self._send.send_nowait(record)
 
 
-# --- what is announced, and what counts of it -------------------------------------------------------------------------
+# --- encoding and validating announcements ----------------------------------------------------------------------------
 
 
 class LanNames:
-    """What members of ``run`` are called in announcements, for everybody to read or for those with the swarm's key."""
+    """Encodes the names and peer ids in announcements. With a swarm key, only key holders can read them."""
 
     def __init__(self, run: bytes, swarm_key: SwarmKey | None) -> None:
         self._hash_key = None if swarm_key is None else swarm_key.derived(HASH_KEY_USE)
         self._cipher = None if swarm_key is None else ChaCha20Poly1305(swarm_key.derived(SEAL_KEY_USE))
         self.tag = self._hash(b"gossamer/lan/1\0" + run)
-        """By what members know each other's announcements."""
+        """The prefix by which members recognize each other's announcements."""
 
     def service(self, peer: PeerId) -> str:
-        """The name of the announcement of ``peer``."""
+        """Return the DNS-SD service name of ``peer``."""
         return f"{self.tag}-{self._hash(peer.encode())}.{SERVICE}"
 
     def told(self, peer: PeerId) -> bytes:
-        """What an announcement says for ``peer``."""
+        """Encode ``peer`` for an announcement."""
         if self._cipher is None:
             return peer.encode()
         nonce = secrets.token_bytes(NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, peer.encode(), self.tag.encode())
 
-    def heard(self, told: bytes) -> PeerId | None:
-        """The peer that an announcement means by ``told``; None if it is none."""
-        if len(told) > TOLD_BYTES_MAX:
+    def heard(self, data: bytes) -> PeerId | None:
+        """Decode an announced peer id, or return None if it is invalid."""
+        if len(data) > TOLD_BYTES_MAX:
             return None
         if self._cipher is not None:
-            nonce, sealed = told[:NONCE_BYTES], told[NONCE_BYTES:]
+            nonce, sealed = data[:NONCE_BYTES], data[NONCE_BYTES:]
             try:
-                told = self._cipher.decrypt(nonce, sealed, self.tag.encode())
+                data = self._cipher.decrypt(nonce, sealed, self.tag.encode())
             except (InvalidTag, ValueError):
                 return None
-        peer = PeerId(told.decode(errors="replace"))
+        peer = PeerId(data.decode(errors="replace"))
         try:
             public_key_of(peer)
         except ValueError:
@@ -227,8 +229,8 @@ class LanNames:
 
 
 def own_interfaces() -> list[Interface]:
-    """This machine's addresses with the networks they are on, but for loopback and link-local ones."""
-    found: list[Interface] = [
+    """Return this machine's addresses with their networks, excluding loopback and link-local ones."""
+    interfaces: list[Interface] = [
         ipaddress.ip_interface(
             f"{entry.ip if isinstance(entry.ip, str) else entry.ip[0]}/{entry.network_prefix}"
         )
@@ -236,13 +238,13 @@ def own_interfaces() -> list[Interface]:
         for entry in adapter.ips
     ]
     return sorted(
-        (each for each in set(found) if not each.is_loopback and not each.is_link_local),
+        (each for each in set(interfaces) if not each.is_loopback and not each.is_link_local),
         key=lambda each: (each.version, each.packed),
     )
 
 
 def announced(listening: Iterable[str], interfaces: Iterable[Interface]) -> tuple[int, list[str]]:
-    """A port that is listened on, and at which of this machine's addresses; none where it is loopback alone."""
+    """Return a listening port and this machine's addresses for it, or (0, []) if it listens only on loopback."""
     for multiaddr in listening:
         _, _, host, _, port = multiaddr.split("/")
         listener = ipaddress.ip_address(host)
@@ -262,7 +264,7 @@ def candidate(
     addresses: Iterable[ipaddress.IPv4Address | ipaddress.IPv6Address],
     interfaces: Sequence[Interface],
 ) -> PeerRecord | None:
-    """Where an announcement says that ``peer`` is; None where that cannot be dialled from here."""
+    """Return the record for an announced peer, or None if it has no valid address on our networks."""
     if port is None or not 0 < port < 1 << 16:
         return None
     near = [

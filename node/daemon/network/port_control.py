@@ -1,8 +1,8 @@
-"""Routers that are asked for a port by PCP or by NAT-PMP: a datagram to the gateway, and one back.
+"""Port mapping clients for PCP and NAT-PMP. Each request is one UDP datagram to the default gateway.
 
-Owns who is asked, how often and for how long. The gateway is the one that this machine's own routes name, and a socket
-that is connected to it hears nobody else. Its answers are bounded and checked (``port_control_messages``); what they
-claim is believed no more than what a router says by UPnP (``port_mapping``).
+The gateway comes from this machine's routing table, and the socket is connected to it, so datagrams from
+other hosts are ignored. Replies are size-limited and validated (``port_control_messages``). Like UPnP
+replies, their claims are not trusted (``port_mapping``).
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from gossamer.node.daemon.network.port_control_messages import (
 from gossamer.node.daemon.network.port_mapping import Grant, RouterError, is_local
 
 PORT = 5351
-"""Where gateways answer both protocols."""
+"""The gateway's port for both protocols."""
 PATIENCE_S = (0.25, 0.5, 1.0, 2.0)
-"""After each of the datagrams with one question: any may be lost."""
+"""The timeout after each transmission of a request. Any datagram may be lost."""
 ROUTES = Path("/proc/net/route")
 """Linux's routing table."""
 ROUTE_COMMAND = ("/sbin/route", "-n", "get", "default")
@@ -48,13 +48,13 @@ Read = Callable[[bytes, bytes], Answer | None]
 
 
 class GatewayRouter:
-    """What both protocols share: the gateway, found anew by each ``discover``."""
+    """The base of both protocols. Each ``discover`` looks up the gateway again."""
 
     name = ""
-    """Of the protocol."""
+    """The protocol's name."""
 
     def __init__(self, host: str, routes: Path = ROUTES) -> None:
-        """``host``: the address that is listened on; unspecified, the machine's routes say which one asks."""
+        """``host`` is the listen address. If it is unspecified, the routing table determines the source address."""
         self.host = host
         self._listening = host
         self._routes = routes
@@ -62,7 +62,7 @@ class GatewayRouter:
         self._port = 0
 
     async def forwards_to(self, external_port: int) -> tuple[str, int] | None:
-        """Nobody can be asked that, and nothing is kept without an end."""
+        """Return None: these protocols cannot query mappings, and they have no permanent ones."""
         return None
 
     async def _find(self) -> None:
@@ -72,37 +72,37 @@ class GatewayRouter:
 
     async def _own_address(self) -> str:
         with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
-            return await self._connected(socket)
+            return await self._connect(socket)
 
-    async def _connected(self, socket: trio.socket.SocketType) -> str:
-        """Returns the address that ``socket`` sends from."""
+    async def _connect(self, socket: trio.socket.SocketType) -> str:
+        """Connect ``socket`` to the gateway and return its source address."""
         try:
             await socket.bind((self._listening, 0))
             await socket.connect((self._gateway, PORT))
         except OSError as error:
-            raise RouterError(f"the router cannot be asked by {self.name}: {error.strerror}") from error
+            raise RouterError(f"cannot contact the router by {self.name}: {error.strerror}") from error
         return str(socket.getsockname()[0])
 
     async def _ask(self, request: bytes, read: Read) -> Answer:
-        """The answer, whatever it says. Raises RouterError where none comes in time."""
+        """Send ``request`` and return the reply, whatever its result code. Raises RouterError on timeout."""
         with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
-            await self._connected(socket)
-            for patience_s in PATIENCE_S:
-                with trio.move_on_after(patience_s):
+            await self._connect(socket)
+            for timeout_s in PATIENCE_S:
+                with trio.move_on_after(timeout_s):
                     try:
                         await socket.send(request)
                         while True:
                             if answer := read(request, await socket.recv(DATAGRAM_BYTES_MAX)):
                                 return answer
-                    except OSError:  # Nothing listens there, which is said at once.
+                    except OSError:  # The port is closed, so retrying is pointless.
                         break
         raise RouterError(f"no router answers by {self.name}")
 
-    async def _demand(self, request: bytes, read: Read) -> Answer:
-        """The answer of a router that does it."""
+    async def _ask_successfully(self, request: bytes, read: Read) -> Answer:
+        """Like ``_ask``, but raise RouterError unless the result is SUCCESS."""
         answer = await self._ask(request, read)
         if answer.result != SUCCESS:
-            raise RouterError(f"the router does not do it by {self.name}: result {answer.result}")
+            raise RouterError(f"the router rejected the {self.name} request: result {answer.result}")
         return answer
 
 
@@ -112,7 +112,7 @@ class PcpRouter(GatewayRouter):
     name = "PCP"
 
     def __init__(self, host: str, routes: Path = ROUTES, *, secret: bytes | None = None) -> None:
-        """``secret``: the source of the mapping nonce. Pass the same one after a restart.
+        """The mapping nonce is derived from ``secret``. Pass the same secret after a restart.
 
         A router refuses to renew or delete a mapping under another nonce until its lease ends (RFC 6887, 11.3).
         """
@@ -121,32 +121,33 @@ class PcpRouter(GatewayRouter):
         self._external = ""
 
     async def discover(self) -> None:
-        """Find the gateway, and whether it speaks PCP."""
+        """Find the gateway and check that it supports PCP."""
         self._external = ""
         await self._find()
         if (await self._ask(pcp_hello(self.host), pcp_answer)).result == UNSUPPORTED_VERSION:
-            raise RouterError("the router does not speak PCP")
+            raise RouterError("the router does not support PCP")
 
     async def add(self, external_port: int, port: int, lease_s: int) -> Grant:
-        """MAP."""
         self._port = port
         answer = await self._map(external_port, lease_s)
         self._external = answer.external_address
         return Grant(answer.external_port, answer.lease_s)
 
     async def delete(self, external_port: int) -> None:
-        """MAP with a lifetime of zero, in which the suggested external port must be zero too (RFC 6887, 15.1)."""
+        """Send MAP with a lifetime of zero. The suggested external port must be zero too (RFC 6887, 15.1)."""
         await self._map(0, 0)
 
     async def external_address(self) -> str:
-        """As the last answer to MAP has it."""
+        """Return the address from the last MAP reply."""
         if not self._external:
             raise RouterError("by PCP a router reports its address only with a mapping")
         return self._external
 
     async def _map(self, external_port: int, lease_s: int) -> Answer:
         nonce = blake3(self._secret + self._gateway.encode()).digest(NONCE_BYTES)
-        return await self._demand(pcp_map(self.host, nonce, self._port, external_port, lease_s), pcp_answer)
+        return await self._ask_successfully(
+            pcp_map(self.host, nonce, self._port, external_port, lease_s), pcp_answer
+        )
 
 
 class NatPmpRouter(GatewayRouter):
@@ -155,31 +156,29 @@ class NatPmpRouter(GatewayRouter):
     name = "NAT-PMP"
 
     async def discover(self) -> None:
-        """Find the gateway, and whether it speaks NAT-PMP."""
+        """Find the gateway and check that it supports NAT-PMP."""
         await self._find()
         await self.external_address()
 
     async def add(self, external_port: int, port: int, lease_s: int) -> Grant:
-        """Map TCP."""
         self._port = port
-        answer = await self._demand(pmp_map(port, external_port, lease_s), pmp_answer)
+        answer = await self._ask_successfully(pmp_map(port, external_port, lease_s), pmp_answer)
         return Grant(answer.external_port, answer.lease_s)
 
     async def delete(self, external_port: int) -> None:
-        """Map TCP without a lease, which names the port inside alone."""
-        await self._demand(pmp_map(self._port, 0, 0), pmp_answer)
+        """Request a lifetime of zero. The mapping is identified by its internal port alone."""
+        await self._ask_successfully(pmp_map(self._port, 0, 0), pmp_answer)
 
     async def external_address(self) -> str:
-        """The first question of the protocol."""
-        return (await self._demand(pmp_address(), pmp_answer)).external_address
+        return (await self._ask_successfully(pmp_address(), pmp_answer)).external_address
 
 
 def default_gateway(routes: Path) -> str:
-    """The router that this machine sends everything to. Raises RouterError where that is none of the local network."""
+    """Return the default gateway. Raises RouterError if there is none on the local network."""
     try:
         rows = [line.split() for line in routes.read_text().splitlines()[1:]]
     except OSError as error:
-        raise RouterError("this system does not say which router it uses") from error
+        raise RouterError("cannot determine the default gateway") from error
     gateways = [
         (int(metric), str(ipaddress.IPv4Address(int(gateway, 16).to_bytes(4, sys.byteorder))))
         for _, destination, gateway, flags, _, _, metric, mask, *_ in rows
@@ -198,14 +197,14 @@ async def macos_gateway() -> str:
                 ROUTE_COMMAND, capture_stdout=True, stderr=subprocess.DEVNULL, check=False
             )
     except (OSError, trio.TooSlowError) as error:
-        raise RouterError("this system does not say which router it uses") from error
-    found = re.search(rb"^\s*gateway: ([0-9.]+)\s*$", done.stdout, re.MULTILINE)
-    if found is None:
+        raise RouterError("cannot determine the default gateway") from error
+    match = re.search(rb"^\s*gateway: ([0-9.]+)\s*$", done.stdout, re.MULTILINE)
+    if match is None:
         raise RouterError("this machine has no router")
-    return _local_gateway(found[1].decode())
+    return _local_gateway(match[1].decode())
 
 
 def _local_gateway(gateway: str) -> str:
-    if not is_local(gateway):  # Requests for a port, which name this machine, do not leave the local network.
+    if not is_local(gateway):  # Mapping requests identify this machine, so they must stay on the LAN.
         raise RouterError(f"the router is not on the local network: {gateway}")
     return gateway

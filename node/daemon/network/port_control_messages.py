@@ -1,7 +1,4 @@
-"""What routers are asked for a port by PCP (RFC 6887) and by NAT-PMP (RFC 6886): bytes out, bytes in, no IO.
-
-Owns the two formats, and whether a datagram answers a question. What an answer means is ``port_control``'s to say.
-"""
+"""Encodes requests and decodes replies for PCP (RFC 6887) and NAT-PMP (RFC 6886). No I/O."""
 
 from __future__ import annotations
 
@@ -10,13 +7,13 @@ import struct
 from dataclasses import dataclass
 
 DATAGRAM_BYTES_MAX = 1100
-"""The longest that PCP allows."""
+"""PCP's maximum message size."""
 SUCCESS = 0
 UNSUPPORTED_VERSION = 1
-"""In both protocols."""
+"""The result codes are the same in both protocols."""
 
-_ANSWERS = 0x80
-"""Added to the operation that is answered."""
+_REPLY_BIT = 0x80
+"""Set in the opcode of a reply."""
 
 _PCP_VERSION = 2
 _PCP_ANNOUNCE, _PCP_MAP = 0, 1
@@ -35,7 +32,7 @@ _PMP_MAPPING = struct.Struct(">HHI")  # internal port, external port, lifetime
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a router says; what its kind of answer does not name is empty."""
+    """A router's reply. Fields that the reply type lacks are zero or empty."""
 
     result: int
     external_port: int = 0
@@ -47,24 +44,26 @@ class Answer:
 
 
 def pcp_hello(client: str) -> bytes:
-    """Whether anybody speaks PCP; ``client``: the IPv4 address that this is sent from."""
+    """Encode an ANNOUNCE request, which tests for PCP support. ``client`` is the sender's IPv4 address."""
     return _PCP_REQUEST.pack(_PCP_VERSION, _PCP_ANNOUNCE, 0, 0, _mapped(client))
 
 
 def pcp_map(client: str, nonce: bytes, port: int, external_port: int, lease_s: int) -> bytes:
-    """Forward ``external_port``, or another one, to TCP ``port``; with a lease of 0, no more."""
+    """Encode a request to forward ``external_port``, or any other, to TCP ``port``. A lease of 0 deletes the
+    mapping.
+    """
     header = _PCP_REQUEST.pack(_PCP_VERSION, _PCP_MAP, 0, lease_s, _mapped(client))
     return header + _PCP_MAPPING.pack(nonce, _TCP, port, external_port, _ANY_ADDRESS)
 
 
 def pcp_answer(request: bytes, data: bytes) -> Answer | None:
-    """What ``data`` says to ``request``; None where it is no answer to it."""
+    """Decode ``data``, or return None if it is not a reply to ``request``."""
     if len(data) >= _PMP_ANSWER.size and data[0] == _PMP_VERSION:
-        return Answer(UNSUPPORTED_VERSION)  # So says who knows NAT-PMP alone.
+        return Answer(UNSUPPORTED_VERSION)  # The router supports only NAT-PMP.
     if len(data) < _PCP_ANSWER.size:
         return None
     version, operation, _, result, lease_s, _ = _PCP_ANSWER.unpack_from(data)
-    if (version, operation) != (_PCP_VERSION, request[1] | _ANSWERS):
+    if (version, operation) != (_PCP_VERSION, request[1] | _REPLY_BIT):
         return None
     if result != SUCCESS or request[1] != _PCP_MAP:
         return Answer(result)
@@ -85,21 +84,23 @@ def _mapped(client: str) -> bytes:
 
 
 def pmp_address() -> bytes:
-    """Which address the router has outside."""
+    """Encode a request for the router's external address."""
     return bytes([_PMP_VERSION, _PMP_ADDRESS])
 
 
 def pmp_map(port: int, external_port: int, lease_s: int) -> bytes:
-    """Forward ``external_port``, or another one, to TCP ``port``; with a lease of 0, no more."""
+    """Encode a request to forward ``external_port``, or any other, to TCP ``port``. A lease of 0 deletes the
+    mapping.
+    """
     return _PMP_MAP.pack(_PMP_VERSION, _PMP_MAP_TCP, 0, port, external_port, lease_s)
 
 
 def pmp_answer(request: bytes, data: bytes) -> Answer | None:
-    """What ``data`` says to ``request``; None where it is no answer to it."""
+    """Decode ``data``, or return None if it is not a reply to ``request``."""
     if len(data) < _PMP_ANSWER.size:
         return None
     version, operation, result, _ = _PMP_ANSWER.unpack_from(data)
-    if (version, operation) != (_PMP_VERSION, request[1] | _ANSWERS):
+    if (version, operation) != (_PMP_VERSION, request[1] | _REPLY_BIT):
         return None
     body = data[_PMP_ANSWER.size :]
     if result != SUCCESS:

@@ -1,7 +1,8 @@
-"""How a process that merges models has its memory: in large pages, and kept once it has it.
+"""Allocator tuning for a process that merges models: use huge pages, and reuse freed memory.
 
-Steps, merges and connections make and drop thousands of vectors and messages. Fresh pages for each of them take
-longer than the arithmetic. Imports no torch, which has to be told before it is there.
+Steps, merges and connections allocate and free thousands of vectors and messages. Faulting in fresh pages for
+each takes longer than the arithmetic. This module does not import torch, which must be configured before it
+is imported.
 """
 
 from __future__ import annotations
@@ -12,18 +13,18 @@ import sys
 
 KEPT_BYTES = 256 << 20
 LARGEST_BYTES = 32 << 20
-"""Of one piece of memory that is kept: more the GNU C library does not allow."""
+"""The largest allocation that is reused. This is glibc's maximum."""
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
-"""How mallopt calls its settings."""
+"""mallopt's parameter numbers."""
 
 
 def use_large_pages() -> None:
-    """Have torch ask for pages of 2 MB, on Linux. To be called before it is imported."""
+    """Make torch request 2 MB pages on Linux. Call this before importing torch."""
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
 
 def keep_freed_memory() -> None:
-    """Have up to ``KEPT_BYTES`` of freed memory used again, by all threads, and not given back at once."""
+    """Make malloc retain up to ``KEPT_BYTES`` of freed memory for reuse by all threads."""
     if sys.platform != "linux":
         return
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # Other C libraries have none.
@@ -35,6 +36,6 @@ def keep_freed_memory() -> None:
 
 
 def give_back_freed_memory() -> None:
-    """Once a model is built: the tensors that it was made of lie between what stays, and are as large as itself."""
+    """Return freed memory to the OS. Building a model leaves holes in the heap that are as large as the model."""
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(ctypes.c_size_t(0))

@@ -1,4 +1,4 @@
-"""What every daemon does with the world around it: signals, and what an earlier life has left."""
+"""Daemon setup: signal handling, the stored spec and the swarm key."""
 
 import re
 import signal
@@ -28,11 +28,13 @@ from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run
         (signal.SIGINT, 2.0, True),
     ],
 )
-async def test_only_a_person_in_a_hurry_ends_a_node_that_stops_already(
+async def test_only_a_deliberate_second_signal_forces_a_stop(
     mock_clock: trio.testing.MockClock, second: signal.Signals, after_s: float, cancelled: bool
 ) -> None:
-    """A closing session sends SIGTERM and SIGHUP at once, which ``gossamer run`` takes for another SIGTERM; GNU timeout
-    sends two SIGTERMs."""
+    """A closing session sends SIGTERM and SIGHUP together, and ``gossamer run`` treats the SIGHUP as a SIGTERM.
+
+    GNU timeout sends two SIGTERMs.
+    """
     before = signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
     stops = []
     try:
@@ -52,8 +54,7 @@ async def test_only_a_person_in_a_hurry_ends_a_node_that_stops_already(
 
 
 @pytest.mark.parametrize("damage", [None, slice(0), slice(40), slice(-1)])
-async def test_damaged_rules_of_a_run_are_asked_for_again(tmp_path: Path, damage: slice | None) -> None:
-    """A node that has lost them to its disk starts like one that never had them."""
+async def test_damaged_stored_spec_is_treated_as_missing(tmp_path: Path, damage: slice | None) -> None:
     spec = parse_run_spec('name = "stored"')
     home, run, data = Home.at(tmp_path), run_id(spec), canonical_bytes(spec)
     home.run_folder(run).mkdir(parents=True)
@@ -62,10 +63,10 @@ async def test_damaged_rules_of_a_run_are_asked_for_again(tmp_path: Path, damage
 
 
 @pytest.mark.parametrize("host", ["relay.example.org.", "relä.example.org"])
-async def test_a_relay_that_others_refuse_to_dial_is_refused_at_the_start(
+async def test_undialable_relay_address_is_rejected_at_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, host: str
 ) -> None:
-    """The node ended once it held a reservation there, when it next announced itself."""
+    """Otherwise the node would crash later, when it announces its reservation at that relay."""
     monkeypatch.setattr("gossamer.node.daemon.context.open_libp2p", lambda *_, **__: pytest.fail("too late"))
     home = Home.at(tmp_path)
     home.create()
@@ -78,12 +79,12 @@ async def test_a_relay_that_others_refuse_to_dial_is_refused_at_the_start(
             pass
 
 
-def test_a_private_swarm_is_not_opened_by_the_loss_of_its_key(tmp_path: Path) -> None:
+def test_missing_swarm_key_does_not_open_a_private_swarm(tmp_path: Path) -> None:
     file = tmp_path / "swarm.key"
     assert _swarm_key(file) is None
     SwarmKey.generate().store(file)
     assert _swarm_key(file) is not None
     file.unlink()
-    with pytest.raises(SwarmKeyError, match="is gone") as refused:
+    with pytest.raises(SwarmKeyError, match="is missing") as refused:
         _swarm_key(file)
     assert str(tmp_path / "private") in refused.value.fix

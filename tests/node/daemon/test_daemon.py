@@ -1,4 +1,4 @@
-"""The daemon on real sockets, in this process: what its settings do to the world outside."""
+"""The daemon on real sockets, in this process: the externally visible effects of its settings."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ fragments = 1
 """)
 
 
-def living(home: Home, config: NodeConfig, spec: RunSpec) -> Callable[[], Awaitable[bool]]:
-    """The whole life of a node that trains."""
-    live = partial(node_daemon.live_with, linger=True)
-    return partial(live_from_start, home, config, live, spec=spec, run=None, bootstrap=())
+def daemon_main(home: Home, config: NodeConfig, spec: RunSpec) -> Callable[[], Awaitable[bool]]:
+    """Return a function that runs a training node from start to stop."""
+    node_main = partial(node_daemon.live_with, linger=True)
+    return partial(live_from_start, home, config, node_main, spec=spec, run=None, bootstrap=())
 
 
 async def finished(home: Home, condition: Callable[[NodeStatus], object]) -> NodeStatus:
-    """The status of the node in ``home`` once it has trained and ``condition`` holds."""
+    """Wait until the node in ``home`` has finished and ``condition`` holds, and return its status."""
     with trio.fail_after(60):
         while True:
             await trio.sleep(0.1)
@@ -78,14 +78,14 @@ async def finished(home: Home, condition: Callable[[NodeStatus], object]) -> Nod
 
 
 def largest_shard(home: Home) -> ShardRef:
-    """Of those the node of ``home`` holds; they are named by what they are."""
+    """Return the largest blob in ``home``, going by the file names."""
     names = [file.name.split("-") for file in (home.run_folder(run_id(SPEC)) / "shards").iterdir()]
     refs = [ShardRef(root=bytes.fromhex(root), size=int(size)) for root, size in names]
     return max(refs, key=lambda ref: ref.size)
 
 
-async def test_a_hugging_face_model_goes_in_and_comes_out(tmp_path: Path) -> None:
-    """What is exported lies beside what transformers needs to load it, and belongs to no other model's folder."""
+async def test_hugging_face_model_is_trained_and_exported(tmp_path: Path) -> None:
+    """The export comes with the files that transformers needs, and never overwrites another model's files."""
     save_model(tmp_path / "model")
     texts = tmp_path / "texts.txt"
     texts.write_text("".join(f"file {number} line {number}\n" for number in range(20_000)))
@@ -99,7 +99,7 @@ async def test_a_hugging_face_model_goes_in_and_comes_out(tmp_path: Path) -> Non
     out = tmp_path / "tuned" / "model.safetensors"
     out.parent.mkdir()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(living(home, config, spec))
+        nursery.start_soon(daemon_main(home, config, spec))
         status = await finished(home, lambda status: status.records is not None)
         assert status.unit == "token"
         written = await ask(home.control_socket, "export", Export(path=str(out)), result_type=dict)
@@ -123,22 +123,22 @@ async def test_metrics_are_served_in_both_modes(tmp_path: Path, mode: str) -> No
     one_byte = replace(SPEC, init="shared", exchange=ExchangeSpec(), one_byte=OneByteSpec())
     spec = SPEC if mode == "gossip" else one_byte
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(living(home, config, spec))
+        nursery.start_soon(daemon_main(home, config, spec))
         status = await finished(home, lambda status: status.merges or status.records)
-        told = await scrape(port)
+        metrics = await scrape(port)
         nursery.cancel_scope.cancel()
-    assert told["gossamer_step"] == status.step == 2
-    assert told["gossamer_loss"] == pytest.approx(status.loss)
-    assert told["gossamer_tokens_per_second"] == status.tokens_per_s == 0
-    assert ("gossamer_merges_total" in told) == (mode == "gossip")
-    assert ("gossamer_records_applied" in told) == (mode == "one-byte")
-    assert told["gossamer_trio_tasks"] > 10
+    assert metrics["gossamer_step"] == status.step == 2
+    assert metrics["gossamer_loss"] == pytest.approx(status.loss)
+    assert metrics["gossamer_tokens_per_second"] == status.tokens_per_s == 0
+    assert ("gossamer_merges_total" in metrics) == (mode == "gossip")
+    assert ("gossamer_records_applied" in metrics) == (mode == "one-byte")
+    assert metrics["gossamer_trio_tasks"] > 10
     if mode == "gossip":
-        assert told["gossamer_merges_total"] == status.merges
-        assert 0 <= status.last_merge_s_ago <= told["gossamer_merge_age_seconds"] < 60
+        assert metrics["gossamer_merges_total"] == status.merges
+        assert 0 <= status.last_merge_s_ago <= metrics["gossamer_merge_age_seconds"] < 60
 
 
-async def test_the_upload_cap_in_the_settings_holds_on_the_wire(tmp_path: Path) -> None:
+async def test_upload_limit_is_enforced(tmp_path: Path) -> None:
     home, limits, rate = Home.at(tmp_path), Limits(), 1_000_000
     home.create()
     Identity.create(home.identity_file)
@@ -147,7 +147,7 @@ async def test_the_upload_cap_in_the_settings_holds_on_the_wire(tmp_path: Path) 
     )
     config = load_config(home.config_file, environ={}).config
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(living(home, config, SPEC))
+        nursery.start_soon(daemon_main(home, config, SPEC))
         status = await finished(home, lambda status: status.merges)
         peer = PeerId(status.peer)
         shard = largest_shard(home)
@@ -166,15 +166,15 @@ async def test_the_upload_cap_in_the_settings_holds_on_the_wire(tmp_path: Path) 
                 await fetcher.fetch(shard, [peer], timeout_s=30)
             elapsed_s = trio.current_time() - began_s
         nursery.cancel_scope.cancel()
-    # Each piece leaves once those before it are paid for, so only the last one comes for free.
+    # Each chunk waits for the previous ones to be paid for, so only the last one is free.
     assert elapsed_s >= (2 * shard.size - PACED_PIECE_BYTES) / rate
 
 
-async def test_what_is_spent_of_a_day_outlasts_the_process_and_training_goes_on(tmp_path: Path) -> None:
+async def test_spent_daily_budget_survives_a_restart_and_training_continues(tmp_path: Path) -> None:
     home = Home.at(tmp_path)
     home.create()
     Identity.create(home.identity_file)
-    # A day that begins only now, by a clock that was ahead, is still the day that counts.
+    # A stored count for tomorrow, from a clock that was ahead, still applies.
     spent = DayTraffic(int(wall_time_s() // DAY_S) + 1, bytes_sent=2000)
     home.day_traffic_file.write_bytes(msgspec.json.encode(spent))
     home.config_file.write_text(
@@ -182,12 +182,10 @@ async def test_what_is_spent_of_a_day_outlasts_the_process_and_training_goes_on(
     )
     config = load_config(home.config_file, environ={}).config
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(living(home, config, SPEC))
+        nursery.start_soon(daemon_main(home, config, SPEC))
         status = await finished(home, lambda status: status.merges)
         assert (status.step, status.bytes_sent_today) == (2, 2000)
-        assert status.problem.startswith(
-            "today's data budget is spent: 2.0 KiB sent; in touch again at 00:00"
-        )
+        assert "budget is spent: 2.0 KiB sent" in status.problem
         peer = PeerRecord(PeerId(status.peer), (status.addresses[0].partition("/p2p/")[0],))
         async with open_libp2p(Identity.generate(), listen=[], limits=Limits()) as transport:
             await transport.connect(peer)

@@ -41,7 +41,7 @@ BAD_NAMES = [
 
 
 class Friends:
-    """Gives each node of a world a lobby, as the daemon does. ``world.start`` gives an earlier release instead."""
+    """Starts nodes with a lobby, as the daemon does. ``world.start`` starts one without, like an older release."""
 
     def __init__(self, world, nursery):
         self.world = world
@@ -100,7 +100,7 @@ async def open_friends():
         yield Friends(world, nursery)
 
 
-async def test_friends_wait_too_and_the_last_arrival_starts_everybody(autojump_clock):
+async def test_joiners_wait_too_and_the_last_arrival_starts_all(autojump_clock):
     async with open_friends() as friends:
         nodes = [
             await friends.start(0, wait_for=3, name="Ada"),
@@ -152,9 +152,7 @@ async def test_a_run_that_an_earlier_release_began_does_not_wait(autojump_clock)
         await until(lambda: node.step > before.step, seconds=3)
 
 
-async def test_with_nobody_arriving_it_says_what_to_type_and_a_restart_keeps_waiting(
-    autojump_clock, monkeypatch
-):
+async def test_waiting_node_logs_reminders_and_keeps_waiting_after_a_restart(autojump_clock, monkeypatch):
     monkeypatch.setattr("gossamer.node.daemon.lobby.log", log := CapturingLogger())
     async with open_friends() as friends:
         await friends.start(0, wait_for=2)
@@ -168,7 +166,7 @@ async def test_with_nobody_arriving_it_says_what_to_type_and_a_restart_keeps_wai
         assert (node.phase, node.step) == ("waiting", 0)
 
 
-async def test_a_member_of_an_earlier_release_counts_as_ready_and_nobody_is_penalized(autojump_clock):
+async def test_member_of_an_older_release_counts_as_ready_without_penalty(autojump_clock):
     async with open_friends() as friends:
         nodes = [await friends.start(0, wait_for=2), await friends.world.start(1, bootstrap=0)]
         await until(lambda: nodes[0].step > 0, seconds=6)
@@ -177,7 +175,7 @@ async def test_a_member_of_an_earlier_release_counts_as_ready_and_nobody_is_pena
         assert [node.refusals() for node in nodes] == [{}] * 3
 
 
-async def test_a_friend_who_still_downloads_is_shown_and_not_counted(autojump_clock):
+async def test_downloading_peer_is_shown_but_not_counted(autojump_clock):
     async with open_friends() as friends:
         founder = await friends.start(0, wait_for=2)
         async with friends.world.network.open_host(friends.world.machines[1].peer) as transport:
@@ -193,7 +191,7 @@ async def test_a_friend_who_still_downloads_is_shown_and_not_counted(autojump_cl
 
 
 @pytest.mark.parametrize("name", BAD_NAMES[:5])
-async def test_a_name_that_is_not_plain_text_is_not_taken_from_a_peer(autojump_clock, name):
+async def test_peer_name_that_is_not_plain_text_is_ignored(autojump_clock, name):
     async with open_friends() as friends:
         await friends.start(0, wait_for=3)
         await friends.start(1, bootstrap=0, name=name)
@@ -224,7 +222,7 @@ def test_a_joiner_that_gets_no_answer_starts_after_a_while():
     assert gate.may_open(ready=1, ready_for_s=ANSWER_WAIT_S)
 
 
-def test_a_number_that_a_user_chose_replaces_an_inherited_one_but_not_our_own():
+def test_chosen_wait_for_overrides_an_inherited_one_but_not_our_own():
     chosen = Presence(name="", stage="ready", wait_for=4, inherited=False, started=False)
     follower = StartGate(GateState(wait_for=3, inherited=True), wait_for=0, joining=True)
     follower.heard(msgspec.structs.replace(chosen, inherited=True))
@@ -248,7 +246,7 @@ def test_other_names_are_refused_with_a_printable_message(tmp_path, name):
     assert refused.value.what.isprintable()
 
 
-def test_whatever_name_is_accepted_is_printable_and_has_no_markup():
+def test_accepted_names_are_printable_and_have_no_markup():
     rng = random.Random(1)
     for _ in range(5000):
         name = "".join(chr(rng.randrange(rng.choice([0x80, 0x3000, 0x110000]))) for _ in range(2))

@@ -1,4 +1,4 @@
-"""A node that is told to be public tells the table of its run, again when it has moved, and of a name that is taken."""
+"""Listing a run in the public DHT: publishing, republishing and name clashes."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from tests.conftest import Entries
 from tests.p2p.libp2p.kad_nodes import KadNode, open_nodes
 
 MOVED = "/ip4/127.0.0.9/tcp/9"
-"""Where nobody answers."""
+"""An address at which nothing listens."""
 
 
 @contextlib.asynccontextmanager
-async def public_node(folder: Path, entrance: str, seed: int) -> AsyncIterator[Rendezvous]:
-    """A rendezvous of a run of its own, which is called like all others here."""
+async def public_node(folder: Path, bootstrap: str, seed: int) -> AsyncIterator[Rendezvous]:
+    """Run a rendezvous for its own run. All of these runs have the same name."""
     identity = Identity.generate()
     async with (
         open_libp2p(identity, listen=["/ip4/127.0.0.1/tcp/0"]) as transport,
@@ -42,17 +42,17 @@ async def public_node(folder: Path, entrance: str, seed: int) -> AsyncIterator[R
             disk=LocalDisk(folder / str(seed)),
             signer=identity,
             rng=random.Random(seed),
-            options=ContactOptions(agent="test", limits=Limits(), advertise="everybody may join"),
+            options=ContactOptions(agent="test", limits=Limits(), advertise="open to all"),
             spec=parse_run_spec(f'name = "same"\nseed = {seed}'),
             wall_time_s=lambda: 1e9,
         )
         tasks.start_soon(rendezvous.run)
-        keeper = PublicRun(rendezvous, transport=transport, entrances=[entrance], rng=random.Random(seed))
+        keeper = PublicRun(rendezvous, transport=transport, entrances=[bootstrap], rng=random.Random(seed))
         tasks.start_soon(keeper.keep_told)
         yield rendezvous
 
 
-async def until_told(node: KadNode, key: bytes, address: str = "/ip4/127.0.0.1") -> None:
+async def until_published(node: KadNode, key: bytes, address: str = "/ip4/127.0.0.1") -> None:
     with trio.fail_after(60):
         while not any(packed(address) in each.addrs[0] for each in node.held[key].values()):
             await trio.sleep(0.02)
@@ -67,39 +67,35 @@ async def until_logged(told: Entries, words: str) -> dict[str, object]:
             await trio.sleep(0.02)
 
 
-async def test_the_table_is_told_of_a_run_and_of_where_its_members_went(
+async def test_run_is_republished_after_a_move_and_name_clashes_are_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: Entries
 ) -> None:
     monkeypatch.setattr(public_run, "LOOK_S", 0.05)
     monkeypatch.setattr(public_run, "AGAIN_S_MIN", 0.1)
     async with open_nodes(2) as nodes, public_node(tmp_path, nodes[0].address, 1) as first:
-        await until_told(nodes[1], key_of_run(first.run_id))
-        await until_told(nodes[1], PUBLIC_RUNS)
+        await until_published(nodes[1], key_of_run(first.run_id))
+        await until_published(nodes[1], PUBLIC_RUNS)
         assert set(nodes[1].held[PUBLIC_RUNS]) == {first.local}
         first.transport.announce([MOVED])
-        await until_told(nodes[1], key_of_run(first.run_id), MOVED)
+        await until_published(nodes[1], key_of_run(first.run_id), MOVED)
         async with public_node(tmp_path, nodes[0].address, 2) as second:
-            warning = await until_logged(told, "has the name of this one")
+            warning = await until_logged(told, "same name")
             assert {warning["this"], warning["other"]} == {first.run_id.hex(), second.run_id.hex()}
 
 
-async def test_where_no_node_of_the_table_answers_the_log_says_so_and_the_node_lives_on(
-    tmp_path: Path, told: Entries
-) -> None:
-    nobody = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer}"
-    async with public_node(tmp_path, nobody, 3) as node:
-        await until_logged(told, "no node of the public hash table")
+async def test_unreachable_dht_is_logged_and_the_node_keeps_running(tmp_path: Path, told: Entries) -> None:
+    unreachable = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer}"
+    async with public_node(tmp_path, unreachable, 3) as node:
+        await until_logged(told, "no node of the public DHT")
         assert node.problems() == []
 
 
-async def test_addresses_of_a_local_network_are_not_told_to_the_internet(
-    tmp_path: Path, told: Entries
-) -> None:
+async def test_lan_addresses_are_not_published(tmp_path: Path, told: Entries) -> None:
     async with open_nodes(1) as (node,):
-        # A name is how nodes on the internet are named; this one leads here.
-        entrance = node.address.replace("/ip4/127.0.0.1/", "/dns4/localhost/")
-        async with public_node(tmp_path, entrance, 4):
-            await until_logged(told, "once this node has an address on the internet")
+        # A DNS name makes the node look like an internet host, though it resolves to loopback.
+        bootstrap = node.address.replace("/ip4/127.0.0.1/", "/dns4/localhost/")
+        async with public_node(tmp_path, bootstrap, 4):
+            await until_logged(told, "once this node has a public address")
         assert not any(node.held.values())
 
 
@@ -111,6 +107,6 @@ async def test_records_are_republished_and_identify_never_names_their_addresses(
     monkeypatch.setattr(public_run, "AGAIN_S_MAX", 0.05)
     async with open_nodes(1) as (node,), public_node(tmp_path, node.address, 5) as member:
         for _ in range(3):
-            await until_told(node, key_of_run(member.run_id))
+            await until_published(node, key_of_run(member.run_id))
             node.held.clear()
     assert set(node.identified) == {()}

@@ -1,4 +1,4 @@
-"""A node that is still starting: it says how far it is, lets others be invited, and stops when it is told to."""
+"""A node that is still starting reports its progress, issues invites and can be stopped."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from gossamer.training.spec.run_spec import run_id
 from tests.training.tiny_models import save_model, spec_of
 
 CONFIG = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), threads=1, upnp=False, log_level="warning")
-NOBODY = f"/ip4/127.0.0.1/tcp/1/p2p/{Identity.generate().peer}"
+UNREACHABLE = f"/ip4/127.0.0.1/tcp/1/p2p/{Identity.generate().peer}"
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def home(tmp_path: Path) -> Home:
     return home
 
 
-async def status_that_says(home: Home, text: str) -> NodeStatus:
+async def wait_for_activity(home: Home, text: str) -> NodeStatus:
     with trio.fail_after(60):
         while True:
             try:
@@ -60,36 +60,36 @@ async def status_that_says(home: Home, text: str) -> NodeStatus:
             await trio.sleep(0.05)
 
 
-async def ended(call: Callable[[], Awaitable[object]], result: list[object]) -> None:
+async def collect_result(call: Callable[[], Awaitable[object]], result: list[object]) -> None:
     result.append(await call())
 
 
-async def test_a_node_that_fetches_its_model_says_how_far_it_is(home: Home, tmp_path: Path) -> None:
-    """Also where the log shows warnings alone. Nobody has the model here, so it goes on asking."""
-    ACTIVITY.follows_log = False  # As an earlier node in the same process leaves it.
+async def test_node_reports_progress_while_fetching_its_model(home: Home, tmp_path: Path) -> None:
+    """This works even at log level warning. No peer has the model, so the fetch keeps retrying."""
+    ACTIVITY.follows_log = False  # As an earlier node in the same process would leave it.
     set_up_logging(CONFIG)
     save_model(tmp_path / "model")
     texts = tmp_path / "texts.txt"
     texts.write_text("".join(f"file {number} line {number}\n" for number in range(20_000)))
     spec = await spec_based_on(spec_of(), tmp_path / "model")
     config = NodeConfig(listen=CONFIG.listen, threads=1, upnp=False, data_path=texts)
-    living = partial(
+    main = partial(
         live_from_start,
         home,
         config,
         partial(node_daemon.live_with, linger=True),
         spec=spec,
         run=None,
-        bootstrap=(NOBODY,),
+        bootstrap=(UNREACHABLE,),
     )
     result: list[object] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ended, living, result)
-        status = await status_that_says(home, "fetching what the run starts from: bytes ")
+        nursery.start_soon(collect_result, main, result)
+        status = await wait_for_activity(home, "fetching the base model: bytes ")
         assert (status.phase, status.run_id, status.steps_total) == ("starting", run_id(spec).hex(), 20)
         assert dict(status_lines(status))["run"].endswith(f"starting[/]: {status.doing}")
         invited = await ask(home.control_socket, "invite", MakeInvite())
-        assert Invite.parse(invited["invite"], now_unix_s=0).addresses == (status.addresses[0], NOBODY)
+        assert Invite.parse(invited["invite"], now_unix_s=0).addresses == (status.addresses[0], UNREACHABLE)
         assert (await ask(home.control_socket, "spec"))["run_id"] == status.run_id
         with pytest.raises(ControlError, match="still starting") as refused:
             await ask(home.control_socket, "merge_now", MergeNow())
@@ -98,14 +98,12 @@ async def test_a_node_that_fetches_its_model_says_how_far_it_is(home: Home, tmp_
     assert result == [False]
 
 
-async def test_a_newcomer_that_looks_for_its_run_can_hand_over(home: Home) -> None:
+async def test_node_can_hand_over_while_fetching_the_spec(home: Home) -> None:
     set_up_logging(CONFIG)
     async with trio.open_nursery() as nursery:
-        (listener,) = await trio.open_tcp_listeners(
-            0, host="127.0.0.1"
-        )  # It takes connections and says nothing.
+        (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")  # Accepts but never responds.
         address = f"/ip4/127.0.0.1/tcp/{listener.socket.getsockname()[1]}/p2p/{Identity.generate().peer}"
-        living = partial(
+        main = partial(
             live_from_start,
             home,
             CONFIG,
@@ -115,8 +113,8 @@ async def test_a_newcomer_that_looks_for_its_run_can_hand_over(home: Home) -> No
             bootstrap=(address,),
         )
         result: list[object] = []
-        nursery.start_soon(ended, living, result)
-        status = await status_that_says(home, "")
+        nursery.start_soon(collect_result, main, result)
+        status = await wait_for_activity(home, "")
         assert (status.phase, status.run_name, status.run_id) == ("starting", "", (b"r" * 32).hex())
         with pytest.raises(ControlError, match="still starting"):
             await ask(home.control_socket, "spec")
@@ -127,8 +125,8 @@ async def test_a_newcomer_that_looks_for_its_run_can_hand_over(home: Home) -> No
         assert result == [True]
 
 
-async def test_who_starts_a_run_sees_the_download_of_its_model(home: Home) -> None:
-    """Before there is a run id, a port or anything else."""
+async def test_status_shows_the_model_download_of_a_new_run(home: Home) -> None:
+    """At this point there is no run id and no open port yet."""
     set_up_logging(CONFIG)
 
     async def download() -> str:
@@ -138,8 +136,8 @@ async def test_who_starts_a_run_sees_the_download_of_its_model(home: Home) -> No
 
     result: list[object] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ended, partial(run_telling, home, "node", spec_of(), download), result)
-        status = await status_that_says(home, "downloading: received 120.0 MiB, of 548.0 MiB")
+        nursery.start_soon(collect_result, partial(run_telling, home, "node", spec_of(), download), result)
+        status = await wait_for_activity(home, "downloading: received 120.0 MiB, of 548.0 MiB")
         assert (status.run_name, status.run_id, status.addresses) == ("tiny-huggingface", "", [])
         with pytest.raises(ControlError, match="still starting"):
             await ask(home.control_socket, "invite", MakeInvite())

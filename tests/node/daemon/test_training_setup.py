@@ -1,4 +1,4 @@
-"""What a node learns with, on real sockets: whoever begins a run names its model, and whoever joins needs only data."""
+"""Building the trainer on real sockets. A run's creator supplies the model, and joining nodes need only data."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ context = 16
 
 
 @dataclass
-class Life:
-    """A node before it is one."""
+class Setup:
+    """The parts of a node that exist once its trainer is built."""
 
     home: Home
     address: str
@@ -67,9 +67,9 @@ class Life:
 
 
 @contextlib.asynccontextmanager
-async def life(
+async def open_setup(
     folder: Path, spec: RunSpec, *, base: Path | None = None, bootstrap: Sequence[str] = ()
-) -> AsyncIterator[Life]:
+) -> AsyncIterator[Setup]:
     home = Home.at(folder)
     home.create()
     if not home.identity_file.exists():
@@ -93,14 +93,14 @@ async def life(
         learner = await build_learner(context, shards.store)
         assert isinstance(learner, Trainer)
         address = f"{context.transport.local.addresses[0]}/p2p/{context.identity.peer}"
-        yield Life(home, address, shards.store, learner)
+        yield Setup(home, address, shards.store, learner)
 
 
 @pytest.fixture(autouse=True)
 def _data(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     for number in range(20):
-        lines = [f"file {number} line {line}: what a swarm learns is nobody's secret" for line in range(30)]
+        lines = [f"file {number} line {line}: what a swarm learns is not a big secret" for line in range(30)]
         (tmp_path / "data" / f"{number}.txt").write_text("\n".join(lines))
 
 
@@ -109,19 +109,19 @@ async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
     save_model(model, "llama")
     spec = await spec_based_on(parse_run_spec(TUNING), model)
     async with (
-        life(tmp_path / "founder", spec, base=model) as founder,
-        life(tmp_path / "newcomer", spec, bootstrap=[founder.address]) as newcomer,
+        open_setup(tmp_path / "founder", spec, base=model) as founder,
+        open_setup(tmp_path / "newcomer", spec, bootstrap=[founder.address]) as newcomer,
     ):
         files = files_ref(spec)
         assert files is not None
         pretrained = Pretrained.from_bytes(await newcomer.store.get(files))
-        pieces = [piece for file in pretrained.weights for piece in pieces_of(file)]
-        assert all(newcomer.store.holds(piece.ref) for piece in pieces)
+        segments = [segment for file in pretrained.weights for segment in pieces_of(file)]
+        assert all(newcomer.store.holds(segment.ref) for segment in segments)
         assert torch.equal(newcomer.trainer.read(), founder.trainer.read())
         assert newcomer.trainer.evaluate() == founder.trainer.evaluate()
         assert newcomer.trainer.layout.total < spec.model.parameters
-    # The next life needs nobody.
-    async with life(tmp_path / "newcomer", spec) as again:
+    # After a restart, no peer is needed.
+    async with open_setup(tmp_path / "newcomer", spec) as again:
         assert torch.equal(again.trainer.read(), founder.trainer.read())
 
 
@@ -131,47 +131,45 @@ async def test_a_model_that_does_not_fit_is_not_fetched(
     model = tmp_path / "model"
     save_model(model)
     spec = await spec_based_on(parse_run_spec(TUNING), model)
-    async with life(tmp_path / "founder", spec, base=model) as founder:
+    async with open_setup(tmp_path / "founder", spec, base=model) as founder:
         small = Machine("cpu", memory=1000, fast_bf16=False)
         monkeypatch.setattr("gossamer.node.model.execution_plan.look_at_machine", lambda _: small)
         with trio.fail_after(30), pytest.raises(FitError, match="does not fit"):
-            async with life(tmp_path / "newcomer", spec, bootstrap=[founder.address]):
+            async with open_setup(tmp_path / "newcomer", spec, bootstrap=[founder.address]):
                 pass
 
 
-async def test_nobody_waits_for_the_data_who_stops_a_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_stop_does_not_wait_for_data_loading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     read = threading.Event()
     monkeypatch.setattr("gossamer.node.daemon.training_setup.check_data", lambda *_: read.wait(60))
     try:
         with trio.fail_after(30), trio.move_on_after(0.5) as stopped:
-            async with life(tmp_path / "founder", parse_run_spec(GPT)):
+            async with open_setup(tmp_path / "founder", parse_run_spec(GPT)):
                 pass
     finally:
         read.set()
     assert stopped.cancelled_caught
 
 
-async def test_a_run_goes_on_from_exported_weights(tmp_path: Path) -> None:
+async def test_run_continues_from_exported_weights(tmp_path: Path) -> None:
     spec = parse_run_spec(GPT)
     model = model_from_nothing(spec)
     weights = {name: parameter.detach() + 1 for name, parameter in model.named_parameters()}
     file = tmp_path / "trained.safetensors"
     file.write_bytes(export_safetensors(weights, spec, metadata={}))
-    going_on = await spec_based_on(spec, file)
-    assert going_on.init == "shared"
-    async with life(tmp_path / "founder", going_on, base=file) as founder:
+    continued = await spec_based_on(spec, file)
+    assert continued.init == "shared"
+    async with open_setup(tmp_path / "founder", continued, base=file) as founder:
         views = founder.trainer.layout.views(founder.trainer.read())
         assert all(torch.equal(views[name], tensor) for name, tensor in weights.items())
-        ref = start_ref(going_on, founder.trainer.layout.total)
+        ref = start_ref(continued, founder.trainer.layout.total)
         assert ref is not None
         assert founder.store.holds(ref)
-        async with life(tmp_path / "newcomer", going_on, bootstrap=[founder.address]) as newcomer:
+        async with open_setup(tmp_path / "newcomer", continued, bootstrap=[founder.address]) as newcomer:
             assert torch.equal(newcomer.trainer.read(), founder.trainer.read())
 
 
-async def test_other_weights_than_the_runs_are_refused(tmp_path: Path) -> None:
+async def test_weights_that_differ_from_the_spec_are_rejected(tmp_path: Path) -> None:
     spec = parse_run_spec(GPT)
     model = model_from_nothing(spec)
     files = []
@@ -179,8 +177,8 @@ async def test_other_weights_than_the_runs_are_refused(tmp_path: Path) -> None:
         weights = {name: parameter.detach() + number for name, parameter in model.named_parameters()}
         files.append(tmp_path / f"{number}.safetensors")
         files[number].write_bytes(export_safetensors(weights, spec, metadata={}))
-    going_on = await spec_based_on(spec, files[0])
-    with pytest.raises(GossamerError, match="another model than the run starts from") as refused:
-        async with life(tmp_path / "founder", going_on, base=files[1]):
+    continued = await spec_based_on(spec, files[0])
+    with pytest.raises(GossamerError, match="not the base model") as refused:
+        async with open_setup(tmp_path / "founder", continued, base=files[1]):
             pass
-    assert "leave base_path out" in refused.value.fix
+    assert "base_path" in refused.value.fix

@@ -1,7 +1,7 @@
-"""Ten ways in which a run fails somebody who did nothing wrong, and what ``gossamer status`` says within a minute.
+"""Ten common failures, and the warning that ``gossamer status`` shows for each within a minute.
 
-The list is SITUATIONS. Each is planted in a small swarm in virtual time, but for two that take real sockets. What is
-said must name the reason, and what to type; and a swarm in which all is well is warned of nothing.
+Each entry of SITUATIONS is injected into a small swarm in virtual time, except for two that need real
+sockets. The warning must name the cause and the fix. A healthy swarm must produce no warnings.
 """
 
 from __future__ import annotations
@@ -65,17 +65,17 @@ fragments = 1
 preset = "custom"
 phases = [{ until = 1.0, merges = 10 }]
 """)
-"""100 seconds on a machine of SLOW, with a merge every ten."""
+"""Takes 100 seconds at SLOW speed, with a merge every ten."""
 SLOW = Costs(step_s=0.25)
 
-Look = Callable[[], NodeStatus]
-"""What ``gossamer status`` would show."""
-Planted = AbstractAsyncContextManager[Look]
+GetStatus = Callable[[], NodeStatus]
+"""Returns what ``gossamer status`` would show."""
+Planted = AbstractAsyncContextManager[GetStatus]
 
 
 @contextlib.asynccontextmanager
 async def world(machines: int, spec: RunSpec = LONG, *, of_text: bool = False) -> AsyncIterator[World]:
-    """``of_text``: its nodes learn a language, where how well they do is the question."""
+    """Open a world of slow machines. With ``of_text``, they train a real language model, for tests about the loss."""
     opened = (
         open_world(spec, small_corpus(), machines=machines, seed=3)
         if of_text
@@ -87,7 +87,7 @@ async def world(machines: int, spec: RunSpec = LONG, *, of_text: bool = False) -
         yield world
 
 
-def looking_at(node: object) -> Look:
+def status_getter(node: object) -> GetStatus:
     assert isinstance(node, GossipNode)
     return partial(status_of, node)
 
@@ -96,15 +96,15 @@ def looking_at(node: object) -> Look:
 
 
 @contextlib.asynccontextmanager
-async def the_rate_is_too_high() -> AsyncIterator[Look]:
+async def the_rate_is_too_high() -> AsyncIterator[GetStatus]:
     optimizer = SgdSpec(learning_rate=1.0, clip_norm=1_000.0)
     async with world(1, msgspec.structs.replace(LONG, optimizer=optimizer), of_text=True) as alone:
-        yield looking_at(await alone.start(0))
+        yield status_getter(await alone.start(0))
 
 
 @contextlib.asynccontextmanager
-async def steps_come_to_no_number() -> AsyncIterator[Look]:
-    """A graphics card that overflows, or data that do."""
+async def the_loss_is_nan() -> AsyncIterator[GetStatus]:
+    """Simulates an overflow caused by the GPU or the data."""
 
     def overflow(node: GossipNode) -> None:
         take = node.trainer.run_slice
@@ -116,21 +116,21 @@ async def steps_come_to_no_number() -> AsyncIterator[Look]:
 
     async with world(1) as alone:
         alone.machines[0].spoil = overflow
-        yield looking_at(await alone.start(0))
+        yield status_getter(await alone.start(0))
 
 
 # --- not connected ----------------------------------------------------------------------------------------------------
 
 
 @contextlib.asynccontextmanager
-async def nobody_is_at_the_address() -> AsyncIterator[Look]:
+async def nothing_listens_at_the_address() -> AsyncIterator[GetStatus]:
     async with world(2) as swarm:
-        yield looking_at(await swarm.start(0, bootstrap=1))
+        yield status_getter(await swarm.start(0, bootstrap=1))
 
 
 @contextlib.asynccontextmanager
-async def joining(peer: str, address: str) -> AsyncIterator[Look]:
-    """Over real sockets, told of ``peer`` at ``address``; a rendezvous, as that is up at once."""
+async def joining(peer: str, address: str) -> AsyncIterator[GetStatus]:
+    """Run a rendezvous, which starts instantly, on real sockets with ``peer`` at ``address`` as its bootstrap peer."""
     identity = Identity.generate()
     async with open_libp2p(identity, listen=[]) as transport, open_service_nursery() as nursery:
         node = Rendezvous(
@@ -147,59 +147,59 @@ async def joining(peer: str, address: str) -> AsyncIterator[Look]:
 
 
 @contextlib.asynccontextmanager
-async def a_web_server_is_at_the_address() -> AsyncIterator[Look]:
+async def a_web_server_is_at_the_address() -> AsyncIterator[GetStatus]:
     async def answer(stream: trio.SocketStream) -> None:
         await stream.receive_some()
         await stream.send_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = f"/ip4/127.0.0.1/tcp/{listener.socket.getsockname()[1]}"
-    async with open_service_nursery() as nursery, joining(Identity.generate().peer, address) as look:
+    async with open_service_nursery() as nursery, joining(Identity.generate().peer, address) as get_status:
         nursery.start_soon(trio.serve_listeners, answer, [listener])
-        yield look
+        yield get_status
 
 
 @contextlib.asynccontextmanager
-async def the_swarm_is_private() -> AsyncIterator[Look]:
+async def the_swarm_is_private() -> AsyncIterator[GetStatus]:
     swarm_key, listen = SwarmKey(b"k" * 32), ["/ip4/127.0.0.1/tcp/0"]
     async with (
         open_libp2p(Identity.generate(), listen=listen, swarm_key=swarm_key) as member,
-        joining(member.local.peer, member.local.addresses[0]) as look,
+        joining(member.local.peer, member.local.addresses[0]) as get_status,
     ):
-        yield look
+        yield get_status
 
 
 @contextlib.asynccontextmanager
-async def the_address_is_of_another_run() -> AsyncIterator[Look]:
+async def the_peer_is_in_another_run() -> AsyncIterator[GetStatus]:
     async with world(2) as swarm:
         await swarm.start(1)
         swarm.spec = SPEC
-        yield looking_at(await swarm.start(0, bootstrap=1))
+        yield status_getter(await swarm.start(0, bootstrap=1))
 
 
 @contextlib.asynccontextmanager
-async def no_member_can_be_reached() -> AsyncIterator[Look]:
-    """All know each other by a rendezvous, which reaches everybody; a firewall keeps one from the others."""
+async def no_member_can_be_reached() -> AsyncIterator[GetStatus]:
+    """All members reach the rendezvous, but a firewall separates one of them from the others."""
     async with world(4) as swarm:
         one, *others, _ = (machine.peer for machine in swarm.machines)
         swarm.network.cut([one], others)
         async with rendezvous_on(swarm, swarm.machines[3]):
             for number in (1, 2):
                 await swarm.start(number, bootstrap=3)
-            yield looking_at(await swarm.start(0, bootstrap=3))
+            yield status_getter(await swarm.start(0, bootstrap=3))
 
 
 # --- cloned -----------------------------------------------------------------------------------------------------------
 
 
 @contextlib.asynccontextmanager
-async def its_home_was_copied() -> AsyncIterator[Look]:
-    """Both copies run; the other one is known to a third node alone."""
+async def its_home_was_copied() -> AsyncIterator[GetStatus]:
+    """Both copies run, and only a third node is connected to the copy."""
 
     async def run_copy(original: GossipNode, third: GossipNode) -> None:
         copy = NoticeTable(signer=original.signer, run=third.run_id, incarnation=1, limits=DEFAULT_LIMITS)
         while True:
-            # Of two processes each has a clock of its own.
+            # Each process has its own clock.
             copy.publish("heartbeat", original._heartbeat(), 1_000 + trio.current_time())
             for mine, theirs in ((copy, third.notices), (third.notices, copy)):
                 for packed in mine.compare(theirs.versions()).missing:
@@ -211,7 +211,7 @@ async def its_home_was_copied() -> AsyncIterator[Look]:
         assert isinstance(original, GossipNode)
         assert isinstance(third, GossipNode)
         nursery.start_soon(run_copy, original, third)
-        yield looking_at(original)
+        yield status_getter(original)
         nursery.cancel_scope.cancel()
 
 
@@ -219,20 +219,20 @@ async def its_home_was_copied() -> AsyncIterator[Look]:
 
 
 @contextlib.asynccontextmanager
-async def the_disk_is_full() -> AsyncIterator[Look]:
+async def the_disk_is_full() -> AsyncIterator[GetStatus]:
     async with world(1) as alone:
         node = await alone.start(0)
         alone.machines[0].disk.capacity_bytes = 0
-        yield looking_at(node)
+        yield status_getter(node)
 
 
 @contextlib.asynccontextmanager
-async def merges_leave_it_out() -> AsyncIterator[Look]:
-    """It computes wrongly, or learns from data of another kind: to the others its weights look like an attack."""
+async def merges_leave_it_out() -> AsyncIterator[GetStatus]:
+    """A node with faulty hardware or very different data looks like an attacker to the others."""
     async with world(4) as swarm:
         swarm.machines[3].spoil = ATTACKERS["turned-inputs"].spoil
         nodes = await swarm.start_all()
-        yield looking_at(nodes[3])
+        yield status_getter(nodes[3])
 
 
 # --- the list ---------------------------------------------------------------------------------------------------------
@@ -240,7 +240,7 @@ async def merges_leave_it_out() -> AsyncIterator[Look]:
 
 @dataclass(frozen=True)
 class Situation:
-    """What is planted, what must be said of it, and what to do about it."""
+    """A failure to inject, and the cause and advice that its warning must contain."""
 
     plant: Callable[[], Planted]
     reason: str
@@ -250,15 +250,17 @@ class Situation:
 
 SITUATIONS = [
     Situation(the_rate_is_too_high, "worse than guessing", "lower learning_rate under [optimizer]"),
-    Situation(steps_come_to_no_number, "their loss is not a number", "lower learning_rate under [optimizer]"),
-    Situation(nobody_is_at_the_address, "no other node is connected: cannot reach", "there: gossamer invite"),
+    Situation(the_loss_is_nan, "their loss is not a number", "lower learning_rate under [optimizer]"),
+    Situation(
+        nothing_listens_at_the_address, "no other node is connected: cannot reach", "there: gossamer invite"
+    ),
     Situation(
         a_web_server_is_at_the_address,
         "another program, which says 'HTTP/1.1 400 Bad Request', answers there",
         "there: gossamer invite",
         virtual=False,
     ),
-    Situation(the_address_is_of_another_run, "takes part in another one", "there: gossamer invite"),
+    Situation(the_peer_is_in_another_run, "takes part in another one", "there: gossamer invite"),
     Situation(
         the_swarm_is_private,
         "it may be in a private swarm, whose key this node lacks",
@@ -275,29 +277,31 @@ SITUATIONS = [
 
 
 @pytest.mark.parametrize("situation", SITUATIONS, ids=lambda situation: situation.plant.__name__)
-def test_status_says_what_is_wrong_and_what_to_do_within_a_minute(situation: Situation) -> None:
+def test_status_shows_cause_and_fix_within_a_minute(situation: Situation) -> None:
     async def watch() -> None:
-        async with situation.plant() as look:
-            said: list[str] = []
+        async with situation.plant() as get_status:
+            warnings: list[str] = []
             with trio.move_on_after(WITHIN_S):
-                while not any(situation.reason in text for text in said):
+                while not any(situation.reason in text for text in warnings):
                     await trio.sleep(0.1)
-                    said = [text for label, text in status_lines(look()) if label == "warn"]
-        (warning,) = (text for text in said if situation.reason in text)
+                    warnings = [text for label, text in status_lines(get_status()) if label == "warn"]
+        (warning,) = (text for text in warnings if situation.reason in text)
         assert situation.advice in warning.replace("\\[", "[")
 
     with one_history(0):
         trio.run(watch, clock=SimClock() if situation.virtual else None)
 
 
-async def test_where_all_is_well_nothing_is_said(autojump_clock: SimClock) -> None:
-    """From the first moment to the end, though one member leaves, another is killed, and both come back."""
-    said: set[str] = set()
+async def test_healthy_swarm_shows_no_warnings(autojump_clock: SimClock) -> None:
+    """This holds for the whole run, even though one member leaves, another is killed, and both return."""
+    warnings: set[str] = set()
 
     async def listen(swarm: World) -> None:
         while True:
             await trio.sleep(0.5)
-            said.update(problem for machine in swarm.up() for problem in looking_at(machine.node)().problems)
+            warnings.update(
+                problem for machine in swarm.up() for problem in status_getter(machine.node)().problems
+            )
 
     async with world(4, of_text=True) as swarm, trio.open_nursery() as nursery:
         await swarm.start_all()
@@ -306,7 +310,7 @@ async def test_where_all_is_well_nothing_is_said(autojump_clock: SimClock) -> No
         await swarm.leave(1)
         await trio.sleep(20)
         await swarm.start(1)
-        await trio.sleep(10)  # Two of four who are away at once would be missed.
+        await trio.sleep(10)  # Two of four members missing at once would trigger a warning.
         swarm.kill(2)
         await trio.sleep(20)
         await swarm.start(2)
@@ -314,4 +318,4 @@ async def test_where_all_is_well_nothing_is_said(autojump_clock: SimClock) -> No
             while not finished(live(swarm)):
                 await trio.sleep(1)
         nursery.cancel_scope.cancel()
-    assert said == set()
+    assert warnings == set()

@@ -13,7 +13,7 @@ from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import remedy_for
 
 
-def test_settings_that_are_a_folder(tmp_path: Path) -> None:
+def test_settings_path_that_is_a_folder_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot read") as refused:
         load_config(tmp_path, {})
     assert "ls -l" in refused.value.fix

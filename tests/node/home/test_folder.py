@@ -1,4 +1,4 @@
-"""Homes: where the files are, that they are private, and that one home runs one daemon."""
+"""Homes: file locations, permissions, the lock and disk errors."""
 
 import errno
 import os
@@ -27,7 +27,7 @@ def test_one_folder_holds_everything_when_named(tmp_path: Path) -> None:
     assert Home.locate(None, {"GOSSAMER_HOME": str(tmp_path)}).config_file == tmp_path / "config.toml"
 
 
-def test_the_platform_decides_when_nothing_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_platform_folders_are_the_default(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name in ("CONFIG", "DATA", "STATE"):
         monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name))
     home = Home.locate(None, {})
@@ -36,18 +36,20 @@ def test_the_platform_decides_when_nothing_is_named(monkeypatch: pytest.MonkeyPa
     assert home.lock_file == tmp_path / "STATE" / "gossamer" / "node.lock"
 
 
-def test_the_node_of_a_login_is_found_from_cron(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """There, and after a logout, XDG_RUNTIME_DIR is not set; on macOS TMPDIR differs as well."""
+def test_control_socket_is_the_same_in_a_login_and_in_cron(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """XDG_RUNTIME_DIR is unset in cron and after a logout. On macOS, TMPDIR differs as well."""
     monkeypatch.setenv("XDG_STATE_HOME", "/srv/state")
     long = tmp_path / ("d" * 90)
-    found = []
+    sockets = []
     for folder in ("login", "cron"):
         monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / folder))
         monkeypatch.setenv("TMPDIR", str(tmp_path / folder))
         monkeypatch.setattr("tempfile.tempdir", None)
-        found.append((Home.locate(None, os.environ).control_socket, Home.at(long).control_socket))
-    assert found[0] == found[1]
-    assert found[0][0] == Path("/srv/state/gossamer/control.sock")
+        sockets.append((Home.locate(None, os.environ).control_socket, Home.at(long).control_socket))
+    assert sockets[0] == sockets[1]
+    assert sockets[0][0] == Path("/srv/state/gossamer/control.sock")
 
 
 def test_folders_are_private(tmp_path: Path) -> None:
@@ -64,7 +66,7 @@ def test_a_long_path_gets_a_short_socket_of_its_own(tmp_path: Path) -> None:
     assert sockets[0] != sockets[1]
 
 
-def test_a_short_place_that_somebody_else_made_is_not_used(
+def test_short_socket_folder_of_another_user_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = Home.at(tmp_path / ("d" * 90))
@@ -78,7 +80,7 @@ def test_a_short_place_that_somebody_else_made_is_not_used(
     socket.parent.rmdir()
 
 
-def test_a_home_that_cannot_be_made_is_an_error_to_read(tmp_path: Path) -> None:
+def test_home_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(GossamerError, match="cannot create") as caught:
         Home.at(tmp_path / "file" / "home").create()
@@ -108,15 +110,15 @@ def test_a_second_daemon_is_refused_until_the_first_dies(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("number", "error_type", "cure"),
+    ("number", "error_type", "fix"),
     [
         (errno.ENOSPC, DiskFull, "df -h"),
         (errno.EROFS, HomeError, "findmnt"),
         (errno.EACCES, HomeError, "chown"),
     ],
 )
-def test_a_home_that_takes_no_lock_says_what_to_do(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, error_type: type[HomeError], cure: str
+def test_lock_write_error_suggests_a_fix(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, error_type: type[HomeError], fix: str
 ) -> None:
     home = Home.at(tmp_path / "a home")
     home.create()
@@ -127,11 +129,11 @@ def test_a_home_that_takes_no_lock_says_what_to_do(
     monkeypatch.setattr(os, "pwrite", refuse)
     with pytest.raises(error_type, match=r"cannot use .*node\.lock") as caught, home.lock():
         pass
-    assert cure in caught.value.fix
+    assert fix in caught.value.fix
     assert f"'{home.data_folder}'" in caught.value.fix
 
 
-def test_a_disk_that_fills_up_while_a_node_starts_is_told_of_and_a_refused_socket_is_not_taken_for_it(
+def test_disk_errors_are_converted_but_socket_errors_are_not(
     tmp_path: Path,
 ) -> None:
     home = Home.at(tmp_path)
@@ -146,19 +148,21 @@ def test_a_disk_that_fills_up_while_a_node_starts_is_told_of_and_a_refused_socke
     assert caught.group_contains(PermissionError)
 
 
-def test_only_what_is_in_the_home_is_to_be_made_ones_own(tmp_path: Path) -> None:
+def test_chown_is_suggested_only_inside_the_home(tmp_path: Path) -> None:
     home = Home.at(tmp_path / "home")
-    for path, cure in [
+    for path, fix in [
         (home.runs_folder / "current", f"chown -R {os.getuid()} {home.data_folder}"),
         ("/data", "ls -ld"),
     ]:
         with pytest.raises(HomeError) as caught, home.explaining():
             raise PermissionError(errno.EACCES, "Permission denied", str(path))
-        assert cure in caught.value.fix
+        assert fix in caught.value.fix
 
 
-def test_a_home_of_somebody_else_stays_theirs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may be that of a service, which would fail from then on."""
+def test_chown_is_not_suggested_for_another_users_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may belong to a service, which chown would break."""
     refused = PermissionError(errno.EACCES, "Permission denied")
     monkeypatch.setattr("gossamer.common.private_file._owner_of", lambda path: 1234)
     assert "user 1234" in cure_for(refused, tmp_path)
@@ -167,10 +171,8 @@ def test_a_home_of_somebody_else_stays_theirs(tmp_path: Path, monkeypatch: pytes
     assert f"sudo chown -R {os.getuid()} {tmp_path}" in cure_for(refused, tmp_path)
 
 
-def test_a_home_that_this_user_may_not_even_look_at_stays_as_it_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """That of a service of the machine: /var/lib/private is closed to all but root."""
+def test_root_is_suggested_for_an_inaccessible_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A system service's home is in /var/lib/private, which only root can enter."""
     refused = PermissionError(errno.EACCES, "Permission denied")
 
     def stat(path: Path, **_: object) -> os.stat_result:
@@ -179,7 +181,7 @@ def test_a_home_that_this_user_may_not_even_look_at_stays_as_it_is(
         return os.stat(tmp_path)
 
     monkeypatch.setattr(Path, "stat", stat)
-    assert "type the same as root" in cure_for(refused, tmp_path / "private" / "home")
+    assert "as root" in cure_for(refused, tmp_path / "private" / "home")
 
 
 def test_the_last_run_is_remembered(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The local disk, checkpoints on it, and what a node remembers of its lives."""
+"""The local disk, checkpoints and persistent node state."""
 
 import errno
 import fcntl
@@ -42,20 +42,20 @@ async def test_a_write_replaces_the_whole_file_and_leaves_no_temporary(
     assert os.listdir(tmp_path / "home" / "shards") == ["a"]
 
 
-async def test_leftovers_of_an_interrupted_write_are_swept(disk: LocalDisk, tmp_path: Path) -> None:
+async def test_leftovers_of_an_interrupted_write_are_deleted(disk: LocalDisk, tmp_path: Path) -> None:
     await disk.write_atomic("shards/a", b"whole")
     (tmp_path / "home" / "shards" / "b.part").write_bytes(b"half")
     assert await disk.list("shards") == [("shards/a", 5)]
     assert not (tmp_path / "home" / "shards" / "b.part").exists()
 
 
-async def test_a_part_is_read_from_where_it_is_asked_for(disk: LocalDisk) -> None:
+async def test_read_part_reads_the_requested_range(disk: LocalDisk) -> None:
     await disk.write_atomic("shards/a", b"0123456789")
     assert await disk.read_part("shards/a", 3, 4) == b"3456"
     assert await disk.read_part("shards/a", 8, 4) == b"89"
 
 
-async def test_missing_things(disk: LocalDisk) -> None:
+async def test_missing_files(disk: LocalDisk) -> None:
     for read in (disk.read("nothing"), disk.read_part("nothing", 0, 1)):
         with pytest.raises(FileNotFoundError):
             await read
@@ -78,34 +78,34 @@ async def test_a_failed_write_keeps_the_old_bytes(disk: LocalDisk, tmp_path: Pat
     assert await disk.read("kept") == b"old"
 
 
-@pytest.mark.parametrize("past_the_cache", ["allowed", "refused"])
+@pytest.mark.parametrize("direct_io", ["allowed", "refused"])
 async def test_large_parts_of_any_length_make_one_file(
-    disk: LocalDisk, past_the_cache: str, monkeypatch: pytest.MonkeyPatch
+    disk: LocalDisk, direct_io: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(descriptor: int, command: int, flags: int = 0) -> None:
         if flags:
             raise OSError(errno.EINVAL, "Invalid argument")
 
-    if past_the_cache == "refused":
+    if direct_io == "refused":
         monkeypatch.setattr(fcntl, "fcntl", refuse)
     parts = [random.Random(size).randbytes(size) for size in (1 << 20, 77, (5 << 20) + 1, 1 << 20, 5)]
     await disk.write_parts("large", AsyncMock(side_effect=[*parts, b""]), lambda: "named")
     assert await disk.read("large/named") == b"".join(parts)
 
 
-async def test_a_file_whose_parts_do_not_all_come_leaves_nothing(disk: LocalDisk, tmp_path: Path) -> None:
+async def test_failed_multipart_write_leaves_no_file(disk: LocalDisk, tmp_path: Path) -> None:
     with pytest.raises(MemoryError):
         await disk.write_parts("large", AsyncMock(side_effect=[b"first", MemoryError]), lambda: "named")
     assert os.listdir(tmp_path / "home" / "large") == []
 
 
-async def test_a_checkpoint_that_is_begun_is_ended_though_time_is_up(disk: LocalDisk) -> None:
+async def test_started_checkpoint_completes_despite_cancellation(disk: LocalDisk) -> None:
     def parts() -> Iterator[bytes]:
         yield b"begun"
-        patience.cancel()
+        scope.cancel()
         yield b" and ended"
 
-    with trio.CancelScope() as patience:
+    with trio.CancelScope() as scope:
         await Checkpoints(disk).save(10, parts())
     assert (await Checkpoints(disk).load()).state == b"begun and ended"
 
@@ -115,27 +115,27 @@ async def test_two_generations_are_kept(disk: LocalDisk) -> None:
     for step in (10, 20, 30):
         await checkpoints.save(step, f"state at {step}".encode())
     assert checkpoints.step == 30
-    found = await Checkpoints(disk).load()
-    assert found is not None
-    assert (found.step, found.state) == (30, b"state at 30")
+    loaded = await Checkpoints(disk).load()
+    assert loaded is not None
+    assert (loaded.step, loaded.state) == (30, b"state at 30")
     assert len(await disk.list(FOLDER)) == 2
 
 
 @pytest.mark.parametrize(
     "states", [(b"before the merge", b"after the merge"), (b"after the merge", b"before the merge")]
 )
-async def test_of_two_generations_at_one_step_the_later_counts(
+async def test_later_of_two_generations_at_one_step_wins(
     disk: LocalDisk, states: tuple[bytes, bytes]
 ) -> None:
     for state in states:
         await Checkpoints(disk).save(10, state)
-    found = await Checkpoints(disk).load()
-    assert found is not None
-    assert found.state == states[1]
+    loaded = await Checkpoints(disk).load()
+    assert loaded is not None
+    assert loaded.state == states[1]
 
 
 class SlowFirstDisk(LocalDisk):
-    """The first write takes its time."""
+    """A disk whose first write is slow."""
 
     writes = 0
 
@@ -146,7 +146,7 @@ class SlowFirstDisk(LocalDisk):
 
 
 class MergingLearner:
-    """A learner at one step whose state is another one every time it is saved, as a merge makes it."""
+    """A learner whose state changes on every save while its step stays the same, as after a merge."""
 
     step = 10
     device = torch.device("cpu")
@@ -159,15 +159,13 @@ class MergingLearner:
 
 
 @pytest.mark.parametrize("states", [(b"earlier", b"later"), (b"later", b"earlier")])
-async def test_of_two_checkpoints_asked_for_at_once_the_later_counts(
-    tmp_path: Path, states: tuple[bytes, bytes]
-) -> None:
+async def test_later_of_two_concurrent_checkpoints_wins(tmp_path: Path, states: tuple[bytes, bytes]) -> None:
     disk = SlowFirstDisk(tmp_path / "home")
     learner = cast(Learner, MergingLearner(states))
-    told: list[bytes] = []
+    heads: list[bytes] = []
 
     async def taken(head: bytes) -> None:
-        told.append(head)
+        heads.append(head)
 
     checkpointer = Checkpointer(
         Checkpoints(disk),
@@ -181,12 +179,12 @@ async def test_of_two_checkpoints_asked_for_at_once_the_later_counts(
         await trio.sleep(0.05)
         nursery.start_soon(checkpointer.take)
     assert checkpointer.problem == ""
-    assert told == [b"merge", b"merge"]
+    assert heads == [b"merge", b"merge"]
     await checkpointer.take_unless_recent()
-    assert len(told) == 2
-    found = await Checkpoints(disk).load()
-    assert found is not None
-    assert found.state == states[1]
+    assert len(heads) == 2
+    loaded = await Checkpoints(disk).load()
+    assert loaded is not None
+    assert loaded.state == states[1]
 
 
 async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: MockClock) -> None:
@@ -219,16 +217,16 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
 
 
 @pytest.mark.parametrize(("device", "expected"), [("cuda", "side"), ("mps", "train")])
-async def test_one_thread_alone_uses_an_apple_gpu(device: str, expected: str) -> None:
+async def test_only_the_training_worker_uses_an_apple_gpu(device: str, expected: str) -> None:
     compute = AsyncMock()
     learner = cast(Learner, SimpleNamespace(device=torch.device(device)))
     await LiveWeights(learner, compute, Costs()).beside(lambda: None)
     assert compute.run.call_args.kwargs["lane"] == expected
 
 
-async def test_on_a_full_disk_a_checkpoint_takes_the_place_of_what_nobody_needs(tmp_path: Path) -> None:
+async def test_unneeded_files_are_deleted_for_a_checkpoint_on_a_full_disk(tmp_path: Path) -> None:
     checkpoints = Checkpoints(LocalDisk(tmp_path / "home"))
-    save, in_the_way = checkpoints.save, [True, True]  # Whether it may be deleted.
+    save, in_the_way = checkpoints.save, [True, True]  # Whether each file may be deleted.
 
     async def save_if_there_is_room(*state: Any) -> None:
         if in_the_way:
@@ -255,7 +253,7 @@ async def test_on_a_full_disk_a_checkpoint_takes_the_place_of_what_nobody_needs(
 
 
 @pytest.mark.parametrize(("values", "expected_s"), [(1 << 30, [10, 30, 50]), (1000, [10, 20, 30, 40, 50])])
-async def test_checkpoints_of_large_models_wait_for_a_merge_but_not_for_ever(
+async def test_large_model_checkpoints_wait_for_a_merge_for_a_limited_time(
     values: int, expected_s: list[int], autojump_clock: MockClock
 ) -> None:
     taken_s: list[int] = []
@@ -286,44 +284,44 @@ async def test_a_damaged_newest_generation_falls_back_one(disk: LocalDisk, tmp_p
     await checkpoints.save(20, b"to be damaged")
     newest = max((tmp_path / "home" / FOLDER).iterdir())
     newest.write_bytes(b"to be damaGed")
-    found = await Checkpoints(disk).load()
-    assert found is not None
-    assert (found.step, found.state) == (10, b"good")
+    loaded = await Checkpoints(disk).load()
+    assert loaded is not None
+    assert (loaded.step, loaded.state) == (10, b"good")
 
 
-async def test_a_half_written_generation_never_counts(disk: LocalDisk, tmp_path: Path) -> None:
+async def test_half_written_generation_is_ignored(disk: LocalDisk, tmp_path: Path) -> None:
     await Checkpoints(disk).save(10, b"good")
     (tmp_path / "home" / FOLDER / "000000000002-20-abc.safetensors.part").write_bytes(b"torn")
     (tmp_path / "home" / FOLDER / "notes.txt").write_text("mine")
-    found = await Checkpoints(disk).load()
-    assert found is not None
-    assert found.step == 10
+    loaded = await Checkpoints(disk).load()
+    assert loaded is not None
+    assert loaded.step == 10
 
 
-async def test_no_generation_at_all(disk: LocalDisk) -> None:
+async def test_load_without_checkpoints_returns_none(disk: LocalDisk) -> None:
     assert await Checkpoints(disk).load() is None
 
 
-async def test_every_life_has_a_higher_incarnation(disk: LocalDisk) -> None:
+async def test_incarnation_increases_on_every_start(disk: LocalDisk) -> None:
     first = await begin_life(disk, wall_time_s=1_700_000_000.5)
     await save_state(disk, NodeState(incarnation=first.incarnation, tokens_at_anchor=77))
     second = await begin_life(disk, wall_time_s=0.0)
     assert second == NodeState(incarnation=first.incarnation + 1, tokens_at_anchor=77)
 
 
-async def test_a_damaged_state_does_not_go_back_in_time(disk: LocalDisk) -> None:
+async def test_incarnation_increases_even_if_the_state_is_damaged(disk: LocalDisk) -> None:
     earlier = await begin_life(disk, wall_time_s=1_700_000_000.0)
     await disk.write_atomic(PATH, b'{"incarnation": "many"}')
     later = await begin_life(disk, wall_time_s=1_700_000_100.0)
     assert later.incarnation > earlier.incarnation
 
 
-async def test_whatever_bit_of_the_state_rots_it_is_found() -> None:
+async def test_every_bit_flip_in_the_state_is_detected() -> None:
     disk = SimDisk()
     await save_state(disk, NodeState(incarnation=41, tokens_at_anchor=77))
-    whole = await disk.read(PATH)
-    for bit in range(8 * len(whole)):
-        rotten = bytearray(whole)
-        rotten[bit // 8] ^= 1 << bit % 8
-        await disk.write_atomic(PATH, bytes(rotten), sync=False)
-        assert await begin_life(disk, wall_time_s=1000.0) == NodeState(incarnation=1001), bytes(rotten)
+    original = await disk.read(PATH)
+    for bit in range(8 * len(original)):
+        corrupted = bytearray(original)
+        corrupted[bit // 8] ^= 1 << bit % 8
+        await disk.write_atomic(PATH, bytes(corrupted), sync=False)
+        assert await begin_life(disk, wall_time_s=1000.0) == NodeState(incarnation=1001), bytes(corrupted)

@@ -1,4 +1,4 @@
-"""A Hugging Face hub on loopback, as far as the library huggingface_hub asks it: one model, and faults on demand."""
+"""A mock Hugging Face hub on loopback for huggingface_hub, with one model and injectable faults."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ class HubMock:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.status = 200
-        """Another one is the answer to everything, with ``code`` for its reason."""
+        """If not 200, every request fails with this status and with ``code`` as the error code."""
         self.code = ""
         self.reason = ""
-        """In words."""
+        """The error message."""
         self.missing: set[str] = set()
-        """Files that it lists and does not have."""
+        """Files that are listed but return 404."""
         self.silent = False
-        """Whether it takes connections and says nothing."""
+        """If True, connections are accepted but never answered."""
         self.bytes_left: int | None = None
-        """After so many bytes of files it breaks every connection off."""
+        """After this many bytes of weight files, every connection is cut off."""
         self.asked: list[str] = []
         self.released = threading.Event()
 
 
 @contextlib.contextmanager
 def open_hub(folder: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubMock]:
-    """The hub that the library asks, which keeps what it downloads in ``cache``."""
+    """Run a mock hub and point huggingface_hub at it, with ``cache`` as the download cache."""
     from huggingface_hub import constants
 
     hub = HubMock(folder)
@@ -70,7 +70,7 @@ def _handler_of(hub: HubMock) -> type[BaseHTTPRequestHandler]:
         protocol_version = "HTTP/1.1"
 
         def log_message(self, *_: object) -> None:
-            """Nobody reads it."""
+            """Suppress request logging."""
 
         def do_HEAD(self) -> None:
             self.do_GET()

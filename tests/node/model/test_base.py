@@ -1,6 +1,6 @@
-"""What a one-byte run starts from: named by whoever has it, obtained by those who have not, over the simulated network.
+"""Specifying and obtaining a one-byte run's base model, over the simulated network.
 
-Goal: whatever the place, the bytes are those that the spec names, and a newcomer with an invite alone can go on.
+Whatever the source, the bytes must match the spec, and a joining node needs only an invite.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ context = 16
 
 
 class Holder:
-    """A node's store, and where it looks."""
+    """A node's blob store and its sources for the base model."""
 
     def __init__(self, transport: Transport, path: Path | None, bootstrap: tuple[str, ...] = ()) -> None:
         self.store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
@@ -63,7 +63,6 @@ class Holder:
         self.path = path
 
     def source(self) -> BaseSource:
-        """Where it looks."""
         holders = Holders(
             transport=self.transport,
             told=bootstrap_records(self.bootstrap, LIMITS),
@@ -74,7 +73,7 @@ class Holder:
         return BaseSource(path=self.path, store=self.store, holders=holders)
 
     async def obtain(self, spec: RunSpec) -> tuple[Pretrained, dict[str, torch.Tensor]]:
-        """As the daemon does."""
+        """Obtain the base model as the daemon does."""
         source = self.source()
         files, weights = files_ref(spec), weights_ref(spec)
         assert files is not None
@@ -108,14 +107,14 @@ async def test_a_newcomer_needs_no_directory(tmp_path: Path, autojump_clock: obj
         assert pretrained == Pretrained.read(tmp_path)
         assert weights.keys() == held.keys()
         assert all(torch.equal(tensor, held[name]) for name, tensor in weights.items())
-        # What was fetched once is there after a restart.
+        # The fetched model survives a restart.
         again = Holder(ours, None)
         again.store = newcomer.store
         assert (await again.obtain(spec))[0] == pretrained
 
 
 @pytest.mark.parametrize("missing", ["model.safetensors", "tokenizer.json"])
-async def test_a_part_of_the_model_in_the_hubs_cache_is_in_nobodys_way(
+async def test_incomplete_model_in_the_hub_cache_is_ignored(
     tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch, missing: str
 ) -> None:
     save_model(tmp_path / "whole")
@@ -124,7 +123,7 @@ async def test_a_part_of_the_model_in_the_hubs_cache_is_in_nobodys_way(
     assert files is not None
     shutil.copytree(tmp_path / "whole", tmp_path / "cache")
     (tmp_path / "cache" / missing).unlink()
-    monkeypatch.setattr("gossamer.node.model.base_source._downloaded", returning(tmp_path / "cache"))
+    monkeypatch.setattr("gossamer.node.model.base_source._cached_folder", returning(tmp_path / "cache"))
     async with two_hosts() as (ours, theirs):
         founder = Holder(theirs, tmp_path / "whole")
         await founder.source().pretrained(files, spec)
@@ -133,7 +132,7 @@ async def test_a_part_of_the_model_in_the_hubs_cache_is_in_nobodys_way(
         assert (await newcomer.source().pretrained(files, spec)).weights
 
 
-async def test_another_model_of_ones_own_is_told_apart(tmp_path: Path, autojump_clock: object) -> None:
+async def test_different_local_model_is_rejected(tmp_path: Path, autojump_clock: object) -> None:
     ours, other, words = (tmp_path / name for name in ("ours", "other", "words"))
     save_model(ours)
     save_model(other, seed=1)
@@ -144,12 +143,12 @@ async def test_another_model_of_ones_own_is_told_apart(tmp_path: Path, autojump_
     async with two_hosts() as (host, _):
         for directory in (other, words):
             assert run_id(spec) != run_id(await spec_based_on(spec_of(), directory))
-            with pytest.raises(BaseError, match="another model"):
+            with pytest.raises(BaseError, match="not the base model"):
                 await Holder(host, directory).obtain(spec)
 
 
-async def test_weights_of_ones_own_may_be_a_file(tmp_path: Path, autojump_clock: object) -> None:
-    """Such as ``gossamer export`` wrote: config and tokenizer are fetched, or were."""
+async def test_local_weights_can_be_a_single_file(tmp_path: Path, autojump_clock: object) -> None:
+    """For example the output of ``gossamer export``. The config and tokenizer are fetched or already stored."""
     save_model(tmp_path)
     spec = await spec_based_on(spec_of(), tmp_path)
     pretrained = Pretrained.read(tmp_path)
@@ -161,8 +160,8 @@ async def test_weights_of_ones_own_may_be_a_file(tmp_path: Path, autojump_clock:
         assert (await holder.obtain(spec))[0] == pretrained
 
 
-async def test_a_run_that_an_earlier_version_began_goes_on(tmp_path: Path, autojump_clock: object) -> None:
-    """It named config and tokenizer alone, and another id came of that."""
+async def test_run_started_by_an_older_release_keeps_its_id(tmp_path: Path, autojump_clock: object) -> None:
+    """Older releases hashed only the config and tokenizer, which gives a different run id."""
     save_model(tmp_path)
     spec = await spec_based_on(spec_of(), tmp_path)
     (tmp_path / "generation_config.json").unlink()
@@ -188,7 +187,7 @@ async def test_a_spec_is_based_on_a_file_of_weights(tmp_path: Path) -> None:
     assert ref.size == 4 * spec.model.parameters
 
 
-async def test_what_is_no_base_is_refused(tmp_path: Path) -> None:
+async def test_invalid_base_is_rejected(tmp_path: Path) -> None:
     save_model(tmp_path)
     cases: list[tuple[RunSpec, Path, type[GossamerError], str]] = [
         (parse_run_spec('name = "gossip"'), tmp_path, BaseError, "cannot read"),
@@ -196,14 +195,14 @@ async def test_what_is_no_base_is_refused(tmp_path: Path) -> None:
         (parse_run_spec(GPT_SPEC), tmp_path / "model.safetensors", BaseError, "base"),
         (spec_of(), tmp_path / "model.safetensors", PretrainedError, "not a directory"),
     ]
-    for spec, path, error, said in cases:
-        with pytest.raises(error, match=said) as caught:
+    for spec, path, error, message in cases:
+        with pytest.raises(error, match=message) as caught:
             await spec_based_on(spec, path)
         assert caught.value.why
         assert caught.value.fix
 
 
-async def test_a_context_that_the_model_has_not_is_refused_at_once(tmp_path: Path) -> None:
+async def test_context_longer_than_the_model_supports_is_rejected(tmp_path: Path) -> None:
     save_model(tmp_path)
     spec = spec_of()
     longer = msgspec.structs.replace(spec, model=msgspec.structs.replace(spec.model, context=POSITIONS + 1))

@@ -1,7 +1,7 @@
-"""A model's files of weights: linked where they lie here already, fetched piece by piece where not, served to others.
+"""Model weight files: linking local copies, fetching missing segments and serving them to peers.
 
-Goal: whichever way a file came, it is the one that the run names; what was fetched once is not fetched again; and no
-single holder, hub or disk can keep a newcomer from its model.
+Every file must match the spec, no segment is fetched twice, and no single failing peer, hub or disk can keep
+a joining node from getting its model.
 """
 
 from __future__ import annotations
@@ -37,27 +37,27 @@ from tests.training.tiny_models import save_model
 
 SEEKER, ONE, OTHER = (identity.peer for identity in IDENTITIES[:3])
 SOURCE = HubSource("somebody/tiny", "ab" * 20)
-PIECE = 8192
+SEGMENT = 8192
 
 T = TypeVar("T")
 
 
-async def _at_once(function: Callable[..., T], *args: object, **_: object) -> T:
+async def _run_inline(function: Callable[..., T], *args: object, **_: object) -> T:
     await trio.lowlevel.checkpoint()
     return function(*args)
 
 
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many pieces of a small model; and no threads, for which virtual time does not wait."""
-    monkeypatch.setattr(pretrained_module, "PIECE_BYTES", PIECE)
-    monkeypatch.setattr(model_files, "PIECE_BYTES", PIECE)
-    monkeypatch.setattr(trio.to_thread, "run_sync", _at_once)
+    """Split a small model into many segments, and avoid threads, which virtual time does not wait for."""
+    monkeypatch.setattr(pretrained_module, "PIECE_BYTES", SEGMENT)
+    monkeypatch.setattr(model_files, "PIECE_BYTES", SEGMENT)
+    monkeypatch.setattr(trio.to_thread, "run_sync", _run_inline)
 
 
 @pytest.fixture
 async def model(tmp_path: Path) -> tuple[Path, Pretrained]:
-    """A directory, and how a spec names it."""
+    """A model directory and its description."""
     directory = tmp_path / "model"
     save_model(directory, "llama", max_shard_size="40KB")
     return directory, await pack_model(directory, Pretrained.read(directory))
@@ -71,8 +71,8 @@ class Member:
         self.store = ShardStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
         self.folder = ModelFolder(self.run_folder, self.store)
 
-    def is_whole(self, directory: Path) -> bool:
-        """Whether all weights of ``directory`` are in the folder, and nothing unfinished."""
+    def is_complete(self, directory: Path) -> bool:
+        """Return whether the folder has all weight files of ``directory`` and no partial files."""
         files = sorted(directory.glob("*.safetensors"))
         assert len(files) > 1
         return not list(self.folder.path.glob("*.part")) and all(
@@ -84,55 +84,51 @@ class Member:
 async def network() -> AsyncIterator[tuple[SimNetwork, Callable[..., Holders]]]:
     link = LinkModel(latency_s=0.02, bytes_per_s=1e6)
     async with (
-        open_sim_network(random.Random(1), link=link, limits=DEFAULT_LIMITS) as made,
-        made.open_host(SEEKER) as host,
+        open_sim_network(random.Random(1), link=link, limits=DEFAULT_LIMITS) as sim,
+        sim.open_host(SEEKER) as host,
     ):
 
         def holders(*peers: PeerId) -> Holders:
-            told = [PeerRecord(peer, (address_of(peer),)) for peer in peers]
-            return Holders(transport=host, told=told, run=RUN, agent="test", limits=DEFAULT_LIMITS)
+            seeds = [PeerRecord(peer, (address_of(peer),)) for peer in peers]
+            return Holders(transport=host, told=seeds, run=RUN, agent="test", limits=DEFAULT_LIMITS)
 
-        yield made, holders
+        yield sim, holders
 
 
 @contextlib.asynccontextmanager
-async def serving(made: SimNetwork, peer: PeerId, member: Member) -> AsyncIterator[None]:
-    async with made.open_host(peer) as host:
+async def serving(sim: SimNetwork, peer: PeerId, member: Member) -> AsyncIterator[None]:
+    async with sim.open_host(peer) as host:
         ShardServer(transport=host, store=member.store, ledger=PeerLedger()).serve()
         yield
 
 
-# --- what lies here already -------------------------------------------------------------------------------------------
+# --- local copies -----------------------------------------------------------------------------------------------------
 
 
-async def test_files_of_ones_own_are_linked_and_served(
-    tmp_path: Path, model: tuple[Path, Pretrained]
-) -> None:
+async def test_local_files_are_linked_and_served(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
     directory, pretrained = model
     member = Member(tmp_path)
     await member.folder.take(pretrained, own=directory, elsewhere=[])
     assert not member.folder.missing
-    assert member.is_whole(directory)
+    assert member.is_complete(directory)
     assert all((member.folder.path / file.name).is_symlink() for file in pretrained.weights)
     assert (member.folder.path / "tokenizer.json").is_file()
     for file in pretrained.weights:
         data = (directory / file.name).read_bytes()
-        for piece in pieces_of(file):
-            assert member.store.holds(piece.ref)
-            assert await member.store.get(piece.ref) == data[piece.start :][:PIECE]
+        for segment in pieces_of(file):
+            assert member.store.holds(segment.ref)
+            assert await member.store.get(segment.ref) == data[segment.start :][:SEGMENT]
     statistics = member.store.statistics()
     assert (statistics.bytes_held, statistics.bytes_in_memory) == (0, 0)
 
 
-async def test_a_file_that_was_changed_is_served_no_more(
-    tmp_path: Path, model: tuple[Path, Pretrained]
-) -> None:
+async def test_modified_file_is_no_longer_served(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
     directory, pretrained = model
     member = Member(tmp_path)
     await member.folder.take(pretrained, own=directory, elsewhere=[])
     file = directory / pretrained.weights[0].name
     data = bytearray(file.read_bytes())
-    data[PIECE + 5] ^= 1
+    data[SEGMENT + 5] ^= 1
     file.write_bytes(data)
     first, second = pieces_of(pretrained.weights[0])[:2]
     assert await member.store.chunk(first.ref, 0)
@@ -141,12 +137,14 @@ async def test_a_file_that_was_changed_is_served_no_more(
     assert not member.store.holds(second.ref)
 
 
-async def test_another_model_of_ones_own_is_named(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
+async def test_mismatching_local_file_is_named_in_the_error(
+    tmp_path: Path, model: tuple[Path, Pretrained]
+) -> None:
     _, pretrained = model
     save_model(tmp_path / "other", "llama", seed=1, max_shard_size="40KB")
     with pytest.raises(BaseError, match=r"other/model-0.*safetensors") as refused:
         await Member(tmp_path).folder.take(pretrained, own=tmp_path / "other", elsewhere=[])
-    assert "leave --base out" in refused.value.fix
+    assert "--base" in refused.value.fix
 
 
 async def test_runs_of_one_home_share_their_files(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
@@ -159,79 +157,77 @@ async def test_runs_of_one_home_share_their_files(tmp_path: Path, model: tuple[P
     name = pretrained.weights[0].name
     assert (later.folder.path / name).samefile(earlier.folder.path / name)
     (earlier.folder.path / name).unlink()
-    assert later.is_whole(directory)
+    assert later.is_complete(directory)
 
 
-async def test_a_full_disk_is_told_before_anything_is_fetched(
+async def test_full_disk_is_reported_before_fetching(
     tmp_path: Path, model: tuple[Path, Pretrained], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = model_files.shutil.disk_usage(tmp_path)
     monkeypatch.setattr(model_files.shutil, "disk_usage", lambda _: usage._replace(free=1000))
-    with pytest.raises(BaseError, match=r"no room .* 1000 B are free"):
+    with pytest.raises(BaseError, match=r"disk space.* 1000 B free"):
         await Member(tmp_path).folder.take(model[1], own=None, elsewhere=[])
 
 
 # --- from members -----------------------------------------------------------------------------------------------------
 
 
-async def test_it_comes_from_several_members_and_is_kept(
+async def test_model_is_fetched_from_several_members_and_stored(
     autojump_clock: object, tmp_path: Path, model: tuple[Path, Pretrained]
 ) -> None:
     directory, pretrained = model
     one, other, newcomer = (Member(tmp_path / name) for name in ("one", "other", "newcomer"))
     for member in (one, other):
         await member.folder.take(pretrained, own=directory, elsewhere=[])
-    async with network() as (made, holders), serving(made, ONE, one), serving(made, OTHER, other):
+    async with network() as (sim, holders), serving(sim, ONE, one), serving(sim, OTHER, other):
         await newcomer.folder.take(pretrained, own=None, elsewhere=[])
         both = holders(ONE, OTHER)
         await ModelFetch(newcomer.folder, both, None).run()
-        assert newcomer.is_whole(directory)
+        assert newcomer.is_complete(directory)
         assert both.givers == {ONE, OTHER}
-        # Whoever has fetched it serves it, and needs nobody after a restart.
+        # The node now serves the model, and needs no peer after a restart.
         assert all(
-            newcomer.store.holds(piece.ref) for file in pretrained.weights for piece in pieces_of(file)
+            newcomer.store.holds(segment.ref) for file in pretrained.weights for segment in pieces_of(file)
         )
     again = Member(tmp_path / "newcomer")
     await again.folder.take(pretrained, own=None, elsewhere=[])
     assert not again.folder.missing
 
 
-async def test_what_came_before_a_crash_is_not_fetched_again(
+async def test_segments_fetched_before_a_crash_are_not_fetched_again(
     tmp_path: Path, model: tuple[Path, Pretrained]
 ) -> None:
     directory, pretrained = model
     newcomer = Member(tmp_path)
     await newcomer.folder.take(pretrained, own=None, elsewhere=[])
     wanted = newcomer.folder.missing
-    for piece in wanted[::2]:
-        data = (directory / piece.file).read_bytes()[piece.start :][:PIECE]
-        assert await newcomer.folder.keep(piece, data)
-        assert await newcomer.store.get(piece.ref) == data
+    for segment in wanted[::2]:
+        data = (directory / segment.file).read_bytes()[segment.start :][:SEGMENT]
+        assert await newcomer.folder.keep(segment, data)
+        assert await newcomer.store.get(segment.ref) == data
     again = Member(tmp_path)
     await again.folder.take(pretrained, own=None, elsewhere=[])
     assert again.folder.missing == wanted[1::2]
 
 
-async def test_of_a_damaged_file_only_the_damage_is_fetched(
-    tmp_path: Path, model: tuple[Path, Pretrained]
-) -> None:
+async def test_only_damaged_segments_are_fetched(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
     directory, pretrained = model
     member = Member(tmp_path)
     member.folder.path.mkdir(parents=True)
     for file in pretrained.weights:
         data = bytearray((directory / file.name).read_bytes())
         if file == pretrained.weights[1]:
-            data[PIECE] ^= 1
+            data[SEGMENT] ^= 1
         (member.folder.path / file.name).write_bytes(data)
     await member.folder.take(pretrained, own=None, elsewhere=[])
     (damaged,) = member.folder.missing
-    assert (damaged.file, damaged.start) == (pretrained.weights[1].name, PIECE)
+    assert (damaged.file, damaged.start) == (pretrained.weights[1].name, SEGMENT)
     assert not await member.folder.keep(damaged, bytes(damaged.ref.size))
-    assert await member.folder.keep(damaged, (directory / damaged.file).read_bytes()[PIECE : 2 * PIECE])
-    assert member.is_whole(directory)
+    assert await member.folder.keep(damaged, (directory / damaged.file).read_bytes()[SEGMENT : 2 * SEGMENT])
+    assert member.is_complete(directory)
 
 
-async def test_without_anybody_it_is_given_up(
+async def test_fetch_fails_without_a_reachable_source(
     autojump_clock: object, tmp_path: Path, model: tuple[Path, Pretrained]
 ) -> None:
     newcomer = Member(tmp_path)
@@ -245,9 +241,11 @@ async def test_without_anybody_it_is_given_up(
 # --- from the hub and from members ------------------------------------------------------------------------------------
 
 
-async def _works(directory: Path, file: str, start: int, size: int, came: Callable[[int], None]) -> bytes:
+async def _works(
+    directory: Path, file: str, start: int, size: int, on_progress: Callable[[int], None]
+) -> bytes:
     await trio.sleep(0.001)
-    came(size)
+    on_progress(size)
     return (directory / file).read_bytes()[start : start + size]
 
 
@@ -264,8 +262,8 @@ async def _has_another_model(*args: object) -> bytes:
     return bytes(args[3])  # type: ignore[call-overload,no-any-return]
 
 
-def _breaks_half_way(pieces: int) -> Callable[..., object]:
-    left = [pieces]
+def _breaks_half_way(segments: int) -> Callable[..., object]:
+    left = [segments]
 
     async def read(directory: Path, *args: object) -> bytes:
         left[0] -= 1
@@ -285,7 +283,7 @@ def _breaks_half_way(pieces: int) -> Callable[..., object]:
     ],
     ids=["works", "silent", "refuses", "another model", "breaks half-way"],
 )
-async def test_members_bring_what_the_hub_does_not(
+async def test_members_supply_what_the_hub_does_not(
     autojump_clock: object,
     tmp_path: Path,
     model: tuple[Path, Pretrained],
@@ -302,9 +300,9 @@ async def test_members_bring_what_the_hub_does_not(
     one, newcomer = Member(tmp_path / "one"), Member(tmp_path / "newcomer")
     await one.folder.take(pretrained, own=directory, elsewhere=[])
     await newcomer.folder.take(pretrained, own=None, elsewhere=[])
-    async with network() as (made, holders), serving(made, ONE, one):
+    async with network() as (sim, holders), serving(sim, ONE, one):
         known = holders(ONE)
         with trio.fail_after(30):
             await ModelFetch(newcomer.folder, known, SOURCE).run()
-        assert newcomer.is_whole(directory)
+        assert newcomer.is_complete(directory)
         assert bool(known.givers) is members_needed

@@ -1,7 +1,6 @@
-"""The Hugging Face hub as a node sees it: a model by its name, or one clear line that says why not.
+"""Downloading models from the Hugging Face hub.
 
-Goal: whatever a hub does, the answer comes soon, names the cause, and nothing large is downloaded for a model that
-cannot be used.
+Every failure must produce a prompt error that names the cause, and no weights are downloaded for an unusable model.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubMock]
         yield mock
 
 
-async def test_a_name_is_enough(served: HubMock) -> None:
+async def test_model_is_downloaded_by_name(served: HubMock) -> None:
     spec = await spec_based_on(spec_of(), None)
     check_startable(spec)
     assert isinstance(spec.model, HuggingFaceSpec)
@@ -56,15 +55,15 @@ async def test_a_name_is_enough(served: HubMock) -> None:
     asked = "\n".join(served.asked)
     assert asked.index("config.json") < asked.index("tokenizer.json") < asked.index("model.safetensors")
     assert "pytorch_model.bin" not in asked
-    # The same files in a directory make the same model.
+    # The same files in a local directory give the same run id.
     same = await spec_based_on(spec_of(f'revision = "{COMMIT}"'), served.folder)
     assert run_id(same) == run_id(spec)
-    # And once they are here, no hub is needed.
+    # Once the files are cached, the hub is not needed.
     served.status = 503
     assert await spec_based_on(spec_of(), None) == spec
 
 
-async def test_a_checkpoint_in_parts_comes_as_its_index_says(served: HubMock) -> None:
+async def test_multi_file_checkpoint_is_downloaded_by_its_index(served: HubMock) -> None:
     for file in served.folder.iterdir():
         file.unlink()
     save_model(served.folder, "llama", max_shard_size="20KB")
@@ -78,9 +77,9 @@ async def test_a_checkpoint_in_parts_comes_as_its_index_says(served: HubMock) ->
     ("status", "what", "fix"),
     [
         (401, "no model somebody/tiny", "hf auth login"),
-        (403, "does not give somebody/tiny to you", "accept them at https://huggingface.co/somebody/tiny"),
+        (403, "denied access to somebody/tiny", "https://huggingface.co/somebody/tiny"),
         (404, "somebody/tiny", "check the name"),
-        (503, "does not answer", "--base DIRECTORY"),
+        (503, "not responding", "--base DIRECTORY"),
     ],
 )
 async def test_a_refusal_names_its_cause(served: HubMock, status: int, what: str, fix: str) -> None:
@@ -91,14 +90,14 @@ async def test_a_refusal_names_its_cause(served: HubMock, status: int, what: str
     assert fix in refused.value.fix
 
 
-async def test_a_token_that_has_expired_is_no_wrong_name(served: HubMock) -> None:
+async def test_expired_token_is_reported_as_such(served: HubMock) -> None:
     served.status, served.reason = 401, "Invalid credentials in Authorization header"
-    with pytest.raises(hub.HubError, match="refuses your token") as refused:
+    with pytest.raises(hub.HubError, match="your token") as refused:
         await spec_based_on(spec_of(), None)
     assert "unset HF_TOKEN" in refused.value.fix
 
 
-async def test_a_revision_or_a_file_that_is_not_there(served: HubMock) -> None:
+async def test_missing_file_or_revision_is_reported(served: HubMock) -> None:
     served.missing = {"tokenizer.json"}
     with pytest.raises(hub.HubError, match="a file of somebody/tiny is missing") as refused:
         await spec_based_on(spec_of(), None)
@@ -109,7 +108,7 @@ async def test_a_revision_or_a_file_that_is_not_there(served: HubMock) -> None:
     assert "https://huggingface.co/somebody/tiny/commits/main" in refused.value.fix
 
 
-async def test_without_the_libraries_it_says_how_to_get_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_library_error_shows_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     for missing, use in [
         ("huggingface_hub", hub._library),
         ("transformers", huggingface.libraries),
@@ -125,22 +124,24 @@ async def test_without_the_libraries_it_says_how_to_get_them(monkeypatch: pytest
     assert refused.value.fix == "pip install bitsandbytes"
 
 
-async def test_a_hub_that_says_nothing_is_waited_for_a_moment(served: HubMock) -> None:
+async def test_silent_hub_times_out(served: HubMock) -> None:
     served.silent = True
-    with trio.fail_after(10), pytest.raises(hub.HubSilent, match="does not answer"):
+    with trio.fail_after(10), pytest.raises(hub.HubSilent, match="not responding"):
         await spec_based_on(spec_of(), None)
 
 
-async def test_a_download_that_breaks_off_is_one_clear_error(
+async def test_interrupted_download_raises_hub_silent(
     served: HubMock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("huggingface_hub.file_download.time.sleep", lambda _: None)
     served.bytes_left = 1000
-    with pytest.raises(hub.HubSilent, match="does not answer"):
+    with pytest.raises(hub.HubSilent, match="not responding"):
         await spec_based_on(spec_of(), None)
 
 
-async def test_whoever_wants_no_hub_is_told_so(served: HubMock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_offline_mode_is_respected_and_reported(
+    served: HubMock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     with pytest.raises(hub.HubSilent, match="not on this machine") as refused:
         await spec_based_on(spec_of(), None)
@@ -158,7 +159,7 @@ async def test_whoever_wants_no_hub_is_told_so(served: HubMock, monkeypatch: pyt
         ({"n_embd": 32768, "vocab_size": 50000}, "too large"),
     ],
 )
-async def test_what_cannot_be_learned_is_refused_before_its_weights_come(
+async def test_unsupported_model_is_rejected_before_downloading_weights(
     served: HubMock, changes: dict[str, object], what: str
 ) -> None:
     edit_json(served.folder / "config.json", **changes)
@@ -174,11 +175,11 @@ async def test_a_model_without_safetensors_is_refused(served: HubMock) -> None:
         await spec_based_on(spec_of(), None)
 
 
-async def test_parts_of_files_are_read(served: HubMock) -> None:
-    data, came = (served.folder / "model.safetensors").read_bytes(), []
-    part = await hub.read_part(NAME, COMMIT, "model.safetensors", 1000, 5000, came.append)
+async def test_byte_ranges_are_read(served: HubMock) -> None:
+    data, sizes = (served.folder / "model.safetensors").read_bytes(), []
+    part = await hub.read_part(NAME, COMMIT, "model.safetensors", 1000, 5000, sizes.append)
     assert part == data[1000:6000]
-    assert sum(came) == 5000
+    assert sum(sizes) == 5000
     served.bytes_left = 100
     with pytest.raises(hub.HubSilent):
-        await hub.read_part(NAME, COMMIT, "model.safetensors", 1000, 5000, came.append)
+        await hub.read_part(NAME, COMMIT, "model.safetensors", 1000, 5000, sizes.append)

@@ -19,13 +19,13 @@ from tests.node.model.hub_mock import NAME, open_hub
 from tests.training.tiny_models import save_model, spec_of
 
 
-async def test_a_run_that_names_no_model() -> None:
+async def test_spec_without_a_model_name_is_rejected() -> None:
     with pytest.raises(GossamerError, match="does not say which Hugging Face model") as refused:
         await spec_based_on(spec_of(), None)
     assert "--base DIRECTORY" in refused.value.fix
 
 
-async def test_a_repository_without_weights_or_config(
+async def test_repository_without_weights_or_config_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save_model(tmp_path / "model", "llama", max_shard_size="20KB")
@@ -42,11 +42,11 @@ async def test_a_repository_without_weights_or_config(
 
 
 @pytest.mark.parametrize(
-    ("status", "sent", "said"),
-    [(200, b"", "no parts of files"), (206, b"ab", "2 bytes of file in place of 9")],
+    ("status", "sent", "message"),
+    [(200, b"", "range requests"), (206, b"ab", "2 bytes of file instead of 9")],
 )
 async def test_a_hub_that_ignores_or_truncates_range_requests(
-    monkeypatch: pytest.MonkeyPatch, status: int, sent: bytes, said: str
+    monkeypatch: pytest.MonkeyPatch, status: int, sent: bytes, message: str
 ) -> None:
     @contextlib.contextmanager
     def stream(*_: object, **__: object) -> Any:
@@ -55,6 +55,6 @@ async def test_a_hub_that_ignores_or_truncates_range_requests(
     real = hub._library()
     monkeypatch.setattr(real, "get_session", lambda: SimpleNamespace(stream=stream))
     monkeypatch.setattr(real.utils, "hf_raise_for_status", lambda _: None)
-    with pytest.raises(hub.HubSilent, match="does not answer") as refused:
+    with pytest.raises(hub.HubSilent, match="not responding") as refused:
         await hub.read_part(NAME, "main", "file", 0, 9, lambda _: None)
-    assert said in refused.value.why
+    assert message in refused.value.why

@@ -1,4 +1,4 @@
-"""The weights that a one-byte run starts from: whoever hands them over, they are the ones its spec names, or none."""
+"""A one-byte run's base weights are accepted only if they match the spec, whatever their source."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ DATA = base_to_bytes(weights())
 
 
 async def reference(data: bytes = DATA) -> ShardRef:
-    """How a spec names ``data``."""
+    """Return the blob reference of ``data`` as a spec has it."""
     root = (await outline_of(data))[0].root
     return ShardRef(root=root, size=4 * sum(map(math.prod, SHAPES.values())))
 
 
 class Holder:
-    """A store that says it holds what it is asked for, and serves ``data`` as it."""
+    """A blob store that serves ``data`` for any request."""
 
     def __init__(self, ref: ShardRef, data: bytes) -> None:
         self._ref, self._data = ref, data
@@ -67,7 +67,7 @@ class Holder:
 
 
 class World:
-    """A newcomer that wants the base, and holders."""
+    """A joining node that needs the base weights, and the peers that serve them."""
 
     def __init__(self, network: SimNetwork, host: SimHost, stack: contextlib.AsyncExitStack) -> None:
         self.network, self.host, self._stack = network, host, stack
@@ -75,7 +75,7 @@ class World:
         self.store = ShardStore(self.disk, quota_bytes=1 << 26)
 
     async def holder(self, peer: PeerId, serve: Holder | None) -> None:
-        """One that serves; without ``serve`` it holds nothing."""
+        """Add a peer that serves from ``serve``, or from an empty store if it is None."""
         host = await self._stack.enter_async_context(self.network.open_host(peer))
         store = ShardStore(MemoryDisk(), quota_bytes=1 << 26) if serve is None else serve
         ShardServer(transport=host, store=cast(ShardStore, store), ledger=PeerLedger()).serve()
@@ -106,24 +106,24 @@ async def world() -> AsyncIterator[World]:
         yield World(network, host, stack)
 
 
-def same(found: dict[str, Tensor]) -> bool:
-    return found.keys() == SHAPES.keys() and all(
-        torch.equal(found[name], tensor) for name, tensor in weights().items()
+def same(obtained: dict[str, Tensor]) -> bool:
+    return obtained.keys() == SHAPES.keys() and all(
+        torch.equal(obtained[name], tensor) for name, tensor in weights().items()
     )
 
 
 # --- from peers -----------------------------------------------------------------------------------------------------
 
 
-async def test_it_is_fetched_once_by_hash_and_kept(autojump_clock: object) -> None:
-    async with world() as one:
+async def test_base_is_fetched_once_and_stored(autojump_clock: object) -> None:
+    async with world() as swarm:
         ref = await reference()
-        await one.holder(ONE, Holder(ref, DATA))
-        assert same(await one.obtain(ref, ONE))
-        again = ShardStore(one.disk, quota_bytes=1 << 26)
+        await swarm.holder(ONE, Holder(ref, DATA))
+        assert same(await swarm.obtain(ref, ONE))
+        again = ShardStore(swarm.disk, quota_bytes=1 << 26)
         await again.load()
-        one.store = again
-        assert same(await one.obtain(ref)), "nobody is asked for what is kept"
+        swarm.store = again
+        assert same(await swarm.obtain(ref)), "no peer is needed for stored weights"
 
 
 LIES: dict[str, Callable[[bytes], bytes]] = {
@@ -138,95 +138,93 @@ LIES: dict[str, Callable[[bytes], bytes]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_an_honest_holder_beside_a_liar_is_enough(
-    autojump_clock: object, lie: str, told: Entries
-) -> None:
-    async with world() as one:
+async def test_one_honest_holder_is_enough(autojump_clock: object, lie: str, told: Entries) -> None:
+    async with world() as swarm:
         ref = await reference()
-        await one.holder(ONE, Holder(ref, LIES[lie](DATA)))
-        await one.holder(OTHER, Holder(ref, DATA))
-        assert same(await one.obtain(ref, ONE, OTHER))
+        await swarm.holder(ONE, Holder(ref, LIES[lie](DATA)))
+        await swarm.holder(OTHER, Holder(ref, DATA))
+        assert same(await swarm.obtain(ref, ONE, OTHER))
         refused = {entry["peer"] for entry in told if entry["event"] == "refused"}
-        assert refused <= {ONE}, "the order in which they are asked is drawn"
+        assert refused <= {ONE}, "peers are asked in random order"
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_a_lying_holder_alone_gets_nobody_to_start(
+async def test_wrong_data_from_the_only_holder_is_rejected(
     autojump_clock: object, lie: str, told: Entries
 ) -> None:
-    async with world() as one:
+    async with world() as swarm:
         ref = await reference()
-        await one.holder(ONE, Holder(ref, LIES[lie](DATA)))
+        await swarm.holder(ONE, Holder(ref, LIES[lie](DATA)))
         with pytest.raises(BaseError, match="could not be fetched") as refused:
-            await one.obtain(ref, ONE)
+            await swarm.obtain(ref, ONE)
         assert refused.value.why
         assert "--base PATH" in refused.value.fix
         assert {entry["peer"] for entry in told if entry["event"] == "refused"} == {ONE}
-        assert not one.disk.files
+        assert not swarm.disk.files
 
 
-async def test_without_a_holder_it_is_asked_for_two_minutes(autojump_clock: object) -> None:
-    async with world() as one:
+async def test_fetch_retries_for_two_minutes(autojump_clock: object) -> None:
+    async with world() as swarm:
         ref = await reference()
-        await one.holder(ONE, None)
+        await swarm.holder(ONE, None)
         began_s = trio.current_time()
         with pytest.raises(BaseError, match="could not be fetched") as refused:
-            await one.obtain(ref, ONE, OTHER)
+            await swarm.obtain(ref, ONE, OTHER)
         assert "not-held" in refused.value.why
         assert trio.current_time() - began_s == pytest.approx(ATTEMPTS * RETRY_S, rel=0.5)
 
 
 async def test_a_holder_that_comes_up_late_is_found(autojump_clock: object) -> None:
-    async with trio.open_nursery() as nursery, world() as one:
+    async with trio.open_nursery() as nursery, world() as swarm:
         ref = await reference()
-        found: list[dict[str, Tensor]] = []
+        obtained: list[dict[str, Tensor]] = []
 
         async def join() -> None:
-            found.append(await one.obtain(ref, ONE))
+            obtained.append(await swarm.obtain(ref, ONE))
 
         nursery.start_soon(join)
         await trio.sleep(30)
-        assert not found
-        await one.holder(ONE, Holder(ref, DATA))
+        assert not obtained
+        await swarm.holder(ONE, Holder(ref, DATA))
         await trio.sleep(10)
-        assert same(found[0])
+        assert same(obtained[0])
 
 
-async def test_a_holder_that_stalls_is_left_for_another(autojump_clock: object) -> None:
+async def test_stalled_holder_is_replaced(autojump_clock: object) -> None:
     class Stalling(Holder):
         async def get(self, ref: ShardRef) -> bytes:
             await trio.sleep_forever()
             raise AssertionError
 
-    async with world() as one:
+    async with world() as swarm:
         ref = await reference()
-        await one.holder(ONE, Stalling(ref, DATA))
-        await one.holder(OTHER, Holder(ref, DATA))
-        assert same(await one.obtain(ref, ONE, OTHER))
+        await swarm.holder(ONE, Stalling(ref, DATA))
+        await swarm.holder(OTHER, Holder(ref, DATA))
+        assert same(await swarm.obtain(ref, ONE, OTHER))
 
 
-async def test_what_rotted_on_disk_is_fetched_again(autojump_clock: object) -> None:
-    async with world() as one:
+async def test_blob_corrupted_on_disk_is_fetched_again(autojump_clock: object) -> None:
+    async with world() as swarm:
         ref = await reference()
-        await one.holder(ONE, Holder(ref, DATA))
-        await one.obtain(ref, ONE)
-        (path,) = one.disk.files
-        one.disk.flip_bit(path, 1000)
-        one.store = ShardStore(one.disk, quota_bytes=1 << 26)
-        await one.store.load()
-        assert same(await one.obtain(ref, ONE))
+        await swarm.holder(ONE, Holder(ref, DATA))
+        await swarm.obtain(ref, ONE)
+        (path,) = swarm.disk.files
+        swarm.disk.flip_bit(path, 1000)
+        swarm.store = ShardStore(swarm.disk, quota_bytes=1 << 26)
+        await swarm.store.load()
+        assert same(await swarm.obtain(ref, ONE))
 
 
-async def test_a_base_that_is_named_and_not_finite_starts_nothing(autojump_clock: object) -> None:
-    """Whoever made the spec named it; no node may begin from it, and each says why."""
+async def test_non_finite_base_is_rejected(autojump_clock: object) -> None:
+    """This holds even though the weights match the spec."""
     broken = weights()
     broken["b.bias"][1] = torch.nan
     data = base_to_bytes(broken)
-    async with world() as one:
+    async with world() as swarm:
         ref = await reference(data)
-        await one.holder(ONE, Holder(ref, data))
+        await swarm.holder(ONE, Holder(ref, data))
         with pytest.raises(BaseError, match=r"b\.bias .*not finite"):
-            await one.obtain(ref, ONE)
+            await swarm.obtain(ref, ONE)
 
 
 # --- from a file ----------------------------------------------------------------------------------------------------
@@ -238,17 +236,17 @@ def written(folder: Path, tensors: dict[str, Tensor]) -> Path:
     return path
 
 
-async def test_a_file_of_ones_own_is_as_good(autojump_clock: object, tmp_path: Path) -> None:
+async def test_local_file_is_accepted(autojump_clock: object, tmp_path: Path) -> None:
     path = written(tmp_path, weights())
-    async with world() as one:
+    async with world() as swarm:
         ref = await reference()
-        assert same(await one.obtain(ref, path=path))
+        assert same(await swarm.obtain(ref, path=path))
 
 
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda w: w | {"b.bias": w["b.bias"] + 1}, "another model than the run starts from"),
+        (lambda w: w | {"b.bias": w["b.bias"] + 1}, "not the base model"),
         (lambda w: w | {"b.bias": torch.zeros(4)}, r"b\.bias has shape \(4,\)"),
         (lambda w: w | {"b.bias": w["b.bias"].half()}, r"b\.bias is torch\.float16"),
         (lambda w: w | {"b.bias": w["b.bias"].double()}, r"b\.bias is torch\.float64"),
@@ -257,18 +255,18 @@ async def test_a_file_of_ones_own_is_as_good(autojump_clock: object, tmp_path: P
         (lambda w: {"large": w["large"]}, r"lacks a\.weight"),
     ],
 )
-async def test_a_file_of_other_weights_is_refused_by_name(
+async def test_mismatching_file_is_rejected_with_the_reason(
     autojump_clock: object, tmp_path: Path, change: Callable[..., dict[str, Tensor]], message: str
 ) -> None:
     path = written(tmp_path, change(weights()))
-    async with world() as one:
+    async with world() as swarm:
         with pytest.raises(BaseError, match=message):
-            await one.obtain(await reference(), path=path)
-        assert not one.disk.files
+            await swarm.obtain(await reference(), path=path)
+        assert not swarm.disk.files
 
 
 @pytest.mark.parametrize("damage", ["truncated", "garbage", "missing", "empty"])
-async def test_a_file_that_is_none_is_refused(autojump_clock: object, tmp_path: Path, damage: str) -> None:
+async def test_unreadable_file_is_rejected(autojump_clock: object, tmp_path: Path, damage: str) -> None:
     path = written(tmp_path, weights())
     match damage:
         case "truncated":
@@ -279,16 +277,16 @@ async def test_a_file_that_is_none_is_refused(autojump_clock: object, tmp_path: 
             path.unlink()
         case "empty":
             path.write_bytes(b"")
-    async with world() as one:
+    async with world() as swarm:
         with pytest.raises(BaseError, match="cannot start from these weights"):
-            await one.obtain(await reference(), path=path)
+            await swarm.obtain(await reference(), path=path)
 
 
 @pytest.mark.parametrize("size", [0, 4, len(DATA) - 4, len(DATA) - 1, len(DATA) + 4])
-def test_bytes_of_another_size_are_no_weights_of_the_model(size: int) -> None:
+def test_bytes_of_the_wrong_size_are_rejected(size: int) -> None:
     with pytest.raises(BaseError, match="the model takes"):
         base_from_bytes((DATA + DATA)[:size], SHAPES)
 
 
-def test_a_spec_without_a_base_names_none() -> None:
+def test_spec_without_a_base_has_no_weights_ref() -> None:
     assert weights_ref(parse_run_spec('name = "a"\ninit = "shared"\n[one_byte]\n')) is None

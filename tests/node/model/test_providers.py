@@ -1,4 +1,4 @@
-"""Members seen by who is none yet: they answer for as long as a large model takes."""
+"""Members stay connected to a joining node for as long as its model download takes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.netsim.small_world import open_small_world
 from tests.netsim.world.test_world import SPEC
 
 
-async def test_who_fetches_for_long_is_not_sent_away(autojump_clock: object) -> None:
+async def test_connections_stay_open_during_a_long_fetch(autojump_clock: object) -> None:
     async with open_small_world(SPEC, machines=2, seed=3) as world:
         nodes = [await world.start(0), await world.start(1, bootstrap=0)]
         await trio.sleep(5)

@@ -1,4 +1,4 @@
-"""What a node says of others and of itself, beside what stands in its way."""
+"""Peer entries and problems in a node's status."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.netsim.swarms.test_private_swarm import status_of
 from tests.netsim.world.test_world import SPEC, finished, until
 
 
-async def test_a_member_restarted_after_its_end_has_no_loss_of_zero(autojump_clock: SimClock) -> None:
+async def test_member_restarted_after_finishing_reports_no_loss(autojump_clock: SimClock) -> None:
     async with open_small_world(SPEC, machines=2, seed=1) as world:
         nodes = await world.start_all()
         await until(lambda: finished(nodes), seconds=60)
@@ -29,7 +29,7 @@ async def test_a_member_restarted_after_its_end_has_no_loss_of_zero(autojump_clo
         assert (shown.state, shown.step, shown.loss) == ("alive", SPEC.train.steps, None)
 
 
-async def test_a_device_that_hangs_is_told_of(autojump_clock: SimClock) -> None:
+async def test_hung_device_is_reported(autojump_clock: SimClock) -> None:
     async with open_small_world(SPEC, machines=1, seed=1) as world:
         node = await world.start(0)
         await until(lambda: node.step > 10, seconds=60)
@@ -44,10 +44,10 @@ async def test_a_device_that_hangs_is_told_of(autojump_clock: SimClock) -> None:
         assert node.problems() == []
         await trio.sleep(STALL_S)
         (problem,) = node.problems()
-        assert "does the device hang?" in problem
+        assert "device may be hung" in problem
 
 
-async def test_a_node_that_may_add_no_more_records_says_whom_it_waits_for(autojump_clock: SimClock) -> None:
+async def test_node_at_its_probe_allowance_reports_waiting(autojump_clock: SimClock) -> None:
     bounded = OneByteSpec(log_allowance=4096, log_share_percent=1, batch_records=512, probes=64)
     spec = msgspec.structs.replace(ONE_BYTE, one_byte=bounded)
     async with one_byte_world(1, 1, spec) as world:

@@ -1,4 +1,4 @@
-"""Which addresses a node announces and puts into its invites, and whom the invite says it works for."""
+"""The addresses that a node announces and puts in its invites, and the audience of those invites."""
 
 from __future__ import annotations
 
@@ -98,21 +98,21 @@ def test_a_failed_dial_back_removes_a_mapped_address():
     own = node()
     own.set_mapped([PUBLIC])
     own.set_checked([], [PUBLIC])
-    made = invite(own)
-    assert (made.addresses, made.audience) == ([LAN], "local-network")
-    assert f"could not connect to {PUBLIC}" in made.text
+    result = invite(own)
+    assert (result.addresses, result.audience) == ([LAN], "local-network")
+    assert f"could not connect to {PUBLIC}" in result.text
 
 
 def test_an_observed_address_is_included_but_not_promised():
     own = node()
     own.observe("a peer", OUTSIDE)
-    made = invite(own)
-    assert (made.addresses, made.audience, made.network.unverified) == (
+    result = invite(own)
+    assert (result.addresses, result.audience, result.network.unverified) == (
         [LAN, PUBLIC],
         "local-network",
         (PUBLIC,),
     )
-    assert "forward TCP port 4100 on your router to 192.168.1.5; this invite then works" in made.text
+    assert "forward TCP port 4100 on your router to 192.168.1.5; this invite then works" in result.text
 
 
 def test_a_forwarded_port_stays_trusted_after_the_peer_that_confirmed_it_has_left():
@@ -173,14 +173,14 @@ def test_an_invite_has_every_kind_of_address_and_other_members():
     assert invite(own).audience == "anyone"
 
 
-def test_the_audience_is_that_of_the_addresses_in_the_invite():
+def test_audience_depends_on_the_addresses_in_the_invite():
     member = f"/ip4/47.0.0.1/tcp/1/p2p/{IDENTITIES[4].peer}"
     assert invite(node(), member).audience == "anyone"
     assert invite(node(), member, peers=1).audience == "local-network"
     assert invite(node(), f"/ip4/nonsense/tcp/1/p2p/{IDENTITIES[4].peer}").addresses == [LAN]
 
 
-def test_the_guess_of_a_member_in_the_same_home_does_not_widen_the_audience():
+def test_guessed_address_of_a_member_behind_the_same_router_does_not_widen_the_audience():
     own = node()
     own.set_router_host(OUTSIDE)
     assert invite(own, f"/ip4/{OUTSIDE}/tcp/4101/p2p/{IDENTITIES[4].peer}").audience == "local-network"
@@ -195,7 +195,7 @@ def test_a_relay_that_earlier_releases_refuse_is_a_last_resort():
     assert invite(own).addresses == [RSA_CIRCUIT, LAN]
 
 
-def test_a_mapping_at_an_address_that_peers_do_not_see_is_behind_a_second_nat():
+def test_second_nat_is_detected_when_peers_see_another_address():
     own = node()
     own.set_mapped([PUBLIC])
     own.set_router_host(OUTSIDE)
@@ -216,7 +216,7 @@ def test_a_mapping_at_an_address_that_peers_do_not_see_is_behind_a_second_nat():
         (PUBLIC, PUBLIC),
     ],
 )
-def test_the_user_names_the_public_address(text, address):
+def test_user_supplied_address_is_announced(text, address):
     own = node()
     assert invite(own, address=text).addresses == [address, LAN]
     assert own.transport.local.addresses == (address, LAN), "heartbeats and later invites have it too"
@@ -273,11 +273,11 @@ async def test_a_router_without_a_public_address(autojump_clock, external):
     router = FakeRouter()
     router.external = external
     async with behind(router) as own:
-        made = invite(own)
-    assert (made.addresses, made.audience, made.network.second_nat) == ([LAN], "local-network", True)
-    assert "second NAT" in made.text
-    assert "--relays" in made.text
-    assert "forward TCP port" not in made.text
+        result = invite(own)
+    assert (result.addresses, result.audience, result.network.second_nat) == ([LAN], "local-network", True)
+    assert "second NAT" in result.text
+    assert "--relays" in result.text
+    assert "forward TCP port" not in result.text
 
 
 async def test_a_router_that_refuses_to_map_still_gives_its_address(autojump_clock):
@@ -285,8 +285,8 @@ async def test_a_router_that_refuses_to_map_still_gives_its_address(autojump_clo
     router.taken = set(range(4100, 4200))
     async with behind(router) as own:
         assert invite(own).addresses == [LAN, PUBLIC]
-        router.there = False
+        router.online = False
         await trio.sleep(2 * AGAIN_S)
-        made = invite(own)
-    assert (made.addresses, made.network.second_nat) == ([LAN], False)
-    assert "gossamer invite --address" in made.text
+        result = invite(own)
+    assert (result.addresses, result.network.second_nat) == ([LAN], False)
+    assert "gossamer invite --address" in result.text

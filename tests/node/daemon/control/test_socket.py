@@ -1,4 +1,4 @@
-"""The control socket: requests, replies, refusals, and a daemon that survives every kind of client."""
+"""The control socket: requests, replies, errors and misbehaving clients."""
 
 import contextlib
 import json
@@ -64,13 +64,13 @@ async def exchange(path: Path, line: bytes) -> bytes:
         return reply
 
 
-async def test_a_request_and_its_typed_reply(path: Path) -> None:
+async def test_request_gets_a_typed_reply(path: Path) -> None:
     assert await ask(path, "stop", Stop(now=True)) == {"now": True}
     assert await ask(path, "stop") == {"now": False}
     assert await ask(path, "merge_now", result_type=MergeReport) == MERGE
 
 
-async def test_the_socket_is_private_and_goes_with_its_server(tmp_path: Path) -> None:
+async def test_socket_is_private_and_removed_on_exit(tmp_path: Path) -> None:
     socket_path = tmp_path / "control.sock"
     async with trio.open_nursery() as nursery:
         await nursery.start(serve_control, socket_path, HANDLERS)
@@ -79,9 +79,7 @@ async def test_the_socket_is_private_and_goes_with_its_server(tmp_path: Path) ->
     assert not socket_path.exists()
 
 
-async def test_who_asks_for_the_end_at_once_is_answered_before_it(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_immediate_stop_is_answered_before_exit(tmp_path: Path, nursery: trio.Nursery) -> None:
     async def serve(task_status: trio.TaskStatus[None]) -> None:
         async with trio.open_nursery() as daemon:
 
@@ -96,14 +94,14 @@ async def test_who_asks_for_the_end_at_once_is_answered_before_it(
     assert await ask(tmp_path / "control.sock", "stop", Stop(now=True)) == {}
 
 
-async def test_an_error_keeps_its_three_parts_and_its_name(path: Path) -> None:
+async def test_error_keeps_its_fields_and_class_name(path: Path) -> None:
     with pytest.raises(ControlError, match="no weights yet") as caught:
         await ask(path, "sample", Sample(prompt="hello"))
     error = caught.value
     assert (error.code, error.why, error.fix) == ("GossamerError", "nothing was trained", "wait")
 
 
-async def test_a_bug_in_a_handler_costs_one_request(path: Path) -> None:
+async def test_handler_bug_fails_only_that_request(path: Path) -> None:
     with pytest.raises(ControlError, match="RuntimeError: a bug"):
         await ask(path, "sample", Sample(prompt="bug"))
     assert await ask(path, "stop") == {"now": False}
@@ -121,36 +119,36 @@ async def test_a_bug_in_a_handler_costs_one_request(path: Path) -> None:
         b"\n",
     ],
 )
-async def test_what_is_not_a_request_is_said_to_be_none(path: Path, line: bytes) -> None:
+async def test_malformed_request_is_rejected(path: Path, line: bytes) -> None:
     reply = json.loads(await exchange(path, line))
     assert reply["error"]["code"] == "BadRequest"
     assert await ask(path, "stop") == {"now": False}
 
 
-async def test_clients_that_hang_up_talk_too_much_or_say_nothing_cost_nothing(path: Path) -> None:
+async def test_truncated_oversized_and_idle_clients_do_not_affect_the_server(path: Path) -> None:
     assert b"error" in await exchange(path, b'{"method": "sto')
-    with contextlib.suppress(trio.BrokenResourceError):  # it may be cut off before it has said it all
+    with contextlib.suppress(trio.BrokenResourceError):  # The server may close the connection first.
         await exchange(path, b"x" * 1_000_000)
     async with await trio.open_unix_socket(path) as silent:
         assert await silent.receive_some() == b""
     assert await ask(path, "stop") == {"now": False}
 
 
-async def test_more_clients_than_the_bound_are_turned_away(path: Path) -> None:
+async def test_clients_over_the_limit_are_disconnected(path: Path) -> None:
     async with await trio.open_unix_socket(path), await trio.open_unix_socket(path):
-        with pytest.raises(ControlError, match="went away"):
+        with pytest.raises(ControlError, match="closed the connection"):
             await ask(path, "stop")
     await trio.testing.wait_all_tasks_blocked()
     assert await ask(path, "stop") == {"now": False}
 
 
-async def test_nobody_there(tmp_path: Path) -> None:
+async def test_missing_socket_raises_no_daemon(tmp_path: Path) -> None:
     with pytest.raises(NoDaemon) as caught:
         await ask(tmp_path / "absent.sock", "status")
     assert "gossamer run" in caught.value.fix
 
 
-async def test_a_socket_without_its_daemon_is_nobody_too(tmp_path: Path) -> None:
+async def test_stale_socket_raises_no_daemon(tmp_path: Path) -> None:
     listener = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
     await listener.bind(str(tmp_path / "stale.sock"))
     listener.close()
@@ -158,7 +156,7 @@ async def test_a_socket_without_its_daemon_is_nobody_too(tmp_path: Path) -> None
         await ask(tmp_path / "stale.sock", "status")
 
 
-async def test_a_daemon_that_does_not_answer(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_unresponsive_daemon_times_out(tmp_path: Path, nursery: trio.Nursery) -> None:
     async def never(_: object) -> object:
         await trio.sleep_forever()
 

@@ -1,4 +1,4 @@
-"""A swarm that says what a test has it say, and the page about it on a real socket, in a thread of its own."""
+"""Scripted dashboard sources, and a dashboard server on a real socket in a background thread."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ KEY = "a-key"
 
 
 def member(peer: str, **changes: object) -> PeerStatus:
-    """Another member, alive and connected unless ``changes`` say otherwise."""
+    """Return a live, connected member's status, with ``changes`` applied."""
     known = {"state": "alive", "connected": True, "relay": None, "last_problem": ""}
     return replace(status_of(0).peers[0], peer=peer, **(known | changes))
 
 
 def watched(index: int = 0, *, state: str = "training", merges: int = 0, **changes: object) -> Watched:
-    """The ``index``-th of PEERS as one that can be asked, after ``merges`` of which the last was just now."""
+    """Return ``PEERS[index]`` as a monitored node that has just completed merge number ``merges``."""
     merged = {"last_merge": replace(MERGE, height=merges), "last_merge_s_ago": 0.0} if merges else {}
     status = status_of(index, **(merged | changes))
     return Watched(status.name, state, status)
@@ -37,7 +37,7 @@ def watched(index: int = 0, *, state: str = "training", merges: int = 0, **chang
 
 @dataclass
 class Canned:
-    """Implements Subject. What ``seen`` is changed to is seen next."""
+    """A dashboard source that returns ``seen`` on each poll."""
 
     seen: Sequence[Watched] = field(default_factory=lambda: [watched(peers=[member(PEERS[1])])])
     text: Written | None = None
@@ -55,11 +55,11 @@ class Canned:
 
 @dataclass
 class Learning(Canned):
-    """Takes a step with each look, and its loss falls."""
+    """A source that takes one step per poll, with a falling loss."""
 
     steps: int = 0
     taken: threading.Event = field(default_factory=threading.Event)
-    """Set once there were so many."""
+    """Set after ``steps`` polls."""
 
     async def look(self) -> Sequence[Watched]:
         self.looks += 1
@@ -71,20 +71,20 @@ class Learning(Canned):
 
 @contextlib.contextmanager
 def page_about(subject: Subject) -> Iterator[str]:
-    """The address of the page for the length of the block."""
-    ready, told, scope = threading.Event(), [], trio.CancelScope()
+    """Serve a dashboard for the duration of the block, and yield its URL."""
+    ready, started, scope = threading.Event(), [], trio.CancelScope()
 
     async def serve() -> None:
         with scope:
             async with trio.open_nursery() as nursery:
                 url = await nursery.start(partial(serve_page, subject, port=0, key=KEY))
-                told.append((trio.lowlevel.current_trio_token(), url))
+                started.append((trio.lowlevel.current_trio_token(), url))
                 ready.set()
 
     thread = threading.Thread(target=trio.run, args=(serve,))
     thread.start()
     assert ready.wait(10)
-    token, url = told[0]
+    token, url = started[0]
     try:
         yield url
     finally:

@@ -1,4 +1,4 @@
-"""A real browser for tests, where there is one: Chromium as the system has it, driven by Playwright."""
+"""The system's Chromium, driven by Playwright, for browser tests."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import pytest
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 SECONDS_MAX = 100.0
-"""For whatever takes one or two, on a machine that does much else."""
+"""Operations take a second or two, but the machine may be heavily loaded."""
 
 
 def installed() -> tuple[Any, str]:
-    """Playwright, and where Chromium is; skips the test where one of them is not."""
+    """Return Playwright and Chromium's path, or skip the test if either is missing."""
     playwright = pytest.importorskip("playwright.sync_api", reason="needs: pip install playwright")
     program = next(filter(None, map(shutil.which, NAMES)), None)
     if program is None:
@@ -25,7 +25,6 @@ def installed() -> tuple[Any, str]:
 
 @contextlib.contextmanager
 def browser() -> Iterator[Any]:
-    """Chromium for the length of the block."""
     playwright, program = installed()
     with playwright.sync_playwright() as driver:
         opened = driver.chromium.launch(executable_path=program)
@@ -36,17 +35,17 @@ def browser() -> Iterator[Any]:
 
 
 @contextlib.contextmanager
-def window(browser: Any, url: str, **how: Any) -> Iterator[Any]:
-    """A window with the page in it once it shows nodes. A script that fails or is blocked fails the test."""
-    said: list[str] = []
-    page = browser.new_page(**how)
+def window(browser: Any, url: str, **options: Any) -> Iterator[Any]:
+    """Open ``url`` and yield the page once it shows nodes. Any script error or blocked script fails the test."""
+    messages: list[str] = []
+    page = browser.new_page(**options)
     page.set_default_timeout(1000 * SECONDS_MAX)
-    page.on("console", lambda message: said.append(message.text))
-    page.on("pageerror", lambda error: said.append(str(error)))
+    page.on("console", lambda message: messages.append(message.text))
+    page.on("pageerror", lambda error: messages.append(str(error)))
     page.goto(url)
     page.wait_for_selector("#nodes tbody tr")
     try:
         yield page
     finally:
         page.close()
-    assert said == []
+    assert messages == []

@@ -1,9 +1,9 @@
-"""What a page remembers stays bounded, and keeps its shape, however long a node runs."""
+"""The dashboard's history stays bounded and keeps its shape in long runs."""
 
 from gossamer.node.daemon.dashboard.history import MERGES_MAX, POINTS_MAX, Curve, Merge, MergeMarks
 
 
-def test_a_month_of_losses_is_thinned_out_evenly() -> None:
+def test_month_of_losses_is_downsampled_evenly() -> None:
     curve, seconds = Curve(), 30 * 86_400
     for second in range(0, seconds, 7):
         curve.add(float(second), second, 5.0 - 4.0 * second / seconds)
@@ -24,7 +24,7 @@ def test_a_node_that_takes_no_steps_adds_no_points() -> None:
     assert [curve.add(float(second), step=second // 10, loss=2.0) for second in range(30)].count(True) == 3
 
 
-def test_a_merge_is_marked_once_however_many_tell_of_it() -> None:
+def test_merge_reported_by_several_nodes_is_marked_once() -> None:
     marks = MergeMarks()
     assert marks.add(Merge(1.0, 1, 4))
     assert not marks.add(Merge(1.2, 1, 4))

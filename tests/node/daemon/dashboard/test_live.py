@@ -1,4 +1,4 @@
-"""What a page is told, and what it costs the node: in virtual time."""
+"""The dashboard's event stream and its cost to the node, in virtual time."""
 
 import msgspec
 import trio
@@ -19,11 +19,10 @@ from tests.node.daemon.dashboard.canned import Canned, Learning, watched
 
 
 def read(event: bytes) -> Message:
-    """What an event says to a page."""
     return msgspec.json.decode(event.removeprefix(b"data: "), type=Message)
 
 
-async def test_who_comes_late_is_told_all_and_then_what_is_new(autojump_clock: SimClock) -> None:
+async def test_new_window_gets_full_history_then_updates(autojump_clock: SimClock) -> None:
     dashboard = Dashboard(Learning())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
@@ -38,7 +37,7 @@ async def test_who_comes_late_is_told_all_and_then_what_is_new(autojump_clock: S
     assert second.curves[PEERS[0]].step == [102]
 
 
-async def test_a_page_that_nobody_has_open_looks_less_often(autojump_clock: SimClock) -> None:
+async def test_polling_slows_down_without_open_windows(autojump_clock: SimClock) -> None:
     subject = Learning()
     dashboard = Dashboard(subject)
     async with trio.open_nursery() as nursery:
@@ -51,11 +50,11 @@ async def test_a_page_that_nobody_has_open_looks_less_often(autojump_clock: SimC
         assert window is not None
         await window.receive()
         with trio.fail_after(0.1):
-            assert not read(await window.receive()).everything, "who opens it is told what is so now"
+            assert not read(await window.receive()).everything, "opening a window triggers a poll"
         nursery.cancel_scope.cancel()
 
 
-async def test_a_merge_is_told_with_the_next_look(autojump_clock: SimClock) -> None:
+async def test_merge_is_sent_with_the_next_poll(autojump_clock: SimClock) -> None:
     subject = Canned()
     dashboard = Dashboard(subject)
     async with trio.open_nursery() as nursery:
@@ -72,11 +71,11 @@ async def test_a_merge_is_told_with_the_next_look(autojump_clock: SimClock) -> N
         nursery.cancel_scope.cancel()
 
 
-async def test_a_fault_costs_the_page_and_not_the_node(autojump_clock: SimClock) -> None:
+async def test_sampling_error_does_not_stop_the_dashboard(autojump_clock: SimClock) -> None:
     class Faulty(Canned):
         async def write(self, count: int) -> Written | None:
             self.asked.append(count)
-            raise MemoryError("the device has no room for this")
+            raise MemoryError("out of device memory")
 
     subject = Faulty()
     dashboard = Dashboard(subject)
@@ -93,21 +92,21 @@ async def test_a_fault_costs_the_page_and_not_the_node(autojump_clock: SimClock)
         nursery.cancel_scope.cancel()
 
 
-async def test_a_window_that_falls_behind_is_let_go_of(autojump_clock: SimClock) -> None:
+async def test_slow_window_is_disconnected(autojump_clock: SimClock) -> None:
     dashboard = Dashboard(Canned())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
         await trio.sleep(0.5)
         windows = [dashboard.open_window() for _ in range(WINDOWS_MAX + 1)]
-        assert windows.pop() is None, "there are as many as there may be"
+        assert windows.pop() is None, "the limit is reached"
         await trio.sleep(2 * MESSAGES_BEHIND_MAX)
         assert windows[0] is not None
         assert len([event async for event in windows[0]]) == MESSAGES_BEHIND_MAX
-        assert dashboard.open_window() is not None, "its place is free"
+        assert dashboard.open_window() is not None, "its slot is free again"
         nursery.cancel_scope.cancel()
 
 
-async def test_the_model_writes_while_somebody_looks_and_no_more_than_it_may(
+async def test_samples_are_generated_only_for_open_windows_and_within_budget(
     autojump_clock: SimClock,
 ) -> None:
     subject = Canned(text=Written("", "def f():", cpu_s=1.0))
@@ -130,7 +129,7 @@ async def test_the_model_writes_while_somebody_looks_and_no_more_than_it_may(
         await trio.sleep(1000)
         asked = len(subject.asked)
         await trio.sleep(1000)
-        assert len(subject.asked) == asked, "nobody looks any more"
+        assert len(subject.asked) == asked, "no window is open"
 
         subject.text = None
         assert dashboard.open_window() is not None

@@ -1,4 +1,4 @@
-"""What the page of one node says can be typed as it stands."""
+"""Commands shown in a node's dashboard can be run as they are."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much a model is asked to write for the page, by what it takes."""
+"""The length and rate of the dashboard's samples depend on their CPU cost."""
 
 import pytest
 
@@ -16,18 +16,18 @@ from gossamer.node.daemon.dashboard.samples import (
     ("cpu_s_per_byte", "least", "most"),
     [(1e-6, BYTES_MAX, BYTES_MAX), (0.005, 40, 60), (1.0, BYTES_MIN, BYTES_MIN)],
 )
-def test_slow_models_write_less_and_none_takes_more_than_its_share(
+def test_slow_models_generate_less_and_stay_within_the_cpu_share(
     cpu_s_per_byte: float, least: int, most: int
 ) -> None:
-    allowance, spent_s, paused_s = Allowance(), 0.0, 0.0
+    budget, spent_s, paused_s = Allowance(), 0.0, 0.0
     for _ in range(20):
-        cpu_s = allowance.bytes * cpu_s_per_byte
+        cpu_s = budget.bytes * cpu_s_per_byte
         spent_s += cpu_s
-        paused_s += allowance.pause_s(Written("", "", cpu_s))
-    assert least <= allowance.bytes <= most
+        paused_s += budget.pause_s(Written("", "", cpu_s))
+    assert least <= budget.bytes <= most
     assert spent_s <= SHARE * paused_s * 1.001
 
 
-def test_nodes_that_take_turns_write_more_often() -> None:
+def test_samples_are_more_frequent_when_nodes_take_turns() -> None:
     assert Allowance().pause_s(Written("", "", 0.3, writers=3)) == pytest.approx(0.1 / SHARE)
     assert Allowance().pause_s(None) == PAUSE_S_MIN

@@ -1,4 +1,4 @@
-"""What the page draws, from what one node or several say."""
+"""Building the dashboard's scene from node statuses."""
 
 from msgspec.structs import replace
 
@@ -9,7 +9,7 @@ from tests.node.daemon.dashboard.canned import member, watched
 A, B, C = PEERS
 
 
-def test_one_node_shows_the_others_as_it_sees_them() -> None:
+def test_scene_includes_the_peers_of_a_monitored_node() -> None:
     peers = [
         member(B),
         member(C, relay=B),
@@ -28,7 +28,7 @@ def test_one_node_shows_the_others_as_it_sees_them() -> None:
     assert scene.problems == [Problem("node-1", "no room: gossamer status")]
 
 
-def test_nodes_of_a_testnet_are_shown_by_what_they_say_themselves() -> None:
+def test_testnet_nodes_are_drawn_from_their_own_status() -> None:
     all_linked = [
         watched(index, peers=[member(peer) for peer in PEERS if peer != PEERS[index]]) for index in range(3)
     ]
@@ -42,10 +42,10 @@ def test_nodes_of_a_testnet_are_shown_by_what_they_say_themselves() -> None:
     killed = Watched("node-3", "killed", all_linked[2].status)
     scene = scene_of([*all_linked[:2], killed])
     assert [dot.health for dot in scene.dots] == ["up", "up", "gone"]
-    assert len(scene.links) == 1, "the others have not noticed yet, but whoever killed it knows"
+    assert len(scene.links) == 1, "stale connections to a killed node are hidden"
 
 
-def test_a_node_that_has_not_answered_yet_is_there() -> None:
+def test_node_without_a_status_is_drawn() -> None:
     silent = Watched("node-1", "starting", None)
     scene = scene_of([silent, watched(1, peers=[])])
     assert [(dot.name, dot.health) for dot in scene.dots] == [("node-1", "silent"), ("node-2", "up")]
@@ -53,7 +53,7 @@ def test_a_node_that_has_not_answered_yet_is_there() -> None:
     assert scene_of([]).phase == "starting"
 
 
-def test_a_crowd_is_cut() -> None:
+def test_large_swarm_is_truncated() -> None:
     crowd = [replace(member(f"peer-{number:04}"), step=number) for number in range(1000)]
     scene = scene_of([watched(peers=crowd)])
     assert len(scene.dots) == NODES_MAX

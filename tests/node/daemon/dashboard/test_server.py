@@ -1,4 +1,4 @@
-"""Who may read the page: browsers on this machine that know its address, and no other web site in them."""
+"""Only local browsers that know the URL can read the dashboard, and other web sites cannot."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ FROM_ELSEWHERE = "http://example.org"
 
 @asynccontextmanager
 async def served(port: int = 0) -> AsyncIterator[int]:
-    """The port of a page."""
+    """Serve a dashboard and yield its port."""
     async with trio.open_nursery() as nursery:
         url = await nursery.start(partial(serve_page, Canned(), port=port, key=KEY))
-        found = re.fullmatch(rf"http://127\.0\.0\.1:(\d+)/{KEY}/", url)
-        assert found is not None
-        yield int(found[1])
+        match = re.fullmatch(rf"http://127\.0\.0\.1:(\d+)/{KEY}/", url)
+        assert match is not None
+        yield int(match[1])
         nursery.cancel_scope.cancel()
 
 
 async def get(
     port: int, path: str, *, host: str = "", origin: str = "", method: str = "GET", end: bytes = b""
 ) -> tuple[int, str, str]:
-    """Status, headers and body of the answer, to its end or to ``end``."""
+    """Return the response's status, headers and body, reading until EOF or until ``end`` appears."""
     lines = [f"{method} {path} HTTP/1.1", f"Host: {host or f'{HOST}:{port}'}"]
     lines += [f"Origin: {origin}"] if origin else []
     answer = b""
@@ -47,7 +47,7 @@ async def get(
     return int(head.split()[1]), head, body
 
 
-async def test_every_file_is_served_with_what_forbids_scripts_of_others() -> None:
+async def test_every_file_is_served_with_a_strict_content_security_policy() -> None:
     async with served() as port:
         for name in ["", *FILES]:
             status, head, body = await get(port, f"/{KEY}/{name}")
@@ -57,36 +57,36 @@ async def test_every_file_is_served_with_what_forbids_scripts_of_others() -> Non
             assert body == FILES[name or "index.html"].read_text()
 
 
-def test_the_page_needs_nothing_from_elsewhere() -> None:
+def test_page_uses_no_external_resources_or_markup_injection() -> None:
     text = "\n".join(file.read_text() for file in FILES.values())
     addresses = set(re.findall(r"\w+://[^\s\"']+|url\(", text))
-    assert addresses == {"http://www.w3.org/2000/svg"}, "that is a name, and nothing is fetched from there"
+    assert addresses == {"http://www.w3.org/2000/svg"}, "an XML namespace, which is never fetched"
     assert not re.search(r"innerHTML|outerHTML|insertAdjacent|document\.write|\beval\b|<style|\son\w+=", text)
 
 
 @pytest.mark.parametrize(
-    ("changes", "status", "says"),
+    ("changes", "status", "expected"),
     [
         ({"host": "localhost:8080"}, 200, "<!doctype html>"),
         ({"host": "[::1]"}, 200, "<!doctype html>"),
-        ({"host": "rebound.example.org:4180"}, 403, "this page is for browsers on this machine"),
-        ({"host": "127.0.0.1.example.org"}, 403, "this page is for browsers on this machine"),
-        ({"origin": FROM_ELSEWHERE}, 403, "this page is for browsers on this machine"),
-        ({"origin": "null"}, 403, "this page is for browsers on this machine"),
-        ({"path": "/"}, 404, "this page has another address"),
-        ({"path": "/another-key/events"}, 404, "this page has another address"),
-        ({"path": f"/{KEY}/../live.py"}, 404, "there is nothing here"),
+        ({"host": "rebound.example.org:4180"}, 403, "only on this machine"),
+        ({"host": "127.0.0.1.example.org"}, 403, "only on this machine"),
+        ({"origin": FROM_ELSEWHERE}, 403, "only on this machine"),
+        ({"origin": "null"}, 403, "only on this machine"),
+        ({"path": "/"}, 404, "wrong dashboard URL"),
+        ({"path": "/another-key/events"}, 404, "wrong dashboard URL"),
+        ({"path": f"/{KEY}/../live.py"}, 404, "not found"),
         ({"method": "POST"}, 405, ""),
     ],
 )
-async def test_who_is_answered(changes: dict[str, str], status: int, says: str) -> None:
+async def test_access_control(changes: dict[str, str], status: int, expected: str) -> None:
     async with served() as port:
         answered, _, body = await get(port, **({"path": f"/{KEY}/"} | changes))
     assert answered == status
-    assert says in body
+    assert expected in body
 
 
-async def test_events_go_to_a_few_windows() -> None:
+async def test_event_streams_are_limited() -> None:
     async with served() as port, trio.open_nursery() as nursery:
         status, head, body = await get(port, f"/{KEY}/events", end=b"\n\n")
         assert (status, "text/event-stream" in head) == (200, True)
@@ -98,11 +98,11 @@ async def test_events_go_to_a_few_windows() -> None:
             while (answer := await get(port, f"/{KEY}/events", end=b"\n\n"))[0] == 200:
                 await trio.sleep(0.05)
         assert answer[0] == 503
-        assert "this page is open in too many windows" in answer[2]
+        assert "too many windows" in answer[2]
         nursery.cancel_scope.cancel()
 
 
-async def test_where_the_port_is_taken_there_is_another() -> None:
+async def test_free_port_is_used_if_the_configured_one_is_taken() -> None:
     with socket.socket() as taken:
         taken.bind((HOST, 0))
         taken.listen()
@@ -111,10 +111,10 @@ async def test_where_the_port_is_taken_there_is_another() -> None:
             assert other != port
 
 
-async def test_a_machine_without_loopback_has_no_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def none_there(*_: object, **__: object) -> None:
+async def test_dashboard_is_disabled_without_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object, **__: object) -> None:
         raise OSError(99, "Cannot assign requested address")
 
-    monkeypatch.setattr(trio, "open_tcp_listeners", none_there)
+    monkeypatch.setattr(trio, "open_tcp_listeners", fail)
     async with trio.open_nursery() as nursery:
         assert await nursery.start(partial(serve_page, Canned(), port=0, key=KEY)) == ""

@@ -1,4 +1,4 @@
-"""A testnet's page is about all of its nodes, which take turns to write."""
+"""A testnet's dashboard shows all of its nodes, which take turns generating samples."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.cli.testnet.test_supervisor import Process
 
 
 class Writing(Process):
-    """Answers when it is asked for a text."""
+    """A node process that answers sample requests."""
 
     async def ask(self, method: str, params: Params) -> dict[str, Any]:
         assert isinstance(params, Sample)
@@ -32,13 +32,13 @@ def nodes(tmp_path: Path) -> list[Writing]:
     ]
 
 
-async def test_nodes_take_turns_and_say_what_to_type_in_a_testnet(
+async def test_nodes_take_turns_and_commands_refer_to_the_testnet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: list[Writing]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     plan = Plan(tmp_path / "mine", RunSpec(name="demo"), 3, 0, keep=False, kill_demo=False, fresh=False)
     shown = NodesShown(nodes, plan)
-    nodes[0].says = status_of(0, problems=["nobody is up: gossamer peers"])
+    nodes[0].says = status_of(0, problems=["no peer is up: gossamer peers"])
     nodes[1].runs = False
 
     seen = await shown.look()

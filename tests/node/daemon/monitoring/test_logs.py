@@ -1,4 +1,4 @@
-"""Log lines: JSON for machines, short peer ids for people, and a file that can be rotated."""
+"""Log formats, peer id shortening and log rotation."""
 
 import contextlib
 import itertools
@@ -38,7 +38,7 @@ def test_the_console_shortens_peer_ids(capsys: pytest.CaptureFixture[str]) -> No
     assert text.count(PEER[-8:]) == 3
 
 
-def test_the_level_holds_and_libraries_come_through(capsys: pytest.CaptureFixture[str]) -> None:
+def test_level_filters_events_and_library_warnings_are_logged(capsys: pytest.CaptureFixture[str]) -> None:
     set_up_logging(NodeConfig(log_format="json", log_level="warning"))
     structlog.get_logger().info("not worth a line")
     logging.getLogger("another.package").warning("disk is %s", "full")
@@ -47,7 +47,7 @@ def test_the_level_holds_and_libraries_come_through(capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.parametrize("log_format", ["json", "console"])
-def test_a_failure_is_told_with_its_traceback_and_without_its_variables(
+def test_exception_is_logged_with_traceback_but_without_variables(
     capsys: pytest.CaptureFixture[str], log_format: str
 ) -> None:
     set_up_logging(NodeConfig(log_format=log_format))
@@ -65,7 +65,7 @@ def test_a_failure_is_told_with_its_traceback_and_without_its_variables(
     assert "opensesame" not in text
 
 
-def test_a_rotated_file_is_opened_anew(tmp_path: Path) -> None:
+def test_rotated_file_is_reopened(tmp_path: Path) -> None:
     file = tmp_path / "node.log"
     sink = set_up_logging(NodeConfig(log_format="json", log_file=file))
     structlog.get_logger().info("before")
@@ -76,7 +76,7 @@ def test_a_rotated_file_is_opened_anew(tmp_path: Path) -> None:
     assert json.loads(file.read_text())["event"] == "after"
 
 
-def test_a_file_that_cannot_be_opened_anew_is_told_of_and_the_old_one_goes_on(
+def test_failed_reopen_is_reported_and_keeps_the_old_file(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "logs").mkdir()
@@ -85,11 +85,11 @@ def test_a_file_that_cannot_be_opened_anew_is_told_of_and_the_old_one_goes_on(
     sink.reopen()
     structlog.get_logger().info("still here")
     assert json.loads((tmp_path / "away" / "node.log").read_text())["event"] == "still here"
-    assert "logging goes on where it went before" in capfd.readouterr().err
+    assert "cannot reopen" in capfd.readouterr().err
 
 
-def test_a_line_that_a_file_does_not_take_is_lost_and_the_node_goes_on(tmp_path: Path) -> None:
-    # A pipe that nobody reads any more refuses every byte on any system, as a full disk does.
+def test_failed_write_to_the_log_file_is_ignored(tmp_path: Path) -> None:
+    # A pipe without a reader fails every write on any system, like a full disk.
     pipe = tmp_path / "node.log"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
@@ -99,14 +99,14 @@ def test_a_line_that_a_file_does_not_take_is_lost_and_the_node_goes_on(tmp_path:
         structlog.get_logger().info("x" * 10_000)
 
 
-def test_a_line_for_a_closed_terminal_is_lost_and_the_node_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_to_a_closed_terminal_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, terminal = pty.openpty()
     with os.fdopen(terminal, "w", buffering=1) as stderr:
         monkeypatch.setattr(sys, "stderr", stderr)
         set_up_logging(NodeConfig())
         os.close(ours)
-        structlog.get_logger().info("nobody reads this")
-        with contextlib.suppress(OSError):  # what is left of the line
+        structlog.get_logger().info("dropped")
+        with contextlib.suppress(OSError):  # Closing flushes the rest of the line.
             stderr.close()
 
 
@@ -119,7 +119,7 @@ def test_a_line_for_a_closed_terminal_is_lost_and_the_node_goes_on(monkeypatch: 
         (False, False, None, False),
     ],
 )
-def test_a_hangup_of_the_terminal_stops_the_node_and_any_other_is_a_rotation(
+def test_sighup_stops_the_node_on_terminal_hangup_and_otherwise_rotates(
     monkeypatch: pytest.MonkeyPatch,
     terminal_before: bool,
     terminal_now: bool,
@@ -144,14 +144,14 @@ def test_a_hangup_of_the_terminal_stops_the_node_and_any_other_is_a_rotation(
     assert happened == ["stopped" if stops else "reopened"]
 
 
-def test_a_log_file_in_a_folder_that_is_not_there_is_refused_with_the_cure(tmp_path: Path) -> None:
+def test_missing_log_folder_error_suggests_mkdir(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         set_up_logging(NodeConfig(log_file=tmp_path / "logs" / "node.log"))
     assert f"mkdir -p {tmp_path / 'logs'}" in caught.value.fix
 
 
-def test_no_line_of_any_thread_is_lost_or_torn_by_rotations(tmp_path: Path) -> None:
-    """Lanes log from worker threads while the signal is handled in the main one."""
+def test_rotation_loses_and_splits_no_lines_across_threads(tmp_path: Path) -> None:
+    """Worker threads log while the main thread handles the signal."""
     file, writers, lines = tmp_path / "node.log", 3, 2_000
     sink = set_up_logging(NodeConfig(log_format="json", log_file=file))
 
@@ -170,7 +170,7 @@ def test_no_line_of_any_thread_is_lost_or_torn_by_rotations(tmp_path: Path) -> N
         for future in pending:
             future.result()
     assert rotation > 2
-    told = [json.loads(line) for part in tmp_path.glob("node.log*") for line in part.open()]
-    assert sorted((line["writer"], line["number"]) for line in told) == [
+    logged = [json.loads(line) for part in tmp_path.glob("node.log*") for line in part.open()]
+    assert sorted((line["writer"], line["number"]) for line in logged) == [
         (writer, number) for writer in range(writers) for number in range(lines)
     ]

@@ -1,4 +1,4 @@
-"""The metrics page: what Prometheus reads is what ``gossamer status`` shows, under conventional names."""
+"""The metrics page matches ``gossamer status`` and follows Prometheus naming conventions."""
 
 from __future__ import annotations
 
@@ -38,31 +38,31 @@ UNSEEN = {
     "gossamer_event_loop_lag_seconds_sum",
     "gossamer_event_loop_lag_seconds_created",
 }
-"""Served, and in no panel."""
+"""Metrics that are served but appear in no Grafana panel."""
 ONE_BYTE = status_of(0, records=RECORDS, unit="token", phase="joining")
 
 
 @pytest.fixture(name="clock", autouse=True)
 def stopped_clock(mock_clock: MockClock) -> MockClock:
-    """Time stands still, so that no page gets too old by itself."""
+    """Freeze time so that the cached page never expires on its own."""
     return mock_clock
 
 
 async def page_of(status: NodeStatus) -> dict[str, Metric]:
-    """The page's metrics by name, as Prometheus' own parser reads them."""
+    """Return the metrics by name, as parsed by Prometheus' own parser."""
     text = (await MetricsPage(lambda: status).text()).decode()
     return {metric.name: metric for metric in text_string_to_metric_families(text)}
 
 
 def values(metric: Metric) -> dict[str, float]:
-    """The samples of ``metric`` by the value of their only label, or of none."""
+    """Return the samples of ``metric`` by their only label value, or by "" if they have no label."""
     return {"".join(sample.labels.values()): sample.value for sample in metric.samples}
 
 
-async def test_the_page_says_what_status_says() -> None:
+async def test_metrics_match_the_status() -> None:
     page = await page_of(GOSSIP)
-    told = {name: values(metric).get("") for name, metric in page.items()}
-    # A counter's family goes by its name without _total.
+    actual = {name: values(metric).get("") for name, metric in page.items()}
+    # A counter's family name has no _total suffix.
     expected = {
         "gossamer_step": 50,
         "gossamer_steps_planned": 100,
@@ -87,7 +87,7 @@ async def test_the_page_says_what_status_says() -> None:
         "gossamer_disk_bytes": 5 << 20,
         "gossamer_checkpoint_step": 40,
     }
-    assert {name: told[name] for name in expected} == expected
+    assert {name: actual[name] for name in expected} == expected
     assert values(page["gossamer_refusals"]) == {"hash": 2, "stall": 7}
     assert values(page["gossamer_members"]) == {**dict.fromkeys(MEMBER_STATES, 0), "alive": 2}
     assert {phase for phase, on in values(page["gossamer_phase"]).items() if on} == {"training"}
@@ -95,7 +95,7 @@ async def test_the_page_says_what_status_says() -> None:
     assert (node.labels["peer"], node.labels["run"], node.labels["unit"]) == (PEERS[0], "demo", "byte")
 
 
-async def test_one_byte_mode_has_records_instead_of_merges() -> None:
+async def test_one_byte_mode_has_probe_metrics_instead_of_merge_metrics() -> None:
     page = await page_of(ONE_BYTE)
     expected = {
         "gossamer_records_applied": 700,
@@ -112,21 +112,21 @@ async def test_one_byte_mode_has_records_instead_of_merges() -> None:
     assert not any(name.startswith(("gossamer_merge", "gossamer_mix")) for name in page)
 
 
-async def test_what_is_not_known_yet_is_absent_and_not_zero() -> None:
+async def test_unknown_values_are_omitted() -> None:
     young = status_of(0, loss=None, last_merge=None)
     page = await page_of(young)
     for name in ("gossamer_loss", "gossamer_merge_height", "gossamer_merge_age_seconds"):
         assert name not in page
 
 
-async def test_the_process_is_measured_too() -> None:
+async def test_process_metrics_are_served() -> None:
     page = await page_of(GOSSIP)
     assert values(page["gossamer_trio_tasks"])[""] >= 1
     assert values(page["process_open_fds"])[""] > 3
     assert values(page["process_resident_memory_bytes"])[""] > 1 << 20
 
 
-async def test_names_and_kinds_keep_to_the_conventions() -> None:
+async def test_names_and_types_follow_conventions() -> None:
     for status in (GOSSIP, ONE_BYTE):
         for name, metric in (await page_of(status)).items():
             assert re.fullmatch(r"(gossamer|process)_[a-z_]+[a-z]", name)
@@ -135,7 +135,7 @@ async def test_names_and_kinds_keep_to_the_conventions() -> None:
                 assert sample.name.endswith("_total") == (metric.type == "counter"), name
 
 
-async def test_a_larger_swarm_has_no_more_series() -> None:
+async def test_series_count_does_not_grow_with_the_swarm() -> None:
     def swarm(size: int) -> NodeStatus:
         like = GOSSIP.peers[0]
         peers = [msgspec.structs.replace(like, peer=f"12D3KooW{number:044}") for number in range(size)]
@@ -147,30 +147,30 @@ async def test_a_larger_swarm_has_no_more_series() -> None:
     assert few == many
 
 
-async def test_a_name_that_means_something_in_the_format_breaks_no_line() -> None:
+async def test_special_characters_in_labels_are_escaped() -> None:
     name = 'a"b\\c\nd{e}'
     page = await page_of(msgspec.structs.replace(GOSSIP, name=name))
     assert page["gossamer_node_info"].samples[0].labels["name"] == name
 
 
-async def test_asking_often_makes_few_pages(clock: MockClock) -> None:
-    looks = 0
+async def test_page_is_cached(clock: MockClock) -> None:
+    calls = 0
 
-    def look() -> NodeStatus:
-        nonlocal looks
-        looks += 1
+    def get_status() -> NodeStatus:
+        nonlocal calls
+        calls += 1
         return GOSSIP
 
-    page = MetricsPage(look)
+    page = MetricsPage(get_status)
     for _ in range(5):
         await page.text()
-    assert looks == 1
+    assert calls == 1
     clock.jump(PAGE_S_MAX)
     await page.text()
-    assert looks == 2
+    assert calls == 2
 
 
-async def test_a_busy_event_loop_shows(clock: MockClock) -> None:
+async def test_event_loop_lag_is_measured(clock: MockClock) -> None:
     page = MetricsPage(lambda: GOSSIP)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(page.watch_lag)
@@ -180,11 +180,11 @@ async def test_a_busy_event_loop_shows(clock: MockClock) -> None:
         nursery.cancel_scope.cancel()
     text = (await page.text()).decode()
     (lag,) = [m for m in text_string_to_metric_families(text) if m.name == "gossamer_event_loop_lag_seconds"]
-    found = {
+    samples = {
         sample.name.rpartition("_")[2]: sample.value for sample in lag.samples if "le" not in sample.labels
     }
-    assert found["count"] == 1
-    assert found["sum"] == pytest.approx(0.5)
+    assert samples["count"] == 1
+    assert samples["sum"] == pytest.approx(0.5)
 
 
 async def test_every_metric_of_the_dashboard_is_served() -> None:
@@ -195,32 +195,32 @@ async def test_every_metric_of_the_dashboard_is_served() -> None:
         for sample in metric.samples
     }
     dashboard = json.loads(DASHBOARD.read_text())
-    asked = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", [])]
-    asked += [
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", [])]
+    queries += [
         variable["definition"] for variable in dashboard["templating"]["list"] if "definition" in variable
     ]
-    found = {name for query in asked for name in METRIC.findall(query)}
-    assert found <= served
-    # And nothing is served that nobody is shown, but what only a question of its own would ask for.
-    unseen = {name for name in served - found if name.startswith("gossamer_")}
+    queried = {name for query in queries for name in METRIC.findall(query)}
+    assert queried <= served
+    # Conversely, every served metric is in a panel, except those listed in UNSEEN.
+    unseen = {name for name in served - queried if name.startswith("gossamer_")}
     assert unseen == UNSEEN
 
 
-def test_a_node_that_is_down_is_told_from_one_in_any_phase() -> None:
+def test_grafana_distinguishes_a_down_node_from_every_phase() -> None:
     panels = {panel["title"]: panel for panel in json.loads(DASHBOARD.read_text())["panels"]}
-    asked = panels["phase"]["targets"][0]["expr"]
+    query = panels["phase"]["targets"][0]["expr"]
     (names,) = panels["phase"]["fieldConfig"]["defaults"]["mappings"]
     numbers = {int(number): name["text"] for number, name in names["options"].items()}
-    told = {int(number): phase for phase, number in re.findall(r'phase="(\w+)"} \* (\d)', asked)}
-    assert set(told.values()) == set(PHASES)
-    assert numbers == {0: "down"} | told
-    assert 'up{instance=~"$node"} * 0' in asked
+    phases = {int(number): phase for phase, number in re.findall(r'phase="(\w+)"} \* (\d)', query)}
+    assert set(phases.values()) == set(PHASES)
+    assert numbers == {0: "down"} | phases
+    assert 'up{instance=~"$node"} * 0' in query
     down = panels["down or with a problem"]["targets"][0]
     assert 'up{instance=~"$node"} == bool 0' in down["expr"]
-    assert down["instant"], "now, and not at the last step of a graph"
+    assert down["instant"], "must show the current value"
 
 
-async def test_every_metric_is_explained() -> None:
+async def test_every_metric_is_documented() -> None:
     explained = set(re.findall(r"`(gossamer_\w+)`", README.read_text()))
     served = {
         sample_name(metric)
@@ -232,5 +232,5 @@ async def test_every_metric_is_explained() -> None:
 
 
 def sample_name(metric: Metric) -> str:
-    """What people ask for: a counter's family goes by its name without ``_total``."""
+    """Return the name used in queries. A counter's family name lacks the ``_total`` suffix."""
     return f"{metric.name}_total" if metric.type == "counter" else metric.name

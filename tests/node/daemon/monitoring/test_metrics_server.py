@@ -1,4 +1,4 @@
-"""The metrics endpoint on real sockets: what it answers, and that no client costs the node more than a connection."""
+"""The metrics endpoint on real sockets: its responses and its resource limits."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def page() -> bytes:
 
 @asynccontextmanager
 async def serving(page: Page = page) -> AsyncIterator[Open]:
-    """An endpoint that serves ``page``; yields how to connect to it."""
+    """Serve ``page``, and yield a function that connects to the server."""
     listener = await listen_for_metrics("127.0.0.1:0")
     host, port = listener.socket.getsockname()
     async with listener, trio.open_nursery() as nursery:
@@ -41,7 +41,7 @@ async def serving(page: Page = page) -> AsyncIterator[Open]:
 
 
 async def ask(open_stream: Open, request: bytes = GET) -> tuple[int, bytes]:
-    """The status and the body of the answer to ``request``."""
+    """Send ``request`` and return the response's status and body."""
     with trio.fail_after(10):
         async with await open_stream() as stream:
             await stream.send_all(request)
@@ -72,13 +72,13 @@ async def read_to_end(stream: trio.abc.ReceiveStream) -> bytes:
         (b"GET /metrics HTTP/1.1\r\nHost: here\r\nContent-Length: 1, 2\r\n\r\n", 400, b"not a request\n"),
     ],
 )
-async def test_what_is_answered(request_: bytes, status: int, body: bytes) -> None:
+async def test_responses(request_: bytes, status: int, body: bytes) -> None:
     async with serving() as open_stream:
         assert await ask(open_stream, request_) == (status, body)
 
 
 @given(head=st.sampled_from([b"", b"GET /metrics HTTP/1.1\r\n", GET[:-2]]), rest=st.binary(max_size=200))
-def test_whatever_comes_is_answered(head: bytes, rest: bytes) -> None:
+def test_arbitrary_input_gets_a_response(head: bytes, rest: bytes) -> None:
     async def answer(_: h11.Request) -> Reply:
         return Reply(200, TEXT)
 
@@ -90,11 +90,11 @@ def test_whatever_comes_is_answered(head: bytes, rest: bytes) -> None:
             await http_server._serve(h11.Connection(h11.SERVER), ours, answer)
         return await read_to_end(theirs)
 
-    # What ends in an exception gets no answer; who said nothing gets none either.
+    # An unhandled exception would send no response. Only an empty request may go unanswered.
     assert trio.run(serve).startswith(b"HTTP/1.1 ") or not (head + rest).strip()
 
 
-async def test_a_request_that_arrives_byte_by_byte() -> None:
+async def test_request_sent_byte_by_byte_is_answered() -> None:
     async with serving() as open_stream, await open_stream() as stream:
         for byte in GET:
             await stream.send_all(bytes([byte]))
@@ -117,12 +117,12 @@ async def test_an_endless_request_is_cut_off() -> None:
 
             with trio.fail_after(5), pytest.raises(trio.BrokenResourceError):
                 await send_without_end()
-        # What is above the bound is what was already on its way.
+        # Anything over the limit was already in flight.
         assert REQUEST_BYTES_MAX <= sent < 64 * REQUEST_BYTES_MAX
         assert await ask(open_stream) == (200, TEXT)
 
 
-async def test_idle_connections_keep_nobody_out() -> None:
+async def test_idle_connections_do_not_block_new_clients() -> None:
     async with serving() as open_stream, trio.open_nursery() as nursery:
         idle = [await open_stream() for _ in range(3 * CLIENTS_MAX)]
         for stream in idle:
@@ -131,7 +131,7 @@ async def test_idle_connections_keep_nobody_out() -> None:
         assert await ask(open_stream) == (200, TEXT)
         assert trio.current_time() - began_s < 3
 
-        # Who came first has made room for who came last.
+        # The oldest connections were evicted.
         closed = 0
 
         async def wait_closed(stream: trio.SocketStream) -> None:
@@ -146,14 +146,14 @@ async def test_idle_connections_keep_nobody_out() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_idle_connection_is_let_go_of(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "CLIENT_S_MAX", 0.2)
     async with serving() as open_stream, await open_stream() as stream:
         with trio.fail_after(5):
             assert await read_to_end(stream) == b""
 
 
-async def test_who_does_not_read_is_let_go_of(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_does_not_read_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "CLIENT_S_MAX", 0.3)
 
     async def long_page() -> bytes:
@@ -166,7 +166,7 @@ async def test_who_does_not_read_is_let_go_of(monkeypatch: pytest.MonkeyPatch) -
             assert len(await read_to_end(stream)) < 64 << 20
 
 
-async def test_a_page_that_fails_costs_one_connection() -> None:
+async def test_rendering_error_affects_only_one_connection() -> None:
     failures = [ZeroDivisionError("a bug")]
 
     async def broken_once() -> bytes:
@@ -181,7 +181,9 @@ async def test_a_page_that_fails_costs_one_connection() -> None:
         assert await ask(open_stream) == (200, TEXT)
 
 
-async def test_running_out_of_files_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_accept_is_retried_after_running_out_of_file_descriptors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(http_server, "CLIENT_S_MAX", 0.1)
     accept, failures = trio.SocketListener.accept, [OSError(errno.EMFILE, "Too many open files")]
 
@@ -196,7 +198,7 @@ async def test_running_out_of_files_is_waited_for(monkeypatch: pytest.MonkeyPatc
     assert not failures
 
 
-async def test_a_port_that_is_taken() -> None:
+async def test_port_in_use_is_reported() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -206,7 +208,7 @@ async def test_a_port_that_is_taken() -> None:
     assert "--metrics-listen" in refused.value.fix
 
 
-async def test_an_address_of_another_machine() -> None:
+async def test_non_local_address_is_rejected() -> None:
     with pytest.raises(AddressError, match=r"192\.0\.2\.1:9464") as refused:
         await listen_for_metrics("192.0.2.1:9464")
     assert "127.0.0.1:9464" in refused.value.fix

@@ -1,4 +1,4 @@
-"""What a node says unasked: activity, summaries, and the warning about an old merge."""
+"""Activity reports, run summaries and the warning about a stale merge."""
 
 import json
 import os
@@ -34,7 +34,7 @@ def summary_in(capsys):
     structlog.configure(**before)
 
 
-def test_a_wait_is_reported_before_five_silent_seconds_and_less_often_once_it_is_long():
+def test_wait_is_reported_every_few_seconds_then_less_often():
     now, reports = [0.0], []
     activity = Activity(lambda: now[0])
     activity.set("loading the model")
@@ -44,7 +44,7 @@ def test_a_wait_is_reported_before_five_silent_seconds_and_less_often_once_it_is
     assert reports == [*range(4, 120, 4), 146, 176]
 
 
-def test_nothing_is_reported_while_there_is_other_output_or_nothing_to_wait_for():
+def test_nothing_is_reported_during_other_output_or_while_idle():
     now, reports = [0.0], []
     activity = Activity(lambda: now[0])
     activity.set("fetching")
@@ -57,7 +57,7 @@ def test_nothing_is_reported_while_there_is_other_output_or_nothing_to_wait_for(
     assert reports == []
 
 
-def test_the_status_line_fits_the_terminal_and_gives_way_to_other_output():
+def test_status_line_fits_the_terminal_and_yields_to_other_output():
     reader, writer = pty.openpty()
     with open(writer, "w") as terminal, open(reader, "rb", buffering=0) as screen:
         line = StatusLine(terminal)
@@ -76,7 +76,7 @@ def test_steps_beyond_the_plan_are_counted_separately():
     assert "step 100 of 100 (+4 while waiting" in progress_text(status_of(0, step=104))
 
 
-def test_the_summary_for_people(summary_in, capsys):
+def test_console_summary(summary_in, capsys):
     status = status_of(0, step=104, phase="finished", last_merge=MERGE, display_name="Ada")
     summary_in("console").finished(status, before=3.5, after=2.25, linger=True)
     rows = dict(line.split(maxsplit=1) for line in capsys.readouterr().err.splitlines())
@@ -86,7 +86,7 @@ def test_the_summary_for_people(summary_in, capsys):
     assert rows["export"] == "gossamer export --out demo.safetensors --home h"
 
 
-def test_the_summary_is_one_json_line_for_programs(summary_in, capsys):
+def test_json_summary_is_one_line(summary_in, capsys):
     summary_in("auto").finished(status_of(0, last_merge=MERGE), before=None, after=2.25, linger=False)
     captured = capsys.readouterr()
     line = json.loads(captured.err)
@@ -104,7 +104,7 @@ def test_a_terminal_shows_the_summary_although_the_log_goes_to_a_file(
 
 
 @pytest.mark.parametrize(("checkpoint", "kept"), [(50, "nothing is lost"), (44, "6 steps will be repeated")])
-def test_an_early_stop_says_how_to_go_on(summary_in, capsys, tmp_path, checkpoint, kept):
+def test_early_stop_shows_how_to_resume(summary_in, capsys, tmp_path, checkpoint, kept):
     status = status_of(0, checkpoint_step=checkpoint, last_merge=None)
     summary_in("console", data_path=tmp_path).stopped(status)
     text = capsys.readouterr().err

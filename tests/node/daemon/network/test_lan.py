@@ -1,4 +1,4 @@
-"""What a node announces on the local network, and what it takes from the announcements of others."""
+"""Encoding and validating announcements on the local network."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OPEN, PRIVATE = LanNames(RUN, None), LanNames(RUN, KEY)
 
 
 @pytest.mark.parametrize("names", [OPEN, PRIVATE], ids=["open", "private"])
-def test_a_name_tells_the_run_to_those_who_know_it_and_fits_a_label(names: LanNames) -> None:
+def test_service_name_hides_the_run_and_fits_a_dns_label(names: LanNames) -> None:
     name = names.service(PEER)
     assert name.startswith(names.tag)
     assert not name.startswith(LanNames(bytes([1]) * 32, None).tag)
@@ -50,13 +50,13 @@ def test_a_name_tells_the_run_to_those_who_know_it_and_fits_a_label(names: LanNa
         ([], (0, [])),
     ],
 )
-def test_what_is_announced_is_what_others_reach(
+def test_only_reachable_addresses_are_announced(
     listening: list[str], expected: tuple[int, list[str]]
 ) -> None:
     assert announced(listening, HERE) == expected
 
 
-def test_a_neighbour_is_a_candidate_where_it_is_near() -> None:
+def test_candidate_has_only_addresses_on_our_networks() -> None:
     record = candidate(PEER, 4100, [FAR, NEIGHBOUR, ipaddress.ip_address("2001:db8:7::9")], HERE)
     assert record is not None
     assert record.peer == PEER
@@ -67,54 +67,54 @@ def test_a_neighbour_is_a_candidate_where_it_is_near() -> None:
     ("port", "address"),
     [(0, NEIGHBOUR), (None, NEIGHBOUR), (4100, FAR), (4100, ipaddress.ip_address("127.0.0.1"))],
 )
-def test_what_is_not_near_by_is_ignored(
+def test_invalid_or_remote_announcement_is_ignored(
     port: int | None, address: ipaddress.IPv4Address | ipaddress.IPv6Address
 ) -> None:
     assert candidate(PEER, port, [address], HERE) is None
 
 
 @pytest.mark.parametrize(
-    "told",
+    "data",
     [b"", b"QmNotEd25519", PEER.encode() + b" ", b"\xff" * 52, PEER.encode() * 5000],
     ids=["nothing", "another kind of key", "a space", "no text", "far too long"],
 )
-def test_what_names_no_peer_is_ignored(told: bytes) -> None:
-    assert OPEN.heard(told) is None
-    assert PRIVATE.heard(told) is None
+def test_invalid_peer_id_is_ignored(data: bytes) -> None:
+    assert OPEN.heard(data) is None
+    assert PRIVATE.heard(data) is None
 
 
-def test_a_private_swarm_is_announced_to_its_members_alone() -> None:
-    told = PRIVATE.told(PEER)
-    assert len(told) <= TOLD_BYTES_MAX
-    assert LanNames(RUN, KEY).heard(told) == PEER
-    assert PEER.encode() not in told
-    assert public_key_of(PEER) not in told
-    assert told != PRIVATE.told(PEER)
-    assert LanNames(RUN, SwarmKey(b"o" * 32)).heard(told) is None
-    assert OPEN.heard(told) is None
-    assert LanNames(bytes([1]) * 32, KEY).heard(told) is None, "what was told of one run is not of another"
-    assert PRIVATE.heard(told[:-1] + bytes([told[-1] ^ 1])) is None
-    assert PRIVATE.heard(PEER.encode()) is None, "nothing that was said in the clear is believed"
-    # Who knows the run's id, but not the key, cannot tell that somebody follows it here.
+def test_private_announcement_is_readable_only_with_the_key() -> None:
+    data = PRIVATE.told(PEER)
+    assert len(data) <= TOLD_BYTES_MAX
+    assert LanNames(RUN, KEY).heard(data) == PEER
+    assert PEER.encode() not in data
+    assert public_key_of(PEER) not in data
+    assert data != PRIVATE.told(PEER)
+    assert LanNames(RUN, SwarmKey(b"o" * 32)).heard(data) is None
+    assert OPEN.heard(data) is None
+    assert LanNames(bytes([1]) * 32, KEY).heard(data) is None, "an announcement is bound to its run"
+    assert PRIVATE.heard(data[:-1] + bytes([data[-1] ^ 1])) is None
+    assert PRIVATE.heard(PEER.encode()) is None, "unencrypted ids are rejected"
+    # The run id alone, without the key, does not reveal that a member is here.
     assert PRIVATE.tag != OPEN.tag
     assert PRIVATE.service(PEER).partition("-")[2] != OPEN.service(PEER).partition("-")[2]
 
 
 @given(
     names=st.sampled_from([OPEN, PRIVATE]),
-    told=st.one_of(
+    data=st.one_of(
         st.binary(max_size=2 * TOLD_BYTES_MAX), st.just(PEER.encode()), st.just(PRIVATE.told(PEER))
     ),
     port=st.one_of(st.none(), st.integers()),
     addresses=st.lists(IPS, max_size=20),
 )
-def test_whatever_is_announced_a_candidate_can_be_dialled_and_is_near(
+def test_candidates_are_always_dialable_and_local(
     names: LanNames,
-    told: bytes,
+    data: bytes,
     port: int | None,
     addresses: list[ipaddress.IPv4Address | ipaddress.IPv6Address],
 ) -> None:
-    peer = names.heard(told)
+    peer = names.heard(data)
     record = None if peer is None else candidate(peer, port, addresses, HERE)
     if record is None:
         return
@@ -126,28 +126,28 @@ def test_whatever_is_announced_a_candidate_can_be_dialled_and_is_near(
 
 
 def test_this_machines_interfaces_have_neither_loopback_nor_duplicates() -> None:
-    found = own_interfaces()
-    assert len(found) == len(set(found))
-    assert not any(each.is_loopback or each.is_link_local for each in found)
+    interfaces = own_interfaces()
+    assert len(interfaces) == len(set(interfaces))
+    assert not any(each.is_loopback or each.is_link_local for each in interfaces)
 
 
-async def test_a_look_at_the_interfaces_that_fails_does_not_end_the_search(
+async def test_discovery_survives_a_failure_to_list_interfaces(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    looks = 0
+    calls = 0
 
-    def look() -> list[lan.Interface]:
-        nonlocal looks
-        looks += 1
+    def list_interfaces() -> list[lan.Interface]:
+        nonlocal calls
+        calls += 1
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(lan, "own_interfaces", look)
+    monkeypatch.setattr(lan, "own_interfaces", list_interfaces)
     monkeypatch.setattr(lan, "INTERFACES_LOOK_S", 0.01)
     search = lan.LanSearch(run=RUN, peer=PEER, listening=[])
     with trio.move_on_after(5):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(search.run)
-            while looks < 2:
+            while calls < 2:
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
-    assert looks >= 2
+    assert calls >= 2

@@ -1,4 +1,4 @@
-"""PCP and NAT-PMP against small routers on loopback: good ones, refusing ones, and those that lie, hang or babble."""
+"""PCP and NAT-PMP against mock routers on loopback that work, refuse, hang or send garbage."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ ROUTERS = {"PCP": PcpRouter, "NAT-PMP": NatPmpRouter}
 
 
 class Gateway:
-    """A router on loopback that speaks one of the protocols; written from the RFCs, not from what it tests."""
+    """A router on loopback for one of the protocols, written from the RFCs independently of the code under test."""
 
     def __init__(self, protocol: str, socket: trio.socket.SocketType) -> None:
-        self.speaks = protocol
+        self.protocol = protocol
         self.socket = socket
         self.taken = {PORT}
         self.result = 0
         self.leases: dict[int, tuple[int, int]] = {}
-        """By the port outside: the one inside, and for how long."""
-        self.heard: list[bytes] = []
-        self.spoil: Callable[[bytes], bytes | None] = lambda answer: answer
+        """The internal port and lease, by external port."""
+        self.requests: list[bytes] = []
+        self.corrupt: Callable[[bytes], bytes | None] = lambda answer: answer
 
     async def answer(self) -> None:
         while True:
             data, asker = await self.socket.recvfrom(2048)
-            self.heard.append(data)
-            reply = self._by_pcp(data) if self.speaks == "PCP" else self._by_pmp(data)
-            if (reply := self.spoil(reply)) is not None:
+            self.requests.append(data)
+            reply = self._by_pcp(data) if self.protocol == "PCP" else self._by_pmp(data)
+            if (reply := self.corrupt(reply)) is not None:
                 await self.socket.sendto(reply, asker)
 
     def _lease(self, inside: int, wanted: int, lease_s: int) -> int:
@@ -82,7 +82,7 @@ class Gateway:
 
 @pytest.fixture
 def routes(tmp_path: Path) -> Path:
-    """This machine's routes: all leads to loopback."""
+    """A routing table whose default gateway is loopback."""
     return write_routes(tmp_path / "route", HERE)
 
 
@@ -104,18 +104,18 @@ async def gateway(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureReques
         await socket.bind((HERE, 0))
         monkeypatch.setattr(port_control, "PORT", socket.getsockname()[1])
         monkeypatch.setattr(port_control, "PATIENCE_S", (0.05, 10.0))
-        there = Gateway(request.param, socket)
+        mock = Gateway(request.param, socket)
         async with open_service_nursery() as nursery:
-            nursery.start_soon(there.answer)
-            yield there
+            nursery.start_soon(mock.answer)
+            yield mock
 
 
 @pytest.mark.parametrize("gateway", ROUTERS, indirect=True)
-async def test_a_port_is_mapped_renewed_and_given_back(gateway: Gateway, routes: Path) -> None:
-    router = ROUTERS[gateway.speaks]("0.0.0.0", routes)
+async def test_port_is_mapped_renewed_and_deleted(gateway: Gateway, routes: Path) -> None:
+    router = ROUTERS[gateway.protocol]("0.0.0.0", routes)
     await router.discover()
     assert router.host == HERE
-    assert await router.add(PORT, PORT, LEASE_S) == Grant(50_000, LEASE_S), "the port that it has free"
+    assert await router.add(PORT, PORT, LEASE_S) == Grant(50_000, LEASE_S), "the router assigns a free port"
     assert await router.external_address() == OUTSIDE
     assert await router.add(50_000, PORT, LEASE_S) == Grant(50_000, LEASE_S)
     assert gateway.leases == {50_000: (PORT, LEASE_S)}
@@ -125,17 +125,17 @@ async def test_a_port_is_mapped_renewed_and_given_back(gateway: Gateway, routes:
 
 
 @pytest.mark.parametrize("gateway", ROUTERS, indirect=True)
-async def test_a_node_keeps_its_port_by_whichever_protocol_there_is(gateway: Gateway, routes: Path) -> None:
-    told: list[tuple[str, ...]] = []
+async def test_mapping_uses_the_protocol_that_the_router_supports(gateway: Gateway, routes: Path) -> None:
+    changes: list[tuple[str, ...]] = []
     mapping = PortMapping([kind(HERE, routes) for kind in ROUTERS.values()], PORT, MemoryDisk())
-    mapping.on_change(lambda addresses: told.append(tuple(addresses)))
+    mapping.on_change(lambda addresses: changes.append(tuple(addresses)))
     async with open_service_nursery() as nursery:
         nursery.start_soon(mapping.keep_mapped)
         with trio.fail_after(20):
-            while len(told) < 2:
+            while len(changes) < 2:
                 await trio.sleep(0.01)
-    assert told == [(), (f"/ip4/{OUTSIDE}/tcp/50000",)]
-    assert not gateway.leases, "given back at the end"
+    assert changes == [(), (f"/ip4/{OUTSIDE}/tcp/50000",)]
+    assert not gateway.leases, "removed on shutdown"
 
 
 @pytest.mark.parametrize("gateway", ["PCP"], indirect=True)
@@ -143,7 +143,7 @@ async def test_a_pcp_delete_suggests_no_port_or_address(gateway: Gateway, routes
     router = PcpRouter(HERE, routes)
     await router.discover()
     await router.delete((await router.add(PORT, PORT, LEASE_S)).external_port)
-    added, deleted = gateway.heard[1], gateway.heard[-1]
+    added, deleted = gateway.requests[1], gateway.requests[-1]
     assert deleted[4:8] == bytes(4), "the lifetime"
     assert deleted[24:42] == added[24:42], "the nonce, protocol and internal port"
     assert deleted[42:] == bytes(2) + ipaddress.IPv6Address("::ffff:0.0.0.0").packed
@@ -156,7 +156,7 @@ async def test_the_pcp_nonce_survives_a_restart(gateway: Gateway, routes: Path) 
         router = PcpRouter(HERE, routes, secret=secret)
         await router.discover()
         await router.add(PORT, PORT, LEASE_S)
-        nonces.append(gateway.heard[-1][24:36])
+        nonces.append(gateway.requests[-1][24:36])
     assert nonces[0] == nonces[1] != nonces[2]
 
 
@@ -172,7 +172,7 @@ async def test_a_port_is_mapped_on_macos(
 ) -> None:
     route_prints(monkeypatch, f"    gateway: {HERE}")
     monkeypatch.setattr(port_control, "sys", SimpleNamespace(platform="darwin"))
-    router = ROUTERS[gateway.speaks](HERE, tmp_path / "no such file")
+    router = ROUTERS[gateway.protocol](HERE, tmp_path / "no such file")
     await router.discover()
     assert await router.add(PORT, PORT, LEASE_S) == Grant(50_000, LEASE_S)
 
@@ -190,19 +190,19 @@ async def test_macos_without_a_local_ipv4_gateway(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("gateway", ROUTERS, indirect=True)
-async def test_a_router_that_refuses_says_so(gateway: Gateway, routes: Path) -> None:
-    router = ROUTERS[gateway.speaks](HERE, routes)
+async def test_refusal_is_reported_with_its_result_code(gateway: Gateway, routes: Path) -> None:
+    router = ROUTERS[gateway.protocol](HERE, routes)
     await router.discover()
     gateway.result = 2
-    with pytest.raises(RouterError, match=f"does not do it by {gateway.speaks}: result 2"):
+    with pytest.raises(RouterError, match=f"{gateway.protocol}.*result 2"):
         await router.add(PORT, PORT, LEASE_S)
 
 
 @pytest.mark.parametrize("gateway", ROUTERS, indirect=True)
-async def test_a_question_that_was_lost_is_asked_again(gateway: Gateway, routes: Path) -> None:
-    gateway.spoil = lambda answer: answer if len(gateway.heard) > 1 else None
-    await ROUTERS[gateway.speaks](HERE, routes).discover()
-    assert gateway.heard[0] == gateway.heard[1]
+async def test_lost_request_is_retransmitted(gateway: Gateway, routes: Path) -> None:
+    gateway.corrupt = lambda answer: answer if len(gateway.requests) > 1 else None
+    await ROUTERS[gateway.protocol](HERE, routes).discover()
+    assert gateway.requests[0] == gateway.requests[1]
 
 
 @pytest.mark.parametrize("gateway", ROUTERS, indirect=True)
@@ -216,33 +216,31 @@ async def test_a_question_that_was_lost_is_asked_again(gateway: Gateway, routes:
         lambda answer: answer[:1] + b"\x8b" + answer[2:],
         lambda answer: b"\x07" + answer[1:],
     ],
-    ids=["hangs", "says nothing", "babbles", "stops half-way", "answers something else", "is of the future"],
+    ids=["hangs", "empty", "garbage", "truncated", "wrong opcode", "unknown version"],
 )
-async def test_a_bad_router_costs_a_bounded_wait(
+async def test_bad_replies_time_out(
     gateway: Gateway,
     routes: Path,
     monkeypatch: pytest.MonkeyPatch,
     spoil: Callable[[bytes], bytes | None],
 ) -> None:
-    router = ROUTERS[gateway.speaks](HERE, routes)
+    router = ROUTERS[gateway.protocol](HERE, routes)
     await router.discover()
     monkeypatch.setattr(port_control, "PATIENCE_S", (0.05, 0.05))
-    gateway.spoil = spoil
-    before = len(gateway.heard)
-    with trio.fail_after(20), pytest.raises(RouterError, match=f"no router answers by {gateway.speaks}"):
+    gateway.corrupt = spoil
+    before = len(gateway.requests)
+    with trio.fail_after(20), pytest.raises(RouterError, match=f"no router answers by {gateway.protocol}"):
         await router.add(PORT, PORT, LEASE_S)
-    assert len(gateway.heard) - before == 2, "asked so often and no more"
+    assert len(gateway.requests) - before == 2, "one transmission per timeout"
 
 
 @pytest.mark.parametrize("gateway", ["NAT-PMP"], indirect=True)
-async def test_a_router_that_knows_only_the_older_protocol_is_told_at_once(
-    gateway: Gateway, routes: Path
-) -> None:
-    with pytest.raises(RouterError, match="does not speak PCP"):
+async def test_nat_pmp_only_router_is_detected_immediately(gateway: Gateway, routes: Path) -> None:
+    with pytest.raises(RouterError, match="does not support PCP"):
         await PcpRouter(HERE, routes).discover()
 
 
-async def test_nobody_listens_there(routes: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closed_port_raises_router_error(routes: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port_control, "PATIENCE_S", (0.05,))
     with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
         await socket.bind((HERE, 0))
@@ -252,18 +250,18 @@ async def test_nobody_listens_there(routes: Path, monkeypatch: pytest.MonkeyPatc
             await kind(HERE, routes).discover()
 
 
-def test_the_gateway_is_the_one_of_the_best_route(tmp_path: Path) -> None:
+def test_gateway_comes_from_the_lowest_metric_route(tmp_path: Path) -> None:
     assert default_gateway(write_routes(tmp_path / "a", "192.168.7.1")) == "192.168.7.1"
     with pytest.raises(RouterError, match=r"not on the local network: 45\.3\.0\.9"):
         default_gateway(write_routes(tmp_path / "b", "45.3.0.9"))
-    with pytest.raises(RouterError, match="does not say"):
+    with pytest.raises(RouterError, match="cannot determine"):
         default_gateway(tmp_path / "none")
     (tmp_path / "c").write_text("Iface Destination\n")
     with pytest.raises(RouterError, match="no router"):
         default_gateway(tmp_path / "c")
 
 
-def test_what_was_granted_to_somebody_else_is_no_answer() -> None:
+def test_reply_for_another_mapping_is_ignored() -> None:
     ours = pcp_map(HERE, b"n" * 12, PORT, PORT, LEASE_S)
     granted = bytes([2, 0x81, 0, 0]) + struct.pack(">II", LEASE_S, 7) + bytes(12)
     rest = struct.pack(">HH", PORT, PORT) + bytes(16)
