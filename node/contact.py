@@ -173,7 +173,7 @@ class Contact(abc.ABC):
 
     @property
     def own_addresses(self) -> OwnAddresses:
-        """What this peer announces, and where each address came from."""
+        """The addresses that this peer announces, and the source of each."""
         return self.reachability.addresses
 
     def known_addresses(self) -> list[str]:

@@ -20,7 +20,7 @@ WORSE_STEPS = 50
 """Consecutive steps with too high a loss that trigger a warning. Capped at half of the run's steps."""
 RISE = 1.0
 """For a pretrained model, a loss this many nats above its first losses is too high."""
-LOST_STEPS = 20
+NON_FINITE_STEPS = 20
 """Consecutive steps with a non-finite loss that trigger a warning."""
 NO_GAIN = 0.01
 """A final loss within this fraction of uniform guessing means that the model has learned nothing."""
@@ -34,7 +34,7 @@ def loss_of_guessing(spec: RunSpec) -> float | None:
     return None
 
 
-class LossWatch:
+class LossMonitor:
     """Monitors the training loss of one process."""
 
     def __init__(self, spec: RunSpec) -> None:
@@ -71,7 +71,7 @@ class LossWatch:
 
     def problem(self, *, finished: bool = False) -> str:
         """Return a warning with advice if the run is not learning, or an empty string."""
-        if self._non_finite_steps >= LOST_STEPS:
+        if self._non_finite_steps >= NON_FINITE_STEPS:
             return (
                 f"the last {self._non_finite_steps:,} steps were skipped: their loss is not a number."
                 f" {advice(self._spec, 'lower')}"

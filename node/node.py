@@ -33,7 +33,7 @@ from gossamer.gossip.progress import Progress
 from gossamer.gossip.reputation import PeerLedger
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.contact import Contact
-from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossWatch
+from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.p2p.transport import PeerId, Transport
@@ -46,11 +46,11 @@ HEARTBEAT_GROWTH = 4.0
 as alive once it has seen two heartbeats: nearby peers do so at once, and distant ones after a later
 heartbeat.
 """
-ADDRESSES_LOOK_S = 10.0
+ADDRESS_POLL_S = 10.0
 """How often to check whether this machine's addresses changed. Peers cannot dial it until they learn the new ones."""
 STOP_TIMEOUT_S = 8.0
 GOODBYE_S = 2.0
-SERVE_ON_S = 3.0
+DRAIN_S = 3.0
 """How long a stopping node continues running transfers. It may be the last holder of a merge's results."""
 LATE_S_MAX = 0.25
 """How much delay a rate-limited transfer may catch up on. It competes with training for the CPU."""
@@ -111,7 +111,7 @@ class Node(Contact):
         )
 
         self.phase = "starting"
-        self.losses = LossWatch(spec)
+        self.losses = LossMonitor(spec)
         self.tokens_per_s = 0.0
         self.steps_per_s = 0.0
         self._stepped_s = trio.current_time()
@@ -204,7 +204,7 @@ class Node(Contact):
             await self._withdraw()
             self._withdrawn = True
             await self._say_goodbye()
-            serve_until_s = trio.current_time() + SERVE_ON_S
+            serve_until_s = trio.current_time() + DRAIN_S
             await self._make_durable()
             with trio.move_on_at(serve_until_s):
                 await self.shard_server.wait_idle()
@@ -249,7 +249,7 @@ class Node(Contact):
 
     async def _announce_address_changes(self) -> None:
         while True:
-            await trio.sleep(ADDRESSES_LOOK_S)
+            await trio.sleep(ADDRESS_POLL_S)
             heartbeat = self._heartbeat_of(self.local)
             addresses = self.transport.local.addresses[: self.limits.addresses_per_peer_max]
             if heartbeat is not None and heartbeat.addresses != list(addresses):

@@ -103,7 +103,7 @@ class Node:
 
     async def is_public(self) -> bool:
         """Return whether the run has been published to the DHT."""
-        return "knows this run" in self._log.read_text(errors="replace")
+        return "run listed in the public DHT" in self._log.read_text(errors="replace")
 
     async def lists(self, name: str) -> bool:
         """Return whether ``gossamer swarms`` lists ``name``."""

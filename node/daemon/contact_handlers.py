@@ -22,7 +22,7 @@ from gossamer.node.daemon.control.socket import (
 from gossamer.node.status import NodeStatus
 
 
-class ContactCommands(abc.ABC):
+class ContactHandlers(abc.ABC):
     """The handlers for ``contact``. ``name`` is its label in the status, and ``stop_now`` stops it immediately."""
 
     def __init__(self, contact: Contact, name: str, stop_now: Callable[[], None]) -> None:

@@ -29,7 +29,7 @@ from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.discovery.public.relay_watch import RelayWatch
 from gossamer.gossip.discovery.public.relays import PublicRelays, relays_in
 from gossamer.node.daemon.control.socket import serve_control
-from gossamer.node.daemon.dashboard.local_node import OwnNode
+from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.dashboard.server import serve_page
 from gossamer.node.daemon.monitoring.metrics_server import listen_for_metrics
 from gossamer.node.daemon.network.lan import LanSearch
@@ -167,7 +167,9 @@ async def open_surroundings(
             if config.dashboard_port:
                 # The key is stable across restarts, so that an open dashboard can reconnect.
                 key = blake3(identity.sign("dashboard", b"")).hexdigest(16)
-                page = partial(serve_page, OwnNode(startup, home.typed), port=config.dashboard_port, key=key)
+                page = partial(
+                    serve_page, LocalNodeSource(startup, home.typed), port=config.dashboard_port, key=key
+                )
                 startup.page_url = await services.start(page)
             metrics = None
             if config.metrics_listen is not None:

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.contact_handlers import ContactCommands
+from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.control.describe import describe, describe_logs
 from gossamer.node.daemon.control.socket import (
     Evaluate,
@@ -45,7 +45,7 @@ T = TypeVar("T")
 MERGE_NOW_TIMEOUT_S = 120.0
 
 
-class Commands(ContactCommands):
+class Commands(ContactHandlers):
     """The handlers for ``node``, which trains on ``task``."""
 
     def __init__(self, node: Node, task: Task, lobby: Lobby, name: str) -> None:

@@ -16,7 +16,7 @@ import trio
 
 from gossamer.gossip.discovery.connection_manager import Links
 from gossamer.node.contact import Contact
-from gossamer.node.daemon.contact_handlers import ContactCommands
+from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.context import DaemonContext, Found, open_surroundings, wall_time_s
 from gossamer.node.daemon.monitoring.metrics import MetricsPage
 from gossamer.node.daemon.monitoring.metrics_server import serve_metrics
@@ -43,7 +43,7 @@ def run_daemon(home: Home, main: Callable[[], Awaitable[bool]]) -> bool:
         return trio.run(main, strict_exception_groups=True)
 
 
-async def live_from_start(
+async def start_daemon(
     home: Home,
     config: NodeConfig,
     main: DaemonMain,
@@ -71,14 +71,14 @@ async def live_from_start(
     return startup.handed_over
 
 
-async def live_among_people(
+async def serve_daemon(
     contact: Contact,
     context: DaemonContext,
     *,
     kind: str,
-    commands_of: Callable[[Callable[[], None]], ContactCommands],
-    in_words: Callable[[], str],
-    beside: Sequence[Callable[[], Awaitable[None]]] = (),
+    make_handlers: Callable[[Callable[[], None]], ContactHandlers],
+    status_text: Callable[[], str],
+    background: Sequence[Callable[[], Awaitable[None]]] = (),
 ) -> bool:
     """Run ``contact`` and the side services until it stops. Return whether it handed over.
 
@@ -87,8 +87,8 @@ async def live_among_people(
     """
     keeper = await _load_budget(contact, context)
     async with trio.open_nursery() as nursery:
-        commands = commands_of(nursery.cancel_scope.cancel)
-        nursery.start_soon(obey_signals, contact.stop, nursery.cancel_scope)
+        commands = make_handlers(nursery.cancel_scope.cancel)
+        nursery.start_soon(handle_stop_signals, contact.stop, nursery.cancel_scope)
         context.startup.take_over(commands.handlers())
         if context.metrics is not None:
             nursery.start_soon(_serve_status, context.metrics, commands.snapshot)
@@ -101,9 +101,9 @@ async def live_among_people(
         await nursery.start(keeper.run)
         addresses = context.transport.local.addresses
         log.info(f"{kind} up", peer=contact.local, run=context.spec.name, addresses=addresses)
-        for work in beside:
+        for work in background:
             nursery.start_soon(work)
-        nursery.start_soon(ServiceManager(os.environ, pid=os.getpid()).keep_told, in_words)
+        nursery.start_soon(ServiceManager(os.environ, pid=os.getpid()).keep_told, status_text)
         await contact.run()
         nursery.cancel_scope.cancel()
     await keeper.finish()
@@ -118,7 +118,7 @@ def _attach_relays(contact: Contact, context: DaemonContext) -> None:
     context.relays.on_member(lambda record: contact.links.try_soon(record, "bootstrap"))
 
 
-async def obey_signals(stop: Callable[[], None], scope: trio.CancelScope) -> None:
+async def handle_stop_signals(stop: Callable[[], None], scope: trio.CancelScope) -> None:
     """Call ``stop`` on the first SIGINT or SIGTERM, and cancel ``scope`` on a later one. SIGHUP is handled
     elsewhere.
     """
@@ -126,7 +126,7 @@ async def obey_signals(stop: Callable[[], None], scope: trio.CancelScope) -> Non
         ending = EndSignals()
         async for _ in signals:
             match ending.heard(trio.current_time()):
-                case "force":
+                case "at once":
                     scope.cancel()
                 case "duplicate":
                     continue

@@ -34,7 +34,7 @@ from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 STATE_FILE = "start.json"
 TICK_S = 0.25
 REMIND_S = 30.0
-GREET_EVERY_S = 5.0
+HANDSHAKE_EVERY_S = 5.0
 """Well below the time after which a member closes a connection that has had no handshake."""
 NAMES_LOGGED_MAX = 16
 
@@ -262,4 +262,4 @@ class Lobby:
                         self._options.agent,
                         limits=self._options.limits,
                     )
-            await trio.sleep(GREET_EVERY_S)
+            await trio.sleep(HANDSHAKE_EVERY_S)

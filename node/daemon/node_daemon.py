@@ -25,11 +25,11 @@ from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.socket import Evaluate
 from gossamer.node.daemon.handlers import Commands
-from gossamer.node.daemon.lifecycle import live_among_people, live_from_start, run_daemon
+from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import Summary, progress_text
-from gossamer.node.daemon.process.heap import give_back_freed_memory, keep_freed_memory
+from gossamer.node.daemon.process.heap import keep_freed_memory, trim_heap
 from gossamer.node.daemon.training_setup import build_learner
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.home.folder import Home
@@ -73,7 +73,7 @@ def run_node(
     keep_freed_memory()
     node_main = partial(live_with, linger=linger)
     main = partial(
-        live_from_start, home, config, node_main, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
+        start_daemon, home, config, node_main, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
     )
     return run_daemon(home, main)
 
@@ -157,24 +157,24 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
     # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
     gc.collect()
     gc.freeze()
-    give_back_freed_memory()
+    trim_heap()
     lobby.attach(node)
     commands = Commands(node, learner.task, lobby, config.name)
     summary = Summary(context.spec, config, context.home.typed)
-    beside = [
+    background = [
         partial(_log_progress, node),
         partial(_show_activity, commands, summary),
         partial(_finish, node, commands, summary, config, start_weights, linger=linger),
     ]
     if isinstance(node, GossipNode):
-        beside.append(partial(_log_arrivals, node))
-    handed_over = await live_among_people(
+        background.append(partial(_log_arrivals, node))
+    handed_over = await serve_daemon(
         node,
         context,
         kind="node",
-        commands_of=commands.stopping_by,
-        in_words=lambda: node.current_problem() or progress_text(commands.snapshot()),
-        beside=beside,
+        make_handlers=commands.stopping_by,
+        status_text=lambda: node.current_problem() or progress_text(commands.snapshot()),
+        background=background,
     )
     if not handed_over and (linger or not summary.announced):
         summary.stopped(commands.snapshot())

@@ -21,8 +21,8 @@ from gossamer.node.daemon.context import DaemonContext
 from gossamer.p2p.libp2p.transport import Libp2pTransport
 from gossamer.p2p.transport import PeerRecord
 
-LOOK_S = 5.0
-AGAIN_S_MIN, AGAIN_S_MAX = 30.0, 20 * 60.0
+POLL_S = 5.0
+REPUBLISH_S_MIN, REPUBLISH_S_MAX = 30.0, 20 * 60.0
 """Bounds of the republishing interval. DHT nodes need to keep a provider's addresses for only 30 minutes."""
 ADDRESSES_WAIT_S, PENDING_POLL_S = 20.0, 0.1
 """The first publication waits this long at most for the router and the relays, so that it has their addresses."""
@@ -56,7 +56,7 @@ class PublicRun:
     ) -> None:
         self._contact = contact
         self._transport = transport
-        self._entrances = entrances
+        self._public_bootstrap = entrances
         self._rng = rng
         self._table = PublicTable(lambda record: contact.links.try_soon(record, "bootstrap"))
         self._others: list[PeerRecord] = []
@@ -72,18 +72,18 @@ class PublicRun:
             while self._contact.own_addresses.pending:  # noqa: ASYNC110 - a plain set has no event
                 await trio.sleep(PENDING_POLL_S)
         published: tuple[str, ...] = ()
-        retry_s, last_s, stored = AGAIN_S_MIN, -math.inf, False
+        retry_s, last_s, stored = REPUBLISH_S_MIN, -math.inf, False
         while True:
             addresses = self._transport.local.addresses
             if addresses != published:
-                retry_s = AGAIN_S_MIN
+                retry_s = REPUBLISH_S_MIN
             settled = stored and addresses == published and self._contact.links.neighbours
-            due = trio.current_time() - last_s > (AGAIN_S_MAX if settled else retry_s)
+            due = trio.current_time() - last_s > (REPUBLISH_S_MAX if settled else retry_s)
             if due and not self._contact.ledger.resting:
                 stored = await self._publish(addresses)
                 published, last_s = addresses, trio.current_time()
-                retry_s = min(2 * retry_s, AGAIN_S_MAX)
-            await trio.sleep(LOOK_S)
+                retry_s = min(2 * retry_s, REPUBLISH_S_MAX)
+            await trio.sleep(POLL_S)
 
     async def _publish(self, addresses: tuple[str, ...]) -> bool:
         """Publish once, and return whether any DHT node received a record."""
@@ -94,7 +94,7 @@ class PublicRun:
 
         async def provide(key: bytes, on_provider: Callable[[PeerRecord], None]) -> None:
             nonlocal asked, holders
-            closest = await self._table.find(public_transport, entrances, key, on_provider)
+            closest = await self._table.find(public_transport, bootstrap_peers, key, on_provider)
             asked += len(closest)
             accepted = await self._table.provide(
                 public_transport, key, closest if addresses else (), addresses
@@ -102,8 +102,8 @@ class PublicRun:
             holders += accepted
 
         with trio.move_on_after(SESSION_S):
-            entrances = await look_up_entrances(self._entrances)
-            if any(leads_there(address) for record in entrances for address in record.addresses):
+            bootstrap_peers = await look_up_entrances(self._public_bootstrap)
+            if any(leads_there(address) for record in bootstrap_peers for address in record.addresses):
                 # Do not publish LAN addresses to the internet, where they are useless.
                 addresses = tuple(filter(leads_there, addresses))
             async with trio.open_nursery() as nursery:
@@ -115,7 +115,9 @@ class PublicRun:
         elif asked:
             log.info("the run will be listed in the public DHT once this node has a public address")
         else:
-            log.warning("cannot list the run: no node of the public DHT answered", tried=self._entrances)
+            log.warning(
+                "cannot list the run: no node of the public DHT answered", tried=self._public_bootstrap
+            )
         await self._fetch_other_adverts()
         return holders > 0
 

@@ -15,11 +15,11 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.contact_handlers import ContactCommands
+from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.replies import describe_member
 from gossamer.node.daemon.control.socket import METHODS, Handler
-from gossamer.node.daemon.lifecycle import live_among_people, live_from_start, run_daemon
+from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
@@ -42,7 +42,7 @@ def run_rendezvous(
 ) -> bool:
     """Run a rendezvous until it is stopped. See ``start_daemon`` for the arguments and the result."""
     main = partial(
-        live_from_start, home, config, live_with, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
+        start_daemon, home, config, live_with, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
     )
     return run_daemon(home, main)
 
@@ -67,18 +67,18 @@ async def live_with(context: DaemonContext) -> bool:
         spec=context.spec,
         wall_time_s=wall_time_s,
     )
-    handed_over = await live_among_people(
+    handed_over = await serve_daemon(
         rendezvous,
         context,
         kind="rendezvous",
-        commands_of=partial(RendezvousCommands, rendezvous, config.name),
-        in_words=lambda: rendezvous.current_problem() or "rendezvous",
+        make_handlers=partial(RendezvousCommands, rendezvous, config.name),
+        status_text=lambda: rendezvous.current_problem() or "rendezvous",
     )
     log.info("rendezvous down")
     return handed_over
 
 
-class RendezvousCommands(ContactCommands):
+class RendezvousCommands(ContactHandlers):
     """Control handlers of a rendezvous. Requests that need a model are rejected."""
 
     def handlers(self) -> dict[str, Handler]:

@@ -22,7 +22,7 @@ WRITE_BYTES = 4 << 20
 _DIRECT = getattr(os, "O_DIRECT", 0)
 
 
-class NewFile:
+class AtomicFile:
     """A file that is written to ``temporary`` and then renamed. All methods raise OSError.
 
     With ``sync``, the file survives a power cut once it has been renamed.

@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 import trio
 
 from gossamer.gossip.disk import Parts
-from gossamer.node.home.atomic_file import NewFile
+from gossamer.node.home.atomic_file import AtomicFile
 
 _TEMPORARY_SUFFIX = ".part"
 _Listing = list[tuple[str, int]]
@@ -43,7 +43,7 @@ class LocalDisk:
         """Write a file in parts, durably. Once started, the write is shielded from cancellation."""
         temporary = self._inside(f"{folder}/unnamed{_TEMPORARY_SUFFIX}")
         with (
-            closing(await trio.to_thread.run_sync(partial(NewFile, temporary, sync=True))) as file,
+            closing(await trio.to_thread.run_sync(partial(AtomicFile, temporary, sync=True))) as file,
             trio.CancelScope(shield=True),
         ):
             while part := await parts():
@@ -88,7 +88,7 @@ def _read_range(path: Path, start: int, size: int) -> bytes:
 
 
 def _replace(target: Path, data: bytes | memoryview, sync: bool) -> None:
-    with closing(NewFile(target.with_name(target.name + _TEMPORARY_SUFFIX), sync=sync)) as file:
+    with closing(AtomicFile(target.with_name(target.name + _TEMPORARY_SUFFIX), sync=sync)) as file:
         file.append(data)
         file.become(target)
 

@@ -15,7 +15,7 @@ import msgspec
 
 from gossamer.node.home.folder import Home
 
-NOTE_BYTES_MAX = 4096
+MARKER_BYTES_MAX = 4096
 
 
 class Starting(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +72,7 @@ def read_start_note(home: Home) -> Starting | None:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return msgspec.json.decode(file.read(NOTE_BYTES_MAX), type=Starting)
+            return msgspec.json.decode(file.read(MARKER_BYTES_MAX), type=Starting)
     return None
 
 

@@ -84,17 +84,17 @@ async def spec_based_on(
     if path is None:
         return spec
     if isinstance(spec.one_byte, OneByteSpec):
-        shapes = shapes_of(model_from_nothing(spec))
+        shapes = shapes_of(build_builtin_model(spec))
         weights = await trio.to_thread.run_sync(load_base, path, shapes)
         ref, _ = await outline_of(base_to_bytes(weights))
         one_byte = msgspec.structs.replace(spec.one_byte, base=ref.root.hex())
         return _validated(msgspec.structs.replace(spec, one_byte=one_byte), path)
-    layout = ParameterLayout.of(model_from_nothing(spec), spec.exchange.fragments)
+    layout = ParameterLayout.of(build_builtin_model(spec), spec.exchange.fragments)
     ref, _ = await outline_of(await trio.to_thread.run_sync(pack_start, path, layout))
     return _validated(msgspec.structs.replace(spec, init="shared", start=ref.root.hex()), path)
 
 
-def model_from_nothing(spec: RunSpec) -> nn.Module:
+def build_builtin_model(spec: RunSpec) -> nn.Module:
     """Build a built-in model from its spec alone. Its weights are arbitrary."""
     assert not isinstance(spec.model, HuggingFaceSpec)
     build = MLP if isinstance(spec.model, MlpSpec) else GPT
@@ -186,7 +186,7 @@ async def _from_hub(spec: RunSpec, model: HuggingFaceSpec) -> tuple[HuggingFaceS
         )
     revision = None if model.revision is UNSET else model.revision
     try:
-        hub_model, folder, weights = await look_on_hub(
+        hub_model, folder, weights = await download_metadata(
             model.name, revision, partial(_inspect_config, spec, model)
         )
     except hub.HubSilent:
@@ -199,7 +199,7 @@ async def _from_hub(spec: RunSpec, model: HuggingFaceSpec) -> tuple[HuggingFaceS
     return msgspec.structs.replace(model, revision=hub_model.revision), folder
 
 
-async def look_on_hub(
+async def download_metadata(
     name: str, revision: str | None, check: Callable[[str], object]
 ) -> tuple[hub.HubModel, Path, list[str]]:
     """Download everything except a model's weights. Return the model, its folder and the names of its weight files.

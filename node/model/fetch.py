@@ -19,18 +19,18 @@ from gossamer.gossip.progress import Progress
 from gossamer.node.home.config import format_bytes
 from gossamer.node.model import hub
 from gossamer.node.model.files import ModelFolder, Piece
-from gossamer.node.model.providers import ATTEMPTS, RETRY_S, Holders, nobody_has_it
+from gossamer.node.model.providers import ATTEMPTS, RETRY_S, Holders, base_unavailable
 
 FROM_HUB, FROM_MEMBERS = 2, 3
 """Concurrent segment requests to each source."""
-HUB_PATIENCE_S = 5.0
+HUB_FALLBACK_S = 5.0
 """Members are asked too once the hub has sent nothing for this long."""
 HUB_STALL_S = 20.0
 """A segment request to the hub is abandoned after this long without data."""
 HUB_RETRY_S = 30.0
 GIVE_UP_S = ATTEMPTS * RETRY_S
 """The download fails after this long without data from any source."""
-TOLD_EVERY_S = 3.0
+LOG_EVERY_S = 3.0
 
 log = structlog.get_logger()
 
@@ -85,13 +85,13 @@ class ModelFetch:
                 await self._changed.wait()
             nursery.cancel_scope.cancel()
         if self._size_stored < self._size:
-            raise nobody_has_it(self._last_error)
+            raise base_unavailable(self._last_error)
 
     async def _watch(self, scope: trio.CancelScope) -> None:
         """Log progress, and cancel ``scope`` if the download stalls."""
         most, grown_s = 0, trio.current_time()
         while trio.current_time() - grown_s < GIVE_UP_S:
-            await trio.sleep(TOLD_EVERY_S)
+            await trio.sleep(LOG_EVERY_S)
             received = self.received
             log.info("fetching the model", received=format_bytes(received), of=format_bytes(self._size))
             if received > most:
@@ -131,7 +131,7 @@ class ModelFetch:
 
     async def _ask_members(self) -> None:
         while True:
-            if (pause_s := self._hub_heard_s + HUB_PATIENCE_S - trio.current_time()) > 0:
+            if (pause_s := self._hub_heard_s + HUB_FALLBACK_S - trio.current_time()) > 0:
                 await trio.sleep(pause_s)
                 continue
             segment = await self._next()

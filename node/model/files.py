@@ -45,7 +45,7 @@ class Piece:
     ref: ShardRef
 
 
-def pieces_of(file: WeightsFile) -> list[Piece]:
+def segments_of(file: WeightsFile) -> list[Piece]:
     """Return the segments of ``file``, in order."""
     return [
         Piece(file.name, start, ShardRef(root=bytes.fromhex(root), size=min(PIECE_BYTES, file.size - start)))
@@ -81,7 +81,7 @@ class ModelFolder:
         return [
             segment
             for name, missing in self._missing.items()
-            for segment in pieces_of(self._files[name])
+            for segment in segments_of(self._files[name])
             if segment in missing
         ]
 
@@ -99,9 +99,9 @@ class ModelFolder:
             self._files[file.name] = file
             if not await self._link_if_local(file, own, elsewhere):
                 part = self._part(file)
-                valid = await _valid_segments(part, pieces_of(file), require_all=False)
+                valid = await _valid_segments(part, segments_of(file), require_all=False)
                 self._serve_from(valid, part)
-                self._missing[file.name] = set(pieces_of(file)) - valid.keys()
+                self._missing[file.name] = set(segments_of(file)) - valid.keys()
                 if not self._missing[file.name]:
                     self._finish(file)
         self._check_free_space()
@@ -125,7 +125,7 @@ class ModelFolder:
         target = self.path / file.name
         places = [self.path, *([own] if own is not None else elsewhere)]
         for place in places:
-            valid = await _valid_segments(place / file.name, pieces_of(file), require_all=True)
+            valid = await _valid_segments(place / file.name, segments_of(file), require_all=True)
             if valid:
                 if place != self.path:
                     await trio.to_thread.run_sync(_link, place / file.name, target)

@@ -27,7 +27,7 @@ from gossamer.training.models.extras import INSTALL
 CONFIG = "config.json"
 CONNECT_S = 5.0
 """The connection timeout. HF_HUB_ETAG_TIMEOUT sets the response timeout."""
-TOLD_EVERY_S = 3.0
+LOG_EVERY_S = 3.0
 READ_BYTES = 1 << 20
 
 T = TypeVar("T")
@@ -156,7 +156,7 @@ def _timeouts() -> tuple[float, float, float, float]:
 
 
 async def _log_waiting(name: str) -> None:
-    await trio.sleep(TOLD_EVERY_S)
+    await trio.sleep(LOG_EVERY_S)
     log.info("waiting for the Hugging Face hub to answer", model=name)
     try:
         await trio.sleep_forever()
@@ -167,7 +167,7 @@ async def _log_waiting(name: str) -> None:
 async def _log_download_progress(blobs: Path, size: int) -> None:
     before = await trio.to_thread.run_sync(_bytes_below, blobs)
     while True:
-        await trio.sleep(TOLD_EVERY_S)
+        await trio.sleep(LOG_EVERY_S)
         received = await trio.to_thread.run_sync(_bytes_below, blobs) - before
         log.info("downloading", received=format_bytes(max(received, 0)), of=format_bytes(size))
 

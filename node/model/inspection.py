@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model import hub
-from gossamer.node.model.base import look_on_hub
+from gossamer.node.model.base import download_metadata
 from gossamer.node.model.execution_plan import fit_for
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import Pretrained
@@ -43,7 +43,7 @@ async def look_at_model(named: str | Path, revision: str | None = None) -> Model
     if isinstance(named, Path):
         return await _inspect_folder(named, name=None, revision=None)
     try:
-        hub_model, folder, _ = await look_on_hub(named, revision, _sketch)
+        hub_model, folder, _ = await download_metadata(named, revision, _sketch)
     except hub.HubSilent:
         downloaded = await trio.to_thread.run_sync(hub.downloaded, named, revision)
         if downloaded is None:

@@ -25,7 +25,7 @@ from gossamer.gossip.messages import ShardRef
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.model.base import files_ref, model_from_nothing
+from gossamer.node.model.base import build_builtin_model, files_ref
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.past_runs import PastRun
@@ -181,7 +181,7 @@ async def _model_of(home: Home, run: PastRun) -> tuple[TunedModel | None, Parame
         with closing(ModelEncoder(pretrained)) as encoder:
             tuned = TunedModel(spec, pretrained, encoder.template, device=torch.device("cpu"), folder=folder)
         return tuned, ParameterLayout.of(tuned.model, spec.exchange.fragments)
-    return None, ParameterLayout.of(model_from_nothing(spec), spec.exchange.fragments)
+    return None, ParameterLayout.of(build_builtin_model(spec), spec.exchange.fragments)
 
 
 async def _pretrained(home: Home, run: PastRun) -> Pretrained:

@@ -30,7 +30,7 @@ ATTEMPTS, RETRY_S = 40, 3.0
 """Give up after two minutes without progress. That leaves time for the first member to start."""
 OTHERS_S = 2.0
 """How long to wait for further members after the first has connected."""
-TOLD_EVERY_S = 3.0
+LOG_EVERY_S = 3.0
 
 log = structlog.get_logger()
 
@@ -146,18 +146,18 @@ class Holders:
             before, received = received, self.received(ref)
             failures = 0 if received > before else failures + 1
             await trio.sleep(RETRY_S)
-        raise nobody_has_it(why)
+        raise base_unavailable(why)
 
     async def _log_progress(self, ref: ShardRef) -> None:
         while True:
-            await trio.sleep(TOLD_EVERY_S)
+            await trio.sleep(LOG_EVERY_S)
             received, senders = self._fetcher.progress_of(ref)
             log.info(
                 "fetching", received=format_bytes(received), of=format_bytes(ref.size), holders=len(senders)
             )
 
 
-def nobody_has_it(why: str) -> BaseError:
+def base_unavailable(why: str) -> BaseError:
     """Return the error for a base model that no source could supply."""
     return BaseError(
         "the base model of this run could not be fetched",

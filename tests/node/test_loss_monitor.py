@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from gossamer.node.loss_monitor import LossWatch, loss_of_guessing, merged_problem
+from gossamer.node.loss_monitor import LossMonitor, loss_of_guessing, merged_problem
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from tests.netsim.world.test_world import SPEC
 
@@ -19,8 +19,8 @@ EXAMPLES = parse_run_spec(
 )
 
 
-def monitored(spec: RunSpec, losses: Iterable[float], *, before: int = 0) -> LossWatch:
-    monitor = LossWatch(spec)
+def monitored(spec: RunSpec, losses: Iterable[float], *, before: int = 0) -> LossMonitor:
+    monitor = LossMonitor(spec)
     for step, loss in enumerate(losses, before + 1):
         monitor.took(step, 1, loss)
     return monitor

@@ -20,12 +20,12 @@ from gossamer.node.daemon.dashboard.history import Curve, Merge, MergeMarks, Poi
 from gossamer.node.daemon.dashboard.samples import Allowance, Written
 from gossamer.node.daemon.dashboard.scene import Scene, Watched, scene_of
 
-LOOK_EVERY_S = 1.0
-LOOK_S_PER_MEMBER = 0.005
+POLL_S = 1.0
+POLL_S_PER_MEMBER = 0.005
 """Added to the polling interval for each member, because a poll takes 10 us per member."""
-UNSEEN_S_MAX = 5.0
-UNSEEN_SHARE = 1 / 200
-"""With no window open, the interval is this fraction of the uptime, up to UNSEEN_S_MAX. Charts resolve no more."""
+IDLE_POLL_S_MAX = 5.0
+IDLE_POLL_SHARE = 1 / 200
+"""With no window open, the interval is this fraction of the uptime, up to IDLE_POLL_S_MAX. Charts resolve no more."""
 WINDOWS_MAX = 8
 MESSAGES_BEHIND_MAX = 8
 FAULT_PAUSE_S = 60.0
@@ -104,8 +104,10 @@ class Dashboard:
 
     def _pause_s(self) -> float:
         members = max((len(each.status.peers) for each in self._nodes if each.status), default=0)
-        pause_s = LOOK_EVERY_S + LOOK_S_PER_MEMBER * members
-        return pause_s if self._windows else max(pause_s, min(UNSEEN_S_MAX, UNSEEN_SHARE * self._now_s()))
+        pause_s = POLL_S + POLL_S_PER_MEMBER * members
+        return (
+            pause_s if self._windows else max(pause_s, min(IDLE_POLL_S_MAX, IDLE_POLL_SHARE * self._now_s()))
+        )
 
     def _update_history(self) -> tuple[dict[str, Points], list[Merge]]:
         """Add the last poll to the history, and return the new points and merges."""

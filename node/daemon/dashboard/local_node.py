@@ -14,7 +14,7 @@ from gossamer.node.daemon.startup import Startup
 from gossamer.node.status import WAIT_ADVICE, phase_text
 
 
-class OwnNode:
+class LocalNodeSource:
     """A DashboardSource that calls the control socket's handlers directly.
 
     ``adapt_commands`` rewrites the commands in a message so that they refer to this home.
@@ -22,15 +22,15 @@ class OwnNode:
 
     def __init__(self, startup: Startup, typed: Callable[[str], str]) -> None:
         self._startup = startup
-        self._typed = typed
+        self._adapt_commands = typed
 
     async def look(self) -> Sequence[Watched]:
         status: Any = await self._startup.handlers["status"](GetStatus())
-        status = replace(status, problems=[self._typed(problem) for problem in status.problems])
+        status = replace(status, problems=[self._adapt_commands(problem) for problem in status.problems])
         advice = ""
         if status.waiting is not None:
             ready = f"{len(status.waiting.ready)} of {status.waiting.wanted} members are ready"
-            advice = f"{ready}; {self._typed(WAIT_ADVICE)}"
+            advice = f"{ready}; {self._adapt_commands(WAIT_ADVICE)}"
         return [Watched(status.display_name or status.name, phase_text(status), status, advice=advice)]
 
     async def write(self, count: int) -> Written | None:

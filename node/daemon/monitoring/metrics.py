@@ -96,7 +96,7 @@ def _of_probes(read: Callable[[RecordStatus], float | None]) -> Read:
 
 
 # These are gauges too, because a proven fork undoes probes.
-RECORD_GAUGES: tuple[tuple[str, str, Read], ...] = (
+PROBE_GAUGES: tuple[tuple[str, str, Read], ...] = (
     ("gossamer_records_applied", "Probes applied to the weights.", _of_probes(lambda r: r.applied)),
     ("gossamer_records_waiting", "Stored probes that do not count yet.", _of_probes(lambda r: r.waiting)),
     ("gossamer_records_unsent", "Own probes not yet in a batch.", _of_probes(lambda r: r.unsent)),
@@ -109,7 +109,7 @@ RECORD_GAUGES: tuple[tuple[str, str, Read], ...] = (
         _of_probes(lambda r: r.ceiling),
     ),
 )
-RECORD_COUNTERS: tuple[tuple[str, str, Read], ...] = (
+PROBE_COUNTERS: tuple[tuple[str, str, Read], ...] = (
     (
         "gossamer_duplicate_batches_total",
         "Probe batches received more than once.",
@@ -166,7 +166,7 @@ class _NodeCollector(Collector):
             return
         status, tasks = self.snapshot
         gauges, counters = (
-            (GOSSIP_GAUGES, GOSSIP_COUNTERS) if status.records is None else (RECORD_GAUGES, RECORD_COUNTERS)
+            (GOSSIP_GAUGES, GOSSIP_COUNTERS) if status.records is None else (PROBE_GAUGES, PROBE_COUNTERS)
         )
         for family, figures in (
             (GaugeMetricFamily, GAUGES + gauges),

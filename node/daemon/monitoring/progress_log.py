@@ -46,7 +46,7 @@ class Summary:
     def __init__(self, spec: RunSpec, config: NodeConfig, typed: Callable[[str], str]) -> None:
         self._spec = spec
         self._config = config
-        self._typed = typed
+        self._adapt_commands = typed
         self.announced = False
         """True once the end of the run has been announced."""
 
@@ -63,7 +63,7 @@ class Summary:
             rows.append(("loss", f"{', '.join(known)} training, on held-out data"))
         more = f" and {len(members) - MEMBERS_LISTED_MAX} more" if len(members) > MEMBERS_LISTED_MAX else ""
         rows.append(("members", f"{len(members)}: {', '.join(members[:MEMBERS_LISTED_MAX])}{more}"))
-        rows += [("warn", self._typed(problem)) for problem in status.problems]
+        rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]
         export = self._export_command(status)
         rows.append(("export", export))
         if linger:
@@ -104,13 +104,13 @@ class Summary:
             flags = ["--out", f"{self._spec.name}.safetensors"]
         if status.last_merge is None and status.records is None:
             flags += ["--which", "live"]
-        return self._typed(shlex.join(["gossamer", "export", *flags]))
+        return self._adapt_commands(shlex.join(["gossamer", "export", *flags]))
 
     def _resume_command(self) -> str:
         data, part = self._config.data_path, self._config.part
         flags = [] if data is None else ["--data", str(data)]
         flags += [] if part is None else ["--part", f"{part[0]}/{part[1]}"]
-        return self._typed(shlex.join(["gossamer", "run", *flags]))
+        return self._adapt_commands(shlex.join(["gossamer", "run", *flags]))
 
 
 def _members(status: NodeStatus) -> list[str]:

@@ -26,7 +26,7 @@ from gossamer.node.contact import Contact
 from gossamer.node.home.config import format_bytes
 
 DAY_S = 86_400
-LOOK_S = 2.0
+POLL_S = 2.0
 """The interval between two reads of the traffic counters."""
 WARN_SHARE = 0.8
 """A warning is logged when this fraction of a budget is used."""
@@ -145,7 +145,7 @@ class BudgetKeeper:
         await self._poll()
         task_status.started()
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             await self._poll()
 
     async def finish(self) -> None:

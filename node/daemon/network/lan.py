@@ -47,7 +47,7 @@ from gossamer.p2p.transport import PeerId, PeerRecord
 SERVICE = "_gossamer._tcp.local."
 TAG_CHARS = 16
 NONCE_BYTES = 12
-TOLD_BYTES_MAX = 64 + NONCE_BYTES + 16
+ENCODED_PEER_BYTES_MAX = 64 + NONCE_BYTES + 16
 """The maximum size of an announced peer id, encrypted or not."""
 HASH_KEY_USE = "gossamer 2026-11-29 private swarm lan names"
 SEAL_KEY_USE = "gossamer 2026-11-29 private swarm lan peer ids"
@@ -208,7 +208,7 @@ class LanNames:
 
     def heard(self, data: bytes) -> PeerId | None:
         """Decode an announced peer id, or return None if it is invalid."""
-        if len(data) > TOLD_BYTES_MAX:
+        if len(data) > ENCODED_PEER_BYTES_MAX:
             return None
         if self._cipher is not None:
             nonce, sealed = data[:NONCE_BYTES], data[NONCE_BYTES:]

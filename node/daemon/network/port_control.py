@@ -34,7 +34,7 @@ from gossamer.node.daemon.network.port_mapping import Grant, RouterError, is_loc
 
 PORT = 5351
 """The gateway's port for both protocols."""
-PATIENCE_S = (0.25, 0.5, 1.0, 2.0)
+TIMEOUTS_S = (0.25, 0.5, 1.0, 2.0)
 """The timeout after each transmission of a request. Any datagram may be lost."""
 ROUTES = Path("/proc/net/route")
 """Linux's routing table."""
@@ -87,7 +87,7 @@ class GatewayRouter:
         """Send ``request`` and return the reply, whatever its result code. Raises RouterError on timeout."""
         with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
             await self._connect(socket)
-            for timeout_s in PATIENCE_S:
+            for timeout_s in TIMEOUTS_S:
                 with trio.move_on_after(timeout_s):
                     try:
                         await socket.send(request)

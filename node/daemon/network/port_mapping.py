@@ -40,9 +40,9 @@ RENEWED_S_MIN, RENEWED_S_MAX = 60.0, 300.0
 """A mapping is renewed after half of its lease, clamped to this range. Renewal is the only way for a machine
 that slept or changed routers to notice that its port is closed.
 """
-AGAIN_S = 600.0
+RETRY_S = 600.0
 """The retry interval if no router was found or it refused."""
-SOON_S = 30.0
+FIRST_RETRY_S = 30.0
 """The first retry interval after losing a mapping, since the router may be rebooting. It doubles each time."""
 PORTS_TRIED_MAX = 4
 """External ports to try, counting up from the listen port. Another machine on the LAN may be using that one."""
@@ -50,14 +50,14 @@ SEARCH_S_MAX = 30.0
 """The timeout for discovery, including fetching the device descriptions."""
 CALL_S_MAX = 10.0
 """The timeout for any other request."""
-TAKE_BACK_S_MAX = 2.0
+REMOVE_S_MAX = 2.0
 """The timeout for removing the mapping on shutdown, while the user is waiting."""
 SSDP = ("239.255.255.250", 1900)
 """The multicast address for gateway discovery."""
 DESCRIPTION = "gossamer"
 """The mapping's label in the router's admin pages."""
 
-ENDLESS = 0
+PERMANENT = 0
 """The lease value of a permanent mapping."""
 LEFT_OVER_MAX = 8
 """How many permanent mappings are remembered. A laptop may have left one on each network that it visited."""
@@ -155,18 +155,18 @@ class PortMapping:
 
     async def keep_mapped(self) -> None:
         """Discover, map and renew until cancelled, then remove the mapping."""
-        pause_s = AGAIN_S
+        pause_s = RETRY_S
         try:
             while True:
                 self._lost, self._external = False, ""
                 errors = [await self._keep_mapped_with(router) for router in self._routers]
                 self._report()
                 self._log_if_changed("no port forwarded by the router", error="; ".join(errors))
-                pause_s = SOON_S if self._lost else min(2 * pause_s, AGAIN_S)
+                pause_s = FIRST_RETRY_S if self._lost else min(2 * pause_s, RETRY_S)
                 await trio.sleep(pause_s)
         finally:
             if self._granted is not None:
-                with trio.move_on_after(TAKE_BACK_S_MAX) as deadline, contextlib.suppress(RouterError):
+                with trio.move_on_after(REMOVE_S_MAX) as deadline, contextlib.suppress(RouterError):
                     deadline.shield = True
                     await self._router.delete(self._granted)
                     log.info("port mapping removed", port=self._granted)
@@ -219,18 +219,18 @@ class PortMapping:
         raise refusal
 
     async def _ask_for(self, external_port: int) -> Grant:
-        if self._lease_s != ENDLESS:
+        if self._lease_s != PERMANENT:
             try:
                 return await self._router.add(external_port, self._port, self._lease_s)
             except LeaseRefused:
-                self._lease_s = ENDLESS
+                self._lease_s = PERMANENT
         permanent = Endless(external_port, self._router.host, self._port)
         # Record it first, so that a crash cannot leave an untracked mapping.
         await self._save_permanent(
             [permanent, *(each for each in await self._load_permanent() if each != permanent)]
         )
         try:
-            return await self._router.add(external_port, self._port, ENDLESS)
+            return await self._router.add(external_port, self._port, PERMANENT)
         except RouterError:
             await self._forget(permanent)
             raise
@@ -342,7 +342,7 @@ class UpnpRouter:
         try:
             await self._ask(partial(self._upnp.addportmapping, *wanted), CALL_S_MAX)
         except RouterError as error:
-            if lease_s != ENDLESS and str(error.__cause__) in REFUSES_LEASES:
+            if lease_s != PERMANENT and str(error.__cause__) in REFUSES_LEASES:
                 raise LeaseRefused(str(error)) from error
             raise
         return Grant(external_port, lease_s or LEASE_S)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 
 import trio
 
-TELL_EVERY_S = 5.0
+NOTIFY_EVERY_S = 5.0
 STATUS_CHARS_MAX = 200
 
 
@@ -33,7 +33,7 @@ class ServiceManager:
             return
         self._notify("READY=1")
         # systemd recommends pinging at half the watchdog interval.
-        pause_s = min(TELL_EVERY_S, self._watchdog_s / 2 if self._watchdog_s else TELL_EVERY_S)
+        pause_s = min(NOTIFY_EVERY_S, self._watchdog_s / 2 if self._watchdog_s else NOTIFY_EVERY_S)
         while True:
             self._notify("WATCHDOG=1", f"STATUS={' '.join(status().split())[:STATUS_CHARS_MAX]}")
             await trio.sleep(pause_s)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-ONE_WISH_S = 1.0
+DEBOUNCE_S = 1.0
 """Signals within this time count as one. GNU timeout sends two at once, and a closing terminal sends several."""
 
 
@@ -14,9 +14,9 @@ class EndSignals:
     def __init__(self) -> None:
         self._first_s: float | None = None
 
-    def heard(self, now_s: float) -> Literal["stop", "duplicate", "force"]:
+    def heard(self, now_s: float) -> Literal["stop", "duplicate", "at once"]:
         """Return the meaning of a signal that arrived at ``now_s``."""
         if self._first_s is None:
             self._first_s = now_s
             return "stop"
-        return "force" if now_s > self._first_s + ONE_WISH_S else "duplicate"
+        return "at once" if now_s > self._first_s + DEBOUNCE_S else "duplicate"

@@ -10,7 +10,7 @@ import trio.testing
 
 from gossamer.common.errors import AddressError, SwarmKeyError
 from gossamer.node.daemon.context import _stored_spec, _swarm_key, open_surroundings
-from gossamer.node.daemon.lifecycle import obey_signals
+from gossamer.node.daemon.lifecycle import handle_stop_signals
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.p2p.identity.keys import Identity
@@ -40,7 +40,7 @@ async def test_only_a_deliberate_second_signal_forces_a_stop(
     try:
         async with trio.open_nursery() as nursery:
             ending = trio.CancelScope()
-            nursery.start_soon(obey_signals, lambda: stops.append("in order"), ending)
+            nursery.start_soon(handle_stop_signals, lambda: stops.append("in order"), ending)
             await trio.testing.wait_all_tasks_blocked()
             for number in (signal.SIGTERM, second):
                 signal.raise_signal(number)

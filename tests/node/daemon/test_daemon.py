@@ -22,7 +22,7 @@ from gossamer.gossip.reputation import PeerLedger
 from gossamer.node.daemon import node_daemon
 from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.daemon.control.socket import NoDaemon, Stop, ask
-from gossamer.node.daemon.lifecycle import live_from_start
+from gossamer.node.daemon.lifecycle import start_daemon
 from gossamer.node.daemon.network.daily_budget import DAY_S, DayTraffic
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import load_config
@@ -61,7 +61,7 @@ fragments = 1
 def daemon_main(home: Home, config: NodeConfig, spec: RunSpec) -> Callable[[], Awaitable[bool]]:
     """Return a function that runs a training node from start to stop."""
     node_main = partial(node_daemon.live_with, linger=True)
-    return partial(live_from_start, home, config, node_main, spec=spec, run=None, bootstrap=())
+    return partial(start_daemon, home, config, node_main, spec=spec, run=None, bootstrap=())
 
 
 async def finished(home: Home, condition: Callable[[NodeStatus], object]) -> NodeStatus:

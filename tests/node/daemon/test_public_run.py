@@ -70,8 +70,8 @@ async def until_logged(told: Entries, words: str) -> dict[str, object]:
 async def test_run_is_republished_after_a_move_and_name_clashes_are_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: Entries
 ) -> None:
-    monkeypatch.setattr(public_run, "LOOK_S", 0.05)
-    monkeypatch.setattr(public_run, "AGAIN_S_MIN", 0.1)
+    monkeypatch.setattr(public_run, "POLL_S", 0.05)
+    monkeypatch.setattr(public_run, "REPUBLISH_S_MIN", 0.1)
     async with open_nodes(2) as nodes, public_node(tmp_path, nodes[0].address, 1) as first:
         await until_published(nodes[1], key_of_run(first.run_id))
         await until_published(nodes[1], PUBLIC_RUNS)
@@ -102,9 +102,9 @@ async def test_lan_addresses_are_not_published(tmp_path: Path, told: Entries) ->
 async def test_records_are_republished_and_identify_never_names_their_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert public_run.AGAIN_S_MAX + public_run.SESSION_S < 25 * 60
-    monkeypatch.setattr(public_run, "LOOK_S", 0.02)
-    monkeypatch.setattr(public_run, "AGAIN_S_MAX", 0.05)
+    assert public_run.REPUBLISH_S_MAX + public_run.SESSION_S < 25 * 60
+    monkeypatch.setattr(public_run, "POLL_S", 0.02)
+    monkeypatch.setattr(public_run, "REPUBLISH_S_MAX", 0.05)
     async with open_nodes(1) as (node,), public_node(tmp_path, node.address, 5) as member:
         for _ in range(3):
             await until_published(node, key_of_run(member.run_id))

@@ -23,7 +23,7 @@ from gossamer.node.daemon.control.socket import (
     Stop,
     ask,
 )
-from gossamer.node.daemon.lifecycle import live_from_start
+from gossamer.node.daemon.lifecycle import start_daemon
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.logs import set_up_logging
 from gossamer.node.home.config import NodeConfig
@@ -74,7 +74,7 @@ async def test_node_reports_progress_while_fetching_its_model(home: Home, tmp_pa
     spec = await spec_based_on(spec_of(), tmp_path / "model")
     config = NodeConfig(listen=CONFIG.listen, threads=1, upnp=False, data_path=texts)
     main = partial(
-        live_from_start,
+        start_daemon,
         home,
         config,
         partial(node_daemon.live_with, linger=True),
@@ -104,7 +104,7 @@ async def test_node_can_hand_over_while_fetching_the_spec(home: Home) -> None:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")  # Accepts but never responds.
         address = f"/ip4/127.0.0.1/tcp/{listener.socket.getsockname()[1]}/p2p/{Identity.generate().peer}"
         main = partial(
-            live_from_start,
+            start_daemon,
             home,
             CONFIG,
             rendezvous_daemon.live_with,

@@ -18,8 +18,8 @@ from gossamer.node.daemon.context import open_surroundings
 from gossamer.node.daemon.training_setup import build_learner
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.model.base import files_ref, model_from_nothing, spec_based_on, start_ref
-from gossamer.node.model.files import pieces_of
+from gossamer.node.model.base import build_builtin_model, files_ref, spec_based_on, start_ref
+from gossamer.node.model.files import segments_of
 from gossamer.node.node import open_shards
 from gossamer.node.runtime import NodeOptions
 from gossamer.p2p.identity.keys import Identity
@@ -115,7 +115,7 @@ async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
         files = files_ref(spec)
         assert files is not None
         pretrained = Pretrained.from_bytes(await newcomer.store.get(files))
-        segments = [segment for file in pretrained.weights for segment in pieces_of(file)]
+        segments = [segment for file in pretrained.weights for segment in segments_of(file)]
         assert all(newcomer.store.holds(segment.ref) for segment in segments)
         assert torch.equal(newcomer.trainer.read(), founder.trainer.read())
         assert newcomer.trainer.evaluate() == founder.trainer.evaluate()
@@ -153,7 +153,7 @@ async def test_stop_does_not_wait_for_data_loading(tmp_path: Path, monkeypatch: 
 
 async def test_run_continues_from_exported_weights(tmp_path: Path) -> None:
     spec = parse_run_spec(GPT)
-    model = model_from_nothing(spec)
+    model = build_builtin_model(spec)
     weights = {name: parameter.detach() + 1 for name, parameter in model.named_parameters()}
     file = tmp_path / "trained.safetensors"
     file.write_bytes(export_safetensors(weights, spec, metadata={}))
@@ -171,7 +171,7 @@ async def test_run_continues_from_exported_weights(tmp_path: Path) -> None:
 
 async def test_weights_that_differ_from_the_spec_are_rejected(tmp_path: Path) -> None:
     spec = parse_run_spec(GPT)
-    model = model_from_nothing(spec)
+    model = build_builtin_model(spec)
     files = []
     for number in range(2):
         weights = {name: parameter.detach() + number for name, parameter in model.named_parameters()}

@@ -251,19 +251,17 @@ class Situation:
 SITUATIONS = [
     Situation(the_rate_is_too_high, "worse than guessing", "lower learning_rate under [optimizer]"),
     Situation(the_loss_is_nan, "their loss is not a number", "lower learning_rate under [optimizer]"),
-    Situation(
-        nothing_listens_at_the_address, "no other node is connected: cannot reach", "there: gossamer invite"
-    ),
+    Situation(nothing_listens_at_the_address, "no other node is connected: cannot reach", "gossamer invite"),
     Situation(
         a_web_server_is_at_the_address,
-        "another program, which says 'HTTP/1.1 400 Bad Request', answers there",
-        "there: gossamer invite",
+        "HTTP/1.1 400 Bad Request",
+        "gossamer invite",
         virtual=False,
     ),
-    Situation(the_peer_is_in_another_run, "takes part in another one", "there: gossamer invite"),
+    Situation(the_peer_is_in_another_run, "takes part in another one", "gossamer invite"),
     Situation(
         the_swarm_is_private,
-        "it may be in a private swarm, whose key this node lacks",
+        "may be in a private swarm",
         "gossamer join 'INVITE'",
         virtual=False,
     ),

@@ -21,4 +21,4 @@ def test_settings_path_that_is_a_folder_is_rejected(tmp_path: Path) -> None:
 
 def test_a_permission_error_suggests_chown(tmp_path: Path) -> None:
     refused = PermissionError(errno.EACCES, "Permission denied", str(tmp_path / "node.json"))
-    assert remedy_for(refused) == f"make it yours: sudo chown -R {os.getuid()} {tmp_path}"
+    assert f"sudo chown -R {os.getuid()} {tmp_path}" in remedy_for(refused)

@@ -26,7 +26,7 @@ from gossamer.node.model import files as model_files
 from gossamer.node.model import hub
 from gossamer.node.model.base import pack_model
 from gossamer.node.model.fetch import HubSource, ModelFetch
-from gossamer.node.model.files import ModelFolder, pieces_of
+from gossamer.node.model.files import ModelFolder, segments_of
 from gossamer.node.model.providers import Holders
 from gossamer.p2p.transport import PeerId, PeerRecord
 from gossamer.training.models import pretrained as pretrained_module
@@ -115,7 +115,7 @@ async def test_local_files_are_linked_and_served(tmp_path: Path, model: tuple[Pa
     assert (member.folder.path / "tokenizer.json").is_file()
     for file in pretrained.weights:
         data = (directory / file.name).read_bytes()
-        for segment in pieces_of(file):
+        for segment in segments_of(file):
             assert member.store.holds(segment.ref)
             assert await member.store.get(segment.ref) == data[segment.start :][:SEGMENT]
     statistics = member.store.statistics()
@@ -130,7 +130,7 @@ async def test_modified_file_is_no_longer_served(tmp_path: Path, model: tuple[Pa
     data = bytearray(file.read_bytes())
     data[SEGMENT + 5] ^= 1
     file.write_bytes(data)
-    first, second = pieces_of(pretrained.weights[0])[:2]
+    first, second = segments_of(pretrained.weights[0])[:2]
     assert await member.store.chunk(first.ref, 0)
     with pytest.raises(ShardMissing):
         await member.store.chunk(second.ref, 0)
@@ -187,7 +187,7 @@ async def test_model_is_fetched_from_several_members_and_stored(
         assert both.givers == {ONE, OTHER}
         # The node now serves the model, and needs no peer after a restart.
         assert all(
-            newcomer.store.holds(segment.ref) for file in pretrained.weights for segment in pieces_of(file)
+            newcomer.store.holds(segment.ref) for file in pretrained.weights for segment in segments_of(file)
         )
     again = Member(tmp_path / "newcomer")
     await again.folder.take(pretrained, own=None, elsewhere=[])

@@ -56,4 +56,4 @@ async def test_node_at_its_probe_allowance_reports_waiting(autojump_clock: SimCl
         assert node.problems() == []
         await trio.sleep(60)
         (problem,) = node.problems()
-        assert "waits for records of others" in problem
+        assert "log_share_percent" in problem

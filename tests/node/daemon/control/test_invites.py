@@ -19,7 +19,7 @@ from gossamer.gossip.discovery.own_addresses import REPORTS_MAX, OwnAddresses
 from gossamer.node.daemon.control.invites import parse_public_address
 from gossamer.node.daemon.control.replies import make_invite
 from gossamer.node.daemon.control.socket import MakeInvite
-from gossamer.node.daemon.network.port_mapping import AGAIN_S, PortMapping
+from gossamer.node.daemon.network.port_mapping import RETRY_S, PortMapping
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.transport import PeerRecord
@@ -286,7 +286,7 @@ async def test_a_router_that_refuses_to_map_still_gives_its_address(autojump_clo
     async with behind(router) as own:
         assert invite(own).addresses == [LAN, PUBLIC]
         router.online = False
-        await trio.sleep(2 * AGAIN_S)
+        await trio.sleep(2 * RETRY_S)
         result = invite(own)
     assert (result.addresses, result.network.second_nat) == ([LAN], False)
     assert "gossamer invite --address" in result.text

@@ -67,13 +67,13 @@ def test_markup_from_peers_is_shown_as_text(chromium: Any) -> None:
 def test_long_curve_is_downsampled_to_two_points_per_pixel(
     chromium: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(live, "LOOK_EVERY_S", 0.0)
-    monkeypatch.setattr(live, "UNSEEN_S_MAX", 0.0)
+    monkeypatch.setattr(live, "POLL_S", 0.0)
+    monkeypatch.setattr(live, "IDLE_POLL_S_MAX", 0.0)
     subject = Learning(steps=MANY)
     monkeypatch.setattr(live.Dashboard, "_now_s", lambda _: float(subject.looks))
     with page_about(subject) as url:
         assert subject.taken.wait(SECONDS_MAX)
-        monkeypatch.setattr(live, "LOOK_EVERY_S", 3600.0)
+        monkeypatch.setattr(live, "POLL_S", 3600.0)
         with window(chromium, url) as page:
             curve, width = page.locator("#loss .curve"), page.locator("#loss svg").bounding_box()["width"]
             assert width < curve.get_attribute("d").count("L") <= 2 * width

@@ -6,9 +6,9 @@ import trio
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.node.daemon.dashboard.live import (
     FAULT_PAUSE_S,
-    LOOK_EVERY_S,
+    IDLE_POLL_S_MAX,
     MESSAGES_BEHIND_MAX,
-    UNSEEN_S_MAX,
+    POLL_S,
     WINDOWS_MAX,
     Dashboard,
     Message,
@@ -45,7 +45,7 @@ async def test_polling_slows_down_without_open_windows(autojump_clock: SimClock)
         await trio.sleep(86_400)
         looks = subject.looks
         await trio.sleep(1000)
-        assert subject.looks - looks == 1000 / UNSEEN_S_MAX
+        assert subject.looks - looks == 1000 / IDLE_POLL_S_MAX
         window = dashboard.open_window()
         assert window is not None
         await window.receive()
@@ -64,7 +64,7 @@ async def test_merge_is_sent_with_the_next_poll(autojump_clock: SimClock) -> Non
         assert window is not None
         assert read(await window.receive()).merges == []
         subject.seen = [watched(merges=7)]
-        with trio.fail_after(2 * LOOK_EVERY_S):
+        with trio.fail_after(2 * POLL_S):
             (merge,) = read(await window.receive()).merges
         assert (merge.height, merge.contributors) == (7, 3)
         assert read(await window.receive()).merges == []

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from gossamer.cli.common import Common
-from gossamer.node.daemon.dashboard.local_node import OwnNode
+from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.startup import Startup
 from tests.cli.fake_node import status_of
 
@@ -18,7 +18,7 @@ async def test_commands_name_the_home_that_the_node_was_started_with(tmp_path: P
 
     startup = cast(Startup, SimpleNamespace(handlers={"status": status}))
     home = Common(home_path=tmp_path).home
-    (seen,) = await OwnNode(startup, home.typed).look()
+    (seen,) = await LocalNodeSource(startup, home.typed).look()
     assert seen.status is not None
     assert seen.status.problems == [
         f"too few members answered; who is missing: gossamer peers --home {tmp_path}"

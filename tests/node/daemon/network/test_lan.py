@@ -12,7 +12,13 @@ from hypothesis import strategies as st
 
 from gossamer.gossip.discovery.address_book import check_address
 from gossamer.node.daemon.network import lan
-from gossamer.node.daemon.network.lan import TOLD_BYTES_MAX, LanNames, announced, candidate, own_interfaces
+from gossamer.node.daemon.network.lan import (
+    ENCODED_PEER_BYTES_MAX,
+    LanNames,
+    announced,
+    candidate,
+    own_interfaces,
+)
 from gossamer.p2p.identity.keys import Identity, public_key_of
 from gossamer.p2p.identity.swarm_key import SwarmKey
 
@@ -85,7 +91,7 @@ def test_invalid_peer_id_is_ignored(data: bytes) -> None:
 
 def test_private_announcement_is_readable_only_with_the_key() -> None:
     data = PRIVATE.told(PEER)
-    assert len(data) <= TOLD_BYTES_MAX
+    assert len(data) <= ENCODED_PEER_BYTES_MAX
     assert LanNames(RUN, KEY).heard(data) == PEER
     assert PEER.encode() not in data
     assert public_key_of(PEER) not in data
@@ -103,7 +109,7 @@ def test_private_announcement_is_readable_only_with_the_key() -> None:
 @given(
     names=st.sampled_from([OPEN, PRIVATE]),
     data=st.one_of(
-        st.binary(max_size=2 * TOLD_BYTES_MAX), st.just(PEER.encode()), st.just(PRIVATE.told(PEER))
+        st.binary(max_size=2 * ENCODED_PEER_BYTES_MAX), st.just(PEER.encode()), st.just(PRIVATE.told(PEER))
     ),
     port=st.one_of(st.none(), st.integers()),
     addresses=st.lists(IPS, max_size=20),

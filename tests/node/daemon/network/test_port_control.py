@@ -103,7 +103,7 @@ async def gateway(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureReques
     with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
         await socket.bind((HERE, 0))
         monkeypatch.setattr(port_control, "PORT", socket.getsockname()[1])
-        monkeypatch.setattr(port_control, "PATIENCE_S", (0.05, 10.0))
+        monkeypatch.setattr(port_control, "TIMEOUTS_S", (0.05, 10.0))
         mock = Gateway(request.param, socket)
         async with open_service_nursery() as nursery:
             nursery.start_soon(mock.answer)
@@ -226,7 +226,7 @@ async def test_bad_replies_time_out(
 ) -> None:
     router = ROUTERS[gateway.protocol](HERE, routes)
     await router.discover()
-    monkeypatch.setattr(port_control, "PATIENCE_S", (0.05, 0.05))
+    monkeypatch.setattr(port_control, "TIMEOUTS_S", (0.05, 0.05))
     gateway.corrupt = spoil
     before = len(gateway.requests)
     with trio.fail_after(20), pytest.raises(RouterError, match=f"no router answers by {gateway.protocol}"):
@@ -241,7 +241,7 @@ async def test_nat_pmp_only_router_is_detected_immediately(gateway: Gateway, rou
 
 
 async def test_closed_port_raises_router_error(routes: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port_control, "PATIENCE_S", (0.05,))
+    monkeypatch.setattr(port_control, "TIMEOUTS_S", (0.05,))
     with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
         await socket.bind((HERE, 0))
         monkeypatch.setattr(port_control, "PORT", socket.getsockname()[1])

@@ -16,12 +16,12 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.node.daemon.network import port_mapping
 from gossamer.node.daemon.network.port_mapping import (
-    AGAIN_S,
+    FIRST_RETRY_S,
     LEASE_S,
     PORTS_TRIED_MAX,
+    REMOVE_S_MAX,
     RENEWED_S_MIN,
-    SOON_S,
-    TAKE_BACK_S_MAX,
+    RETRY_S,
     Grant,
     LeaseRefused,
     PortMapping,
@@ -185,11 +185,11 @@ async def test_mapping_is_restored_when_the_router_returns(
     router = FakeRouter()
     router.online = False
     async with router.mapped():
-        await trio.sleep(3 * AGAIN_S)
+        await trio.sleep(3 * RETRY_S)
         assert len(told) == 1, "logged once"
         for _ in range(2):
             router.online = True
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_S)
             assert router.changes[-1] == (HERE,)
             router.online = False
             await trio.sleep(LEASE_S / 2)
@@ -205,7 +205,7 @@ async def test_rebooted_router_is_found_again_soon(autojump_clock: trio.abc.Cloc
         while router.changes[-1]:
             await trio.sleep(1.0)
         router.online = True
-        await trio.sleep(SOON_S + 1.0)
+        await trio.sleep(FIRST_RETRY_S + 1.0)
         assert router.changes[-1] == (HERE,)
 
 
@@ -214,7 +214,7 @@ async def test_hung_router_delays_shutdown_only_briefly(autojump_clock: trio.abc
     async with router.mapped():
         router.hangs = True
         began_s = trio.current_time()
-    assert trio.current_time() - began_s == pytest.approx(TAKE_BACK_S_MAX)
+    assert trio.current_time() - began_s == pytest.approx(REMOVE_S_MAX)
     assert router.deleted == [PORT]
 
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossamer.node.daemon.process.service_manager import STATUS_CHARS_MAX, TELL_EVERY_S, ServiceManager
+from gossamer.node.daemon.process.service_manager import NOTIFY_EVERY_S, STATUS_CHARS_MAX, ServiceManager
 
 PID = 4711
 
@@ -40,7 +40,7 @@ async def notify_for(seconds: float, environ: dict[str, str], status: str = "tra
 
 async def test_ready_comes_first_and_once(manager_socket: socket.socket, autojump_clock: MockClock) -> None:
     environ = {"NOTIFY_SOCKET": manager_socket.getsockname()}
-    await notify_for(3.5 * TELL_EVERY_S, environ, "training, step 5\nof 10")
+    await notify_for(3.5 * NOTIFY_EVERY_S, environ, "training, step 5\nof 10")
     first, *rest = datagrams(manager_socket)
     assert first == "READY=1"
     assert rest == ["WATCHDOG=1\nSTATUS=training, step 5 of 10"] * 4
