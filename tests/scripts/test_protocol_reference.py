@@ -1,4 +1,4 @@
-"""docs/PROTOCOL.md says what the code does: its table is current, and every message survives the wire."""
+"""docs/PROTOCOL.md lists every message and protocol, and its tables are current."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ DOCUMENT = Path(__file__).parents[2] / "docs" / "PROTOCOL.md"
 
 def test_the_message_table_is_up_to_date():
     document = DOCUMENT.read_text()
-    assert updated(document) == document, "run: python -m scripts.reference.protocol docs/PROTOCOL.md"
+    assert updated(document) == document, "run: python -m scripts.reference"
 
 
 def messages() -> list[type[Message]]:
-    """All that there are, wherever they are defined."""
-    found, pending = [], [Message]
+    """Return every message class."""
+    classes, pending = [], [Message]
     while pending:
-        below = [kind for kind in pending.pop().__subclasses__() if kind.__module__.endswith(".messages")]
-        found += below
-        pending += below
-    return found
+        children = [kind for kind in pending.pop().__subclasses__() if kind.__module__.endswith(".messages")]
+        classes += children
+        pending += children
+    return classes
 
 
 def test_every_message_is_in_the_table():

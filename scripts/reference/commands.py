@@ -1,0 +1,121 @@
+"""Generate docs/CLI.md from the commands' help texts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+
+import typer
+
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.main import app
+from scripts.reference.rendering import bounds_text, page, prose, table
+
+INTRODUCTION = """
+`gossamer COMMAND --help` prints the same information. Results go to standard output; progress and errors go to
+standard error. An option that corresponds to a [setting](SETTINGS.md) overrides it for that one start.
+"""
+COMPLETION = ("--install-completion", "--show-completion")
+"""Options of the root command that subcommands do not share."""
+
+
+def render() -> str:
+    root: Any = typer.main.get_command(app)
+    shared = {parameter.opts[0] for parameter in root.params}.difference(COMPLETION)
+    commands = dict(_commands(root, "gossamer"))
+    overview = (
+        [f"[`{path}`](#{path.replace(' ', '-')})", prose(command.help.split("\n\n")[0])]
+        for path, command in commands.items()
+        if path.count(" ") == 1
+    )
+    return page(
+        "Command reference",
+        INTRODUCTION,
+        table(["Command", "Purpose"], overview),
+        "## Global options",
+        f"Every command accepts these, except that `{COMPLETION[0]}` and `{COMPLETION[1]}` are used without a command.",
+        _parameter_table(root.params),
+        *(block for path, command in commands.items() for block in _section(path, command, shared)),
+        "## Exit codes",
+        table(["Code", "Meaning"], ([str(code.value), prose(code.meaning)] for code in ExitCode)),
+    )
+
+
+def _commands(group: Any, path: str) -> Iterator[tuple[str, Any]]:
+    for name, command in getattr(group, "commands", {}).items():
+        if not command.hidden:
+            yield f"{path} {name}", command
+            yield from _commands(command, f"{path} {name}")
+
+
+def _section(path: str, command: Any, shared: set[str]) -> Iterator[str]:
+    yield f"{'#' * (path.count(' ') + 1)} {path}"
+    yield from map(prose, command.help.split("\n\n"))
+    parameters = [each for each in command.params if not each.hidden and each.opts[0] not in shared]
+    if parameters:
+        yield f"```text\n{' '.join([path, *_usage(parameters)])}\n```"
+        yield _parameter_table(parameters)
+
+
+def _usage(parameters: list[Any]) -> Iterator[str]:
+    for parameter in parameters:
+        if _is_argument(parameter):
+            yield _metavar(parameter) if parameter.required else f"[{_metavar(parameter)}]"
+        elif parameter.required:
+            yield f"{parameter.opts[0]} {_metavar(parameter)}"
+    yield "[OPTIONS]"
+
+
+def _parameter_table(parameters: list[Any]) -> str:
+    rows = ([_name(each), _value(each), _default(each), prose(each.help)] for each in parameters)
+    return table(["Parameter", "Value", "Default", "Description"], rows)
+
+
+def _is_argument(parameter: Any) -> bool:
+    return parameter.param_type_name == "argument"
+
+
+def _metavar(parameter: Any) -> str:
+    return (parameter.metavar or parameter.name.upper()).removeprefix("[").replace("...]", "...").strip("]")
+
+
+def _name(parameter: Any) -> str:
+    if _is_argument(parameter):
+        return _alternatives(_metavar(parameter).split("|"))
+    return ", ".join(f"`{name}`" for name in [*parameter.opts, *parameter.secondary_opts])
+
+
+def _value(parameter: Any) -> str:
+    if getattr(parameter, "is_flag", False):
+        return ""
+    # Older versions of typer keep choices and bounds on a click type, newer ones on the parameter.
+    click_type = getattr(parameter, "type", None)
+    annotation = getattr(getattr(parameter, "type_descriptor", None), "annotation", None)
+    choices = (
+        get_args(annotation) if get_origin(annotation) is Literal else getattr(click_type, "choices", ())
+    )
+    if choices:
+        return _alternatives(choices)
+    name = getattr(annotation, "__name__", None) or getattr(click_type, "name", "")
+    text = "integer" if name.startswith("int") else "number" if name.startswith("float") else "text"
+    if _is_argument(parameter):
+        text = "argument"
+    elif parameter.metavar:
+        text = _alternatives(parameter.metavar.split("|"))
+    bounded = click_type or parameter
+    return text + bounds_text(getattr(bounded, "min", None), getattr(bounded, "max", None))
+
+
+def _default(parameter: Any) -> str:
+    if parameter.required:
+        return "required"
+    default = parameter.default
+    if default is True:
+        return f"`{parameter.opts[0]}`"
+    has_default = isinstance(default, str | int | float | Path) and default is not False and default != ""
+    return f"`{default}`" if has_default else ""
+
+
+def _alternatives(words: Any) -> str:
+    return " or ".join(f"`{word}`" for word in words)

@@ -1,0 +1,116 @@
+"""Helpers that turn docstrings and msgspec types into Markdown."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import itertools
+import json
+import re
+from collections.abc import Iterable, Sequence
+
+from msgspec import inspect as schema
+
+COMMAND = "python -m scripts.reference"
+
+
+def page(title: str, *blocks: str) -> str:
+    """Return a whole page, marked as generated."""
+    marker = f"<!-- Generated from the code by `{COMMAND}`. Do not edit. -->"
+    return "\n\n".join([f"# {title}", marker, *(block.strip() for block in blocks if block.strip())]) + "\n"
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table, or an empty string if there are no rows."""
+    lines = [f"| {' | '.join(row)} |" for row in rows]
+    return "\n".join([f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines]) if lines else ""
+
+
+def prose(text: str | None) -> str:
+    """Convert a docstring or help text to one line of Markdown that is safe in a table cell."""
+    line = " ".join((text or "").split()).replace("``", "`")
+    line = re.sub(r"\[bold\](.*?)\[/(?:bold)?\]", r"`\1`", line)
+    # References to modules are meant for readers of the code.
+    line = re.sub(r" \(`(?:gossamer\.)?(?:common|gossip|netsim|node|p2p|training)\.[\w.]+`\)", "", line)
+    parts = line.split("`")
+    parts[::2] = [_markup(part) for part in parts[::2]]
+    return "`".join(parts).replace("|", r"\|")
+
+
+def _markup(text: str) -> str:
+    text = text.replace("<", "&lt;").replace("*", r"\*")
+    text = re.sub(r"\bdocs/([A-Z-]+\.md)", r"[\1](\1)", text)
+    return re.sub(r"(?<![\w-])--[a-z][a-z-]*", r"`\g<0>`", text)
+
+
+def attribute_docs(cls: type) -> dict[str, str]:
+    """Return the docstrings that follow the attributes of ``cls``, including inherited ones."""
+    docs = {}
+    for base in reversed(cls.__mro__):
+        if not base.__module__.startswith("gossamer."):
+            continue
+        (definition,) = ast.parse(inspect.getsource(base)).body
+        assert isinstance(definition, ast.ClassDef)
+        for statement, following in itertools.pairwise(definition.body):
+            match statement, following:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                    docs[name] = text
+    return docs
+
+
+def toml_value(value: object) -> str:
+    """Return ``value`` as TOML in a code span."""
+    return f"`{json.dumps(value)}`"
+
+
+def type_text(node: schema.Type) -> str:
+    """Describe the values that a field accepts, with their bounds."""
+    match node:
+        case schema.Metadata(type=inner):
+            return type_text(inner)
+        case schema.UnionType(types=options):
+            return " or ".join(type_text(each) for each in options if not isinstance(each, schema.NoneType))
+        case schema.LiteralType(values=values):
+            return ", ".join(map(toml_value, values))
+        case schema.BoolType():
+            return "boolean"
+        case schema.IntType():
+            return "integer" + bounds_text(node.ge, node.le, above=node.gt, below=node.lt)
+        case schema.FloatType():
+            return "number" + bounds_text(node.ge, node.le, above=node.gt, below=node.lt)
+        case schema.StrType():
+            length = bounds_text(node.min_length, node.max_length)
+            pattern = node.pattern and node.pattern.removeprefix("^").removesuffix(r"\Z")
+            return (
+                "string"
+                + (length and f"{length} characters")
+                + (f", matching `{pattern}`" if pattern else "")
+            )
+        case schema.VarTupleType(item_type=item):
+            length = bounds_text(node.min_length, node.max_length)
+            return f"list ({type_text(item)})" + (length and f"{length} items")
+        case schema.StructType():
+            return "table"
+        case schema.CustomType(cls=cls):
+            return cls.__name__.lower()
+    raise NotImplementedError(f"no description for {node}")
+
+
+def bounds_text(
+    low: float | None, high: float | None, *, above: float | None = None, below: float | None = None
+) -> str:
+    """Return bounds as a suffix such as ``, 1 to 8``, or an empty string if there are none."""
+    if low is not None and high is not None:
+        return f", {number(low)} to {number(high)}"
+    bounds = {"at least": low, "above": above, "at most": high, "below": below}
+    return "".join(f", {words} {number(value)}" for words, value in bounds.items() if value is not None)
+
+
+def number(value: float) -> str:
+    """Format a number, writing large powers of two as such."""
+    if value != int(value):
+        return f"{value:g}"
+    integer = int(value)
+    return (
+        f"2^{integer.bit_length() - 1}" if integer > 1 << 16 and integer.bit_count() == 1 else f"{integer:,}"
+    )

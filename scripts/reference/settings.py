@@ -1,0 +1,89 @@
+"""Generate docs/SETTINGS.md from the node's settings and limits."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Iterator
+
+from msgspec import inspect as schema
+
+from gossamer.common.limits import Limits
+from gossamer.node.home.config import NodeConfig, describe_settings
+from gossamer.node.home.config_file import ENVIRONMENT_PREFIX
+from scripts.reference.rendering import attribute_docs, page, prose, table, type_text
+
+INTRODUCTION = """
+Settings belong to one machine: ports, disk, device and bandwidth. Everything that the members of a swarm must agree on
+is in the [run spec](RUN-SPEC.md) instead.
+
+A command-line option overrides the environment variable, which overrides `config.toml`, which overrides the default.
+A node reads its settings once, at startup, and rejects unknown ones.
+
+```sh
+gossamer init            # writes a config.toml with every setting commented out
+gossamer config paths    # shows where that file is
+gossamer config show     # shows each setting's value and where it comes from
+```
+
+* Byte counts accept a unit: `"20 GiB"`, `"500 MB"`.
+* In an environment variable, separate the items of a list with commas.
+* Settings that share their first word can be grouped in a table: `listen` under `[metrics]` is `metrics_listen`.
+* `GOSSAMER_HOME`, like `--home`, selects the node's home directory. It cannot be set in the file.
+"""
+LIMITS = """
+These bounds cap what a peer can make a node store, send or wait for. They are fixed: no setting changes them.
+`gossamer config limits` prints them. Names that end in `_s` or `_s_max` are in seconds.
+"""
+
+
+def render() -> str:
+    return page(
+        "Settings reference",
+        INTRODUCTION,
+        "## Settings",
+        table(["Setting and variable", "Type", "Default", "Description"], _settings()),
+        "## Limits",
+        LIMITS,
+        *_limits(),
+    )
+
+
+def _settings() -> Iterator[list[str]]:
+    info = schema.type_info(NodeConfig)
+    assert isinstance(info, schema.StructType)
+    descriptions = describe_settings()
+    for field in info.fields:
+        description, value = descriptions[field.name]
+        default = f"`{value}`"
+        if field.name == "name":
+            default = "the host name"
+        elif field.default is None:
+            default, description = "not set", f"{description} Example: `{value}`."
+        kind = "string" if field.name == "part" else type_text(field.type)
+        yield [
+            f"`{field.name}`<br>`{ENVIRONMENT_PREFIX}{field.name.upper()}`",
+            kind,
+            default,
+            prose(description),
+        ]
+
+
+def _limits() -> Iterator[str]:
+    """Yield a heading and a table for each group of limits; comments in the class separate the groups."""
+    docs = attribute_docs(Limits)
+    defaults = dataclasses.asdict(Limits())
+    _, *parts = re.split(r"\n\n    # (.+)\n", inspect.getsource(Limits))
+    for heading, body in zip(parts[::2], parts[1::2], strict=True):
+        names = [name for name in re.findall(r"^    (\w+):", body, re.MULTILINE) if name in defaults]
+        yield f"### {heading[0].upper()}{heading[1:].rstrip('.')}"
+        rows = ([f"`{name}`", _limit(name, defaults[name]), prose(docs.get(name))] for name in names)
+        yield table(["Limit", "Value", "Description"], rows)
+
+
+def _limit(name: str, value: float) -> str:
+    for unit, size in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if "bytes" in name and value % size == 0:
+            return f"{value // size} {unit}"
+    return f"{value:,g}"

@@ -1,0 +1,97 @@
+"""The generated reference pages are current and describe every command, option, setting and spec key.
+
+What must be on the pages comes from the compatibility listing, which walks the code independently of the generators.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+
+import pytest
+import typer
+
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.main import app
+from gossamer.common.limits import Limits
+from gossamer.node.home.config import NodeConfig
+from gossamer.training.spec.run_spec import RunSpec
+from scripts.reference.__main__ import DOCS, PAGES
+from scripts.reference.rendering import prose
+from tests.compatibility import offered
+
+HIDDEN = {"gossamer merge foretell", "gossamer run --parent"}
+"""An old alias and an internal option, which ``--help`` omits too."""
+
+
+def sections(name: str) -> dict[str, str]:
+    """Return the text under each heading of a page."""
+    _, *parts = re.split(r"^#+ (.+)\n", (DOCS / name).read_text("utf-8"), flags=re.MULTILINE)
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def described(text: str) -> set[str]:
+    """Return the names in the first column of table rows whose last column is not empty."""
+    rows = [line[1:-1].split(" | ") for line in text.splitlines() if line.startswith("| ")]
+    return {name for row in rows if row[-1].strip() for name in re.findall(r"`([^`]+)`", row[0])}
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_page_is_current(name: str) -> None:
+    assert (DOCS / name).read_text("utf-8") == PAGES[name](), "run: python -m scripts.reference"
+
+
+def test_every_command_and_option_is_described() -> None:
+    page = sections("CLI.md")
+    shared = described(page["Global options"])
+    commands = dict(offered.commands(typer.main.get_command(app), "gossamer"))
+    assert commands.pop("gossamer")["options"].keys() <= shared
+    missing = set()
+    for path, command in commands.items():
+        if not page.get(path, "").strip():
+            missing.add(path)
+            continue
+        missing |= {
+            f"{path} {option}" for option in command["options"].keys() - shared - described(page[path])
+        }
+        if len(re.findall(r"^\| .+ \| argument.* \| \S.* \|$", page[path], re.MULTILINE)) < len(
+            command["arguments"]
+        ):
+            missing.add(f"{path} ARGUMENT")
+    assert missing == HIDDEN
+
+
+def test_every_exit_code_is_described() -> None:
+    listed = re.findall(r"^\| (\d+) \| \S", sections("CLI.md")["Exit codes"], re.MULTILINE)
+    assert listed == [str(code.value) for code in ExitCode]
+
+
+def test_every_setting_and_limit_is_described() -> None:
+    settings = offered.keys(NodeConfig)
+    variables = [f"GOSSAMER_{name.upper()}" for name in settings]
+    limits = [field.name for field in dataclasses.fields(Limits)]
+    assert {*settings, *variables, *limits} - described((DOCS / "SETTINGS.md").read_text("utf-8")) == set()
+
+
+def test_every_spec_key_of_every_kind_is_described() -> None:
+    page = {
+        re.sub(r'\.\w+ = "(\w+)"', r"[\1]", title): text for title, text in sections("RUN-SPEC.md").items()
+    }
+    keys = offered.keys(RunSpec)
+    assert len(keys) > 90
+    missing = []
+    for path in keys:
+        section = path.rpartition(".")[0] or "Top level"
+        key = re.sub(r"\[\w+\]", "", path)
+        text = page.get(section) or page[re.sub(r"\[\w+\]", "", section)]
+        if key not in page and key not in described(text):
+            missing.append(path)
+    assert missing == []
+
+
+def test_docstrings_become_markdown_that_fits_a_table_cell() -> None:
+    docstring = (
+        "Use ``*.bias`` or --base (``training.models.gpt``):\n    a | b, k <= n. See docs/PROTOCOL.md."
+    )
+    expected = r"Use `*.bias` or `--base`: a \| b, k &lt;= n. See [PROTOCOL.md](PROTOCOL.md)."
+    assert prose(docstring) == expected
