@@ -80,7 +80,7 @@ def test_files_that_the_pages_name_are_there() -> None:
         (page.name, path)
         for page in pages
         for path in re.findall(
-            r"`((?:cli|netsim|node|gossip|training|p2p|tests|benchmarks|scripts|examples)/[\w./-]+\.\w+)`",
+            r"`((?:cli|netsim|node|gossip|gossamer|training|p2p|tests|benchmarks|scripts|examples)/[\w./-]+(?:\.\w+|/))`",
             page.read_text("utf-8"),
         )
     }

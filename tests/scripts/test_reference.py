@@ -14,6 +14,7 @@ import typer
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import app
 from gossamer.common.limits import Limits
+from gossamer.node.daemon.control.socket import METHODS
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.spec.run_spec import RunSpec
 from scripts.reference.__main__ import DOCS, PAGES
@@ -87,6 +88,20 @@ def test_every_spec_key_of_every_kind_is_described() -> None:
         if key not in page and key not in described(text):
             missing.append(path)
     assert missing == []
+
+
+def test_api_page_lists_every_control_method_with_its_parameters() -> None:
+    rows = re.findall(r"^\| `(\w+)` \|(.*?)\|", sections("API.md")["Control socket"], re.MULTILINE)
+    listed = {method: set(re.findall(r"`(\w+)`", parameters)) for method, parameters in rows}
+    assert listed == {method: set(offered.keys(parameters)) for method, parameters in METHODS.items()}
+
+
+def test_every_page_is_linked_from_the_readme_and_the_site() -> None:
+    readme = (DOCS.parent / "README.md").read_text("utf-8")
+    navigation = (DOCS.parent / "mkdocs.yml").read_text("utf-8")
+    names = {page.name for page in DOCS.glob("*.md")}
+    assert set(re.findall(r"\(docs/([\w-]+\.md)", readme)) == names
+    assert set(re.findall(r": ([A-Z-]+\.md)", navigation)) == names
 
 
 def test_docstrings_become_markdown_that_fits_a_table_cell() -> None:
