@@ -23,7 +23,7 @@ demo: $(READY)  ## train four nodes and a single-node baseline on this machine (
 	@echo "To watch a swarm train in your browser, run $(BIN)/gossamer testnet up and open the address that it prints."
 
 docs: $(DOCS_VENV)/.ready  ## build the manual into site/
-	$(DOCS_VENV)/bin/mkdocs build
+	NO_MKDOCS_2_WARNING=1 $(DOCS_VENV)/bin/mkdocs build
 
 compare: $(READY)  ## compare the merged model with single nodes and plain averaging, over three seeds
 	$(BIN)/python -m benchmarks.quality.compare examples/compare.toml

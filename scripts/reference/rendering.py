@@ -28,13 +28,14 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def prose(text: str | None) -> str:
     """Convert a docstring or help text to one line of Markdown that is safe in a table cell."""
-    line = " ".join((text or "").split()).replace("``", "`")
+    bulleted = re.sub(r"^\s*[*-] ", "\N{BULLET} ", text or "", flags=re.MULTILINE)
+    line = " ".join(bulleted.split()).replace("``", "`")
     line = re.sub(r"\[bold\](.*?)\[/(?:bold)?\]", r"`\1`", line)
     # References to modules are meant for readers of the code.
     line = re.sub(r" \(`(?:gossamer\.)?(?:common|gossip|netsim|node|p2p|training)\.[\w.]+`\)", "", line)
     parts = line.split("`")
     parts[::2] = [_markup(part) for part in parts[::2]]
-    return "`".join(parts).replace("|", r"\|")
+    return "`".join(parts).replace("|", r"\|").replace(" \N{BULLET}", "<br>\N{BULLET}")
 
 
 def _markup(text: str) -> str:
