@@ -96,7 +96,7 @@ def _value(parameter: Any) -> str:
         get_args(annotation) if get_origin(annotation) is Literal else getattr(click_type, "choices", ())
     )
     if choices:
-        return _alternatives(choices)
+        return ("argument: " if _is_argument(parameter) else "") + _alternatives(choices)
     name = getattr(annotation, "__name__", None) or getattr(click_type, "name", "")
     text = "integer" if name.startswith("int") else "number" if name.startswith("float") else "text"
     if _is_argument(parameter):

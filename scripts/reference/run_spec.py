@@ -98,11 +98,11 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             continue
         path = prefix + field.encode_name
         yield f"{'#' * level} {path}"
-        yield prose(attribute_docs(parent.cls).get(field.name))
-        if isinstance(field.default, tuple):
-            yield f"A {type_text(field.type)}. Write each item as a `[[{path}]]` table."
-        elif _default_is_absent(field):
-            yield f"The `[{path}]` table is optional."
+        # For an ordinary section, the field's docstring would only repeat that of its class.
+        if len(kinds) > 1 or not isinstance(field.default, msgspec.Struct):
+            yield prose(attribute_docs(parent.cls).get(field.name))
+        if isinstance(field.type, schema.VarTupleType):
+            yield f"Write up to {field.type.max_length} `[[{path}]]` tables."
         if len(kinds) > 1:
             tags = ", ".join(toml_value(kind.tag) for kind in kinds)
             default = toml_value(field.default.__struct_config__.tag)
@@ -116,10 +116,6 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             yield prose(inspect.getdoc(kind.cls))
             yield table(HEADER, _rows(kind, f"{path}.", docs))
             yield from _sections(kind, f"{path}.", level + 1)
-
-
-def _default_is_absent(field: schema.Field) -> bool:
-    return not isinstance(field.default, msgspec.Struct) and field.default_factory is msgspec.NODEFAULT
 
 
 def _train_new_table() -> str:
