@@ -1,5 +1,6 @@
-# A node in a container. For machines without an accelerator:  docker build -t gossamer .
-# For NVIDIA ones:  docker build -t gossamer --build-arg ACCELERATOR=cuda .    and run it with --gpus all
+# Runs a node in a container.
+# CPU only:     docker build -t gossamer .
+# NVIDIA GPUs:  docker build -t gossamer --build-arg ACCELERATOR=cuda .    (run it with --gpus all)
 FROM python:3.11-slim-bookworm AS build
 
 ARG ACCELERATOR=cpu
@@ -7,17 +8,17 @@ ARG ACCELERATOR=cpu
 RUN python -m venv /opt/gossamer
 ENV PATH=/opt/gossamer/bin:$PATH PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 
-# torch comes first and by itself: it is by far the largest, and changes least.
+# Install torch first, in its own layer: it is by far the largest dependency and changes least often.
 WORKDIR /source
 COPY constraints.txt ./
 RUN case "$ACCELERATOR" in \
         cpu) export PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu ;; \
         cuda) ;; \
-        *) echo "ACCELERATOR is cpu or cuda, not $ACCELERATOR" >&2; exit 1 ;; \
+        *) echo "ACCELERATOR must be cpu or cuda, not $ACCELERATOR" >&2; exit 1 ;; \
     esac \
     && pip install -c constraints.txt "$(grep '^torch==' constraints.txt)"
 
-# For the arithmetic of merges alone: scripts/requirements.py says how nothing else is compiled.
+# The compiler is only for the merge kernels. scripts/requirements.py avoids compiling any dependency.
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY scripts/requirements.py scripts/build_backend.py scripts/
@@ -39,19 +40,19 @@ RUN useradd --uid 10001 --user-group --no-create-home --home-dir /data --shell /
     && install -d -m 0700 -o gossamer -g gossamer /data
 
 COPY --from=build /opt/gossamer /opt/gossamer
-# Models from the Hugging Face hub are kept in the volume too.
+# Models from the Hugging Face hub are also cached in the volume.
 ENV PATH=/opt/gossamer/bin:$PATH GOSSAMER_HOME=/data HF_HOME=/data/huggingface PYTHONUNBUFFERED=1
 
-# Key, settings, run, checkpoints: all that a node is. Whoever has the volume goes on where it was.
+# The volume holds all of a node's state: key, settings, run and checkpoints. A new container resumes from it.
 USER gossamer
 WORKDIR /data
 VOLUME /data
 EXPOSE 4100
 
-# It runs, and it answers; whether it gets ahead is in what it answers.
+# Healthy means that the node is running and responding. Check its status output for training progress.
 HEALTHCHECK --interval=60s --timeout=30s --start-period=300s --retries=3 CMD ["gossamer", "status", "--quiet"]
 
-# Checkpoint, goodbye, exit: give it more than docker's ten seconds, docker stop -t 30
+# On SIGTERM the node checkpoints and says goodbye. Allow more than Docker's default 10 s: docker stop -t 30
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["gossamer"]
 CMD ["run"]

@@ -1,6 +1,6 @@
-"""What has to be compiled, which pyproject.toml cannot say yet; everything else about the package is there.
+"""Declare the C extension, which pyproject.toml cannot express yet. All other package metadata is there.
 
-Without a C compiler it is installed without this: merges and one-byte mode come to the same, and take longer.
+The extension is optional. Without a C compiler, merges and one-byte mode give the same results but run slower.
 """
 
 from pathlib import Path
@@ -20,7 +20,7 @@ setup(
         Extension(
             "gossamer.training._kernels",
             ["training/kernels.c"],
-            # Python asks for -fwrapv, with which loops over indices are not vectorised.
+            # Python's default flags include -fwrapv, which prevents vectorising loops over indices.
             extra_compile_args=["-O3", "-ffp-contract=off", "-fno-wrapv"],
             optional=True,
         )

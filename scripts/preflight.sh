@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# What the installation needs and pip cannot fetch: says how to install whatever is missing.
+# Check the prerequisites that pip cannot install, and print how to install any that are missing.
 set -u
 python=${PYTHON:-python3}
 
-refuse() { # what is wrong, what to type on a Mac, what to type elsewhere
+refuse() { # arguments: the error, the fix on macOS, the fix elsewhere
     if [ "$(uname)" = Darwin ]; then fix=$2; else fix=$3; fi
     printf 'error: %s\nfix:   %s\n' "$1" "$fix" >&2
     exit 1
@@ -16,7 +16,7 @@ fi
 
 another="brew install python@3.13 && make PYTHON=python3.13 ..."
 if ! command -v "$python" >/dev/null; then
-    refuse "$python is not there; gossamer needs Python 3.11 or newer" "$another" "sudo apt-get install python3 python3-venv"
+    refuse "$python was not found; gossamer needs Python 3.11 or newer" "$another" "sudo apt-get install python3 python3-venv"
 fi
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
@@ -33,6 +33,6 @@ if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
     command -v "${CC:-cc}" >/dev/null || missing+=(build-essential)
 fi
 if [ ${#missing[@]} -gt 0 ]; then
-    refuse "installing gossamer for Python $version needs what is not here: ${missing[*]}" "$another" \
+    refuse "installing gossamer for Python $version needs these missing packages: ${missing[*]}" "$another" \
         "sudo apt-get install ${missing[*]}"
 fi

@@ -1,8 +1,9 @@
-"""What to install so that nothing has to be compiled: prints requirements for pip, those of the extras named too.
+"""Print pip requirements that install without a compiler, including those of the extras given as arguments.
 
-py-libp2p 0.8.1 asks for fastecdsa 2.3.2, which has no wheel: it takes a C compiler, Python's headers and GMP's. Later
-ones have wheels. With them py-libp2p does everything but read and write ECDSA keys, and a node knows Ed25519 alone. pip
-cannot be told to pass over a requirement, so all others come first, and then libp2p and gossamer by themselves:
+py-libp2p 0.8.1 pins fastecdsa 2.3.2, which has no wheel and needs a C compiler and the Python and GMP headers.
+Later versions have wheels. With them, py-libp2p works except for reading and writing ECDSA keys, and nodes use
+only Ed25519. pip cannot override a requirement, so install the dependencies first, and then libp2p and
+gossamer without theirs:
 
     python scripts/requirements.py huggingface > requirements.txt
     pip install -r requirements.txt
@@ -19,7 +20,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-OF_LIBP2P = (
+LIBP2P_REQUIREMENTS = (
     "aioquic>=1.2",
     "anyio>=4",
     "base58",
@@ -49,13 +50,13 @@ OF_LIBP2P = (
     "types-requests",
     "zeroconf<0.151",
 )
-"""The requirements of libp2p 0.8.1, but for fastecdsa's."""
+"""The requirements of libp2p 0.8.1, with a newer fastecdsa."""
 
 
 def requirements(extras: list[str]) -> Iterator[str]:
-    """Everything but libp2p itself."""
+    """Yield every requirement of the project and of ``extras``, except libp2p itself."""
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
-    yield from OF_LIBP2P
+    yield from LIBP2P_REQUIREMENTS
     yield from (each for each in project["dependencies"] if not each.startswith("libp2p"))
     for extra in extras:
         for each in project["optional-dependencies"][extra]:

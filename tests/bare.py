@@ -1,4 +1,4 @@
-"""Parts of the program that have what one decision of theirs needs, and nothing else: for errors that are rare."""
+"""Minimal stand-ins for product objects, used to test rare error paths."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ T = TypeVar("T")
 
 
 def bare(kind: type[T], **attributes: object) -> T:
-    """One of ``kind`` that has ``attributes`` and nothing more."""
-    made = kind.__new__(kind)
+    """Return an instance of ``kind`` that has only ``attributes``, without calling ``__init__``."""
+    instance = kind.__new__(kind)
     for name, value in attributes.items():
-        setattr(made, name, value)
-    return made
+        setattr(instance, name, value)
+    return instance
 
 
 def returning(value: object) -> Any:
-    """An async function that returns ``value`` whatever it is given."""
+    """Return an async function that ignores its arguments and returns ``value``."""
 
     async def answer(*_: object, **__: object) -> object:
         return value

@@ -1,4 +1,4 @@
-"""Shared by all tests: quiet logs, and virtual time. A test that cares what is logged takes ``told``."""
+"""Shared test setup: silenced logging and virtual time. Tests that check log output use the ``logs`` fixture."""
 
 import functools
 import gc
@@ -19,22 +19,25 @@ from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.shared_work import notices_worked_out_once, own_encodings_known
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
-ALIKE = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
-"""Processors with vectors of 512 bits round sums and powers in another way, and a simulated swarm whose weights differ
-in one bit has another history. So they compute like those without; both libraries read this when they are imported."""
+DISABLE_AVX512 = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
+"""Environment variables that torch and NumPy read at import time.
+
+AVX-512 rounds sums and powers differently from AVX2, and a one-bit difference in the weights changes the
+trace of a simulated swarm.
+"""
 CPU_INFO = Path("/proc/cpuinfo")
 
 if CPU_INFO.exists() and "avx512" in CPU_INFO.read_text():
-    os.environ.update(ALIKE)
+    os.environ.update(DISABLE_AVX512)
 
 structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
 
-# How long an example takes, and how long it takes to draw one, is a matter of the machine and of what else it does.
+# Hypothesis's timing checks depend on the machine and its load, so they are disabled.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
 
 PROCESS_TEST_S_MAX = 600
-"""For a test with real processes: longer than any wait of its own, which says more when it runs out."""
+"""Timeout for tests with real processes. It exceeds the tests' own timeouts, whose errors are more informative."""
 
 SWARM_HARNESSES = frozenset(
     {
@@ -49,21 +52,21 @@ SWARM_HARNESSES = frozenset(
     }
 )
 """A test file that imports from one of these runs simulated swarms, and gets the ``sim`` marker."""
-SIMULATING = (
+OTHER_SIM_PATHS = (
     "benchmarks",
     "sim",
     "netsim/report/test_plots.py",
     "netsim/one_byte/test_restarts.py",
     "cli/sim/test_commands.py",
 )
-"""So do these folders and files, which reach the simulator in other ways."""
+"""Folders and files that also get the ``sim`` marker, because they reach the simulator in other ways."""
 
 Entries = list[MutableMapping[str, Any]]
 
 
 @functools.cache
 def _runs_simulated_swarms(file: Path) -> bool:
-    if any(file.is_relative_to(Path(__file__).parent / path) for path in SIMULATING):
+    if any(file.is_relative_to(Path(__file__).parent / path) for path in OTHER_SIM_PATHS):
         return True
     imported = re.findall(r"^from ([\w.]+) import", file.read_text("utf-8"), re.MULTILINE)
     return not SWARM_HARNESSES.isdisjoint(imported)
@@ -81,22 +84,21 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests stay to the end: every search for garbage would go through all of them."""
+    """Freeze the thousands of collected test items so that the garbage collector does not keep scanning them."""
     gc.collect()
     gc.freeze()
 
 
 @contextmanager
 def one_history(seed: int) -> Iterator[None]:
-    """Within the block, ``trio.run`` on a SimClock comes to the same whenever the same code runs, and what all machines
-    would come to is worked out once."""
+    """Make ``trio.run`` on a SimClock deterministic, and cache results that every simulated machine would compute."""
     with deterministic_scheduling(seed), notices_worked_out_once(), own_encodings_known():
         yield
 
 
 @pytest.fixture(autouse=True)
-def log_as_before() -> Iterator[None]:
-    """Commands that run in this process set up a log, which ends with what pytest shows them for a terminal."""
+def restore_logging() -> Iterator[None]:
+    """Restore the logging setup, because in-process commands point it at streams that pytest closes after the test."""
     root, config = logging.getLogger(), structlog.get_config()
     level, handlers = root.level, root.handlers[:]
     yield
@@ -108,14 +110,14 @@ def log_as_before() -> Iterator[None]:
 
 @pytest.fixture
 def autojump_clock() -> Iterator[SimClock]:
-    """Time that jumps when every task is blocked; the simulated network runs on no other. What fails fails again."""
+    """A deterministic clock that jumps ahead when every task is blocked. The simulated network requires it."""
     with one_history(0):
         yield SimClock()
 
 
 @pytest.fixture
 def told() -> Iterator[Entries]:
-    """What nodes log, from INFO on."""
+    """The captured log entries at level INFO and above."""
     quiet = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))
     with capture_logs() as entries:

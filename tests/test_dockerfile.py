@@ -1,4 +1,4 @@
-"""The Dockerfile, read as docker reads it: it can be built from what is here, and the node in it is nobody special."""
+"""Static checks of the Dockerfile: it can be built from this repository, and it runs the node unprivileged."""
 
 import json
 import re
@@ -17,38 +17,38 @@ ROOT = Path(__file__).parents[1]
 
 @dataclass
 class Stage:
-    """One FROM, and what follows."""
+    """A build stage: one FROM instruction and the steps that follow it."""
 
     base: str
     name: str
     steps: list[tuple[str, str]] = field(default_factory=list)
 
     def all(self, instruction: str) -> list[str]:
-        """The arguments of every such step, in order."""
+        """Return the arguments of every ``instruction`` step, in order."""
         return [arguments for name, arguments in self.steps if name == instruction]
 
-    def place(self, instruction: str, part: str = "") -> int:
-        """Where the first such step stands."""
+    def index(self, instruction: str, part: str = "") -> int:
+        """Return the position of the first ``instruction`` step that contains ``part``."""
         return next(i for i, (name, text) in enumerate(self.steps) if name == instruction and part in text)
 
 
 @pytest.fixture
 def stages() -> list[Stage]:
-    """The Dockerfile, taken apart: comments out, continued lines joined."""
+    """The Dockerfile's stages, with comments removed and continuation lines joined."""
     lines = [line for line in (ROOT / "Dockerfile").read_text().splitlines() if not line.startswith("#")]
-    found: list[Stage] = []
+    parsed: list[Stage] = []
     for line in "\n".join(lines).replace("\\\n", " ").splitlines():
         instruction, _, arguments = line.strip().partition(" ")
         if instruction == "FROM":
             base, _, name = arguments.partition(" AS ")
-            found.append(Stage(base, name))
+            parsed.append(Stage(base, name))
         elif instruction:
-            found[-1].steps.append((instruction, arguments.strip()))
-    return found
+            parsed[-1].steps.append((instruction, arguments.strip()))
+    return parsed
 
 
 def sent_to_docker(path: str) -> bool:
-    """Whether .dockerignore lets ``path`` through; the last line that matches decides."""
+    """Return whether .dockerignore lets ``path`` into the build context. The last matching line wins."""
     sent = True
     for line in (ROOT / ".dockerignore").read_text().splitlines():
         if line and not line.startswith("#"):
@@ -58,7 +58,7 @@ def sent_to_docker(path: str) -> bool:
     return sent
 
 
-def test_every_file_it_copies_is_there_and_sent(stages: list[Stage]) -> None:
+def test_copied_files_exist_and_are_in_the_build_context(stages: list[Stage]) -> None:
     build, image = stages
     copied = [source for step in build.all("COPY") for source in shlex.split(step)[:-1]]
     assert {"gossamer", *(link.name for link in (ROOT / "gossamer").iterdir() if link.is_symlink())} <= set(
@@ -73,7 +73,7 @@ def test_every_file_it_copies_is_there_and_sent(stages: list[Stage]) -> None:
 @pytest.mark.parametrize(
     "path", [".git", ".venv", "swarm", "tests", "identity.key", "model.safetensors", "quality"]
 )
-def test_nothing_else_is_sent(path: str) -> None:
+def test_other_files_are_excluded_from_the_build_context(path: str) -> None:
     assert not sent_to_docker(path)
 
 
@@ -87,19 +87,19 @@ def test_versions_are_pinned(stages: list[Stage]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("accelerator", "said"), [("cpu", "whl/cpu"), ("cuda", ""), ("tpu", "is cpu or cuda")]
+    ("accelerator", "expected"), [("cpu", "whl/cpu"), ("cuda", ""), ("tpu", "cpu or cuda")]
 )
-def test_which_torch_is_a_build_argument(
-    stages: list[Stage], tmp_path: Path, accelerator: str, said: str
+def test_build_argument_selects_the_torch_build(
+    stages: list[Stage], tmp_path: Path, accelerator: str, expected: str
 ) -> None:
-    """The very step, with a pip that only tells what it was asked for."""
+    """Run the real build step with a fake pip that prints its arguments."""
     build, _ = stages
     assert build.all("ARG") == ["ACCELERATOR=cpu"]
     (step,) = [step for step in build.all("RUN") if "torch==" in step]
     pip = tmp_path / "pip"
     pip.write_text('#!/bin/sh\necho "$PIP_EXTRA_INDEX_URL" "$@"\n')
     pip.chmod(0o755)
-    ran = subprocess.run(
+    result = subprocess.run(
         ["sh", "-c", step],
         cwd=ROOT,
         env={"PATH": f"{tmp_path}:/usr/bin:/bin", "ACCELERATOR": accelerator},
@@ -107,21 +107,21 @@ def test_which_torch_is_a_build_argument(
         text=True,
         check=False,
     )
-    assert (ran.returncode == 0) == (accelerator in ("cpu", "cuda"))
-    assert said in ran.stdout + ran.stderr
-    assert ran.returncode or re.search(r"install -c constraints.txt torch==\d", ran.stdout)
+    assert (result.returncode == 0) == (accelerator in ("cpu", "cuda"))
+    assert expected in result.stdout + result.stderr
+    assert result.returncode or re.search(r"install -c constraints.txt torch==\d", result.stdout)
 
 
-def test_the_node_is_nobody_special_and_its_home_outlives_it(stages: list[Stage]) -> None:
+def test_node_runs_unprivileged_with_its_home_in_a_volume(stages: list[Stage]) -> None:
     image = stages[-1]
     assert image.all("USER") == ["gossamer"]
     assert image.all("VOLUME") == ["/data"]
-    assert image.place("RUN", "install -d -m 0700 -o gossamer") < image.place("VOLUME")
-    assert image.place("RUN", "useradd") < image.place("USER") < image.place("ENTRYPOINT")
+    assert image.index("RUN", "install -d -m 0700 -o gossamer") < image.index("VOLUME")
+    assert image.index("RUN", "useradd") < image.index("USER") < image.index("ENTRYPOINT")
     assert "GOSSAMER_HOME=/data" in image.all("ENV")[0]
 
 
-def test_what_it_runs_are_commands_that_there_are(stages: list[Stage]) -> None:
+def test_entrypoint_and_health_check_use_existing_commands(stages: list[Stage]) -> None:
     image = stages[-1]
     (check,) = image.all("HEALTHCHECK")
     health = json.loads(check.partition(" CMD ")[2])

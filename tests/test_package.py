@@ -1,4 +1,4 @@
-"""What is installed: one package, and a way for services that still call it by an old name."""
+"""Packaging: the wheel installs one package, plus a shim for services that still run ``python -m cli``."""
 
 import ast
 import base64
@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[1]
 
 @pytest.fixture
 def backend() -> ModuleType:
-    """What builds it."""
+    """The build backend, imported from scripts/."""
     spec = spec_from_file_location("build_backend", ROOT / "scripts" / "build_backend.py")
     assert spec is not None
     assert spec.loader is not None
@@ -27,7 +27,7 @@ def backend() -> ModuleType:
     return module
 
 
-def test_a_wheel_has_the_file_for_old_services_and_knows_of_it(
+def test_wheel_contains_and_lists_the_legacy_pth_file(
     backend: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def build(folder: str, *_: object) -> str:
@@ -51,17 +51,15 @@ def test_a_wheel_has_the_file_for_old_services_and_knows_of_it(
     assert [file.name for file in tmp_path.iterdir()] == ["x.whl"]
 
 
-def test_the_line_calls_the_command_by_its_old_name_and_nothing_else(
-    backend: ModuleType, tmp_path: Path
-) -> None:
-    code = backend.LINE.decode() + "\nprint('gossamer' in sys.modules)"
-    said = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
-    assert said.stdout == "False\n"
-    # As the unit of a service does that was installed before; site has read the line by then.
+def test_pth_line_only_affects_the_legacy_command(backend: ModuleType, tmp_path: Path) -> None:
+    code = backend.PTH_LINE.decode() + "\nprint('gossamer' in sys.modules)"
+    plain = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
+    assert plain.stdout == "False\n"
+    # Start it as an old service unit does. The site module runs the line before the module is looked up.
     site = tmp_path / "site"
     site.mkdir()
-    (site / "sitecustomize.py").write_bytes(backend.LINE)
-    help_of = subprocess.run(
+    (site / "sitecustomize.py").write_bytes(backend.PTH_LINE)
+    legacy = subprocess.run(
         [sys.executable, "-P", "-m", "cli", "--help"],
         env={"PYTHONPATH": str(site), "NO_COLOR": "1"},
         cwd=tmp_path,
@@ -69,8 +67,8 @@ def test_the_line_calls_the_command_by_its_old_name_and_nothing_else(
         text=True,
         check=False,
     )
-    assert help_of.returncode == 0, help_of.stderr
-    assert "testnet" in help_of.stdout
+    assert legacy.returncode == 0, legacy.stderr
+    assert "testnet" in legacy.stdout
 
 
 @pytest.mark.parametrize(
@@ -81,14 +79,14 @@ def test_a_checkout_without_symlinks_is_refused(tmp_path: Path, command: list[st
     (tmp_path / "gossamer" / "cli").write_text("../cli")  # as git writes it with core.symlinks=false
     shutil.copy(ROOT / "setup.py", tmp_path)
     shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert "git config core.symlinks true" in done.stderr
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert "git config core.symlinks true" in result.stderr
 
 
 def test_windows_gets_a_message_instead_of_a_traceback() -> None:
     code = "import sys; sys.platform = 'win32'; sys.modules['fcntl'] = None; import gossamer.cli.main"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert done.stderr.startswith("error native Windows is not supported")
-    assert "wsl --install" in done.stderr
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert result.stderr.startswith("error native Windows is not supported")
+    assert "wsl --install" in result.stderr

@@ -1,4 +1,4 @@
-"""Whoever lacks a Python that is new enough is told what to type, on a Mac what a Mac understands."""
+"""The preflight script prints a platform-specific fix if Python is too old."""
 
 from __future__ import annotations
 
@@ -14,20 +14,21 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "preflight.sh"
 @pytest.mark.parametrize(
     ("system", "fix"), [("Linux", "sudo apt-get install python3.11"), ("Darwin", "brew install python@3.13")]
 )
-def test_an_old_python_is_named_with_the_way_to_a_newer_one(tmp_path: Path, system: str, fix: str) -> None:
+def test_old_python_is_reported_with_an_install_command(tmp_path: Path, system: str, fix: str) -> None:
     for name, program in (
         ("uname", f"echo {system}"),
         ("old-python", 'case "$2" in *print*) echo 3.9;; *) exit 1;; esac'),
     ):
         (tmp_path / name).write_text(f"#!/bin/sh\n{program}\n")
         (tmp_path / name).chmod(0o755)
-    ended = subprocess.run(
+    result = subprocess.run(
         ["bash", str(SCRIPT)],
         env=os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHON": "old-python"},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert ended.returncode == 1
-    assert "old-python is Python 3.9; gossamer needs 3.11 or newer" in ended.stderr
-    assert f"fix:   {fix}" in ended.stderr
+    assert result.returncode == 1
+    assert "old-python is Python 3.9" in result.stderr
+    assert "3.11 or newer" in result.stderr
+    assert f"fix:   {fix}" in result.stderr

@@ -1,4 +1,4 @@
-"""What pyproject.toml asks for: everything that is imported, nothing that does not work, and nothing to compile."""
+"""The declared dependencies cover every import, exclude broken versions, and install without a compiler."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ EXTRAS = PROJECT["optional-dependencies"]
 PACKAGES = [each.rstrip("*") for each in PYPROJECT["tool"]["setuptools"]["packages"]["find"]["include"]]
 
 
-def asked_for(*lists: list[str]) -> dict[str, Requirement]:
+def parse_requirements(*lists: list[str]) -> dict[str, Requirement]:
     return {canonicalize_name(each.name): each for lines in lists for each in map(Requirement, lines)}
 
 
-def printed(*extras: str) -> dict[str, list[Requirement]]:
-    """What scripts/requirements.py says, by name."""
+def script_requirements(*extras: str) -> dict[str, list[Requirement]]:
+    """Return the requirements that scripts/requirements.py prints, by package name."""
     script = ROOT / "scripts" / "requirements.py"
-    said = subprocess.run(
+    output = subprocess.run(
         [sys.executable, script, *extras], check=True, capture_output=True, text=True
     ).stdout
-    found: dict[str, list[Requirement]] = {}
-    for line in said.splitlines():
+    by_name: dict[str, list[Requirement]] = {}
+    for line in output.splitlines():
         requirement = Requirement(line)
-        found.setdefault(canonicalize_name(requirement.name), []).append(requirement)
-    return found
+        by_name.setdefault(canonicalize_name(requirement.name), []).append(requirement)
+    return by_name
 
 
 @pytest.mark.parametrize(
@@ -49,18 +49,18 @@ def printed(*extras: str) -> dict[str, list[Requirement]]:
         ("miniupnpc", "2.3.0"),
         ("msgspec", "0.20.0"),  # replace() runs no checks
         ("transformers", "5.1.0"),
-        ("peft", "0.21.3"),  # warns at every model
-        ("torch", "2.5.1"),  # transformers does without it then
+        ("peft", "0.21.3"),  # warns for every model
+        ("torch", "2.5.1"),  # transformers disables its torch support
     ],
 )
-def test_versions_that_do_not_work_are_not_allowed(name: str, version: str) -> None:
-    allowed = asked_for(PROJECT["dependencies"], EXTRAS["huggingface"])[name]
+def test_broken_versions_are_excluded(name: str, version: str) -> None:
+    allowed = parse_requirements(PROJECT["dependencies"], EXTRAS["huggingface"])[name]
     assert not allowed.specifier.contains(version)
 
 
-def test_whatever_is_imported_is_asked_for() -> None:
+def test_every_import_is_a_declared_dependency() -> None:
     distributions = importlib.metadata.packages_distributions()
-    known = asked_for(PROJECT["dependencies"], EXTRAS["huggingface"], EXTRAS["research"]).keys()
+    known = parse_requirements(PROJECT["dependencies"], EXTRAS["huggingface"], EXTRAS["research"]).keys()
     missing = set()
     for file in (file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
         for node in ast.walk(ast.parse(file.read_text())):
@@ -68,37 +68,37 @@ def test_whatever_is_imported_is_asked_for() -> None:
             if isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 names = [node.module]
             for name in {name.partition(".")[0] for name in names} - sys.stdlib_module_names - {*PACKAGES}:
-                found = {canonicalize_name(each) for each in distributions.get(name, [name])}
-                if not found & known and name not in OPTIONAL:
+                providers = {canonicalize_name(each) for each in distributions.get(name, [name])}
+                if not providers & known and name not in OPTIONAL:
                     missing.add(f"{file.relative_to(ROOT)} imports {name}")
     assert not missing
 
 
 OPTIONAL = {"bitsandbytes"}
-"""Imported where it is there, and asked for by name otherwise."""
+"""Packages that are imported only if installed. Otherwise, an error message names them."""
 
 
-def test_without_a_compiler_everything_is_there_that_libp2p_asks_for() -> None:
-    found = printed("huggingface")
-    assert "libp2p" not in found
+def test_script_covers_the_dependencies_of_libp2p() -> None:
+    printed = script_requirements("huggingface")
+    assert "libp2p" not in printed
     for line in importlib.metadata.requires("libp2p") or []:
         requirement = Requirement(line)
         name = canonicalize_name(requirement.name)
         if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
-            assert name in found
+            assert name in printed
             exact = name == "fastecdsa" or {str(each) for each in requirement.specifier if "<" in str(each)}
-            assert not exact or any(each.specifier for each in found[name]), line
+            assert not exact or any(each.specifier for each in printed[name]), line
 
 
-def test_the_advice_to_install_an_extra_names_what_is_in_it() -> None:
+def test_install_hint_lists_the_huggingface_extra() -> None:
     command, verb, *named = shlex.split(INSTALL)
     assert (command, verb) == ("pip", "install")
     assert sorted(named) == sorted(EXTRAS["huggingface"])
 
 
-def test_extras_are_printed_with_what_they_are_made_of() -> None:
-    dev = printed("dev").keys()
-    assert asked_for(PROJECT["dependencies"], EXTRAS["huggingface"]).keys() - {"libp2p"} <= dev
+def test_script_expands_nested_extras() -> None:
+    dev = script_requirements("dev").keys()
+    assert parse_requirements(PROJECT["dependencies"], EXTRAS["huggingface"]).keys() - {"libp2p"} <= dev
     assert {"pytest", "ruff", "transformers"} <= dev
     assert not {"gossamer", "libp2p"} & dev
 

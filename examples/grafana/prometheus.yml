@@ -1,5 +1,5 @@
 # prometheus --config.file=prometheus.yml
-# One target for each node that was started with --metrics-listen, or with metrics_listen in its config.toml.
+# List one target per node started with --metrics-listen, or with metrics_listen in its config.toml.
 global:
   scrape_interval: 5s
 

@@ -1,8 +1,9 @@
-"""A swarm of three that exchanges, merges twice and is done within seven virtual seconds; one of them dies and returns.
+"""Crash-recovery harness: three nodes exchange weights and merge twice in seven virtual seconds, while one
+dies and restarts.
 
-What must hold wherever it dies: nothing of the process is left, nobody keeps a stream to it, its disk lets it go on,
-the checkers find nothing, all come to one chain, and the next merge has everybody in it. The same holds when a time
-limit is up at any step.
+Wherever the victim dies, none of its tasks survive, no peer keeps a stream to it, it can resume from its
+disk, the checkers pass, all nodes converge on one chain, and the next merge includes all members. The same
+must hold if a timeout expires early at any task step.
 """
 
 import math
@@ -35,13 +36,13 @@ period_s = 3
 MACHINES = 3
 AWAY_S = 0.5
 DONE_S = 60.0
-"""All must be done within this time, whatever happened."""
+"""Deadline for the run to finish, whatever the faults."""
 MERGE_S = 30.0
-ENDS_S = 10.0
-"""A process that is told to stop has ended within this time; one that is cancelled, at once."""
+STOP_S_MAX = 10.0
+"""Time allowed for a clean stop. A cancelled process must end immediately."""
 
-Verb = Callable[[World, int], None]
-VERBS: dict[str, Verb] = {
+Terminator = Callable[[World, int], None]
+TERMINATORS: dict[str, Terminator] = {
     "interrupt": World.interrupt,
     "kill": World.kill,
     "power-cut": World.power_cut,
@@ -51,54 +52,53 @@ VERBS: dict[str, Verb] = {
 
 @dataclass(frozen=True)
 class Death:
-    """How one life ends: before a step of its tasks, or before or after the effect of a disk operation, from 1 on."""
+    """How and when one incarnation ends: before a task step, or before or after a disk operation (counted from 1)."""
 
-    verb: Verb
+    terminate: Terminator
     step: float = math.inf
     operation: float = math.inf
     moment: Moment = "before"
 
 
 @dataclass
-class Story:
-    """What one run came to."""
+class RunResult:
+    """The problems found and the counts taken in one simulated run."""
 
-    wrong: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
     steps: int = 0
-    """Of the tasks of the victim's last process, until all were done."""
+    """Task steps of the victim's last incarnation, until the run finished."""
     operations: int = 0
-    """Of its disk, in its last life."""
-    limits: dict[int, str] = field(default_factory=dict)
-    """Steps of the victim's tasks that were within a time limit, each with the name of its task."""
-    patience_lost: bool = False
-    """Whether a time limit was up before its time."""
+    """Disk operations of the victim's last incarnation."""
+    timed_steps: dict[int, str] = field(default_factory=dict)
+    """The victim's task steps that ran under a timeout, mapped to the task's name."""
+    timeout_forced: bool = False
+    """True if a timeout was made to expire early."""
 
 
-class LimitFinder(StepCounter):
-    """A StepCounter that notes which steps are within a time limit that is still to come."""
+class TimeoutFinder(StepCounter):
+    """A StepCounter that also notes which steps run under a pending timeout."""
 
-    def __init__(self, machine: Machine, story: Story, *, at: float, action: Callable[[], None]) -> None:
+    def __init__(self, machine: Machine, result: RunResult, *, at: float, action: Callable[[], None]) -> None:
         super().__init__(machine, at=at, action=action)
-        self._limits = story.limits
+        self._timed_steps = result.timed_steps
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Another one."""
-        if task in self.living and limit_around(task) is not None:
-            self._limits[self.steps] = task.name
+        if task in self.living and enclosing_timeout(task) is not None:
+            self._timed_steps[self.steps] = task.name
         super().before_task_step(task)
 
 
-def limit_around(task: trio.lowlevel.Task) -> trio.CancelScope | None:
-    """The innermost time limit that ``task`` is within, unless it is up."""
+def enclosing_timeout(task: trio.lowlevel.Task) -> trio.CancelScope | None:
+    """Return the innermost cancel scope with a deadline around ``task``, or None if there is none or it has expired."""
     status = task._cancel_status
     while status is not None and status._scope.deadline == math.inf:
         status = status._parent
     return status._scope if status is not None and status._scope.deadline > trio.current_time() else None
 
 
-def live(*deaths: Death, victim: int = 1, seed: int = 1) -> Story:
-    """The run in which the lives of one machine end as ``deaths`` say, and its last one does not."""
-    story = Story()
+def run_with_deaths(*deaths: Death, victim: int = 1, seed: int = 1) -> RunResult:
+    """Run the swarm while the victim dies once for each of ``deaths`` and then runs to completion."""
+    result = RunResult()
 
     async def script(world: World) -> None:
         machine = world.machines[victim]
@@ -106,72 +106,72 @@ def live(*deaths: Death, victim: int = 1, seed: int = 1) -> Story:
             if other != victim:
                 world.switch_on(other, bootstrap=(0,) if other else None)
         for death in deaths:
-            story.wrong += await one_life(world, machine, death)
+            result.problems += await run_incarnation(world, machine, death)
         counter = StepCounter(machine, action=lambda: None)
         trio.lowlevel.add_instrument(counter)
         operations = machine.disk.operations
         switch_on(world, machine)
-        wrong = await until_done(world)
-        story.steps = counter.steps
-        story.operations = machine.disk.operations - operations
-        story.wrong += wrong or await merge_once_more(world)
+        problems = await until_done(world)
+        result.steps = counter.steps
+        result.operations = machine.disk.operations - operations
+        result.problems += problems or await merge_once_more(world)
 
-    story.wrong += map(str, simulate(script, machines=MACHINES, seed=seed, spec=SPEC))
-    return story
+    result.problems += map(str, simulate(script, machines=MACHINES, seed=seed, spec=SPEC))
+    return result
 
 
-def with_patience_lost(step: float = math.inf, *, victim: int = 1, seed: int = 1) -> Story:
-    """The run in which nobody dies, but a time limit around what one machine is about to do is up before its time."""
-    story = Story()
+def run_with_early_timeout(step: float = math.inf, *, victim: int = 1, seed: int = 1) -> RunResult:
+    """Run the swarm without crashes, but expire the timeout around the victim's task step ``step`` early."""
+    result = RunResult()
 
     async def script(world: World) -> None:
         def expire() -> None:
-            limit = limit_around(trio.lowlevel.current_task())
-            if limit is not None:
-                limit.cancel()
-                story.patience_lost = True
+            scope = enclosing_timeout(trio.lowlevel.current_task())
+            if scope is not None:
+                scope.cancel()
+                result.timeout_forced = True
 
-        counter = LimitFinder(world.machines[victim], story, at=step, action=expire)
+        counter = TimeoutFinder(world.machines[victim], result, at=step, action=expire)
         trio.lowlevel.add_instrument(counter)
         for machine in world.machines:
             switch_on(world, machine)
-        wrong = await until_done(world)
-        if not wrong and not counter.acted:
-            # Patience is lost within this one, so it is the one after it that must be whole.
+        problems = await until_done(world)
+        if not problems and not counter.acted:
+            # The timeout will expire during this merge, so only the following merge must include all members.
             await merge_once_more(world)
-            wrong = await until_done(world)
+            problems = await until_done(world)
         trio.lowlevel.remove_instrument(counter)
-        story.wrong += wrong or await merge_once_more(world)
+        result.problems += problems or await merge_once_more(world)
 
-    story.wrong += map(str, simulate(script, machines=MACHINES, seed=seed, spec=SPEC))
-    return story
+    result.problems += map(str, simulate(script, machines=MACHINES, seed=seed, spec=SPEC))
+    return result
 
 
 async def until_done(world: World) -> list[str]:
-    """Let all that is left to do be done; returns what is wrong when it is not."""
+    """Wait for the run to finish, and return a list of problems if it does not."""
     with trio.move_on_after(DONE_S):
         while not all_done(world):
             await trio.sleep(0.1)
         return []
-    return ["the run is not done: " + "; ".join(map(state_of, nodes_of(world)))]
+    return ["the run is not done: " + "; ".join(map(describe_node, running_nodes(world)))]
 
 
 async def merge_once_more(world: World) -> list[str]:
-    """One merge that nothing stands in the way of; returns what is wrong when not everybody is in it."""
-    report = await nodes_of(world)[0].merges.merge_now(MERGE_S)
+    """Run one undisturbed merge, and return a list of problems if any member is missing from it."""
+    report = await running_nodes(world)[0].merges.merge_now(MERGE_S)
     missing = MACHINES - len(report.contributors)
-    return [f"{missing} are missing in the next merge"] if missing else []
+    return [f"{missing} members are missing from the next merge"] if missing else []
 
 
-async def one_life(world: World, machine: Machine, death: Death) -> list[str]:
-    """Switch ``machine`` on, have it die as ``death`` says, and return what is left of it that should not be."""
+async def run_incarnation(world: World, machine: Machine, death: Death) -> list[str]:
+    """Start ``machine``, end it as ``death`` specifies, and return a description of each leaked resource."""
     died = trio.Event()
     hosts: list[SimHost] = []
 
     def die() -> None:
         died.set()
         hosts.extend(host for host in world.network.hosts.values() if host.local.peer == machine.peer)
-        death.verb(world, machine.number)
+        death.terminate(world, machine.number)
 
     counter = StepCounter(machine, at=death.step, action=die)
     trio.lowlevel.add_instrument(counter)
@@ -180,36 +180,41 @@ async def one_life(world: World, machine: Machine, death: Death) -> list[str]:
     switch_on(world, machine)
     with trio.fail_after(DONE_S):
         await died.wait()
-    with trio.move_on_after(ENDS_S if death.verb is World.stop else 1e-3):
+    with trio.move_on_after(STOP_S_MAX if death.terminate is World.stop else 1e-3):
         await machine.ended.wait()
-    wrong = [f"task {task.name} lives on" for task in sorted(counter.living, key=lambda task: task.name)]
+    problems = [
+        f"task {task.name} is still running" for task in sorted(counter.living, key=lambda task: task.name)
+    ]
     trio.lowlevel.remove_instrument(counter)
     await trio.sleep(AWAY_S)
-    wrong += [f"{host.traffic().streams_open} streams outlive it" for host in hosts if host.sides()]
+    problems += [f"{host.traffic().streams_open} streams are still open" for host in hosts if host.sides()]
     if machine.peer in world.network.hosts:
-        wrong.append("its host is still up")
-    wrong += [
-        f"machine {host.number} keeps a connection to it"
+        problems.append("the victim's host is still up")
+    problems += [
+        f"machine {host.number} is still connected to the victim"
         for host in world.network.hosts.values()
-        if host.side(machine.peer) is not None and death.verb is not World.power_cut
+        if host.side(machine.peer) is not None and death.terminate is not World.power_cut
     ]
-    wrong += [f"lane {name} is taken" for name, lane in machine.compute._lanes.items() if lane.busy]
-    return wrong
+    problems += [
+        f"worker {name} is still busy" for name, worker in machine.compute._lanes.items() if worker.busy
+    ]
+    return problems
 
 
 def switch_on(world: World, machine: Machine) -> None:
-    """Start the next life of ``machine``; the first machine is everybody's bootstrap."""
+    """Start a new incarnation of ``machine``. It bootstraps from machine 0, or from machine 1 if it is machine 0."""
     world.switch_on(machine.number, bootstrap=(0,) if machine.number else (1,))
 
 
-def nodes_of(world: World) -> list[GossipNode]:
-    """The nodes that run now."""
+def running_nodes(world: World) -> list[GossipNode]:
     return [machine.node for machine in world.machines if machine.node is not None]
 
 
 def all_done(world: World) -> bool:
-    """Whether all are up, have rejoined, see each other, are finished, and hold one chain and its anchor."""
-    nodes = nodes_of(world)
+    """Return whether all nodes have rejoined, see each other, have finished, and hold one chain and its
+    global weights.
+    """
+    nodes = running_nodes(world)
     return (
         len(nodes) == MACHINES
         and all(len(node.members.alive(trio.current_time())) == MACHINES - 1 for node in nodes)
@@ -219,8 +224,7 @@ def all_done(world: World) -> bool:
     )
 
 
-def state_of(node: GossipNode) -> str:
-    """Where a node is, for people."""
+def describe_node(node: GossipNode) -> str:
     return (
         f"{node.phase} at step {node.trainer.step}, height {node.merger.head_height} {node.current_problem()}"
     )

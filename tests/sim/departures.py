@@ -1,4 +1,4 @@
-"""Scripts in which members stop and return. The tests of departures and the planted bugs both run them."""
+"""Scripts in which members stop and return, shared by the departure tests and the planted-bug tests."""
 
 import trio
 
@@ -33,12 +33,12 @@ def contributors(world, number):
 
 
 async def until(condition, timeout_s):
-    """The seconds until ``condition()`` holds. Fails after ``timeout_s``."""
-    began_s = trio.current_time()
+    """Wait until ``condition()`` holds and return the elapsed seconds. Fail after ``timeout_s``."""
+    start_s = trio.current_time()
     while not condition():
-        assert trio.current_time() - began_s < timeout_s, "the condition was not met in time"
+        assert trio.current_time() - start_s < timeout_s, "the condition was not met in time"
         await trio.sleep(0.02)
-    return trio.current_time() - began_s
+    return trio.current_time() - start_s
 
 
 async def merges_again(world, number, timeout_s):

@@ -1,7 +1,8 @@
-"""Bugs to plant: each replaces one piece of the product by a defective one for the length of a block.
+"""Planted bugs: context managers that each replace one part of the product with a defective version.
 
-The product has no switch for them. Each is a mistake somebody could make, or has made in a rival system. Where a second
-check would refuse its result before it does harm, that check is taken away with it: what is tested are the checkers.
+The product has no switches for these bugs. Each is a plausible mistake, or one that a similar system has
+made. If a second check would reject the bad result before it does harm, that check is disabled too, because
+the checkers are what is being tested.
 """
 
 from __future__ import annotations
@@ -61,12 +62,11 @@ class _Unsynced:
         self._disk = disk
 
     async def write_atomic(self, path: str, data: bytes, *, sync: bool = True) -> None:
-        """Write ``data`` and hope."""
         await self._disk.write_atomic(path, data, sync=False)
 
 
 def hash_check_skipped() -> contextlib.AbstractContextManager[object]:
-    """A fetch takes whatever bytes come for those it asked for."""
+    """A download accepts any bytes without verifying their hash."""
 
     def accept_chunk(job: Job, index: int, giver: PeerId) -> None:
         job.chunks[index] = chunk = job.place_of(index)
@@ -80,43 +80,43 @@ def hash_check_skipped() -> contextlib.AbstractContextManager[object]:
 
 
 def old_notices_accepted() -> contextlib.AbstractContextManager[object]:
-    """Whatever notice comes last is taken for the newest."""
-    honest = NoticeTable.offer
+    """The most recently received register is treated as the newest, whatever its version."""
+    original = NoticeTable.offer
 
     def offer(table: NoticeTable, packed: bytes, now_s: float) -> Verdict:
-        verdict = honest(table, packed, now_s)
+        verdict = original(table, packed, now_s)
         notice = decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX)
         if verdict is Verdict.KNOWN and notice.author != table._signer.peer:
             del table._registers[register_key(PeerId(notice.author), notice.kind)]
-            return honest(table, packed, now_s)
+            return original(table, packed, now_s)
         return verdict
 
     return patch.object(NoticeTable, "offer", offer)
 
 
 def state_not_synced() -> contextlib.AbstractContextManager[object]:
-    """A node begins a life whose number a power cut can take back."""
-    honest = persistent_state.save_state
+    """A node starts an incarnation whose number a power cut can roll back."""
+    original = persistent_state.save_state
 
     async def save_state(disk: Disk, state: NodeState) -> None:
-        await honest(_Unsynced(disk), state)  # type: ignore[arg-type]
+        await original(_Unsynced(disk), state)  # type: ignore[arg-type]
 
     return patch.object(persistent_state, "save_state", save_state)
 
 
 def promise_not_synced() -> contextlib.AbstractContextManager[object]:
-    """A member gives its word before it is on disk."""
-    honest = MergeMember.write
+    """An acceptor sends its promise before the promise is durable."""
+    original = MergeMember.write
 
     async def write(member: MergeMember, link: Link, state: AcceptorState) -> None:
         with patch.object(member, "_disk", _Unsynced(member._disk)):
-            await honest(member, link, state)
+            await original(member, link, state)
 
     return patch.object(MergeMember, "write", write)
 
 
 def results_not_synced() -> contextlib.AbstractContextManager[object]:
-    """A member accepts a record whose results a power cut can take from it."""
+    """An acceptor accepts a merge record whose results a power cut can erase."""
 
     async def secure(host: NodeMergeHost, record: MergeRecord) -> None:
         host.hold(record)
@@ -126,7 +126,7 @@ def results_not_synced() -> contextlib.AbstractContextManager[object]:
 
 @contextlib.contextmanager
 def nan_check_gone() -> Iterator[None]:
-    """Nobody looks at the numbers that peers send."""
+    """Values from peers are not checked for NaNs or excessive norms."""
 
     def add(learner: Quadratic, fragment: int | None, delta: torch.Tensor) -> None:
         learner._slot(fragment)[:] += delta.numpy()
@@ -141,12 +141,12 @@ def nan_check_gone() -> Iterator[None]:
 
 @contextlib.contextmanager
 def merge_set_unsorted() -> Iterator[None]:
-    """Contributions are summed in the order in which they came."""
-    honest = Proposal._end_call
+    """Contributions are summed in arrival order."""
+    original = Proposal._end_call
 
     def end_call(proposal: Proposal) -> list[Effect]:
         if proposal._promises.accepted:
-            return honest(proposal)
+            return original(proposal)
         return proposal._plan(list(proposal._offers.values()))
 
     with (
@@ -157,18 +157,18 @@ def merge_set_unsorted() -> Iterator[None]:
 
 
 def task_leaked() -> contextlib.AbstractContextManager[object]:
-    """A round of reconciliation ends, its task does not."""
-    honest = AntiEntropy._meet
+    """An anti-entropy task keeps running after its reconciliation has finished."""
+    original = AntiEntropy._meet
 
     async def meet(sync: AntiEntropy, peer: PeerId) -> None:
-        await honest(sync, peer)
+        await original(sync, peer)
         await trio.sleep_forever()
 
     return patch.object(AntiEntropy, "_meet", meet)
 
 
 def closed_stream_kept() -> contextlib.AbstractContextManager[object]:
-    """A stream that was closed at both ends keeps its place in the connection."""
+    """A stream that both ends have closed still occupies a slot in its connection."""
 
     def close(stream: FlowStream) -> None:
         if not (stream._closed or stream._broken or stream._eof_sent):
@@ -180,11 +180,11 @@ def closed_stream_kept() -> contextlib.AbstractContextManager[object]:
 
 
 def member_forgotten() -> contextlib.AbstractContextManager[object]:
-    """Whoever has been heard of for the longest time makes room for whoever is heard of now."""
-    honest = MemberTable.heard
+    """Each new member evicts the oldest entry from the member table."""
+    original = MemberTable.heard
 
     def heard(table: MemberTable, peer: PeerId, heartbeat: Heartbeat, now_s: float, *, said_s: float) -> None:
-        honest(table, peer, heartbeat, now_s, said_s=said_s)
+        original(table, peer, heartbeat, now_s, said_s=said_s)
         if len(table._entries) > 2:
             table.forget(next(iter(table._entries)))
 
@@ -193,36 +193,36 @@ def member_forgotten() -> contextlib.AbstractContextManager[object]:
 
 def duplicate_counted() -> contextlib.AbstractContextManager[object]:
     """The first contribution enters the sum a second time."""
-    honest = NodeMergeHost.sum_piece
+    original = NodeMergeHost.sum_piece
 
     async def sum_piece(
         host: NodeMergeHost, parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]
     ) -> PieceResult:
-        return await honest(host, parent, piece, [*inputs, *inputs[:1]])
+        return await original(host, parent, piece, [*inputs, *inputs[:1]])
 
     return patch.object(NodeMergeHost, "sum_piece", sum_piece)
 
 
 def weights_not_capped() -> contextlib.AbstractContextManager[object]:
-    """A member's weight in a merge is what it says."""
+    """A member's claimed weight in a merge is used without a cap."""
     return patch.object(all_reduce, "capped_weights", lambda weights, newcomers: list(weights))
 
 
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:
-    """Where merges go by updates, every member says that it has learned nothing."""
+    """In merges of pseudo-gradients, every member contributes zeros."""
     return patch.object(
         merge_values, "encoded_difference", lambda codec, anchor, _: codec.encode(torch.zeros_like(anchor))
     )
 
 
-def debts_forgotten() -> contextlib.AbstractContextManager[object]:
-    """What a codec leaves out of one sum never enters the next."""
+def residual_dropped() -> contextlib.AbstractContextManager[object]:
+    """The error-feedback residual of one sum is never added to the next."""
     return patch.object(Debt, "add", lambda debt, made: None)
 
 
 @contextlib.contextmanager
 def quorum_of_half() -> Iterator[None]:
-    """Half of the electorate is enough."""
+    """Half of the electorate counts as a quorum."""
 
     def half(members: Sequence[PeerId]) -> int:
         return max(1, len(members) // 2)
@@ -232,7 +232,7 @@ def quorum_of_half() -> Iterator[None]:
 
 
 def promise_ignored() -> contextlib.AbstractContextManager[object]:
-    """A member promises whatever is asked last."""
+    """An acceptor promises every ballot, even one below its current promise."""
 
     def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Outbid | None]:
         return AcceptorState(parent=state.parent, promised=ballot, accepted=state.accepted), state.accepted
@@ -241,7 +241,7 @@ def promise_ignored() -> contextlib.AbstractContextManager[object]:
 
 
 def acceptance_forgotten() -> contextlib.AbstractContextManager[object]:
-    """A member that promises a new ballot lets go of what it accepted under an older one."""
+    """An acceptor that promises a new ballot forgets the merge record that it accepted earlier."""
 
     def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Outbid | None]:
         if state.promised is not None and ballot < state.promised:
@@ -252,49 +252,49 @@ def acceptance_forgotten() -> contextlib.AbstractContextManager[object]:
 
 
 def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]:
-    """A merge takes a node's own part out of its live weights once too often."""
-    honest = NodeMergeHost.rebase
+    """A merge subtracts a node's own contribution from its live weights twice."""
+    original = NodeMergeHost.rebase
 
     def rebase(host: NodeMergeHost, state: WholeState, base: Base | None, parts: Sequence[Any]) -> None:
-        honest(host, state, None if base is None else lambda *at: 2 * worked_out(base(*at)), parts)
+        original(host, state, None if base is None else lambda *at: 2 * worked_out(base(*at)), parts)
 
     return patch.object(NodeMergeHost, "rebase", rebase)
 
 
 def live_weights_left_behind() -> contextlib.AbstractContextManager[object]:
-    """An anchor is taken, and training goes on from where it was."""
-    honest = NodeMergeHost.take
+    """A node adopts new global weights without rebasing its live weights."""
+    original = NodeMergeHost.take
 
     async def take(host: NodeMergeHost, *args: Any, rebase: bool, due_s: float | None) -> None:
-        await honest(host, *args, rebase=False, due_s=due_s)
+        await original(host, *args, rebase=False, due_s=due_s)
 
     return patch.object(NodeMergeHost, "take", take)
 
 
 def old_checkpoints_deleted_first() -> contextlib.AbstractContextManager[object]:
-    """Room is made for a checkpoint before it is there."""
-    honest = Checkpoints.save
+    """Old checkpoints are deleted before the new one is written."""
+    original = Checkpoints.save
 
     async def save(checkpoints: Checkpoints, step: int, state: bytes, *others: Any) -> str:
         for old in await checkpoints._generations():
             await checkpoints._disk.delete(old)
-        return await honest(checkpoints, step, state, *others)
+        return await original(checkpoints, step, state, *others)
 
     return patch.object(Checkpoints, "save", save)
 
 
 def honest_peer_banned() -> contextlib.AbstractContextManager[object]:
-    """Who is slow or goes away in the middle of a transfer is taken for hostile."""
+    """A peer that stalls or disconnects during a transfer is banned as hostile."""
     return patch.object(reputation, "COSTS", {**reputation.COSTS, "stall": 100.0, "broken": 100.0})
 
 
 def departure_not_synced() -> contextlib.AbstractContextManager[object]:
     """A departure is announced although a power cut can erase it."""
-    honest = Departures.save
+    original = Departures.save
 
     async def save(departures: Departures) -> None:
         with patch.object(departures, "_disk", _Unsynced(departures._disk)):
-            await honest(departures)
+            await original(departures)
 
     return patch.object(Departures, "save", save)
 
@@ -315,30 +315,30 @@ def return_unconfirmed() -> contextlib.AbstractContextManager[object]:
 
 def departure_hides_a_vote() -> contextlib.AbstractContextManager[object]:
     """A member departs at the height at which it has accepted a record."""
-    honest = Departures.depart
+    original = Departures.depart
 
     async def depart(departures: Departures, link: Link, *, height: int, alive: Any) -> None:
-        await honest(departures, link, height=link.height, alive=alive)
+        await original(departures, link, height=link.height, alive=alive)
 
     return patch.object(Departures, "depart", depart)
 
 
 def votes_after_departing() -> contextlib.AbstractContextManager[object]:
     """A member that has announced its departure answers calls until its process ends."""
-    honest = MergeMember.write
+    original = MergeMember.write
 
     async def write(member: MergeMember, link: Link, state: AcceptorState) -> None:
         with patch.object(member._departures, "own", None):
-            await honest(member, link, state)
+            await original(member, link, state)
 
     return patch.object(MergeMember, "write", write)
 
 
 def lost_goodbye_assumed() -> contextlib.AbstractContextManager[object]:
     """A member whose heartbeats stop is assumed to have departed, as if its goodbye had been lost."""
-    honest = MergeMember.absent
+    original = MergeMember.absent
 
     def absent(member: MergeMember, members: Any, *periods: float) -> set[PeerId]:
-        return honest(member, members, *periods) | set(members).difference(member._swarm.alive())
+        return original(member, members, *periods) | set(members).difference(member._swarm.alive())
 
     return patch.object(MergeMember, "absent", absent)

@@ -1,6 +1,6 @@
-"""Wherever between two checkpoints a process is cancelled, killed or told to stop: nothing of it is left, all go on.
+"""A process can be cancelled, killed or stopped at any trio checkpoint: it leaks nothing, and the swarm continues.
 
-Nor does it matter where between them a time limit within a process is up.
+Likewise, any timeout within a process can expire at any trio checkpoint.
 """
 
 from collections.abc import Iterable
@@ -11,71 +11,71 @@ import trio
 
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.gossip_node import GossipNode
-from tests.sim.deaths import VERBS, Death, Story, live, with_patience_lost
+from tests.sim.deaths import TERMINATORS, Death, RunResult, run_with_deaths, run_with_early_timeout
 
 SAMPLED = 6
-"""Of each way to end; ``slow`` tries every step there is."""
+"""Steps sampled for each way of ending a process. The slow tests try every step."""
 
 
 @pytest.fixture(scope="module")
-def undisturbed() -> Story:
-    return live()
+def undisturbed() -> RunResult:
+    return run_with_deaths()
 
 
-def wrong_at(verb: str, steps: range) -> dict[int, list[str]]:
-    """What is wrong after a death before each of ``steps``."""
-    stories = {step: live(Death(VERBS[verb], step=step)) for step in steps}
-    return {step: story.wrong for step, story in stories.items() if story.wrong}
+def problems_after_deaths(how: str, steps: range) -> dict[int, list[str]]:
+    """Run once with a death before each of ``steps``, and return the problems by step."""
+    results = {step: run_with_deaths(Death(TERMINATORS[how], step=step)) for step in steps}
+    return {step: result.problems for step, result in results.items() if result.problems}
 
 
-def test_the_run_in_which_nobody_dies_comes_to_its_end(undisturbed: Story) -> None:
-    assert undisturbed.wrong == []
+def test_undisturbed_run_finishes(undisturbed: RunResult) -> None:
+    assert undisturbed.problems == []
     assert undisturbed.steps > 500
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_a_process_can_end_at_any_step(verb: str, undisturbed: Story) -> None:
+@pytest.mark.parametrize("how", TERMINATORS)
+def test_process_can_end_at_sampled_steps(how: str, undisturbed: RunResult) -> None:
     stride = undisturbed.steps // SAMPLED
-    first = list(VERBS).index(verb) * stride // len(VERBS)
-    assert wrong_at(verb, range(first, undisturbed.steps, stride)) == {}
+    first = list(TERMINATORS).index(how) * stride // len(TERMINATORS)
+    assert problems_after_deaths(how, range(first, undisturbed.steps, stride)) == {}
 
 
-def wrong_without_patience(steps: Iterable[int]) -> dict[int, list[str]]:
-    """What is wrong after the time limit around each of ``steps`` was up too early."""
-    stories = {step: with_patience_lost(step) for step in steps}
-    assert all(story.patience_lost for story in stories.values())
-    return {step: story.wrong for step, story in stories.items() if story.wrong}
+def problems_after_timeouts(steps: Iterable[int]) -> dict[int, list[str]]:
+    """Run once with an early timeout at each of ``steps``, and return the problems by step."""
+    results = {step: run_with_early_timeout(step) for step in steps}
+    assert all(result.timeout_forced for result in results.values())
+    return {step: result.problems for step, result in results.items() if result.problems}
 
 
-def test_a_time_limit_can_be_up_in_any_task() -> None:
-    """In the middle of what each kind of task does within limits; ``slow`` tries every step."""
+def test_timeout_can_expire_in_any_task() -> None:
+    """Try the middle one of each task's steps that run under a timeout. The slow test tries every step."""
     steps: dict[str, list[int]] = {}
-    for step, task in with_patience_lost().limits.items():
+    for step, task in run_with_early_timeout().timed_steps.items():
         steps.setdefault(task, []).append(step)
     assert len(steps) > 10
-    assert wrong_without_patience(within[len(within) // 2] for within in steps.values()) == {}
+    assert problems_after_timeouts(task_steps[len(task_steps) // 2] for task_steps in steps.values()) == {}
 
 
-def test_a_task_that_does_not_end_is_found() -> None:
-    async def beat_on(node: GossipNode) -> None:
+def test_leaked_task_is_detected() -> None:
+    async def shielded_beat(node: GossipNode) -> None:
         while True:
             with trio.CancelScope(shield=True):
                 await trio.sleep(1.0)
             await trio.lowlevel.checkpoint()
 
-    with patch.object(GossipNode, "_beat", beat_on):
-        wrong = live(Death(World.kill, step=100)).wrong
-    assert any("beat_on lives on" in what for what in wrong)
+    with patch.object(GossipNode, "_beat", shielded_beat):
+        problems = run_with_deaths(Death(World.kill, step=100)).problems
+    assert any("shielded_beat is still running" in problem for problem in problems)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("verb", VERBS)
-def test_a_process_can_end_at_every_step(verb: str, undisturbed: Story) -> None:
-    assert wrong_at(verb, range(undisturbed.steps)) == {}
+@pytest.mark.parametrize("how", TERMINATORS)
+def test_process_can_end_at_every_step(how: str, undisturbed: RunResult) -> None:
+    assert problems_after_deaths(how, range(undisturbed.steps)) == {}
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_a_time_limit_can_be_up_at_every_step() -> None:
-    assert wrong_without_patience(with_patience_lost().limits) == {}
+def test_timeout_can_expire_at_every_step() -> None:
+    assert problems_after_timeouts(run_with_early_timeout().timed_steps) == {}

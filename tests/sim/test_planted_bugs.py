@@ -1,4 +1,4 @@
-"""Every bug that is planted is found, by the checker whose promise it breaks; without it the same seeds pass."""
+"""Each planted bug is caught by the checker whose invariant it breaks, and the same seed passes without the bug."""
 
 from dataclasses import dataclass
 from functools import cache
@@ -14,7 +14,7 @@ from tests.sim import departures, planted
 from tests.sim.planted import Plant
 
 SEEDS_MAX = 200
-"""A bug must be found within so many seeds; those below are found within a few."""
+"""A bug must be caught within this many seeds. The bugs listed here need only a few."""
 
 SMALL_WORLD = """
 name = "planted"
@@ -80,19 +80,19 @@ UNEQUAL = """slowness = [1, 10]
 
 @dataclass(frozen=True)
 class Bug:
-    """What is planted, who must find it, and in which world it shows."""
+    """A planted bug, the checker that must catch it, and the scenario that exposes it."""
 
     plant: Plant
     checker: str
     world: str = ""
     seconds: int = 45
-    """Of virtual time, so many that the bug shows in one of the first seeds."""
+    """Virtual duration, long enough for one of the first seeds to expose the bug."""
     run: str = ""
-    """How its members learn."""
-    first: int = 0
-    """The seed to begin with: where it is above 0, the bug shows in none below."""
+    """Extra TOML for the run spec."""
+    first_seed: int = 0
+    """The first seed to try. Lower seeds do not expose the bug."""
     also: tuple[str, ...] = ()
-    """Other checkers that must find it too."""
+    """Other checkers that must also catch the bug."""
 
 
 BUGS = [
@@ -104,50 +104,48 @@ BUGS = [
     Bug(planted.nan_check_gone, "finite", LIARS.format(name="nan-fragments")),
     Bug(planted.merge_set_unsorted, "exact-average"),
     Bug(planted.duplicate_counted, "exact-average"),
-    Bug(planted.weights_not_capped, "exact-average", UNEQUAL, seconds=60, first=3),
+    Bug(planted.weights_not_capped, "exact-average", UNEQUAL, seconds=60, first_seed=3),
     Bug(planted.duplicate_counted, "exact-updates", run=BY_UPDATES),
-    Bug(planted.weights_not_capped, "exact-updates", UNEQUAL, seconds=60, run=BY_UPDATES, first=3),
+    Bug(planted.weights_not_capped, "exact-updates", UNEQUAL, seconds=60, run=BY_UPDATES, first_seed=3),
     Bug(planted.nothing_contributed, "exact-updates", run=BY_UPDATES),
-    Bug(planted.debts_forgotten, "exact-updates", run=BY_UPDATES, first=2),
+    Bug(planted.residual_dropped, "exact-updates", run=BY_UPDATES, first_seed=2),
     Bug(planted.task_leaked, "bounded", seconds=140),
     Bug(planted.closed_stream_kept, "bounded"),
     Bug(planted.member_forgotten, "membership", seconds=110),
     Bug(planted.quorum_of_half, "agreement", HALVES, seconds=60, also=("departures",)),
     Bug(planted.promise_ignored, "agreement", STALLS),
-    Bug(planted.acceptance_forgotten, "agreement", STALLS, seconds=45, first=3),
+    Bug(planted.acceptance_forgotten, "agreement", STALLS, seconds=45, first_seed=3),
     Bug(planted.contribution_subtracted_twice, "rebase"),
     Bug(planted.live_weights_left_behind, "rebase"),
-    Bug(planted.old_checkpoints_deleted_first, "checkpoints", CRASHES, seconds=75, first=3),
+    Bug(planted.old_checkpoints_deleted_first, "checkpoints", CRASHES, seconds=75, first_seed=3),
     Bug(planted.honest_peer_banned, "honest-not-banned", STALLS, seconds=90),
 ]
 
 
-def world_of(bug: Bug) -> str:
-    """The scenario in which ``bug`` shows, as TOML."""
+def scenario_toml(bug: Bug) -> str:
     return SMALL_WORLD.format(seconds=bug.seconds, run=bug.run) + bug.world
 
 
 @cache
 def failures_without_a_bug(world: str, seed: int) -> list[Failure]:
-    """What the checkers find in a world in which no bug is planted; several bugs show in the same one."""
-    return outcome(parse_scenario(world), seed).failures
+    """Return the failures of an unmodified run. Cached, because several bugs share a scenario."""
+    return run_quietly(parse_scenario(world), seed).failures
 
 
-def outcome(scenario: Scenario, seed: int) -> SeedResult:
-    """How one seed ends."""
+def run_quietly(scenario: Scenario, seed: int) -> SeedResult:
     return run_seed(scenario, seed, emit=lambda line: None)
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.plant.__name__ + "-by-updates" * bool(bug.run))
-def test_a_planted_bug_is_found_and_nothing_is_without_it(bug: Bug) -> None:
-    scenario = parse_scenario(world_of(bug))
-    for seed in range(bug.first, SEEDS_MAX):
+def test_planted_bug_is_caught_by_its_checker(bug: Bug) -> None:
+    scenario = parse_scenario(scenario_toml(bug))
+    for seed in range(bug.first_seed, SEEDS_MAX):
         with bug.plant():
-            found = outcome(scenario, seed)
-        if found.verdict == "failed":
+            result = run_quietly(scenario, seed)
+        if result.verdict == "failed":
             break
-    assert {failure.checker for failure in found.failures} == {bug.checker, *bug.also}
-    assert failures_without_a_bug(world_of(bug), seed) == []
+    assert {failure.checker for failure in result.failures} == {bug.checker, *bug.also}
+    assert failures_without_a_bug(scenario_toml(bug), seed) == []
 
 
 DEPARTURE_BUGS = [
@@ -168,9 +166,9 @@ def failures_of_script(script) -> list[Failure]:
 @pytest.mark.parametrize(
     ("plant", "script", "what"), DEPARTURE_BUGS, ids=[bug[0].__name__ for bug in DEPARTURE_BUGS]
 )
-def test_a_planted_bug_in_departures_is_found_and_nothing_is_without_it(plant, script, what) -> None:
+def test_planted_departure_bug_is_caught(plant, script, what) -> None:
     with plant():
-        found = simulate(script, machines=3, spec=departures.SPEC)
-    assert caught(found) == {"departures"}
-    assert any(what in failure.what for failure in found)
+        failures = simulate(script, machines=3, spec=departures.SPEC)
+    assert caught(failures) == {"departures"}
+    assert any(what in failure.what for failure in failures)
     assert failures_of_script(script) == []

@@ -1,4 +1,4 @@
-"""A whole swarm goes dark in the middle of a merge: what was accepted can still be had, and the merge is decided."""
+"""A merge that was accepted but not yet committed survives a power cut on every machine."""
 
 import pytest
 import trio
@@ -8,8 +8,8 @@ from tests.netsim.checked_world import simulate
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_swarm_that_goes_dark_between_acceptance_and_commit_goes_on(seed: int) -> None:
-    """What a power cut leaves of a shard that was not synced differs from seed to seed."""
+def test_swarm_recovers_from_power_cut_between_accept_and_commit(seed: int) -> None:
+    """The seed determines how much of an unsynced blob survives the power cut."""
 
     async def script(world: World) -> None:
         world.calm_since_s = None

@@ -1,4 +1,4 @@
-"""A node whose home has one damaged or missing file goes on with all that the others still tell it."""
+"""A node with one damaged or missing file in its home recovers from the remaining files."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from gossamer.node.weights.gossip_node import GossipNode
 from tests.netsim.checked_world import simulate
 
 
-async def merged(world: World, number: int, height: int) -> GossipNode:
-    """The node of a machine, once it remembers a merge of at least that height."""
+async def wait_for_merge(world: World, number: int, height: int) -> GossipNode:
+    """Return machine ``number``'s node once it has recorded a merge at ``height`` or later."""
     node = world.machines[number].node
     assert isinstance(node, GossipNode)
     with trio.fail_after(600):
@@ -21,40 +21,40 @@ async def merged(world: World, number: int, height: int) -> GossipNode:
     return node
 
 
-def learned_since(node: GossipNode) -> int:
-    """Tokens that are in its weights and not in the last merge."""
+def unmerged_tokens(node: GossipNode) -> int:
+    """Return the number of tokens that ``node`` has trained on since the last merge."""
     return node.trainer.tokens - node.merge_host.tokens_at_anchor
 
 
 @pytest.mark.parametrize("damaged", [CHECKPOINTS, "merges/records"])
-def test_what_was_learned_since_the_last_merge_is_not_lost_with_one_file(damaged: str) -> None:
+def test_unmerged_progress_survives_one_damaged_file(damaged: str) -> None:
     async def script(world: World) -> None:
         await world.start_all()
-        node = await merged(world, 2, 1)
+        node = await wait_for_merge(world, 2, 1)
         await trio.sleep(45)
-        before = learned_since(node)
+        before = unmerged_tokens(node)
         await world.leave(2)
         disk = world.machines[2].disk
         disk.flip_bit(max(disk.files_in(damaged)), 100)
-        again = await world.start(2)
-        assert isinstance(again, GossipNode)
+        restarted = await world.start(2)
+        assert isinstance(restarted, GossipNode)
         with trio.fail_after(60):
-            while again.merge_host.anchor is None:
+            while restarted.merge_host.anchor is None:
                 await trio.sleep(0.05)
-        assert learned_since(again) > 0.7 * before
-        assert again.checkpointer.resumed is not None
-        assert not again.checkpointer.resumed.state, "a copy of the model would stay in memory"
+        assert unmerged_tokens(restarted) > 0.7 * before
+        assert restarted.checkpointer.resumed is not None
+        assert not restarted.checkpointer.resumed.state, "a copy of the model would stay in memory"
 
     simulate(script, machines=3, checked=False)
 
 
-def test_two_go_on_merging_after_the_promise_of_one_was_damaged() -> None:
+def test_two_members_keep_merging_after_a_promise_file_is_damaged() -> None:
     async def script(world: World) -> None:
         await world.start_all()
-        await merged(world, 1, 1)
+        await wait_for_merge(world, 1, 1)
         await world.leave(1)
         world.machines[1].disk.flip_bit("merges/promise", 100)
         await world.start(1)
-        await merged(world, 1, 2)
+        await wait_for_merge(world, 1, 2)
 
     simulate(script, machines=2, checked=False)

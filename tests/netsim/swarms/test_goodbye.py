@@ -1,4 +1,4 @@
-"""A node that says goodbye does not take it back, however long its last checkpoint takes."""
+"""A node never retracts its goodbye, however long its final checkpoint takes."""
 
 import trio
 
@@ -9,17 +9,17 @@ from gossamer.p2p.transport import PeerId
 from tests.netsim.checked_world import simulate
 
 
-def test_a_goodbye_stands_while_the_last_checkpoint_is_written() -> None:
-    heard: list[bool] = []
+def test_goodbye_is_not_retracted_during_the_final_checkpoint() -> None:
+    leaving_flags: list[bool] = []
 
     async def script(world: World) -> None:
         observer, leaver = (await world.start_all())[:2]
 
-        def heed(author: PeerId, kind: str, body: Message | None) -> None:
+        def on_change(author: PeerId, kind: str, body: Message | None) -> None:
             if author == leaver.local and isinstance(body, Heartbeat):
-                heard.append(body.leaving)
+                leaving_flags.append(body.leaving)
 
-        observer.notices.on_change(heed)
+        observer.notices.on_change(on_change)
         await trio.sleep(20)
         world.machines[1].disk.operation_s = 2.0
         await world.leave(1)
@@ -27,5 +27,5 @@ def test_a_goodbye_stands_while_the_last_checkpoint_is_written() -> None:
         assert observer.members.state(leaver.local, trio.current_time()) == "left"
 
     assert simulate(script) == []
-    assert heard == sorted(heard)
-    assert heard[-1]
+    assert leaving_flags == sorted(leaving_flags)
+    assert leaving_flags[-1]

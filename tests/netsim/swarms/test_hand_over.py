@@ -1,4 +1,4 @@
-"""A node that is to be replaced by a newer version of itself stops at a moment at which nothing is lost."""
+"""A node that is being upgraded stops at a point where no training progress is lost."""
 
 import trio
 
@@ -7,8 +7,8 @@ from gossamer.node.weights.gossip_node import GossipNode
 from tests.netsim.checked_world import simulate
 
 
-async def contributing(world: World, number: int) -> GossipNode:
-    """The node of a machine, as soon as a merge that it contributed to is under way."""
+async def wait_until_merging(world: World, number: int) -> GossipNode:
+    """Return machine ``number``'s node as soon as a merge that it contributed to is in progress."""
     node = world.machines[number].node
     assert isinstance(node, GossipNode)
     with trio.fail_after(120):
@@ -17,8 +17,8 @@ async def contributing(world: World, number: int) -> GossipNode:
     return node
 
 
-async def returned(world: World, number: int) -> GossipNode:
-    """The node of a machine that left, started again, once it holds the last merge again."""
+async def restart(world: World, number: int) -> GossipNode:
+    """Restart machine ``number`` and return its node once it has restored the last merge."""
     await world.start(number)
     node = world.machines[number].node
     assert isinstance(node, GossipNode)
@@ -28,66 +28,66 @@ async def returned(world: World, number: int) -> GossipNode:
     return node
 
 
-def test_who_hands_over_in_a_merge_goes_on_where_it_was() -> None:
+def test_hand_over_during_a_merge_loses_no_progress() -> None:
     async def script(world: World) -> None:
         await world.start_all()
-        node = await contributing(world, 1)
+        node = await wait_until_merging(world, 1)
         height = node.merger.head_height
         with trio.fail_after(30):
             await node.wait_settled()
         assert node.merger.head_height == height + 1
         await world.leave(1)
-        again = await returned(world, 1)
-        assert again.merger.head_height == height + 1
-        assert again.merge_host.tokens_at_anchor == node.merge_host.tokens_at_anchor
-        assert again.merges.last == node.merges.last
+        restarted = await restart(world, 1)
+        assert restarted.merger.head_height == height + 1
+        assert restarted.merge_host.tokens_at_anchor == node.merge_host.tokens_at_anchor
+        assert restarted.merges.last == node.merges.last
 
     assert simulate(script) == []
 
 
-def test_an_ordinary_stop_finishes_a_short_merge_too() -> None:
+def test_ordinary_stop_waits_for_a_short_merge() -> None:
     async def script(world: World) -> None:
         await world.start_all()
-        node = await contributing(world, 1)
+        node = await wait_until_merging(world, 1)
         height = node.merger.head_height
         await world.leave(1)
         assert node.merger.head_height == height + 1
-        again = await returned(world, 1)
-        assert again.merge_host.tokens_at_anchor == node.merge_host.tokens_at_anchor
-        assert again.merges.last == node.merges.last
+        restarted = await restart(world, 1)
+        assert restarted.merge_host.tokens_at_anchor == node.merge_host.tokens_at_anchor
+        assert restarted.merges.last == node.merges.last
 
     assert simulate(script) == []
 
 
-def test_a_node_that_stops_in_a_long_merge_takes_the_average_for_its_weights() -> None:
-    """What waiting is for: without it, what was learned since the contribution is gone."""
+def test_node_stopped_during_a_long_merge_resumes_from_the_average() -> None:
+    """This is why a hand-over waits: otherwise the progress made since the contribution is lost."""
 
     async def script(world: World) -> None:
         await world.start_all()
-        node = await contributing(world, 1)
-        merged = node.merger.head_height + 1
+        node = await wait_until_merging(world, 1)
+        merge_height = node.merger.head_height + 1
         for other in (0, 2, 3):
             world.machines[other].disk.operation_s = 1.0
         await world.leave(1)
-        assert node.merger.head_height < merged
+        assert node.merger.head_height < merge_height
         for other in (0, 2, 3):
             world.machines[other].disk.operation_s = 0.0
         await trio.sleep(10)
-        again = await returned(world, 1)
+        restarted = await restart(world, 1)
         with trio.fail_after(60):
-            while again.merges.last is None or again.merges.last.height < merged:
+            while restarted.merges.last is None or restarted.merges.last.height < merge_height:
                 await trio.sleep(0.1)
-        assert again.merge_host.tokens_at_anchor > node.trainer.tokens
+        assert restarted.merge_host.tokens_at_anchor > node.trainer.tokens
 
     assert simulate(script) == []
 
 
-def test_a_swarm_that_merges_no_more_keeps_nobody_waiting() -> None:
+def test_hand_over_does_not_wait_when_no_merge_is_in_progress() -> None:
     async def script(world: World) -> None:
         node = (await world.start_all())[0]
         await trio.sleep(5)
-        began_s = trio.current_time()
+        start_s = trio.current_time()
         await node.wait_settled()
-        assert trio.current_time() == began_s
+        assert trio.current_time() == start_s
 
     assert simulate(script) == []

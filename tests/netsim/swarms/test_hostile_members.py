@@ -1,6 +1,6 @@
-"""Hostile members and merely ill ones among honest nodes with real models: refused, and without effect.
+"""Honest nodes with real models reject bad data from Byzantine or faulty members and are unaffected by it.
 
-Every hostile member of the registry, on cheaper models: ``test_attackers``.
+``test_attackers`` runs every registered attacker against cheaper models.
 """
 
 import math
@@ -21,7 +21,7 @@ from gossamer.training.outer.partition_sums import Fault
 from gossamer.training.spec.sections import NesterovSpec, PhaseSpec, ScheduleSpec
 from tests.netsim.world.test_world import SPEC, anchors, finished, small_corpus, until
 
-EARLY = msgspec.structs.replace(
+EARLY_MERGE_SPEC = msgspec.structs.replace(
     SPEC,
     train=msgspec.structs.replace(SPEC.train, steps=400),
     schedule=ScheduleSpec(
@@ -30,8 +30,8 @@ EARLY = msgspec.structs.replace(
 )
 
 
-async def attack(world: World, name: str) -> Machine:
-    """One more member, which is hostile."""
+async def add_attacker(world: World, name: str) -> Machine:
+    """Start an additional member that behaves like the attacker ``name``."""
     mallory = world.add_machine()
     mallory.spoil = ATTACKERS[name].spoil
     await world.start(mallory.number, bootstrap=0)
@@ -46,24 +46,26 @@ def corpus() -> Corpus:
 @pytest.mark.parametrize(
     "name", ["huge-fragments", pytest.param("lopsided-fragments", marks=pytest.mark.slow)]
 )
-async def test_weights_out_of_proportion_are_not_mixed_in(
+async def test_oversized_weights_are_not_mixed_in(
     autojump_clock: MockClock, corpus: Corpus, name: str
 ) -> None:
     reason = ATTACKERS[name].refused_as
-    async with open_world(EARLY, corpus, machines=2, seed=11) as world:
+    async with open_world(EARLY_MERGE_SPEC, corpus, machines=2, seed=11) as world:
         nodes = await world.start_all()
         await until(lambda: all(node.merges.count for node in nodes), seconds=60)
-        await attack(world, name)
+        await add_attacker(world, name)
         await until(lambda: all(node.ledger.refusals[reason] for node in nodes), seconds=60)
-        assert max(node.trainer.step for node in nodes) < EARLY.train.steps
+        assert max(node.trainer.step for node in nodes) < EARLY_MERGE_SPEC.train.steps
         await until(lambda: finished(nodes), seconds=180)
         for node in nodes:
-            assert node.exchanger.mixes_failed <= node.ledger.refusals[reason], "who is banned is not asked"
+            assert node.exchanger.mixes_failed <= node.ledger.refusals[reason], (
+                "a banned peer must not be asked again"
+            )
             assert bool(torch.isfinite(node.trainer.read()).all())
         assert len(anchors(nodes)) == 1
 
 
-async def test_who_is_left_out_again_and_again_goes_on_from_what_the_others_have_come_to(
+async def test_repeatedly_excluded_member_resets_to_the_global_weights(
     autojump_clock: MockClock, corpus: Corpus, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = msgspec.structs.replace(
@@ -76,23 +78,23 @@ async def test_who_is_left_out_again_and_again_goes_on_from_what_the_others_have
         nodes = await world.start_all()
         slow, made = nodes[-1], MergeValues._made
 
-        def without_the_slow(values, base, inputs, arrived):
+        def reject_slow_member(values, base, inputs, arrived):
             peers = [peer for peer, _, _ in inputs.shards]
             if slow.local in peers:
                 return Fault(peers.index(slow.local), Refused("late", "too much at a time"))
             return made(values, base, inputs, arrived)
 
-        monkeypatch.setattr(MergeValues, "_made", without_the_slow)
-        kept: list[bool] = []
+        monkeypatch.setattr(MergeValues, "_made", reject_slow_member)
+        progress_retained: list[bool] = []
         rebase = slow.merge_host.rebase
 
-        def seen(anchor, base, moved):
-            kept.append(base is not None)
+        def observe_rebase(anchor, base, moved):
+            progress_retained.append(base is not None)
             rebase(anchor, base, moved)
 
-        slow.merge_host.rebase = seen
-        await until(lambda: len(kept) >= 6, seconds=60)
-        assert kept[:6] == [True, True, True, False, True, True]
+        slow.merge_host.rebase = observe_rebase
+        await until(lambda: len(progress_retained) >= 6, seconds=60)
+        assert progress_retained[:6] == [True, True, True, False, True, True]
         assert not any(node.ledger.banned(slow.local) for node in nodes)
 
 
@@ -100,26 +102,26 @@ async def test_who_is_left_out_again_and_again_goes_on_from_what_the_others_have
     "name",
     ["nan-inputs", *(pytest.param(name, marks=pytest.mark.slow) for name in ("short-inputs", "huge-inputs"))],
 )
-async def test_weights_that_must_not_be_averaged_are_left_out_of_merges(
+async def test_invalid_weights_are_excluded_from_merges(
     autojump_clock: MockClock, corpus: Corpus, name: str
 ) -> None:
     reason = ATTACKERS[name].refused_as
     async with open_world(SPEC, corpus, machines=3, seed=13) as world:
         nodes = await world.start_all()
-        mallory = await attack(world, name)
+        mallory = await add_attacker(world, name)
         await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=120)
         assert len(anchors(nodes)) == 1
         for node in nodes:
             assert node.merges.last.contributors == sorted(node.local for node in nodes)
             assert set(node.ledger.refusals) <= {reason, "not-held"}
             assert bool(torch.isfinite(node.trainer.read()).all())
-        # Whoever proposed all merges without her own weights has shown them to nobody.
+        # If the attacker proposed every merge and omitted its own weights, no peer ever saw them.
         proposers = {node.merger.head_record.record.ballot.proposer for node in nodes}
         assert any(node.ledger.refusals[reason] for node in nodes) or proposers == {mallory.peer}
 
 
 @pytest.mark.parametrize("loss", [math.nan, 1e30])
-async def test_a_loss_that_overflows_once_costs_nobody_its_standing(
+async def test_single_loss_overflow_does_not_hurt_reputation(
     autojump_clock: MockClock, corpus: Corpus, loss: float
 ) -> None:
     async with open_world(SPEC, corpus, machines=2, seed=14) as world:

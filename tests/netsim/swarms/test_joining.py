@@ -1,4 +1,4 @@
-"""A newcomer to a run that has gone on for a while, behind a slow line: soon where the others are, whoever fails."""
+"""A newcomer on a slow link catches up with a running swarm promptly, even if a holder fails or lies."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from tests.netsim.world.test_world import until
 MEMBERS = 5
 DIMENSION = 1 << 17
 STATE_BYTES = 8 * DIMENSION
-"""Anchor and momentum."""
-LINE_BYTES_PER_S = 0.15e6
+"""Size of the global weights plus the momentum."""
+LINK_BYTES_PER_S = 0.15e6
 UPDATES_KEPT = 4
-"""Fewer than usual, so that the members are soon where they have let go of the first ones."""
+"""Lower than the default, so that members soon discard the earliest updates."""
 MERGES_BEFORE = UPDATES_KEPT + 1
-"""More than those of which members keep the differences: a whole state has to be fetched."""
-SLOWER_MAX = 1.3
+"""More merges than members retain updates for, so that a newcomer must fetch the full state."""
+SLOWDOWN_MAX = 1.3
 SPEC = parse_run_spec("""
 name = "joining"
 init = "shared"
@@ -53,13 +53,13 @@ kind = "nesterov"
 
 
 @pytest.fixture(autouse=True)
-def few_updates_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def retain_few_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (adopter, retention, last_result):
         monkeypatch.setattr(module, "UPDATES_KEPT", UPDATES_KEPT)
 
 
-def simulated(main: Callable[[World], Awaitable[None]]) -> None:
-    """Members that have merged a few times, and then ``main``."""
+def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
+    """Start a swarm, wait for MERGES_BEFORE merges, then run ``main``."""
     problem = QuadraticProblem(dimension=DIMENSION, noise=0.0)
 
     def learner(machine: Machine) -> Quadratic:
@@ -81,107 +81,107 @@ def simulated(main: Callable[[World], Awaitable[None]]) -> None:
         trio.run(run, clock=SimClock())
 
 
-async def newcomer(world: World, bytes_per_s: float = LINE_BYTES_PER_S) -> tuple[GossipNode, float]:
-    """One more member, and when it came."""
+async def add_newcomer(world: World, bytes_per_s: float = LINK_BYTES_PER_S) -> tuple[GossipNode, float]:
+    """Start an additional member on a slow link, and return its node and start time."""
     machine = world.add_machine()
     world.network.set_line(machine.peer, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s)
-    began_s = trio.current_time()
+    start_s = trio.current_time()
     node = await world.start(machine.number, bootstrap=0)
     assert isinstance(node, GossipNode)
-    return node, began_s
+    return node, start_s
 
 
-async def caught_up(node: GossipNode, began_s: float) -> float:
-    """How long it took, as a multiple of what the bytes need."""
+async def catch_up_slowdown(node: GossipNode, start_s: float) -> float:
+    """Wait for the global weights, and return the elapsed time as a multiple of the ideal transfer time."""
     await until(lambda: node.merge_host.anchor is not None, seconds=120)
-    return (trio.current_time() - began_s) / (STATE_BYTES / LINE_BYTES_PER_S)
+    return (trio.current_time() - start_s) / (STATE_BYTES / LINK_BYTES_PER_S)
 
 
-async def listen(node: GossipNode, told: list[Arrival]) -> None:
-    """What it says of the weights on their way."""
+async def collect_arrivals(node: GossipNode, arrivals: list[Arrival]) -> None:
+    """Sample the download progress that ``node`` reports, until cancelled."""
     while True:
         if (arrival := node.merges.arrival) is not None:
-            told.append(arrival)
+            arrivals.append(arrival)
         await trio.sleep(0.1)
 
 
-async def contributes(node: GossipNode) -> int:
-    """To which merge after the first that it took over."""
-    began = node.merger.head_height
+async def merges_until_contributing(node: GossipNode) -> int:
+    """Wait until ``node`` contributes to a merge, and return the number of merges that this took."""
+    first_height = node.merger.head_height
     await until(
         lambda: node.merges.last is not None and node.merges.last.contributed,
         seconds=120,
     )
     assert node.merges.last is not None
-    return node.merges.last.height - began
+    return node.merges.last.height - first_height
 
 
-def holders(node: GossipNode) -> int:
-    """From how many it has a real part of what it pulled."""
+def source_count(node: GossipNode) -> int:
+    """Return the number of peers that supplied a significant share of the download."""
     pulled = node.fetcher.bytes_pulled
     return sum(size > STATE_BYTES / 50 for size in pulled.values())
 
 
-def test_a_newcomer_is_soon_where_the_others_are() -> None:
+def test_newcomer_catches_up_at_nearly_link_speed() -> None:
     async def main(world: World) -> None:
-        node, began_s = await newcomer(world)
+        node, start_s = await add_newcomer(world)
         async with trio.open_nursery() as nursery:
-            told: list[Arrival] = []
-            nursery.start_soon(listen, node, told)
-            assert await caught_up(node, began_s) < SLOWER_MAX
+            arrivals: list[Arrival] = []
+            nursery.start_soon(collect_arrivals, node, arrivals)
+            assert await catch_up_slowdown(node, start_s) < SLOWDOWN_MAX
             nursery.cancel_scope.cancel()
-        received = [arrival.received for arrival in told if arrival.total == told[-1].total]
+        received = [arrival.received for arrival in arrivals if arrival.total == arrivals[-1].total]
         assert received == sorted(received)
-        assert 0.99 * STATE_BYTES < told[-1].total < 1.01 * STATE_BYTES
-        # Whole pieces count, an eighth each, and the last ones may come all at once, one from each of some holders.
+        assert 0.99 * STATE_BYTES < arrivals[-1].total < 1.01 * STATE_BYTES
+        # Progress counts whole partitions, an eighth each. The last few may arrive together from different holders.
         assert received[0] < 0.3 * STATE_BYTES < 0.6 * STATE_BYTES < received[-1]
-        assert len(told[-1].holders) >= 3
-        assert holders(node) >= 3
+        assert len(arrivals[-1].holders) >= 3
+        assert source_count(node) >= 3
         assert node.fetcher.bytes_pulled.total() < 1.1 * STATE_BYTES
-        assert await contributes(node) <= 2
+        assert await merges_until_contributing(node) <= 2
 
-    simulated(main)
+    run_after_merges(main)
 
 
-def test_a_newcomer_gets_in_although_merges_go_on_while_a_whole_model_comes() -> None:
+def test_newcomer_catches_up_while_merges_continue_during_its_download() -> None:
     async def main(world: World) -> None:
-        node, _ = await newcomer(world, bytes_per_s=STATE_BYTES / 20.0)
+        node, _ = await add_newcomer(world, bytes_per_s=STATE_BYTES / 20.0)
         await until(
             lambda: node.merges.last is not None and node.merges.last.contributed,
             seconds=60,
         )
         assert node.fetcher.bytes_pulled.total() < 1.5 * STATE_BYTES
 
-    simulated(main)
+    run_after_merges(main)
 
 
 @pytest.mark.parametrize(
     "share", [pytest.param(0.1, marks=pytest.mark.slow), 0.5, pytest.param(0.9, marks=pytest.mark.slow)]
 )
-def test_a_holder_that_dies_costs_no_restart(share: float) -> None:
+def test_download_does_not_restart_when_a_holder_dies(share: float) -> None:
     async def main(world: World) -> None:
-        node, began_s = await newcomer(world)
+        node, start_s = await add_newcomer(world)
         await until(lambda: node.fetcher.bytes_pulled.total() > share * STATE_BYTES, seconds=60)
         world.kill(1)
-        assert await caught_up(node, began_s) < SLOWER_MAX
+        assert await catch_up_slowdown(node, start_s) < SLOWDOWN_MAX
         assert node.fetcher.bytes_pulled.total() < 1.1 * STATE_BYTES
-        assert holders(node) >= 3
-        assert await contributes(node) <= 2
+        assert source_count(node) >= 3
+        assert await merges_until_contributing(node) <= 2
 
-    simulated(main)
+    run_after_merges(main)
 
 
-def test_a_holder_that_lies_is_dropped_and_named() -> None:
+def test_lying_holder_is_dropped_and_reported() -> None:
     async def main(world: World) -> None:
         liar = world.machines[MEMBERS - 1].node
         assert liar is not None
         liar.shard_server.store = cast(ShardStore, RottenStore(liar.store))
-        node, began_s = await newcomer(world)
-        # All pieces are asked for at once, so it has sent a part of several before one has been checked.
-        assert await caught_up(node, began_s) < 1.5
+        node, start_s = await add_newcomer(world)
+        # All partitions are requested at once, so the liar sends parts of several before the first is verified.
+        assert await catch_up_slowdown(node, start_s) < 1.5
         assert node.ledger.last_problem(liar.local).startswith("hash")
-        assert holders(node) >= 3
+        assert source_count(node) >= 3
         assert bool(torch.isfinite(node.trainer.read()).all())
-        assert await contributes(node) <= 2
+        assert await merges_until_contributing(node) <= 2
 
-    simulated(main)
+    run_after_merges(main)

@@ -1,4 +1,4 @@
-"""Members that joined late keep merging at the usual pace when the one that is furthest ahead has gone."""
+"""Members that joined late keep merging at the usual pace after the most advanced member has gone."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def learner(machine):
 
 
 async def merge_times(how, latecomers):
-    """When a latecomer saw merges, from the last one with the founder to the end of the run."""
+    """Return the times of a latecomer's merges, from its last merge with the founder to the end of the run."""
     link = LinkModel(latency_s=0.02)
     async with open_sim_network(random.Random(1), link=link) as network, trio.open_nursery() as nursery:
         world = World(network, nursery, spec=SPEC, seed=1, learners=learner)
@@ -62,4 +62,4 @@ def test_merges_go_on_while_latecomers_catch_up_with_the_schedule(how, latecomer
         times = trio.run(merge_times, how, latecomers, clock=SimClock())
     gaps = [later - earlier for earlier, later in pairwise(times)]
     assert max(gaps) < 3 * INTERVAL_S
-    assert len(gaps) <= POINTS, "no more than one merge for each interval that they have trained"
+    assert len(gaps) <= POINTS, "expected at most one merge per training interval"

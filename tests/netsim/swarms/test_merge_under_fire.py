@@ -1,9 +1,10 @@
-"""Global merges while members die at any message, are cut off, slow, late, lying or of two minds: whole nodes, checked.
+"""Merges between full nodes under crashes, network partitions, stragglers, late joins, wrong sums and rival
+proposers.
 
-Each seed draws a swarm, one of the forms that merges come in, and what goes wrong around the first of its two merges.
-All checkers look on: equal bits, one record for each parent unless a part was unheard for long, no leak. In the end
-everybody that is up must hold the second merge, so nothing may hang; and the slow test compares what the first one
-took with the same swarm in peace.
+Each seed selects a swarm size, a merge format, and the faults injected around the first of two merges. All
+checkers run: results must be bit-identical, each parent has one merge record unless part of the swarm was
+unreachable for a long time, and nothing leaks. Every running member must end up with the second merge, so a
+hang fails the test. The slow test also compares the first merge's duration with that of a fault-free swarm.
 """
 
 import random
@@ -37,26 +38,26 @@ FORMS: tuple[OuterSpec, ...] = (
     NesterovSpec(wire="int8", streaming=True),
 )
 FIRST_S = 30.0
-"""When the first merge is due, about; the second one twice as late."""
+"""Approximate time at which the first merge is due. The second is due at twice this time."""
 DONE_S = 150.0
-"""By when everybody must hold the last one, whatever happened."""
+"""Deadline for all members to hold the last merge, whatever the faults."""
 EVENTS_MAX = 24
-"""A member asks and is asked less often in a merge."""
+"""Upper bound on the request and reply events of one member in a merge."""
 CUT_S_MAX = 20.0
-"""Less than after which members stop counting: no two records may follow one."""
+"""Shorter than the time after which silent members stop counting, so a merge record cannot have two successors."""
 OVERHEAD_MAX = 2.0
-KINDS = ("death", "cut", "slow", "late", "lie", "two minds")
+KINDS = ("death", "cut", "slow", "late", "lie", "rival proposers")
 
 
 @dataclass(slots=True)
-class Fire:
-    """One seed: the swarm, what goes wrong, and what its first merge took."""
+class Trial:
+    """The swarm and faults for one seed, and the measured durations of its first merge."""
 
     seed: int
     kinds: tuple[str, ...]
     machines: int
     spec: RunSpec
-    took_s: list[float] = field(default_factory=list)
+    durations_s: list[float] = field(default_factory=list)
     liar: int | None = None
     rng: random.Random = field(init=False)
 
@@ -64,20 +65,20 @@ class Fire:
         self.rng = random.Random(f"fire/{self.seed}")
 
     @classmethod
-    def drawn(cls, seed: int) -> "Fire":
+    def from_seed(cls, seed: int) -> "Trial":
         rng = random.Random(seed)
         kinds = tuple(rng.sample(KINDS, rng.randint(1, 3)))
-        spec = fiery(rng.randrange(len(FORMS)), replicas=2 if "lie" in kinds else rng.randint(1, 2))
+        spec = two_merge_spec(rng.randrange(len(FORMS)), replicas=2 if "lie" in kinds else rng.randint(1, 2))
         return cls(seed, kinds, rng.randint(3, 7), spec)
 
     async def play(self, world: World) -> None:
-        """From the start to the end of everything."""
+        """Start the swarm, inject the faults, and wait until the run finishes."""
         late = self.machines - 1 if "late" in self.kinds else None
         for number in range(self.machines):
             if number != late:
                 await world.start(number, bootstrap=0 if number else None)
         for machine in world.up():
-            self._listen(world, machine.number)
+            self._time_first_merge(world, machine.number)
         async with trio.open_nursery() as faults:
             for kind in self.kinds:
                 faults.start_soon(getattr(self, "_" + kind.replace(" ", "_")), world)
@@ -85,7 +86,7 @@ class Fire:
             faults.cancel_scope.cancel()
 
     def _done(self, world: World) -> bool:
-        # Who sums wrongly is banned, and merges alone from then on.
+        # A member that sums incorrectly is banned, and merges alone from then on.
         nodes = [machine.gossip_node for machine in world.machines if machine.number != self.liar]
         return all(node is not None and node.phase == "finished" and node.merges.last for node in nodes)
 
@@ -94,34 +95,34 @@ class Fire:
             while not condition():
                 await trio.sleep(0.1)
 
-    def _listen(self, world: World, number: int) -> None:
+    def _time_first_merge(self, world: World, number: int) -> None:
         node = world.machines[number].gossip_node
         assert node is not None
         host = node.merge_host
         adopted = host.adopted
 
-        def hear(adoption: Adoption) -> None:
+        def on_adopted(adoption: Adoption) -> None:
             if adoption.record.height == 1 and adoption.contribution is not None:
-                self.took_s.append(adoption.duration_s)
+                self.durations_s.append(adoption.duration_s)
             adopted(adoption)
 
-        host.adopted = hear  # type: ignore[method-assign]
+        host.adopted = on_adopted  # type: ignore[method-assign]
 
-    # --- what goes wrong ------------------------------------------------------------------------------------------
+    # Faults. ``play`` looks up each method by its name in KINDS.
 
     async def _death(self, world: World) -> None:
-        """One dies before or after any message of its merges, and is switched on again later."""
+        """Kill one member just before or after a random merge message, and restart it later."""
         victim = self.rng.randrange(self.machines if "late" not in self.kinds else self.machines - 1)
         at = self.rng.randint(1, EVENTS_MAX)
         died = trio.Event()
-        self._count_events(world, victim, at, died)
+        self._kill_at_event(world, victim, at, died)
         await died.wait()
         await world.machines[victim].ended.wait()
         await trio.sleep(self.rng.uniform(0.1, 20.0))
         others = [machine.number for machine in world.up()]
         await world.start(victim, bootstrap=others[0] if others else None)
 
-    def _count_events(self, world: World, victim: int, at: int, died: trio.Event) -> None:
+    def _kill_at_event(self, world: World, victim: int, at: int, died: trio.Event) -> None:
         merger = world.machines[victim].gossip_node.merger  # type: ignore[union-attr]
         events = 0
 
@@ -136,7 +137,7 @@ class Fire:
             setattr(merger, name, tapped(getattr(merger, name), event))
 
     async def _cut(self, world: World) -> None:
-        """A part is cut off around the first merge, one way or both, once or again and again."""
+        """Partition the network around the first merge, in one or both directions, once or repeatedly."""
         await trio.sleep(FIRST_S + self.rng.uniform(-3.0, 2.0))
         peers = [machine.peer for machine in world.machines]
         self.rng.shuffle(peers)
@@ -148,7 +149,7 @@ class Fire:
             await trio.sleep(self.rng.uniform(0.2, 3.0))
 
     async def _slow(self, world: World) -> None:
-        """One is ten times slower, and its line carries little."""
+        """Make one member up to ten times slower and limit its bandwidth."""
         machine = self.rng.choice(world.machines)
         machine.compute.slowness = self.rng.uniform(3.0, 10.0)
         world.network.set_line(machine.peer, up_bytes_per_s=2e4, down_bytes_per_s=2e4)
@@ -156,30 +157,30 @@ class Fire:
         machine.compute.slowness = 1.0
 
     async def _late(self, world: World) -> None:
-        """One comes while the first merge is on."""
+        """Start one member during the first merge."""
         await trio.sleep(FIRST_S + self.rng.uniform(-2.0, 3.0))
         others = [machine.number for machine in world.up()]
         await world.start(self.machines - 1, bootstrap=others[0] if others else None)
 
     async def _lie(self, world: World) -> None:
-        """One owner's sums are not what its co-owners come to."""
+        """Make one partition owner compute sums that differ from its co-owners' sums."""
         machine = self.rng.choice(world.up())
         self.liar, node = machine.number, machine.gossip_node
         assert node is not None
         values = node.merge_host.values
-        honest = values._summing
+        original = values._summing
 
-        def wrong(*arguments: object) -> object:
-            summing = honest(*arguments)  # type: ignore[arg-type]
+        def wrong_summing(*arguments: object) -> object:
+            summing = original(*arguments)  # type: ignore[arg-type]
             averages = summing.averages
             summing.averages = lambda: ((at, values * 1.01) for at, values in averages())  # type: ignore[method-assign]
             return summing
 
-        values._summing = wrong  # type: ignore[method-assign, assignment]
+        values._summing = wrong_summing  # type: ignore[method-assign, assignment]
         await trio.sleep(0)
 
-    async def _two_minds(self, world: World) -> None:
-        """Several propose at once, out of turn."""
+    async def _rival_proposers(self, world: World) -> None:
+        """Make several members propose at once, out of turn."""
         await trio.sleep(FIRST_S + self.rng.uniform(-1.0, 1.0))
         for machine in world.up():
             node = machine.gossip_node
@@ -194,12 +195,12 @@ class Fire:
 
 
 def tapped(call: Callable[..., object], event: Callable[[], None]) -> Callable[..., object]:
-    """``call`` with ``event`` before and after it."""
+    """Wrap ``call`` so that ``event`` runs before and after it."""
 
-    async def tap(*arguments: object, **named: object) -> object:
+    async def tap(*arguments: object, **keywords: object) -> object:
         event()
         await trio.lowlevel.checkpoint()
-        reply = await call(*arguments, **named)  # type: ignore[misc]
+        reply = await call(*arguments, **keywords)  # type: ignore[misc]
         event()
         await trio.lowlevel.checkpoint()
         return reply
@@ -207,8 +208,8 @@ def tapped(call: Callable[..., object], event: Callable[[], None]) -> Callable[.
     return tap
 
 
-def fiery(form: int, *, replicas: int) -> RunSpec:
-    """A run of two merges in that form."""
+def two_merge_spec(form: int, *, replicas: int) -> RunSpec:
+    """Return a run spec with two merges and the outer optimizer ``FORMS[form]``."""
     return msgspec.structs.replace(
         SPEC,
         init="shared" if form == 1 else "per-peer",
@@ -220,37 +221,39 @@ def fiery(form: int, *, replicas: int) -> RunSpec:
 
 
 @cache
-def in_peace_s(machines: int, form: int, replicas: int) -> float:
-    """What the first merge of such a swarm takes when nothing goes wrong."""
-    fire = Fire(0, (), machines, fiery(form, replicas=replicas))
-    assert simulate(fire.play, machines=machines, spec=fire.spec) == []
-    return statistics.median(fire.took_s)
+def baseline_duration_s(machines: int, form: int, replicas: int) -> float:
+    """Return the duration of the first merge in an equivalent swarm without faults."""
+    trial = Trial(0, (), machines, two_merge_spec(form, replicas=replicas))
+    assert simulate(trial.play, machines=machines, spec=trial.spec) == []
+    return statistics.median(trial.durations_s)
 
 
-def through(seeds: range) -> list[Fire]:
-    """Every seed, checked; returns those in which somebody can say how long the first merge took."""
-    fires = []
+def run_trials(seeds: range) -> list[Trial]:
+    """Run and check every seed, and return the trials in which the first merge could be timed."""
+    trials = []
     for seed in seeds:
-        fire = Fire.drawn(seed)
-        failures = simulate(fire.play, machines=fire.machines, seed=seed, spec=fire.spec)
-        told = [failure for failure in failures if not expected(failure.checker, fire)]
-        assert not told, f"seed {seed}, {fire.machines} nodes, {fire.kinds}: {told}"
-        fires.append(fire)
-    # Where all who were in the first merge from its beginning have died, nobody can.
-    timed = [fire for fire in fires if fire.took_s]
+        trial = Trial.from_seed(seed)
+        failures = simulate(trial.play, machines=trial.machines, seed=seed, spec=trial.spec)
+        unexpected = [failure for failure in failures if not expected(failure.checker, trial)]
+        assert not unexpected, f"seed {seed}, {trial.machines} nodes, {trial.kinds}: {unexpected}"
+        trials.append(trial)
+    # There is no timing if every member that was in the first merge from its start has died.
+    timed = [trial for trial in trials if trial.durations_s]
     assert len(timed) > 0.9 * len(seeds)
     return timed
 
 
-def overhead(fire: Fire) -> float:
-    """What its first merge took, as a multiple of the same in peace."""
-    form = FORMS.index(fire.spec.outer)
-    return statistics.median(fire.took_s) / in_peace_s(fire.machines, form, fire.spec.merge.replicas)
+def overhead(trial: Trial) -> float:
+    """Return the first merge's duration as a multiple of the fault-free duration."""
+    form = FORMS.index(trial.spec.outer)
+    return statistics.median(trial.durations_s) / baseline_duration_s(
+        trial.machines, form, trial.spec.merge.replicas
+    )
 
 
-def expected(checker: str, fire: Fire) -> bool:
-    """Who sums wrongly may be banned for it."""
-    return "lie" in fire.kinds and checker in (
+def expected(checker: str, trial: Trial) -> bool:
+    """Return whether ``checker`` may fail because a member sums incorrectly and can be banned for it."""
+    return "lie" in trial.kinds and checker in (
         "honest-not-banned",
         "exact-average",
         "exact-updates",
@@ -259,22 +262,22 @@ def expected(checker: str, fire: Fire) -> bool:
 
 
 @pytest.mark.timeout(600)
-def test_merges_come_through_fire() -> None:
-    through(range(4))
+def test_merges_survive_faults() -> None:
+    run_trials(range(4))
 
 
 @pytest.mark.timeout(600)
-def test_so_do_those_of_large_models(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_model_merges_survive_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
     monkeypatch.setattr(merge_host, "AT_ONCE_VALUES", 1)
-    through(range(12, 14))
+    run_trials(range(12, 14))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
-def test_merges_come_through_much_fire() -> None:
-    # Nearly half of the seeds take longer than OVERHEAD_MAX, so the median of fewer is a matter of luck.
-    overheads = [overhead(fire) for fire in through(range(500))]
+def test_merges_survive_faults_with_bounded_overhead() -> None:
+    # Nearly half of the seeds exceed OVERHEAD_MAX, so the median of a smaller sample would be flaky.
+    overheads = [overhead(trial) for trial in run_trials(range(500))]
     deciles = [round(value, 2) for value in statistics.quantiles(overheads, n=10)]
     print(f"{len(overheads)} seeds, overhead {statistics.median(overheads):.2f} times, deciles {deciles}")
     assert statistics.median(overheads) < OVERHEAD_MAX

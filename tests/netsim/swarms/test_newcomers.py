@@ -1,4 +1,4 @@
-"""In a run that strangers may join, a newcomer's first merge weighs little, and its next as much as anybody's."""
+"""In a run that is open to strangers, a newcomer has a low weight in its first merge and a full weight afterwards."""
 
 import statistics
 from collections.abc import Sequence
@@ -21,25 +21,25 @@ BY_UPDATES = msgspec.structs.replace(LIGHT, init="shared", outer=NesterovSpec())
 Weights = dict[int, dict[str, int]]
 
 
-def heard_weights(node: GossipNode, weights: Weights) -> None:
-    """Note by which weights ``node`` sums, height by height."""
+def capture_weights(node: GossipNode, weights: Weights) -> None:
+    """Store in ``weights``, by height, the averaging weights that ``node`` uses."""
     host = node.merge_host
-    honest = host.sum_piece
+    original = host.sum_piece
 
     async def sum_piece(parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]) -> object:
         weights[node.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
-        return await honest(parent, piece, inputs)
+        return await original(parent, piece, inputs)
 
     host.sum_piece = sum_piece  # type: ignore[method-assign, assignment]
 
 
-async def merged(node: GossipNode, height: int) -> None:
+async def wait_for_merge(node: GossipNode, height: int) -> None:
     with trio.fail_after(200):
         await node.merger.wait_committed(height)
 
 
 @pytest.mark.parametrize("spec", [LIGHT, BY_UPDATES], ids=["weights", "updates"])
-def test_a_newcomer_weighs_little_once(spec: RunSpec) -> None:
+def test_newcomer_has_low_weight_in_its_first_merge_only(spec: RunSpec) -> None:
     weights: Weights = {}
     newcomer = ""
 
@@ -48,11 +48,11 @@ def test_a_newcomer_weighs_little_once(spec: RunSpec) -> None:
         for number in range(3):
             node = await world.start(number, bootstrap=0 if number else None)
             assert isinstance(node, GossipNode)
-            heard_weights(node, weights)
-        await merged(node, 2)
+            capture_weights(node, weights)
+        await wait_for_merge(node, 2)
         newcomer = world.machines[3].peer
         await world.start(3, bootstrap=0)
-        await merged(node, 5)
+        await wait_for_merge(node, 5)
 
     assert simulate(script, spec=spec) == []
     by_height = [weights[height] for height in sorted(weights) if newcomer in weights[height]]

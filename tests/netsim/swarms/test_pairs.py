@@ -1,4 +1,4 @@
-"""Members that meet in pairs: they come together, and a death or a lie costs a meeting and nothing else."""
+"""Pairwise averaging (NoLoCo): members converge, and a crash or a lie costs only the affected meeting."""
 
 import statistics
 from collections.abc import Awaitable, Callable
@@ -19,7 +19,7 @@ from gossamer.training.spec.sections import ExchangeSpec, PairsSpec
 from tests.netsim.checked_world import SPEC, simulate
 
 PAIRS = msgspec.structs.replace(SPEC, outer=PairsSpec(), exchange=ExchangeSpec(every_steps=20, wire="fp32"))
-"""A step takes a tenth of a second: a meeting every two."""
+"""A step takes 0.1 s, so members meet every 2 s."""
 
 
 def pairs_of(node: GossipNode) -> PairExchanger:
@@ -27,69 +27,69 @@ def pairs_of(node: GossipNode) -> PairExchanger:
     return node.exchanger
 
 
-def spread(world: World) -> float:
-    """The variance between the nodes that are up, of where their outer steps begin."""
+def start_variance(world: World) -> float:
+    """Return the variance, across running nodes, of the weights that their outer steps start from."""
     starts = torch.stack([pairs_of(machine.node)._start for machine in world.up()])  # type: ignore[arg-type]
     return starts.var(0).mean().item()
 
 
-def played(script: Callable[[World], Awaitable[None]], *, machines: int = 4, seed: int = 1) -> None:
+def run_checked(script: Callable[[World], Awaitable[None]], *, machines: int = 4, seed: int = 1) -> None:
     assert simulate(script, spec=PAIRS, machines=machines, seed=seed) == []
 
 
 @pytest.mark.parametrize("machines", [2, 4, 5])
-def test_all_meet_and_come_together(machines: int) -> None:
-    """Who meets whom is drawn: how often and how close is the median of five seeds."""
-    least: list[int] = []
-    left: list[float] = []
+def test_all_members_meet_and_converge(machines: int) -> None:
+    """Pairing is random, so the meeting count and the final variance are medians over five seeds."""
+    fewest_meetings: list[int] = []
+    variance_ratios: list[float] = []
 
     async def script(world: World) -> None:
         nodes = await world.start_all()
-        apart = spread(world)
+        initial_variance = start_variance(world)
         await trio.sleep(50)
-        met = [pairs_of(node).mixes for node in nodes]
-        # With an odd number somebody is left over every time.
-        least.append(min(met))
-        assert sum(met) % 2 == 0
-        left.append(spread(world) / apart)
+        meetings = [pairs_of(node).mixes for node in nodes]
+        # With an odd number of members, one is unpaired each time.
+        fewest_meetings.append(min(meetings))
+        assert sum(meetings) % 2 == 0
+        variance_ratios.append(start_variance(world) / initial_variance)
         assert all(pairs_of(node).one_sided == 0 for node in nodes)
 
     for seed in range(1, 6):
-        played(script, machines=machines, seed=seed)
-    assert statistics.median(least) >= 8
-    assert statistics.median(left) < 0.2
+        run_checked(script, machines=machines, seed=seed)
+    assert statistics.median(fewest_meetings) >= 8
+    assert statistics.median(variance_ratios) < 0.2
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_what_the_swarm_holds_in_all_is_not_changed_by_meeting(seed: int) -> None:
-    """Where nothing is learned, the mean of where all are bound for stays as it is, whoever meets how often."""
+def test_meetings_preserve_the_swarm_mean(seed: int) -> None:
+    """Without training, the mean of the members' momentum limits is constant, however they are paired."""
 
     async def script(world: World) -> None:
         nodes = await world.start_all()
         for node in nodes:
-            node.trainer.run_slice = idling(node.trainer)  # type: ignore[method-assign]
+            node.trainer.run_slice = idle_run_slice(node.trainer)  # type: ignore[method-assign]
         await trio.sleep(1)
         pairs = [pairs_of(node) for node in nodes]
         for each in pairs:
             each.void_mixes()
-        before = torch.stack([bound_for(each) for each in pairs]).mean(0)
+        before = torch.stack([momentum_limit(each) for each in pairs]).mean(0)
         await trio.sleep(45)
         await until(lambda: not any(each._asking or each._meeting for each in pairs))
         assert min(each.mixes for each in pairs) >= 5
-        after = torch.stack([bound_for(each) for each in pairs]).mean(0)
+        after = torch.stack([momentum_limit(each) for each in pairs]).mean(0)
         torch.testing.assert_close(after, before, rtol=0, atol=1e-5)
 
-    played(script, seed=seed)
+    run_checked(script, seed=seed)
 
 
-def bound_for(pairs: PairExchanger) -> torch.Tensor:
-    """Where momentum alone would carry a member in the end."""
-    memory = pairs._outer.momentum
-    return pairs._start + pairs._momentum * memory / (1 - memory)
+def momentum_limit(pairs: PairExchanger) -> torch.Tensor:
+    """Return the weights that a member would converge to through momentum alone."""
+    decay = pairs._outer.momentum
+    return pairs._start + pairs._momentum * decay / (1 - decay)
 
 
-def idling(learner: Learner) -> Callable[[int], SliceReport]:
-    """Steps that lead nowhere."""
+def idle_run_slice(learner: Learner) -> Callable[[int], SliceReport]:
+    """Return a ``run_slice`` that counts steps without changing the weights."""
 
     def run_slice(steps: int) -> SliceReport:
         learner.step += steps  # type: ignore[misc]
@@ -98,61 +98,61 @@ def idling(learner: Learner) -> Callable[[int], SliceReport]:
     return run_slice
 
 
-def test_who_dies_in_a_meeting_costs_the_other_that_meeting_only() -> None:
+def test_partner_crash_costs_only_the_current_meeting() -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
         await until(lambda: pairs_of(nodes[0])._meeting is not None)
         other = next(m for m in world.machines if m.identity.peer == pairs_of(nodes[0])._meeting.peer)  # type: ignore[union-attr]
-        met = pairs_of(nodes[0]).mixes
+        meetings = pairs_of(nodes[0]).mixes
         world.kill(other.number)
         await until(lambda: pairs_of(nodes[0])._meeting is None, seconds=MEETING_S_MAX + 1)
         await trio.sleep(20)
-        assert pairs_of(nodes[0]).mixes > met
+        assert pairs_of(nodes[0]).mixes > meetings
 
-    played(script)
+    run_checked(script)
 
 
-def test_a_receipt_that_is_lost_is_counted_by_who_waited_for_it() -> None:
+def test_lost_receipt_counts_as_one_sided_for_the_waiting_member() -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
-        deaf = pairs_of(nodes[1])
-        answer = deaf._on_receipt
+        responder = pairs_of(nodes[1])
+        answer = responder._on_receipt
 
-        async def without_a_word(peer: PeerId, receipt: PairReceipt) -> PairReceipt:
+        async def drop_reply(peer: PeerId, receipt: PairReceipt) -> PairReceipt:
             await answer(peer, receipt)
             raise trio.BrokenResourceError("the connection broke")
 
-        deaf._on_receipt = without_a_word  # type: ignore[method-assign]
+        responder._on_receipt = drop_reply  # type: ignore[method-assign]
         await until(lambda: sum(pairs_of(node).one_sided for node in nodes) > 0, seconds=60)
-        assert deaf.one_sided == 0
-        assert deaf.mixes > 0
+        assert responder.one_sided == 0
+        assert responder.mixes > 0
 
-    played(script, machines=2)
+    run_checked(script, machines=2)
 
 
-def test_a_receipt_is_given_again_and_stepped_on_once() -> None:
+def test_resent_receipt_is_applied_once() -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
-        twice = pairs_of(nodes[1])
-        answer, broke = twice._on_receipt, [False]
+        flaky = pairs_of(nodes[1])
+        answer, broke = flaky._on_receipt, [False]
 
-        async def the_second_time(peer: PeerId, receipt: PairReceipt) -> PairReceipt:
+        async def drop_every_other_reply(peer: PeerId, receipt: PairReceipt) -> PairReceipt:
             reply = await answer(peer, receipt)
             broke[0] = not broke[0]
             if broke[0]:
                 raise trio.BrokenResourceError("the connection broke")
             return reply
 
-        twice._on_receipt = the_second_time  # type: ignore[method-assign]
+        flaky._on_receipt = drop_every_other_reply  # type: ignore[method-assign]
         await trio.sleep(40)
         assert [pairs_of(node).one_sided for node in nodes] == [0, 0]
-        assert pairs_of(nodes[0]).mixes == twice.mixes > 3
+        assert pairs_of(nodes[0]).mixes == flaky.mixes > 3
 
-    played(script, machines=2)
+    run_checked(script, machines=2)
 
 
-def test_a_receipt_that_is_sent_again_while_the_other_pulls_is_stepped_on_once() -> None:
-    """Whoever is asked has the slower line: its pull takes longer than the asker waits for an answer."""
+def test_receipt_resent_during_a_pull_is_applied_once() -> None:
+    """The responder has the slower link, so its pull outlasts the initiator's reply timeout."""
 
     async def script(world: World) -> None:
         nodes = await world.start_all()
@@ -172,32 +172,32 @@ def test_a_receipt_that_is_sent_again_while_the_other_pulls_is_stepped_on_once()
 
         return pull_slowly
 
-    played(script, machines=2)
+    run_checked(script, machines=2)
 
 
 @pytest.mark.parametrize(
-    ("spoiled", "code"),
+    ("corrupt", "code"),
     [
         (lambda values: values * torch.nan, "non-finite"),
         (lambda values: values * 1e6, "norm"),
         (lambda values: values[:-1], "shape"),
     ],
 )
-def test_what_cannot_be_used_is_refused_by_name(
-    spoiled: Callable[[torch.Tensor], torch.Tensor], code: str
+def test_invalid_values_are_rejected_with_a_reason(
+    corrupt: Callable[[torch.Tensor], torch.Tensor], code: str
 ) -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
         hostile = pairs_of(nodes[1])
         honest = hostile._codec
 
-        class Spoiling:
+        class CorruptingCodec:
             size_bytes, decode = honest.size_bytes, honest.decode
 
             def encode(self, values: torch.Tensor) -> bytes:
-                return honest.encode(spoiled(values))
+                return honest.encode(corrupt(values))
 
-        hostile._codec = Spoiling()  # type: ignore[assignment]
+        hostile._codec = CorruptingCodec()  # type: ignore[assignment]
         await until(lambda: nodes[0].ledger.refusals[code] > 0, seconds=60)
         assert pairs_of(nodes[0]).mixes == 0
 
@@ -205,18 +205,18 @@ def test_what_cannot_be_used_is_refused_by_name(
 
 
 @pytest.mark.parametrize("receipt", ["of-another", "unsigned"])
-def test_a_receipt_that_proves_nothing_is_not_stepped_on(receipt: str) -> None:
+def test_invalid_receipt_is_not_applied(receipt: str) -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
         liar = pairs_of(nodes[1])
         honest = liar._receipt
 
         def forged(meeting: Any) -> PairReceipt:
-            true = honest(meeting)
+            valid = honest(meeting)
             if receipt == "unsigned":
-                return msgspec.structs.replace(true, signature=bytes(64))
-            claim = msgspec.structs.replace(true.claim, held=true.claim.brought)
-            return msgspec.structs.replace(true, claim=claim)
+                return msgspec.structs.replace(valid, signature=bytes(64))
+            claim = msgspec.structs.replace(valid.claim, held=valid.claim.brought)
+            return msgspec.structs.replace(valid, claim=claim)
 
         liar._receipt = forged  # type: ignore[method-assign]
         await trio.sleep(30)
@@ -231,7 +231,7 @@ async def until(condition: Callable[[], bool], *, seconds: float = 30) -> None:
             await trio.sleep(0.01)
 
 
-def test_an_answer_that_takes_too_long_costs_that_meeting_only() -> None:
+def test_late_reply_costs_only_the_current_meeting() -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
         await trio.sleep(10)

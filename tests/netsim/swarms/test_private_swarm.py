@@ -1,4 +1,4 @@
-"""Private swarms and allow-lists in virtual time: who is in merges, who is not, and what is said of it."""
+"""Private swarms and allow-lists in virtual time: which nodes take part in merges, and what their status reports."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ def status_of(node: Node) -> NodeStatus:
     return describe(node, device="cpu", parameters=1, unit="byte", name="node")
 
 
-def lock(world: World, *numbers: int) -> None:
+def give_swarm_key(world: World, *numbers: int) -> None:
     for number in numbers:
         world.network.swarm_keys[world.machines[number].peer] = KEY
 
 
-def test_members_of_a_private_swarm_merge_and_a_stranger_gets_nothing() -> None:
+def test_private_swarm_merges_and_excludes_strangers() -> None:
     async def main(seed: int) -> None:
         async with besieged_world(seed) as world:
-            lock(world, 0, 1)
+            give_swarm_key(world, 0, 1)
             members = [await world.start(0), await world.start(1, bootstrap=0)]
             stranger = await world.start(2, bootstrap=0)
             await until(lambda: all(node.merges.count == 1 for node in members), seconds=90)
@@ -51,7 +51,7 @@ def test_members_of_a_private_swarm_merge_and_a_stranger_gets_nothing() -> None:
             outside = status_of(stranger)
             assert (outside.peers, outside.private) == ([], False)
             assert "swarm key" in outside.problem
-            # Nobody is told of a swarm that is closed to them.
+            # A private swarm cannot be advertised.
             with pytest.raises(GossamerError, match="this swarm is private"):
                 make_advert(members[0], MakeAdvert(expires_s=60), lambda: 1_000_000)
             options = ContactOptions(
@@ -67,16 +67,17 @@ def test_members_of_a_private_swarm_merge_and_a_stranger_gets_nothing() -> None:
                     spec=SPEC,
                     wall_time_s=trio.current_time,
                 )
-            # With an invite's key it is one of them.
+            # With the key from an invite, the stranger becomes a member.
             answer = make_invite(members[0], MakeInvite(), lambda: 1_000_000)
             assert answer["secret"] is True
             invite = Invite.parse(answer["invite"], now_unix_s=1_000_000)
             assert invite.swarm_key == KEY
             await world.leave(2)
-            lock(world, 2)
+            give_swarm_key(world, 2)
             joined = await world.start(2, bootstrap=0)
             await until(lambda: len(joined.members.peers()) == 2, seconds=60)
-            # Whose key is not the swarm's any more is told so, though nobody gave it an address to begin with.
+            # A node with an outdated swarm key reports the problem, even if it was started without a
+            # bootstrap peer.
             await world.leave(1)
             world.network.swarm_keys[world.machines[1].peer] = SwarmKey(b"o" * 32)
             left_behind = await world.start(1)
@@ -85,11 +86,11 @@ def test_members_of_a_private_swarm_merge_and_a_stranger_gets_nothing() -> None:
     simulated(main, 9)
 
 
-def test_whom_a_node_does_not_allow_is_shown_as_if_banned() -> None:
+def test_peer_missing_from_the_allow_list_is_shown_as_banned() -> None:
     async def main(seed: int) -> None:
         async with besieged_world(seed) as world:
-            choosy, friend, other, _ = (machine.peer for machine in world.machines)
-            world.network.allowed[choosy] = [friend]
+            restricted, friend, other, _ = (machine.peer for machine in world.machines)
+            world.network.allowed[restricted] = [friend]
             nodes = [
                 await world.start(1),
                 await world.start(0, bootstrap=1),
@@ -102,6 +103,6 @@ def test_whom_a_node_does_not_allow_is_shown_as_if_banned() -> None:
             assert (shown[other].state, shown[other].last_problem) == ("banned", NOT_ALLOWED)
             assert shown[friend].state == "alive"
             assert status_of(nodes[1]).refusals["not-allowed"] > 0
-            assert nodes[0].transport.peers() == {choosy, other}
+            assert nodes[0].transport.peers() == {restricted, other}
 
     simulated(main, 10)

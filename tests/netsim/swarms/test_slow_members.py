@@ -1,4 +1,4 @@
-"""Members whose steps or lines take long are in a swarm like the others, and keep what they have learned."""
+"""Members with slow steps or slow links take part in the swarm normally and keep their progress."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ kind = "nesterov"
 STEP_S = 14.0
 
 
-def test_merges_wait_for_steps_that_take_long() -> None:
+def test_merges_wait_for_slow_steps() -> None:
     async def script(world: World) -> None:
         for number, machine in enumerate(world.machines):
             machine.costs = Costs(step_s=STEP_S * (1 + 0.05 * number))
@@ -54,13 +54,13 @@ def test_merges_wait_for_steps_that_take_long() -> None:
         assert simulate(script, machines=3, spec=spec, seed=seed, checked=False) == []
 
 
-def test_a_node_whose_steps_take_long_stops_with_its_last_one() -> None:
+def test_node_with_slow_steps_checkpoints_its_last_step_on_stop() -> None:
     async def script(world: World) -> None:
         for machine in world.machines:
             machine.costs = Costs(step_s=STEP_S)
         nodes = await world.start_all()
         await trio.sleep(20.3 * STEP_S)
-        assert all(node.checkpoints.step > 10 for node in nodes), "they come as often as with quick steps"
+        assert all(node.checkpoints.step > 10 for node in nodes), "slow steps must not delay checkpoints"
         for number, node in enumerate(nodes):
             await world.leave(number)
             assert node.checkpoints.step == node.trainer.step
@@ -68,8 +68,8 @@ def test_a_node_whose_steps_take_long_stops_with_its_last_one() -> None:
     assert simulate(script, machines=2, spec=SPEC, checked=False) == []
 
 
-def test_a_newcomer_over_a_slow_line_gets_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The weights take longer than any transfer of a merge may, and merges go on meanwhile."""
+def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Downloading the weights takes longer than the merge transfer timeout, and merges continue meanwhile."""
     dimension, transfer_s_max, takes_s = 1 << 18, 40.0, 60.0
     monkeypatch.setattr(manifests, "CHUNK_BYTES", 1 << 14)
     monkeypatch.setattr("gossamer.gossip.blobs.download.CHUNK_BYTES", 1 << 14)
@@ -98,17 +98,17 @@ def test_a_newcomer_over_a_slow_line_gets_in(monkeypatch: pytest.MonkeyPatch) ->
     assert simulate(script, machines=3, spec=spec, checked=False) == []
 
 
-def test_a_checkpoint_of_no_use_is_passed_over() -> None:
+def test_unusable_checkpoint_is_skipped() -> None:
     async def script(world: World) -> None:
         await world.start_all()
         await trio.sleep(60)
         await world.leave(1)
         disk = world.machines[1].disk
-        kept = max(int(path.split("-")[1]) for path, _ in await disk.list(FOLDER))
+        saved_step = max(int(path.split("-")[1]) for path, _ in await disk.list(FOLDER))
         data = b"of another version"
         await disk.write_atomic(f"{FOLDER}/{99:012d}-900-{blake3(data).hexdigest()}.safetensors", data)
         node = await world.start(1, bootstrap=0)
         await trio.sleep(5)
-        assert node.trainer.step >= kept
+        assert node.trainer.step >= saved_step
 
     assert simulate(script, machines=2, spec=SPEC, checked=False) == []

@@ -1,4 +1,4 @@
-"""Snapshots on request: as fresh as asking, shared, kept while they may be wanted, and never more than a few."""
+"""Snapshots are taken on request, shared by concurrent requesters, retained while needed, and bounded in number."""
 
 import random
 from collections.abc import AsyncIterator
@@ -34,15 +34,15 @@ from tests.bare import bare
 from tests.gossip.world import IDENTITIES, swarm_of
 from tests.netsim.world.test_world import SPEC, small_corpus
 
-KEPT_MAX = 2 + 2 * Schedule.of(SPEC).peers_max
+RETAINED_MAX = 2 + 2 * Schedule.of(SPEC).peers_max
 
 
-class Served:
-    """A node that serves snapshots, and peers that are connected to it and ask."""
+class ServingNode:
+    """A node that serves snapshots, with connected clients that request them."""
 
-    def __init__(self, host: Transport, askers: list[Transport], quota_bytes: int) -> None:
+    def __init__(self, host: Transport, clients: list[Transport], quota_bytes: int) -> None:
         self.host = host
-        self.askers = askers
+        self.clients = clients
         self.ledger = PeerLedger()
         self.store = ShardStore(SimDisk(), quota_bytes=quota_bytes)
         self.trainer = Trainer(
@@ -58,35 +58,35 @@ class Served:
         )
         self.snapshots.serve()
 
-    async def ask(self, asker: int, fragment: int = 0) -> ShardRef:
-        """What one peer is given."""
+    async def ask(self, client: int, fragment: int = 0) -> ShardRef:
+        """Request a snapshot as client number ``client``, and return its blob reference."""
         want = WantSnapshot(fragment=fragment)
         reply = await call(
-            self.askers[asker], self.host.local.peer, SNAPSHOT_PROTOCOL, want, Snapshot, timeout_s=5
+            self.clients[client], self.host.local.peer, SNAPSHOT_PROTOCOL, want, Snapshot, timeout_s=5
         )
         return reply.shard
 
     async def values(self, shard: ShardRef, fragment: int = 0) -> torch.Tensor:
-        """The weights in it."""
+        """Return the decoded weights of a snapshot."""
         size = self.trainer.layout.fragment_size(fragment)
         return WIRES[SPEC.exchange.wire].decode(await self.store.get(shard), size)
 
 
 @asynccontextmanager
-async def served(askers: int, *, quota_bytes: int = 1 << 26) -> AsyncIterator[Served]:
+async def serving_node(clients: int, *, quota_bytes: int = 1 << 26) -> AsyncIterator[ServingNode]:
     async with AsyncExitStack() as stack:
         network = await stack.enter_async_context(open_sim_network(random.Random(1)))
         hosts = [
             await stack.enter_async_context(network.open_host(identity.peer))
-            for identity in IDENTITIES[: askers + 1]
+            for identity in IDENTITIES[: clients + 1]
         ]
-        for asker in hosts[1:]:
-            await asker.connect(hosts[0].local)
-        yield Served(hosts[0], list(hosts[1:]), quota_bytes)
+        for client in hosts[1:]:
+            await client.connect(hosts[0].local)
+        yield ServingNode(hosts[0], list(hosts[1:]), quota_bytes)
 
 
-async def test_a_snapshot_is_of_the_weights_at_the_moment_of_asking(autojump_clock: MockClock) -> None:
-    async with served(1) as node:
+async def test_snapshot_holds_the_weights_at_request_time(autojump_clock: MockClock) -> None:
+    async with serving_node(1) as node:
         for fragment in (0, 1):
             node.trainer.run_slice(1)
             live = node.trainer.read(fragment)
@@ -94,8 +94,8 @@ async def test_a_snapshot_is_of_the_weights_at_the_moment_of_asking(autojump_clo
             await trio.sleep(10 * SHARED_S)
 
 
-async def test_who_asks_at_the_same_time_gets_the_same_snapshot(autojump_clock: MockClock) -> None:
-    async with served(3) as node:
+async def test_concurrent_requests_share_a_snapshot(autojump_clock: MockClock) -> None:
+    async with serving_node(3) as node:
         first = await node.ask(0)
         node.trainer.run_slice(1)
         assert await node.ask(1) == first
@@ -104,64 +104,66 @@ async def test_who_asks_at_the_same_time_gets_the_same_snapshot(autojump_clock: 
         assert node.snapshots.taken == 2
 
 
-async def test_a_snapshot_is_kept_until_its_last_peer_asks_again(autojump_clock: MockClock) -> None:
-    async with served(2) as node:
+async def test_snapshot_is_retained_until_its_last_requester_asks_again(autojump_clock: MockClock) -> None:
+    async with serving_node(2) as node:
         first = await node.ask(0)
         assert await node.ask(1) == first
-        for asker in (0, 1):
+        for client in (0, 1):
             assert node.store.holds(first)
             node.trainer.run_slice(1)
             await trio.sleep(10 * SHARED_S)
-            await node.ask(asker)
+            await node.ask(client)
         assert not node.store.holds(first)
 
 
-async def test_peers_that_never_come_back_do_not_fill_the_store(autojump_clock: MockClock) -> None:
-    async with served(5) as node:
-        given = []
-        for asker in range(5):
-            given.append(await node.ask(asker))
+async def test_peers_that_never_return_do_not_fill_the_store(autojump_clock: MockClock) -> None:
+    async with serving_node(5) as node:
+        snapshots = []
+        for client in range(5):
+            snapshots.append(await node.ask(client))
             node.trainer.run_slice(1)
             await trio.sleep(10 * SHARED_S)
-        assert [node.store.holds(shard) for shard in given] == [False] * (5 - KEPT_MAX) + [True] * KEPT_MAX
+        assert [node.store.holds(shard) for shard in snapshots] == [False] * (5 - RETAINED_MAX) + [
+            True
+        ] * RETAINED_MAX
 
 
-async def test_a_peer_that_asks_without_pause_is_given_few_snapshots(autojump_clock: MockClock) -> None:
-    async with served(1) as node:
-        began_s = trio.current_time()
+async def test_rapid_requests_cause_few_snapshots(autojump_clock: MockClock) -> None:
+    async with serving_node(1) as node:
+        start_s = trio.current_time()
         for _ in range(200):
             await node.ask(0)
-        assert node.snapshots.taken <= 1 + (trio.current_time() - began_s) / SHARED_S
+        assert node.snapshots.taken <= 1 + (trio.current_time() - start_s) / SHARED_S
 
 
 @pytest.mark.parametrize("fragment", [2, 2**53])
-async def test_a_fragment_that_does_not_exist_is_refused(autojump_clock: MockClock, fragment: int) -> None:
-    async with served(1) as node:
+async def test_unknown_fragment_is_refused(autojump_clock: MockClock, fragment: int) -> None:
+    async with serving_node(1) as node:
         with pytest.raises(CallRefused, match="2 fragments"):
             await node.ask(0, fragment)
 
 
-async def test_a_banned_peer_is_refused(autojump_clock: MockClock) -> None:
-    async with served(1) as node:
-        while not node.ledger.banned(node.askers[0].local.peer):
-            node.ledger.note(node.askers[0].local.peer, "hash", "lies")
+async def test_banned_peer_is_refused(autojump_clock: MockClock) -> None:
+    async with serving_node(1) as node:
+        while not node.ledger.banned(node.clients[0].local.peer):
+            node.ledger.note(node.clients[0].local.peer, "hash", "lies")
         with pytest.raises(CallRefused, match="does not serve"):
             await node.ask(0)
 
 
-async def test_a_full_store_is_a_refusal_and_not_a_crash(autojump_clock: MockClock) -> None:
-    async with served(1, quota_bytes=100) as node:
+async def test_request_is_refused_when_the_store_is_full(autojump_clock: MockClock) -> None:
+    async with serving_node(1, quota_bytes=100) as node:
         for _ in range(2):
             with pytest.raises(CallRefused, match="no room"):
                 await node.ask(0)
 
 
-async def test_a_large_snapshot_is_given_the_time_that_it_needs() -> None:
-    waits_s: list[float] = []
+async def test_fetch_timeout_grows_with_snapshot_size() -> None:
+    timeouts_s: list[float] = []
 
     class Fetcher:
         async def fetch(self, ref: ShardRef, holders: object, *, timeout_s: float, pacer: object) -> bytes:
-            waits_s.append(timeout_s)
+            timeouts_s.append(timeout_s)
             raise FetchFailed("not now")
 
     async def answer(*_: object) -> Snapshot:
@@ -170,5 +172,5 @@ async def test_a_large_snapshot_is_given_the_time_that_it_needs() -> None:
     swarm: Any = SimpleNamespace(reach=answer, call=answer)
     puller = SnapshotPuller(swarm, bare(LiveWeights), fetcher=Fetcher(), codec=FP32, pacer=None)  # type: ignore[arg-type]
     own: Any = SimpleNamespace(values=torch.empty(100_000_000, device="meta"))
-    assert await puller.pull(PeerId("somebody"), 0, own, beginner=False) is None
-    assert waits_s[0] > 300
+    assert await puller.pull(PeerId("peer"), 0, own, beginner=False) is None
+    assert timeouts_s[0] > 300
