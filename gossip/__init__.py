@@ -1,4 +1,4 @@
-"""What peers tell each other and which bytes they hold: notices, members, shards, merge records.
+"""The peer-to-peer protocols of a swarm: discovery, membership, blob transfer and merge consensus.
 
-This package moves and checks bytes; what a shard's numbers mean is decided in ``training``.
+This package moves and verifies bytes. Interpreting a blob as tensors is left to ``training``.
 """

@@ -1,7 +1,7 @@
-"""Whose an address may be, as far as it tells: what one operator gets many of counts as one.
+"""Classify multiaddrs by address range and by the scope from which they can be dialled.
 
-Owns what a range is for an address that can be dialled (for an IP address it is ``p2p.eviction``'s), and the choice of
-few out of many that are in different ones. Also says from where an address can be dialled. Pure functions.
+An operator can cheaply obtain many addresses in one range, so the Sybil and eclipse defences count ranges
+instead of addresses. ``p2p.eviction`` defines the range of an IP address.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from gossamer.p2p.transport import PeerId
 NAMES = "names"
 
 Scope = Literal["anyone", "ipv6", "overlay", "local-network", "this-machine"]
-"""Who can dial an address. ``ipv6``: anyone with IPv6. ``overlay``: members of an overlay network."""
+"""The hosts that can dial an address. ``ipv6``: any host with IPv6. ``overlay``: members of an overlay network."""
 SCOPES: tuple[Scope, ...] = get_args(Scope)
-"""The widest first."""
+"""Ordered from widest to narrowest."""
 OVERLAY_NETWORKS = ipaddress.ip_network("100.64.0.0/10"), ipaddress.ip_network("fd7a:115c:a1e0::/48")
 """The ranges from which Tailscale assigns addresses to interfaces."""
 LOCAL_DOMAINS = (".local", ".lan", ".internal", ".home.arpa")
@@ -28,20 +28,14 @@ LOCAL_DOMAINS = (".local", ".lan", ".internal", ".home.arpa")
 
 @functools.lru_cache(maxsize=RANGES_REMEMBERED)
 def range_of(address: str) -> str:
-    """The range of a multiaddr that can be dialled: that of its IP address.
-
-    All names together are one range, since who owns a name decides where it leads.
-    """
+    """Return a multiaddr's address range. All DNS names are one range, as an owner can point a name anywhere."""
     _, family, host, *_ = address.split("/")
     return NAMES if family.startswith("dns") else range_of_host(host)
 
 
 @functools.lru_cache(maxsize=RANGES_REMEMBERED)
 def is_routed(host: str) -> bool:
-    """Whether ``host`` is an IP address of one machine on the internet, not of a local network or this machine.
-
-    Nor one with a zone, as in ``fe80::1%eth0``: that means something to one machine alone.
-    """
+    """Return whether ``host`` is a global unicast IP address without a zone (``%eth0``), which is machine-local."""
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
@@ -50,9 +44,9 @@ def is_routed(host: str) -> bool:
 
 
 def best_for_strangers(addresses: Sequence[str]) -> str:
-    """Which of a peer's addresses, at least one, somebody elsewhere is most likely to reach it at.
+    """Return the address at which a remote host is most likely to reach a peer. ``addresses`` must not be empty.
 
-    Routed ones and names first, then the way through a relay, and last those of a local network.
+    Public addresses and DNS names are preferred, then relay circuits, then local addresses.
     """
 
     def likelihood(address: str) -> int:
@@ -64,20 +58,20 @@ def best_for_strangers(addresses: Sequence[str]) -> str:
 
 
 def most_diverse(candidates: Iterable[tuple[PeerId, str]], count: int) -> dict[PeerId, str]:
-    """Up to ``count`` peers with their addresses: first those in ranges of their own, then others, in order."""
-    first: dict[PeerId, str] = {}
+    """Select up to ``count`` peers in the given order, preferring peers in distinct address ranges."""
+    distinct: dict[PeerId, str] = {}
     others: dict[PeerId, str] = {}
     ranges: set[str] = set()
     for peer, address in candidates:
-        if peer in first or peer in others:
+        if peer in distinct or peer in others:
             continue
-        (others if range_of(address) in ranges else first)[peer] = address
+        (others if range_of(address) in ranges else distinct)[peer] = address
         ranges.add(range_of(address))
-    return dict(list((first | others).items())[:count])
+    return dict(list((distinct | others).items())[:count])
 
 
 def scope_of(address: str) -> Scope:
-    """Who can dial the multiaddr ``address``. For a circuit, that is whoever can dial its relay."""
+    """Return the scope from which ``address`` can be dialled. A circuit has the scope of its relay."""
     _, family, host, *_ = address.split("/")
     if family.startswith("dns"):
         return _scope_of_name(host.lower())
@@ -100,5 +94,4 @@ def _scope_of_name(name: str) -> Scope:
 
 
 def widest_scope(addresses: Iterable[str]) -> Scope:
-    """Who can dial at least one of ``addresses``."""
     return min(map(scope_of, addresses), key=SCOPES.index, default="this-machine")

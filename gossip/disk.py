@@ -1,7 +1,7 @@
-"""The Disk seam: durable bytes under short relative paths, and nothing else.
+"""The storage interface: durable files under short relative paths.
 
-Owns no behaviour. ``node.home.disk`` implements it on a directory; netsim implements one that fills up, tears
-writes and flips bits. Checks on content (hashes) belong to the callers, on write and again on read.
+``node.home.disk`` implements it on a directory. The simulator's implementation can fill up, tear writes and
+flip bits. Callers are responsible for verifying content by hash, both on write and on read.
 """
 
 from __future__ import annotations
@@ -12,36 +12,38 @@ from typing import Protocol
 from gossamer.common.buffers import Data
 
 Parts = Callable[[], Awaitable[Data]]
-"""Gives the next part of a file, which is good until the one after is asked for; no bytes at the end."""
+"""Returns the next part of a file, or no bytes at the end. A part is valid only until the next call."""
 
 
 class Disk(Protocol):
     """Whole-file storage. Paths are relative, ``/``-separated, without ``..``. Errors are OSError."""
 
     async def read(self, path: str) -> bytes:
-        """The bytes of ``path``. Raises FileNotFoundError when there is none."""
+        """Return the content of ``path``. Raises FileNotFoundError."""
 
     async def read_part(self, path: str, start: int, size: int) -> bytes:
-        """``size`` bytes of ``path`` from ``start`` on, fewer where it ends before. Raises FileNotFoundError."""
+        """Return up to ``size`` bytes of ``path`` from offset ``start``. Raises FileNotFoundError."""
 
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
-        """Replace ``path`` by ``data``: afterwards, and after a crash, the old bytes or the new, never a mix.
+        """Replace ``path`` with ``data`` atomically: even after a crash, the file never mixes old and new bytes.
 
-        With ``sync`` the new bytes survive power loss once this returns (file and directory are synced);
-        without, a crash may leave the old bytes or none, for content that can be fetched again.
+        With ``sync``, the file and its directory are synced, so the data survives power loss once this
+        returns. Without it, a crash may leave the old bytes or none, which is acceptable for content that can
+        be fetched again.
         """
 
     async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
-        """As ``write_atomic`` with ``sync``, of bytes that are never all in memory; one at a time in a ``folder``.
+        """Stream a file into ``folder``, atomically and with ``sync``. Only one such write per folder may run
+        at a time.
 
-        ``name`` is asked at the end what the file is called there.
+        ``name`` is called after the last part to get the file's name.
         """
 
     async def delete(self, *paths: str) -> None:
-        """Remove each of ``paths`` that is there."""
+        """Remove ``paths``, ignoring missing files."""
 
     async def list(self, folder: str) -> list[tuple[str, int]]:
-        """(path, bytes) of every file directly in ``folder``, sorted by path; empty when there is none."""
+        """Return (path, size) of each file directly in ``folder``, sorted by path. A missing folder is empty."""
 
     async def free_bytes(self) -> int:
-        """Bytes that can still be written."""
+        """Return how many bytes can still be written."""

@@ -1,9 +1,9 @@
-"""What all messages have in common: their base, and the fields that several of them have.
+"""The base class of all gossip messages, and the field types that several protocols share.
 
-Each protocol has its messages in a module of its own, in the folder of the code that speaks it. A struct's bytes are
-its canonical CBOR (``common.cbor``); bounds written there are checked while decoding, so code that holds a message
-holds one within its bounds. Meaning (signatures, freshness, quorum) is checked by the parts that use the messages.
-``docs/PROTOCOL.md`` has a table of all, which ``eference.protocol`` makes.
+Each protocol defines its messages next to the code that implements it. Messages are encoded as canonical CBOR
+(``common.cbor``). The bounds in their annotations are enforced during decoding, so a decoded message is
+always within its bounds. Signatures, freshness and quorums are checked by the code that handles the message.
+``docs/PROTOCOL.md`` has a generated table of all messages.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gossamer.common.cbor import WireMessage
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """A BLAKE3-256 digest."""
 Digest = Annotated[bytes, Meta(max_length=32)]
-"""A BLAKE3-256 digest, or nothing."""
+"""A BLAKE3-256 digest, or empty."""
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 PeerText = Annotated[str, Meta(min_length=40, max_length=64)]
 Address = Annotated[str, Meta(min_length=1, max_length=256)]
@@ -29,15 +29,12 @@ class Message(WireMessage, frozen=True):
     """Base of all messages."""
 
 
-# --- of several protocols --------------------------------------------------------------------------------------------
-
-
 class ShardRef(Message, frozen=True):
-    """A shard by content: its size in bytes, and the BLAKE3 digest of the canonical bytes of its Outline."""
+    """A blob's content address: the BLAKE3 digest of its canonically encoded manifest, and its size in bytes."""
 
     root: Hash
     size: Annotated[int, Meta(ge=1, le=1 << 30)]
 
 
 class Noted(Message, frozen=True):
-    """Received."""
+    """Acknowledges a request."""

@@ -1,4 +1,4 @@
-"""Progress: how a task that waits for something to get on is woken, whoever got it on."""
+"""A repeatable event that wakes tasks when shared state changes."""
 
 from __future__ import annotations
 
@@ -6,16 +6,14 @@ import trio
 
 
 class Progress:
-    """Wakes every task that waits now; who comes later waits for the next time."""
+    """Wakes all tasks that are currently waiting. A task that starts waiting later waits for the next change."""
 
     def __init__(self) -> None:
-        self._made = trio.Event()
+        self._changed = trio.Event()
 
     def made(self) -> None:
-        """Something has changed that others may be waiting for."""
-        self._made.set()
-        self._made = trio.Event()
+        self._changed.set()
+        self._changed = trio.Event()
 
     async def wait(self) -> None:
-        """Return when something has changed; what exactly is for the caller to look up."""
-        await self._made.wait()
+        await self._changed.wait()

@@ -1,13 +1,13 @@
-"""What each peer has done wrong: the one place that scores and bans.
+"""Peer reputation: scores, bans and counts of offences by reason.
 
-Owns standings, bans and the count of refusals by reason. Never disconnects anybody:
-``gossip.discovery.connection_manager`` holds the connections and asks here. Time is trio's. Where the node has an
-allow-list, whoever is not on it counts as banned. A node that rests deals with nobody, which is held against nobody.
+A peer's score starts at 100. Each offence costs points according to its reason, and lost points decay with a
+half-life of ``HALF_LIFE_S``. A peer whose score reaches 0 is banned for ``BAN_S`` and then returns with half
+the full score. Offences that only a broken or hostile program commits are expensive; those that an honest
+peer can commit on a slow link or during a restart are cheap.
 
-A standing starts at 100. Every offence costs points by its kind, lost points come back by half every
-``HALF_LIFE_S``, and a peer whose standing falls to 0 is banned for ``BAN_S``; it returns on half standing.
-Costs follow what an honest peer on a bad line could do: what only a broken or hostile program does is
-dear, what a slow or restarting machine does is cheap.
+If the node has an allow-list, every peer not on it counts as banned. While the node is paused, all peers are
+blocked, but none is penalized. This module never closes a connection: ``gossip.discovery.connection_manager``
+does that.
 """
 
 from __future__ import annotations
@@ -27,54 +27,55 @@ STANDING_MAX = 100.0
 HALF_LIFE_S = 600.0
 BAN_S = 600.0
 PEERS_MAX = 4096
-"""Peers remembered; beyond it the ones with the best standing are forgotten first."""
+"""The most peers that are tracked. Beyond this, those with the best scores are forgotten first."""
 REASON_CHARS_MAX = 200
 
 COSTS: Mapping[str, float] = MappingProxyType(
     {
-        "hash": 50.0,  # bytes that are not what their name says
-        "signature": 34.0,  # a notice or record with a false signature
+        "hash": 50.0,  # bytes that do not match their hash
+        "signature": 34.0,  # a register or record with an invalid signature
         "malformed": 25.0,  # a frame that no version of the protocol sends
-        "equivocation": 100.0,  # two signed statements that exclude each other
+        "equivocation": 100.0,  # two signed statements that contradict each other
         "non-finite": 34.0,  # weights with NaN or infinity in them
         "shape": 34.0,  # a fragment of the wrong size
-        "norm": 10.0,  # weights out of all proportion to ours
+        "norm": 10.0,  # weights whose norm is far from ours
         "variance": 10.0,
-        "late": 0.0,  # more learned since the last merge than an average takes from one
-        "opposed": 10.0,  # weights or differences turned round, away from those of all others
+        "late": 0.0,  # more training since the last merge than one contribution may contain
+        "opposed": 10.0,  # weights or differences that point away from those of all other members
         "oversized": 25.0,
-        "clock-fell": 34.0,  # a batch of records that breaks a rule, which no honest peer passes on
+        "clock-fell": 34.0,  # an invalid probe batch, which no honest peer forwards
         "flood": 34.0,
-        "false-snapshot": 34.0,  # a state that its records do not come to
-        "openings": 2.0,  # logs of its own that no honest author opens
-        "replay": 1.0,  # batches that we have, in spite of our having said so
-        "wrong-run": 1.0,  # it follows another invite; no harm meant
+        "false-snapshot": 34.0,  # a snapshot whose state does not follow from its probes
+        "openings": 2.0,  # probe logs that no honest author would open
+        "replay": 1.0,  # batches that we had already reported as held
+        "wrong-run": 1.0,  # the peer is in another run, probably by mistake
         "version": 1.0,
         "refused": 1.0,
-        "banned": 0.0,  # it has banned us
-        "resting": 0.0,  # it is in touch with nobody for now, and comes back by itself
-        "stall": 4.0,  # promised bytes that came too slowly
-        "broken": 1.0,  # a stream that ended in the middle
-        "not-held": 0.5,  # offered a shard and no longer has it
-        "not-served": 0.0,  # it tells of batches that it does not send; so may one that has just let go of them
-        "other-state": 0.0,  # other weights at the same records: one of two machines is broken, or it lies
-        "unvouched": 0.0,  # it relies on a snapshot for which nobody voted that we know
-        "unknown-kind": 0.0,  # a later version's notices, counted only
+        "banned": 0.0,  # the peer has banned us
+        "resting": 0.0,  # the peer is paused and will resume by itself
+        "stall": 4.0,  # promised bytes arrived too slowly
+        "broken": 1.0,  # a stream that ended early
+        "not-held": 0.5,  # the peer offered a blob that it no longer has
+        "not-served": 0.0,  # announced batches were not sent; an honest peer may have just dropped them
+        "other-state": 0.0,  # different weights for the same probes; either side may be at fault
+        "unvouched": 0.0,  # the peer relies on a snapshot that no known member voted for
+        "unknown-kind": 0.0,  # registers of a newer release; only counted
         "table-full": 0.0,
     }
 )
-"""Points each reason costs. Reasons that are not listed cost DEFAULT_COST."""
+"""Penalty points by reason. Unlisted reasons cost DEFAULT_COST."""
 DEFAULT_COST = 5.0
 ROUTINE = frozenset({"not-held"})
-"""Counted, but logged only at debug level. A newcomer that asks for a merge just as the next one replaces it gets this
-answer for every piece from every member."""
+"""Counted, but logged only at debug level. A newcomer that asks for a merge just as the next one replaces it
+gets this reply for every partition from every member.
+"""
 NOT_ALLOWED = "not on this node's allow-list"
 
 log = structlog.get_logger()
 
 
 @dataclass(slots=True)
-class _Account:
+class _PeerScore:
     lost_points: float = 0.0
     updated_s: float = 0.0
     banned_until_s: float = 0.0
@@ -82,88 +83,90 @@ class _Account:
 
 
 class PeerLedger:
-    """Standings of the peers this node has had trouble with; whoever is not listed has full standing."""
+    """Tracks the scores of peers that have committed offences. All other peers have the full score."""
 
     def __init__(self, allowed: Collection[PeerId] = ()) -> None:
-        """``allowed``: with whom the node may deal; none named means all."""
+        """``allowed`` is the allow-list. If it is empty, all peers are allowed."""
         self._allowed = frozenset(allowed)
-        self._accounts: dict[PeerId, _Account] = {}
+        self._scores: dict[PeerId, _PeerScore] = {}
         self._on_ban: list[Callable[[PeerId, str], None]] = []
         self.refusals: Counter[str] = Counter()
-        """Offences by reason since the start, over all peers."""
+        """Offences since startup by reason, summed over all peers."""
         self.resting = ""
-        """Why this node deals with nobody for now, for people; empty when it does."""
+        """The user-facing reason why this node is paused, or empty if it is not."""
 
     def on_ban(self, callback: Callable[[PeerId, str], None]) -> None:
-        """Have ``callback(peer, problem)`` called at the moment a peer is banned; it must not block."""
+        """Register ``callback(peer, problem)`` to be called when a peer is banned. It must not block."""
         self._on_ban.append(callback)
 
     def note(self, peer: PeerId, reason: str, detail: str = "") -> None:
-        """Count an offence of ``peer`` and take its cost off the peer's standing."""
+        """Record an offence, reduce the peer's score, and ban the peer if the score reaches 0.
+
+        While the peer is banned, ``reason`` and ``detail`` are sent to it in refusals.
+        """
         self.refusals[reason] += 1
-        account = self.account(peer)
-        account.lost_points += COSTS.get(reason, DEFAULT_COST)
-        account.last_problem = f"{reason}: {detail}"[:REASON_CHARS_MAX] if detail else reason
+        entry = self.account(peer)
+        entry.lost_points += COSTS.get(reason, DEFAULT_COST)
+        entry.last_problem = f"{reason}: {detail}"[:REASON_CHARS_MAX] if detail else reason
         report = log.debug if reason in ROUTINE else log.info
         report("refused", peer=peer, reason=reason, detail=detail[:REASON_CHARS_MAX])
-        if account.lost_points >= STANDING_MAX and not self.banned(peer):
-            account.banned_until_s = account.updated_s + BAN_S
-            log.warning("banned", peer=peer, seconds=BAN_S, problem=account.last_problem)
+        if entry.lost_points >= STANDING_MAX and not self.banned(peer):
+            entry.banned_until_s = entry.updated_s + BAN_S
+            log.warning("banned", peer=peer, seconds=BAN_S, problem=entry.last_problem)
             for callback in self._on_ban:
-                callback(peer, account.last_problem)
+                callback(peer, entry.last_problem)
 
     def shuns(self, peer: PeerId) -> bool:
-        """Whether nothing is to be asked of ``peer`` or answered to it now."""
+        """Return whether traffic with ``peer`` is blocked, because it is banned or this node is paused."""
         return bool(self.resting) or self.banned(peer)
 
     def admit(self, peer: PeerId) -> None:
-        """Raise CallRefused, with the reason for ``peer`` to read, where nothing is to be answered to it now."""
+        """Raise CallRefused if ``peer`` is blocked. The reason is sent to the peer."""
         if self.banned(peer):
             raise CallRefused("banned", f"for a while: {self.last_problem(peer)}")
         if self.resting:
             raise CallRefused("resting", "it is in touch with nobody for now, and comes back by itself")
 
     def banned(self, peer: PeerId) -> bool:
-        """The same for what it has done itself, or since it is not allowed."""
+        """Return whether ``peer`` is serving a ban or is missing from the allow-list."""
         if not self._allows(peer):
             return True
-        account = self._accounts.get(peer)
-        return account is not None and trio.current_time() < account.banned_until_s
+        entry = self._scores.get(peer)
+        return entry is not None and trio.current_time() < entry.banned_until_s
 
     def _allows(self, peer: PeerId) -> bool:
         return not self._allowed or peer in self._allowed
 
     def standing(self, peer: PeerId) -> float:
-        """0 (about to be banned, or banned) to 100 (no known trouble)."""
-        if peer not in self._accounts:
+        """Return the peer's score, from 0 (banned or about to be) to 100 (no offences)."""
+        if peer not in self._scores:
             return STANDING_MAX
-        return max(0.0, STANDING_MAX - self._settle(self._accounts[peer]).lost_points)
+        return max(0.0, STANDING_MAX - self._decay(self._scores[peer]).lost_points)
 
     def last_problem(self, peer: PeerId) -> str:
-        """The last thing ``peer`` did wrong, for people; empty when nothing is known."""
         if not self._allows(peer):
             return NOT_ALLOWED
-        account = self._accounts.get(peer)
-        return account.last_problem if account is not None else ""
+        entry = self._scores.get(peer)
+        return entry.last_problem if entry is not None else ""
 
     def __len__(self) -> int:
-        return len(self._accounts)
+        return len(self._scores)
 
-    def account(self, peer: PeerId) -> _Account:
-        """That of ``peer``, as it is now; opened if need be."""
-        if peer not in self._accounts:
-            if len(self._accounts) >= PEERS_MAX:
-                del self._accounts[max(self._accounts, key=self.standing)]
-            self._accounts[peer] = _Account(updated_s=trio.current_time())
-        return self._settle(self._accounts[peer])
+    def account(self, peer: PeerId) -> _PeerScore:
+        """Return the up-to-date entry of ``peer``, creating it if necessary."""
+        if peer not in self._scores:
+            if len(self._scores) >= PEERS_MAX:
+                del self._scores[max(self._scores, key=self.standing)]
+            self._scores[peer] = _PeerScore(updated_s=trio.current_time())
+        return self._decay(self._scores[peer])
 
-    def _settle(self, account: _Account) -> _Account:
+    def _decay(self, entry: _PeerScore) -> _PeerScore:
         now_s = trio.current_time()
-        if account.updated_s < account.banned_until_s <= now_s:
-            # The ban is served: what happened before it counts half.
-            account.lost_points = STANDING_MAX / 2
-            account.updated_s = account.banned_until_s
-        if now_s >= account.banned_until_s:
-            account.lost_points *= 0.5 ** ((now_s - account.updated_s) / HALF_LIFE_S)
-            account.updated_s = now_s
-        return account
+        if entry.updated_s < entry.banned_until_s <= now_s:
+            # The ban has ended, so the peer returns with half the full score.
+            entry.lost_points = STANDING_MAX / 2
+            entry.updated_s = entry.banned_until_s
+        if now_s >= entry.banned_until_s:
+            entry.lost_points *= 0.5 ** ((now_s - entry.updated_s) / HALF_LIFE_S)
+            entry.updated_s = now_s
+        return entry

@@ -1,1 +1,1 @@
-"""Shards, which are bytes known by their hash: kept, served and fetched."""
+"""Content-addressed blobs: storing, serving and fetching them."""

@@ -1,6 +1,6 @@
-"""One shard on its way: which of its chunks are here, which were asked for, and who may be asked for the rest.
+"""The state of one blob download, and the verification of everything that arrives for it.
 
-Owns the check of everything that arrives. Never talks to anybody: ``fetcher`` and ``parts`` do.
+This module does no I/O: ``fetcher`` and ``ranges`` send the requests.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from gossamer.p2p.transport import PeerId
 
 
 class HolderFailed(Exception):
-    """This holder is of no more use to this fetch; ``reason`` is what the ledger notes."""
+    """A holder failed and is dropped from this fetch. ``reason`` is the offence recorded in its reputation."""
 
     def __init__(self, reason: str, detail: str) -> None:
         super().__init__(f"{reason}: {detail}")
@@ -30,7 +30,7 @@ class HolderFailed(Exception):
 
 
 class Job:
-    """One shard on its way: its bytes so far, the chunks nobody was asked for, the holders not tried yet."""
+    """A blob being fetched: its verified chunks, the chunks not yet requested, and the holders not yet tried."""
 
     def __init__(self, ref: ShardRef, holders: list[PeerId]) -> None:
         self.ref = ref
@@ -43,73 +43,71 @@ class Job:
         self.givers: set[PeerId] = set()
         self.failures: list[str] = []
         self.pulls = 0
-        """Holders that are pulled from now."""
-        self._begun: dict[int, BegunChunk] = {}
-        self._handed_back = trio.Event()
+        self._partial_chunks: dict[int, BegunChunk] = {}
+        self._requeued = trio.Event()
 
     @cached_property
     def memory(self) -> memoryview:
-        """Where the whole shard comes to lie."""
+        """The buffer for the whole blob, allocated on first use."""
         return buffer_of(self.ref.size)
 
     def place_of(self, index: int, count: int = 1) -> memoryview:
-        """Where ``count`` chunks are to be written, by whoever owes them. Each counts once it is accepted."""
+        """Return the buffer for ``count`` chunks from ``index``. Each is valid only after ``accept_chunk``."""
         return self.memory[index * CHUNK_BYTES : (index + count) * CHUNK_BYTES]
 
-    def go_on_from(self, beginning: Beginning) -> None:
-        """Have what an earlier fetch has left, with the outline that it was checked against."""
-        self.hashes, self._begun = beginning.hashes, dict(beginning.begun)
-        for index, chunk in enumerate(beginning.chunks):
+    def go_on_from(self, saved: Beginning) -> None:
+        """Restore the chunks of an earlier fetch, with the manifest that they were verified against."""
+        self.hashes, self._partial_chunks = saved.hashes, dict(saved.begun)
+        for index, chunk in enumerate(saved.chunks):
             if chunk:
-                self.chunks[index] = place = self.place_of(index)
-                place[:] = chunk
+                self.chunks[index] = buffer = self.place_of(index)
+                buffer[:] = chunk
         self.unasked = deque(index for index, chunk in enumerate(self.chunks) if not chunk)
         self.missing = len(self.unasked)
 
-    def leave_to(self, kept: KeptChunks) -> None:
-        """Keep what is here for the next fetch, if there is anything that it could use."""
-        if self.missing and (self._begun or (self.hashes is not None and self.received)):
-            # Copies, so that no more memory is kept than is counted there.
-            kept.keep(self.ref, self.hashes, list(map(bytes, self.chunks)), self._begun)
+    def leave_to(self, cache: KeptChunks) -> None:
+        """Save an unfinished download for the next fetch, if any of it is usable."""
+        if self.missing and (self._partial_chunks or (self.hashes is not None and self.received)):
+            # Copy the chunks: views would keep the whole buffer alive, which the cache does not count.
+            cache.keep(self.ref, self.hashes, list(map(bytes, self.chunks)), self._partial_chunks)
 
     @property
     def received(self) -> int:
-        """Checked bytes that are here."""
+        """The number of verified bytes received."""
         return sum(map(len, self.chunks))
 
     def hand_back(self, chunks: Sequence[int]) -> None:
-        """Chunks that a failed holder still owed are for others to ask."""
+        """Requeue the outstanding chunks of a failed holder, so that other holders are asked for them."""
         self.unasked.extendleft(reversed(chunks))
-        self._handed_back.set()
-        self._handed_back = trio.Event()
+        self._requeued.set()
+        self._requeued = trio.Event()
 
     async def wait_handed_back(self) -> None:
-        """Wait until there is a chunk to ask for again."""
-        await self._handed_back.wait()
+        await self._requeued.wait()
 
-    def begun(self, index: int, giver: PeerId) -> bytearray:
-        """What ``giver`` has sent of a chunk, to be added to; what another peer had begun is let go."""
-        begun = self._begun.get(index)
-        if begun is None or begun.giver != giver:
-            begun = self._begun[index] = BegunChunk(giver, bytearray())
-        return begun.data
+    def begun(self, index: int, sender: PeerId) -> bytearray:
+        """Return the bytes that ``sender`` has sent of a chunk so far. Bytes from another peer are discarded."""
+        partial = self._partial_chunks.get(index)
+        if partial is None or partial.giver != sender:
+            partial = self._partial_chunks[index] = BegunChunk(sender, bytearray())
+        return partial.data
 
     def accept_outline(self, outline: Outline) -> None:
-        """Believe an outline once it hashes to the root. Raises HolderFailed."""
+        """Accept a manifest if it hashes to the blob's root. Raises HolderFailed otherwise."""
         if ref_of(outline) != self.ref or len(outline.chunks) != chunk_count(self.ref):
             raise HolderFailed("hash", "an outline that does not match the shard's root")
         self.hashes = outline.chunks
 
-    def accept_chunk(self, index: int, giver: PeerId) -> None:
-        """Keep what ``giver`` has sent to the place of a chunk, if it matches its hash. Raises HolderFailed."""
-        self._begun.pop(index, None)
+    def accept_chunk(self, index: int, sender: PeerId) -> None:
+        """Accept the chunk that ``sender`` has written to its buffer. Raises HolderFailed if the hash differs."""
+        self._partial_chunks.pop(index, None)
         chunk = self.place_of(index)
         digest = blake3(chunk).digest()
         if self.hashes is None:
-            # A shard of one chunk needs no outline: its only possible outline follows from the chunk.
+            # The manifest of a single-chunk blob is computed from the chunk instead of being fetched.
             self.accept_outline(Outline(size=self.ref.size, chunks=[digest]))
         elif self.hashes[index] != digest:
             raise HolderFailed("hash", f"chunk {index} does not match its hash")
         self.chunks[index] = chunk
         self.missing -= 1
-        self.givers.add(giver)
+        self.givers.add(sender)

@@ -1,4 +1,4 @@
-"""Shards that are parts of files which somebody else keeps: neither copied nor counted, and never deleted."""
+"""Blobs served from ranges of external files, which the store never copies, deletes or counts against its quota."""
 
 from __future__ import annotations
 
@@ -16,54 +16,56 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class _Lent:
+class _FileRange:
     outline: Outline
     path: str
     start: int
 
 
 class LentShards:
-    """Those on one disk. Each is checked chunk by chunk when it is read, and missing once its bytes have changed."""
+    """The file-backed blobs on one disk. Each chunk is verified on read, and a blob is dropped if its bytes changed."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._lent: dict[ShardRef, _Lent] = {}
+        self._ranges: dict[ShardRef, _FileRange] = {}
 
     def __contains__(self, ref: ShardRef) -> bool:
-        return ref in self._lent
+        return ref in self._ranges
 
     def add(self, outline: Outline, path: str, start: int) -> None:
-        """The shard of ``outline`` begins at ``start`` of that file."""
-        self._lent[ref_of(outline)] = _Lent(outline, path, start)
+        self._ranges[ref_of(outline)] = _FileRange(outline, path, start)
 
     def moved(self, path: str, to: str) -> None:
-        """A file has another name now."""
-        self._lent = {
-            ref: replace(lent, path=to) if lent.path == path else lent for ref, lent in self._lent.items()
+        self._ranges = {
+            ref: replace(location, path=to) if location.path == path else location
+            for ref, location in self._ranges.items()
         }
 
     def outline(self, ref: ShardRef) -> Outline:
-        """The chunk hashes of one."""
-        return self._lent[ref].outline
+        return self._ranges[ref].outline
 
     async def whole(self, ref: ShardRef) -> bytes:
-        """Raises ShardMissing."""
-        lent = self._lent[ref]
-        return b"".join([await self._read(ref, lent, index) for index in range(chunk_count(ref))])
+        """Read and verify the whole blob. Raises BlobMissing."""
+        location = self._ranges[ref]
+        return b"".join([await self._read(ref, location, index) for index in range(chunk_count(ref))])
 
     async def chunk(self, ref: ShardRef, index: int) -> bytes:
-        """Raises ShardMissing."""
-        return await self._read(ref, self._lent[ref], index)
+        """Read and verify one chunk. Raises BlobMissing."""
+        return await self._read(ref, self._ranges[ref], index)
 
-    async def _read(self, ref: ShardRef, lent: _Lent, index: int) -> bytes:
+    async def _read(self, ref: ShardRef, location: _FileRange, index: int) -> bytes:
         try:
             chunk = await self._disk.read_part(
-                lent.path, lent.start + index * CHUNK_BYTES, chunk_size(ref, index)
+                location.path, location.start + index * CHUNK_BYTES, chunk_size(ref, index)
             )
         except OSError as error:
-            raise ShardMissing(f"{lent.path} could not be read: {error.strerror}") from error
-        if blake3(chunk).digest() != lent.outline.chunks[index]:
-            if self._lent.pop(ref, None) is not None:
-                log.warning("file changed: a part of it is served no more", file=lent.path, start=lent.start)
-            raise ShardMissing(f"{lent.path} was changed")
+            raise ShardMissing(f"{location.path} could not be read: {error.strerror}") from error
+        if blake3(chunk).digest() != location.outline.chunks[index]:
+            if self._ranges.pop(ref, None) is not None:
+                log.warning(
+                    "file changed: a segment of it is no longer served",
+                    file=location.path,
+                    start=location.start,
+                )
+            raise ShardMissing(f"{location.path} was changed")
         return chunk

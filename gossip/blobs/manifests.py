@@ -1,4 +1,4 @@
-"""What a shard is called, on the wire and on disk, and the chunks that it is sent in."""
+"""Content addresses of blobs: chunking, manifests and file names."""
 
 from __future__ import annotations
 
@@ -17,35 +17,33 @@ from gossamer.gossip.messages import ShardRef
 FOLDER = "shards"
 
 Source = Data | Callable[[], Data]
-"""Bytes, or what works them out once somebody wants them."""
+"""The bytes of a blob, or a function that computes them on demand."""
 
 
 class ShardMissing(GossamerError):
-    """The shard is not held, or its file turned out to be damaged."""
+    """The blob is not in the store, or its file is damaged."""
 
 
 def data_of(source: Source) -> Data:
-    """The bytes themselves."""
     return source() if callable(source) else source
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Shard:
-    """Bytes that have been hashed already."""
+    """Bytes together with their manifest and content address."""
 
     source: Source
-    """Of a tensor's memory perhaps: nobody changes it."""
+    """May be a view of a tensor's memory, which must then not be modified."""
     outline: Outline
     ref: ShardRef
 
     @property
     def data(self) -> Data:
-        """Its bytes."""
         return data_of(self.source)
 
     @classmethod
     def of(cls, data: Data) -> Shard:
-        """Hash all of ``data`` now, about 0.5 ms for each chunk: no work for the event loop where there are many."""
+        """Hash ``data`` synchronously. This takes about 0.5 ms per chunk, so hash large blobs off the event loop."""
         view = memoryview(data)
         hashes = [
             blake3(view[start : start + CHUNK_BYTES]).digest() for start in range(0, len(view), CHUNK_BYTES)
@@ -55,41 +53,41 @@ class Shard:
 
 
 class Outliner:
-    """Hashes a shard of ``size`` bytes whose parts pass by in any order, and are gone afterwards."""
+    """Hashes a blob of ``size`` bytes incrementally from parts that arrive in any order."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._hashers = [blake3() for _ in range(0, size, CHUNK_BYTES)]
-        self._due = list(range(0, size, CHUNK_BYTES))
-        """By chunk, the byte of the shard that is to be hashed next."""
-        self._early: dict[int, bytes] = {}
-        """Parts that came before their turn in a chunk, by where they begin."""
+        self._next_offsets = list(range(0, size, CHUNK_BYTES))
+        """For each chunk, the offset in the blob of the next byte to hash."""
+        self._out_of_order: dict[int, bytes] = {}
+        """Parts that arrived before the preceding bytes of their chunk, by offset."""
 
     def add(self, start: int, data: memoryview) -> None:
-        """The bytes from ``start`` on."""
+        """Add the bytes at offset ``start``. The caller may reuse ``data`` afterwards."""
         while data:
             index, offset = divmod(start, CHUNK_BYTES)
             part, data = data[: CHUNK_BYTES - offset], data[CHUNK_BYTES - offset :]
-            if start == self._due[index]:
+            if start == self._next_offsets[index]:
                 self._hash(index, part)
             else:
-                self._early[start] = bytes(part)
+                self._out_of_order[start] = bytes(part)
             start += len(part)
 
     def _hash(self, index: int, part: Data) -> None:
         while part:
             self._hashers[index].update(part)
-            self._due[index] += len(part)
-            part = self._early.pop(self._due[index], b"")
+            self._next_offsets[index] += len(part)
+            part = self._out_of_order.pop(self._next_offsets[index], b"")
 
     def shard(self, source: Source) -> Shard:
-        """Once every byte was added; ``source`` has the same."""
+        """Return the blob after all bytes have been added. ``source`` must yield the same bytes."""
         outline = Outline(size=self._size, chunks=[hasher.digest() for hasher in self._hashers])
         return Shard(source, outline, ref_of(outline))
 
 
 async def outline_of(data: bytes) -> tuple[ShardRef, Outline]:
-    """The name of ``data`` and its chunk hashes; lets other tasks run between chunks (about 0.5 ms each)."""
+    """Return the address and manifest of ``data``, yielding to other tasks after each chunk (about 0.5 ms)."""
     hashes = []
     view = memoryview(data)
     for start in range(0, len(view), CHUNK_BYTES):
@@ -101,27 +99,24 @@ async def outline_of(data: bytes) -> tuple[ShardRef, Outline]:
 
 
 def ref_of(outline: Outline) -> ShardRef:
-    """The shard that ``outline`` describes."""
     return ShardRef(root=blake3(encode(outline)).digest(), size=outline.size)
 
 
 def chunk_count(ref: ShardRef) -> int:
-    """How many chunks a shard is cut into."""
     return -(-ref.size // CHUNK_BYTES)
 
 
 def chunk_size(ref: ShardRef, index: int) -> int:
-    """Bytes of chunk ``index``; 0 or less when the shard has no such chunk."""
+    """Return the size of chunk ``index``, or a value of 0 or less if the blob has no such chunk."""
     return min(CHUNK_BYTES, ref.size - index * CHUNK_BYTES)
 
 
 def path_of(ref: ShardRef) -> str:
-    """Where a node keeps it."""
     return f"{FOLDER}/{ref.root.hex()}-{ref.size}"
 
 
 def ref_in(path: str) -> ShardRef | None:
-    """The shard whose file that is."""
+    """Return the content address encoded in a file name, or None if the name is not that of a blob."""
     root, _, size = path.removeprefix(f"{FOLDER}/").partition("-")
     try:
         return ShardRef(root=bytes.fromhex(root), size=int(size)) if len(root) == 64 else None

@@ -1,4 +1,4 @@
-"""Messages by which shards are fetched."""
+"""Messages of the blob transfer protocols."""
 
 from __future__ import annotations
 
@@ -12,43 +12,42 @@ from gossamer.p2p.transport import ProtocolName
 SHARD_PROTOCOL = ProtocolName("/gossamer/shard/1")
 
 PARTS_PROTOCOL = ProtocolName("/gossamer/shard-part/1")
-"""For those whose connection is cut after little; nodes that do not know it send whole chunks."""
+"""Range requests, for relayed connections with a data limit. Nodes that do not support it send whole chunks."""
 
 REQUEST_BYTES_MAX = 1024
 OUTLINE_BYTES_MAX = 64 << 10
 PART_BYTES_MAX = 64 << 10
 
 CHUNK_BYTES = 1 << 20
-"""Shards are cut every CHUNK_BYTES. Part of the format, not a limit: another value gives other roots."""
+"""Part of the format, not a tunable limit: another chunk size would change the roots of blobs."""
 RUN_CHUNKS_MAX = 4
-"""Consecutive chunks that may be sent as one."""
 
 
-# --- shards: pulled by content, in chunks --------------------------------------------------------------------
+# --- blobs: fetched by content address, in chunks ------------------------------------------------------------
 
 
 class WantOutline(Message, frozen=True):
-    """Ask for the chunk hashes of a shard."""
+    """Request the manifest of a blob."""
 
     shard: ShardRef
 
 
 class Outline(Message, frozen=True):
-    """A shard's size and the BLAKE3 digest of each of its chunks; its own digest is the shard's root."""
+    """A blob's size and the BLAKE3 digest of each chunk. The manifest's own digest is the blob's root."""
 
     size: Annotated[int, Meta(ge=1, le=1 << 30)]
     chunks: Annotated[list[Hash], Meta(max_length=1024)]
 
 
 class WantChunk(Message, frozen=True):
-    """Ask for one chunk; the reply is a ChunkFollows frame and then that many raw bytes."""
+    """Request one chunk. The reply is a ChunkFollows frame, followed by the raw bytes."""
 
     shard: ShardRef
     index: Count
 
 
 class WantPart(Message, frozen=True):
-    """Ask for up to ``size`` bytes of a chunk, from ``offset`` on; the reply is as for a chunk."""
+    """Request up to ``size`` bytes of a chunk, starting at ``offset``. The reply has the same form as for a chunk."""
 
     shard: ShardRef
     index: Count
@@ -63,10 +62,10 @@ class ChunkFollows(Message, frozen=True):
 
 
 class ChunksFollow(Message, frozen=True):
-    """The one reply to ``count`` requests for consecutive chunks, whose raw bytes follow on the stream."""
+    """A single reply to ``count`` requests for consecutive chunks. Their raw bytes follow on the stream."""
 
     count: Annotated[int, Meta(ge=2, le=RUN_CHUNKS_MAX)]
 
 
 class NotHeld(Message, frozen=True):
-    """This node does not hold the shard, or no longer."""
+    """This node does not hold the requested blob."""

@@ -1,8 +1,4 @@
-"""What fetches that failed leave to the next one of the same shard: the chunks that had arrived and were checked, and
-the beginnings of others.
-
-Owns how much of that is kept in memory, and for how long. Never checks a chunk.
-"""
+"""A bounded in-memory cache of interrupted downloads, from which the next fetch of the same blob resumes."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ from gossamer.p2p.transport import PeerId
 
 @dataclass(frozen=True, slots=True)
 class BegunChunk:
-    """The first bytes of a chunk, which nobody can check before the rest is here: all are from one peer."""
+    """The first bytes of a chunk. They cannot be verified until it is complete, so all must come from one peer."""
 
     giver: PeerId
     data: bytearray
@@ -26,31 +22,31 @@ class BegunChunk:
 
 @dataclass(frozen=True, slots=True)
 class Beginning:
-    """A part of a shard."""
+    """The part of a blob that an interrupted fetch had received."""
 
     hashes: list[bytes] | None
-    """Of all its chunks; None where it is not known yet."""
+    """The hashes of all chunks, or None if the manifest has not arrived."""
     chunks: list[bytes]
-    """Empty where one is missing."""
+    """The verified chunks. Missing chunks are empty."""
     begun: Mapping[int, BegunChunk]
-    """By the chunk's number."""
+    """By chunk index."""
     size: int
     kept_s: float
 
 
 class KeptChunks:
-    """At most ``limits.kept_chunks_bytes_max``, each for ``limits.kept_chunks_s``."""
+    """Holds at most ``limits.kept_chunks_bytes_max`` bytes, each download for ``limits.kept_chunks_s``."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._kept: dict[ShardRef, Beginning] = {}
-        """In the order they were kept."""
+        self._downloads: dict[ShardRef, Beginning] = {}
+        """Oldest first."""
 
     async def watch(self) -> None:
-        """Drop what has been here for too long, until cancelled: there may be no next fetch to do it."""
+        """Evict expired downloads periodically until cancelled, since there may be no further fetch to do it."""
         while True:
             await trio.sleep(self._limits.kept_chunks_s)
-            self._drop_old()
+            self._evict()
 
     def keep(
         self,
@@ -59,26 +55,24 @@ class KeptChunks:
         chunks: list[bytes],
         begun: Mapping[int, BegunChunk],
     ) -> None:
-        """Keep what there is of a shard; what was kept longest makes room."""
+        """Cache a partial download, evicting the oldest ones if necessary."""
         size = sum(map(len, chunks)) + sum(len(chunk.data) for chunk in begun.values())
-        beginning = Beginning(hashes, chunks, begun, size, trio.current_time())
-        self._kept.pop(ref, None)
-        self._kept[ref] = beginning
-        self._drop_old()
+        download = Beginning(hashes, chunks, begun, size, trio.current_time())
+        self._downloads.pop(ref, None)
+        self._downloads[ref] = download
+        self._evict()
 
     def take(self, ref: ShardRef) -> Beginning | None:
-        """What was kept of a shard; it is the caller's now."""
-        self._drop_old()
-        return self._kept.pop(ref, None)
+        self._evict()
+        return self._downloads.pop(ref, None)
 
     def size_of(self, ref: ShardRef) -> int:
-        """Bytes that are kept of a shard."""
-        return self._kept[ref].size if ref in self._kept else 0
+        return self._downloads[ref].size if ref in self._downloads else 0
 
-    def _drop_old(self) -> None:
+    def _evict(self) -> None:
         oldest_s = trio.current_time() - self._limits.kept_chunks_s
-        held = sum(beginning.size for beginning in self._kept.values())
-        for ref, beginning in list(self._kept.items()):
-            if beginning.kept_s < oldest_s or held > self._limits.kept_chunks_bytes_max:
-                held -= beginning.size
-                del self._kept[ref]
+        total_bytes = sum(download.size for download in self._downloads.values())
+        for ref, download in list(self._downloads.items()):
+            if download.kept_s < oldest_s or total_bytes > self._limits.kept_chunks_bytes_max:
+                total_bytes -= download.size
+                del self._downloads[ref]

@@ -1,8 +1,8 @@
-"""Pulling chunks part by part, from a holder behind a relay that cuts connections after little (PARTS_PROTOCOL).
+"""Fetch chunks in small byte ranges from a holder behind a relay that limits the data per connection.
 
-Owns the questions to one such holder, on one connection after another: each part is so small that it fits into what the
-relay still carries, one is asked for at a time, and what has arrived when a connection is cut all the same is kept and
-not asked for again. Making the next connection is the transport's.
+Each range fits into the circuit's remaining allowance, and only one is requested at a time. If the relay
+closes the circuit anyway, the bytes received so far are kept and not requested again. The transport opens the
+next circuit.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerId, Transport
 
 TRIES_MAX = 4
-"""Questions in a row that may bring nothing before a holder is given up."""
+"""The number of consecutive requests without progress after which a holder is abandoned."""
 AGAIN_S = 0.5
-"""After the first of them, and as much more after each other."""
+"""The step of the linear backoff between failed requests."""
 
 T = TypeVar("T")
 
 
 class PartSource:
-    """One holder, shared by all fetches that pull from it: they take turns, or the relay would cut them off."""
+    """Range requests to one holder. All fetches share one lock, so that together they stay within the relay's limit."""
 
     def __init__(
         self,
@@ -56,35 +56,35 @@ class PartSource:
         reach: Callable[[PeerId], Awaitable[None]],
         count: Callable[[PeerId, int], None],
     ) -> None:
-        """``count`` hears of checked bytes."""
+        """``count(peer, size)`` is called for verified bytes."""
         self.peer = peer
         self.count = count
         self._transport = transport
         self._limits = limits
         self._reach = reach
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
 
     async def narrow(self) -> bool:
-        """Whether the way to it is one that is cut after little. Raises PeerUnreachable."""
+        """Return whether the connection to the holder has a data limit. Raises PeerUnreachable."""
         await self._reach(self.peer)
         return await self._transport.portion(self.peer) is not None
 
     async def outline(self, want: WantOutline) -> Outline:
-        """Raises HolderFailed or TransportError."""
-        async with self._turn:
+        """Fetch the manifest. Raises HolderFailed or TransportError."""
+        async with self._lock:
             await self._reach(self.peer)
-            async with self._asked(want) as (stream, _):
+            async with self._request(want) as (stream, _):
                 reply = await receive_message(stream, Outline | NotHeld, bytes_max=OUTLINE_BYTES_MAX)
                 if isinstance(reply, Outline):
                     return reply
                 raise _refusal(reply)
 
     async def add_part(self, want: Callable[[int], WantPart], data: bytearray) -> None:
-        """Ask for what ``want(bytes at most)`` says, and add what comes of it to ``data``, piece by piece."""
-        async with self._turn:
+        """Send the request that ``want(bytes_max)`` builds, and append the bytes to ``data`` as they arrive."""
+        async with self._lock:
             await self._reach(self.peer)
             request = want(await self._transport.portion(self.peer) or PART_BYTES_MAX)
-            async with self._asked(request) as (stream, patience):
+            async with self._request(request) as (stream, deadline):
                 reply = await receive_message(stream, ChunkFollows | NotHeld, bytes_max=REQUEST_BYTES_MAX)
                 if not isinstance(reply, ChunkFollows):
                     raise _refusal(reply)
@@ -93,85 +93,82 @@ class PartSource:
                 latest_s = trio.current_time() + self._limits.chunk_timeout_s
                 missing = reply.size
                 while missing:
-                    renew(patience, self._limits.chunk_stall_s, latest_s=latest_s)
-                    if not (piece := await stream.receive_some(missing)):
+                    renew(deadline, self._limits.chunk_stall_s, latest_s=latest_s)
+                    if not (received := await stream.receive_some(missing)):
                         raise StreamBroken(f"the stream ended {missing} bytes early")
-                    data += piece
-                    missing -= len(piece)
+                    data += received
+                    missing -= len(received)
 
     @contextlib.asynccontextmanager
-    async def _asked(self, request: Message) -> AsyncIterator[tuple[FlowStream, trio.CancelScope]]:
-        """The stream on which ``request`` is answered, and the patience for that."""
+    async def _request(self, request: Message) -> AsyncIterator[tuple[FlowStream, trio.CancelScope]]:
+        """Send ``request`` on a new stream, and yield the stream with the deadline for the reply."""
         stream = await self._transport.open_stream(self.peer, PARTS_PROTOCOL)
         try:
-            with contextlib.closing(stream), trio.move_on_after(self._limits.chunk_stall_s) as patience:
+            with contextlib.closing(stream), trio.move_on_after(self._limits.chunk_stall_s) as deadline:
                 await send_message(stream, request)
-                yield stream, patience
+                yield stream, deadline
         except MalformedMessage as error:
             raise HolderFailed("malformed", error.what) from error
         except trio.BrokenResourceError as error:
             raise StreamBroken(str(error)) from error
-        if patience.cancelled_caught:
+        if deadline.cancelled_caught:
             raise StreamBroken("no answer in time")
 
 
 class PartPull:
-    """One fetch from one holder."""
+    """One fetch from one holder, using range requests."""
 
-    def __init__(self, source: PartSource, job: Job, pacer: Pacer | None) -> None:
+    def __init__(self, source: PartSource, download: Job, pacer: Pacer | None) -> None:
         self._source = source
-        self._job = job
+        self._download = download
         self._pacer = pacer
 
     async def run(self) -> None:
-        """Pull until the shard is complete, or the holder is connected by a better way.
-
-        Raises HolderFailed or TransportError; what was owed is handed back.
-        """
-        job, source = self._job, self._source
-        if job.hashes is None and chunk_count(job.ref) > 1:
-            job.accept_outline(await _persist(partial(source.outline, WantOutline(shard=job.ref))))
-        while job.missing and await source.narrow():
-            if not job.unasked:
-                await job.wait_handed_back()
+        """Fetch until done or until the connection is no longer limited. Any error requeues the current chunk."""
+        download, source = self._download, self._source
+        if download.hashes is None and chunk_count(download.ref) > 1:
+            download.accept_outline(await _retry(partial(source.outline, WantOutline(shard=download.ref))))
+        while download.missing and await source.narrow():
+            if not download.unasked:
+                await download.wait_handed_back()
                 continue
-            owed = [job.unasked.popleft()]
+            outstanding = [download.unasked.popleft()]
             try:
-                chunk = await self._chunk(owed[0])
-                job.place_of(owed[0])[:] = chunk
-                job.accept_chunk(owed[0], source.peer)
+                chunk = await self._chunk(outstanding[0])
+                download.place_of(outstanding[0])[:] = chunk
+                download.accept_chunk(outstanding[0], source.peer)
                 source.count(source.peer, len(chunk))
-                owed.clear()
+                outstanding.clear()
             finally:
-                job.hand_back(owed)
+                download.hand_back(outstanding)
 
     async def _chunk(self, index: int) -> bytes:
-        """The rest of a chunk of which some may be here, over as many connections as it takes."""
-        size, data = chunk_size(self._job.ref, index), self._job.begun(index, self._source.peer)
+        """Fetch the missing bytes of a chunk, over as many connections as necessary."""
+        size, data = chunk_size(self._download.ref, index), self._download.begun(index, self._source.peer)
 
         def want(portion: int) -> WantPart:
-            most = min(size - len(data), portion, PART_BYTES_MAX)
-            return WantPart(shard=self._job.ref, index=index, offset=len(data), size=most)
+            range_size = min(size - len(data), portion, PART_BYTES_MAX)
+            return WantPart(shard=self._download.ref, index=index, offset=len(data), size=range_size)
 
         while len(data) < size:
             before = len(data)
             if self._pacer is not None:
                 await trio.sleep(self._pacer.delay_s())
             try:
-                await _persist(partial(self._source.add_part, want, data), partial(len, data))
+                await _retry(partial(self._source.add_part, want, data), partial(len, data))
             finally:
                 if self._pacer is not None:
                     self._pacer.spend(len(data) - before)
         return bytes(data)
 
 
-async def _persist(ask: Callable[[], Awaitable[T]], arrived: Callable[[], int] = lambda: 0) -> T:
-    """What ``ask`` returns, though connections end under it; raises as it does once it brings nothing any more."""
+async def _retry(attempt: Callable[[], Awaitable[T]], arrived: Callable[[], int] = lambda: 0) -> T:
+    """Retry ``attempt`` on transport errors. Re-raise after repeated failures in which ``arrived()`` did not grow."""
     failures = 0
     while True:
         before = arrived()
         try:
-            return await ask()
+            return await attempt()
         except ProtocolUnsupported:
             raise
         except TransportError:

@@ -1,8 +1,8 @@
-"""Serving shards: chunks are sent to whoever asks, a few peers at a time.
+"""Serve blobs to peers, with a limited number of concurrent uploads.
 
-Requests come pipelined on one stream, and a chunk's bytes travel outside frames. Where a line does not carry all who
-ask, they take turns (``gossip.blobs.upload_slots``): who waits is sent the first bytes of its chunk one by one, as
-signs of life.
+Requests are pipelined on one stream, and a chunk's bytes are sent outside frames. If the uplink cannot serve
+all readers at once, they queue for upload slots (``gossip.blobs.upload_slots``). A queued reader is sent the
+first bytes of its chunk one at a time as keep-alives.
 """
 
 from __future__ import annotations
@@ -40,18 +40,15 @@ from gossamer.p2p.streams.frames import frame_of, receive_message, send_message,
 from gossamer.p2p.transport import PeerId, Transport
 
 TURNLESS_BYTES_MAX = 64 << 10
-"""Smaller chunks are sent at once: a turn would cost more than it saves."""
+"""Chunks up to this size are sent without an upload slot, because queueing would cost more than it saves."""
 SIGN_EVERY_S = 3.0
-"""Between the bytes for those who wait; well below ``chunk_stall_s``."""
+"""The interval between keep-alive bytes. It must be well below ``chunk_stall_s``."""
 STREAM_IDLE_S = 60.0
-"""A stream on which nothing is asked for this long is closed by the server."""
-
-
-# --- serving ----------------------------------------------------------------------------------------------------
+"""The server closes a stream after this long without a request."""
 
 
 class ShardServer:
-    """Answers WantOutline and WantChunk from the store, many per stream, in the order asked."""
+    """Answers requests for manifests and chunks from the store, in the order in which they arrive on a stream."""
 
     def __init__(
         self,
@@ -65,26 +62,22 @@ class ShardServer:
         self._transport = transport
         self.store = store
         self.ledger = ledger
-        """Whoever is shunned by it is not answered."""
         self._serving = False
         self._readers = 0
-        """Streams that are being answered."""
         self._reader_done = Progress()
         self._pacer = pacer
         self._limits = limits
-        self._near, self._far = ServingTurns(), ServingTurns()
-        """Of readers on networks of our own, and of those behind the line to the internet, which is slower by far: how
-        quick the one is says nothing of the other."""
+        self._lan_slots, self._internet_slots = ServingTurns(), ServingTurns()
+        """Local and remote readers have separate slots: the speed of the LAN says nothing about that of the uplink."""
 
     def serve(self) -> None:
-        """Start answering, unless that has begun."""
+        """Start answering requests. Further calls have no effect."""
         if not self._serving:
             self._transport.serve(SHARD_PROTOCOL, self._answer_stream)
             self._transport.serve(PARTS_PROTOCOL, self._answer_part)
         self._serving = True
 
     async def wait_idle(self) -> None:
-        """Return once no peer is fetching from this node."""
         while self._readers:
             await self._reader_done.wait()
 
@@ -100,19 +93,19 @@ class ShardServer:
 
     async def _answer_requests(self, peer: PeerId, stream: FlowStream) -> None:
         host = self._transport.host_of(peer)
-        near = host is not None and not is_routed(host)
-        with Turn(self._near if near else self._far, peer) as turn:
+        is_local = host is not None and not is_routed(host)
+        with Turn(self._lan_slots if is_local else self._internet_slots, peer) as slot:
             while (request := await self._next_request(peer, stream, WantOutline | WantChunk)) is not None:
                 try:
                     if isinstance(request, WantOutline):
                         await send_message(stream, await self.store.outline(request.shard))
                     else:
-                        await self._send_chunk(turn, stream, request)
+                        await self._send_chunk(slot, stream, request)
                 except ShardMissing:
                     await send_message(stream, NotHeld())
 
     async def _answer_part(self, peer: PeerId, stream: FlowStream) -> None:
-        """One question, so little that it takes no turn."""
+        """Answer one range request. Ranges are small, so they need no upload slot."""
         if self.ledger.shuns(peer):
             return
         request = await self._next_request(peer, stream, WantOutline | WantPart)
@@ -128,7 +121,7 @@ class ShardServer:
             await send_message(stream, NotHeld())
 
     async def _next_request(self, peer: PeerId, stream: FlowStream, kinds: Any) -> Any:
-        """None where nothing is asked any more."""
+        """Return the next request, or None if the stream has ended or is idle."""
         with trio.move_on_after(STREAM_IDLE_S):
             try:
                 return await receive_message(stream, kinds, bytes_max=REQUEST_BYTES_MAX)
@@ -138,80 +131,80 @@ class ShardServer:
         return None
 
     async def _chunk_for(self, stream: FlowStream, request: WantChunk | WantPart) -> Data:
-        """A copy where it has to wait for its reader, so that the store can let go of the rest. Raises ShardMissing."""
+        """Read a chunk. If it cannot be sent at once, copy it so that the blob can be freed. Raises BlobMissing."""
         chunk = await self.store.chunk(request.shard, request.index)
         return chunk if stream.takes(len(chunk)) else bytes(chunk)
 
-    async def _send_chunk(self, turn: Turn, stream: FlowStream, request: WantChunk) -> None:
+    async def _send_chunk(self, slot: Turn, stream: FlowStream, request: WantChunk) -> None:
         await stream.wait_turn(chunk_size(request.shard, request.index))
         chunk = await self._chunk_for(stream, request)
-        if len(chunk) <= TURNLESS_BYTES_MAX and not turn.begun:
+        if len(chunk) <= TURNLESS_BYTES_MAX and not slot.begun:
             await send_message(stream, ChunkFollows(size=len(chunk)))
             return await self._send(stream, chunk)
-        told = 0
-        if not turn.begun:
-            turn.turns.ask(turn)
-        if turn.begun and (run := self._run_from(request, stream)) is not None:
+        sent = 0
+        if not slot.begun:
+            slot.turns.ask(slot)
+        if slot.begun and (run := self._coalesce_chunks(request, stream)) is not None:
             chunk = run
         count = -(-len(chunk) // CHUNK_BYTES)
         await send_message(stream, ChunksFollow(count=count) if count > 1 else ChunkFollows(size=len(chunk)))
-        if not turn.begun:
-            signs = bytes(chunk[:SIGNS_MAX])
-            del chunk  # However many wait, only what is being sent is in memory.
-            told = await self._wait_for(turn, stream, signs)
+        if not slot.begun:
+            keep_alive = bytes(chunk[:SIGNS_MAX])
+            del chunk  # Queued readers must not hold their chunks in memory.
+            sent = await self._wait_for_slot(slot, stream, keep_alive)
             try:
                 chunk = await self._chunk_for(stream, request)
             except ShardMissing as error:
-                raise StreamBroken(f"a chunk was announced and is gone: {error.what}") from error
+                raise StreamBroken(f"an announced chunk is no longer available: {error.what}") from error
         timeout_s = self._limits.chunk_timeout_s
         with trio.move_on_after(timeout_s):
-            await self._send(stream, memoryview(chunk)[told:])
-            turn.chunks_sent += count
-            if turn.goes_on and stream.unread:
-                return None  # The next one is asked for already.
-            if turn.turns.wanted:
-                await stream.wait_taken()  # What has left may still fill the line.
-            return turn.end()
+            await self._send(stream, memoryview(chunk)[sent:])
+            slot.chunks_sent += count
+            if slot.goes_on and stream.unread:
+                return None  # The next request is already waiting, so keep the slot.
+            if slot.turns.wanted:
+                await stream.wait_taken()  # Bytes in flight may still be saturating the uplink.
+            return slot.end()
         raise StreamBroken(f"the peer did not read a chunk within {timeout_s:g} s")
 
-    def _run_from(self, first: WantChunk, stream: FlowStream) -> memoryview | None:
-        """That chunk with those after it that were asked for next, if they can leave in one frame now.
+    def _coalesce_chunks(self, first: WantChunk, stream: FlowStream) -> memoryview | None:
+        """Return the chunk and the consecutive ones requested after it, if they can be sent in one frame right now.
 
-        Their requests are read. What a chunk costs beside cipher and hash is spent once for all of them.
+        Consumes their requests. The per-chunk overhead, apart from encryption and hashing, is then paid only once.
         """
         if self._pacer is not None or not stream.takes(2 * CHUNK_BYTES):
             return None
-        if (whole := self.store.at_hand(first.shard)) is None:
+        if (blob_data := self.store.at_hand(first.shard)) is None:
             return None
-        stop, most = first.index + 1, min(first.index + RUN_CHUNKS_MAX, chunk_count(first.shard))
-        while stop < most and stream.takes((stop + 1 - first.index) * CHUNK_BYTES):
+        stop, stop_max = first.index + 1, min(first.index + RUN_CHUNKS_MAX, chunk_count(first.shard))
+        while stop < stop_max and stream.takes((stop + 1 - first.index) * CHUNK_BYTES):
             if not skip_frame(stream, frame_of(WantChunk(shard=first.shard, index=stop))):
                 break
             stop += 1
-        return memoryview(whole)[first.index * CHUNK_BYTES : stop * CHUNK_BYTES]
+        return memoryview(blob_data)[first.index * CHUNK_BYTES : stop * CHUNK_BYTES]
 
-    async def _wait_for(self, turn: Turn, stream: FlowStream, signs: bytes) -> int:
-        """Send one byte of ``signs`` after the other until it is ``turn``; returns how many."""
-        told = 0
+    async def _wait_for_slot(self, slot: Turn, stream: FlowStream, keep_alive: bytes) -> int:
+        """Send ``keep_alive`` one byte at a time until the slot is granted. Return the number of bytes sent."""
+        sent = 0
         latest_s = trio.current_time() + self._limits.chunk_turn_s
-        while not await turn.wait_begun(SIGN_EVERY_S):
-            if told == len(signs) or trio.current_time() > latest_s:
-                raise StreamBroken("too many others are served")
-            await self._send(stream, signs[told : told + 1])
-            told += 1
-        return told
+        while not await slot.wait_begun(SIGN_EVERY_S):
+            if sent == len(keep_alive) or trio.current_time() > latest_s:
+                raise StreamBroken("no upload slot became free in time")
+            await self._send(stream, keep_alive[sent : sent + 1])
+            sent += 1
+        return sent
 
     async def _send(self, stream: FlowStream, data: bytes | memoryview) -> None:
-        # Under a rate limit a chunk leaves in small pieces, so that nobody waits long enough to call it a stall.
+        # Under a rate limit, send small parts so that the reader does not detect a stall.
         step = len(data)
         if self._pacer is not None:
             step = max(PACED_PIECE_BYTES, self._pacer.worth(PACED_PIECE_S))
         for offset in range(0, len(data), step):
-            piece = data[offset : offset + step]
+            part = data[offset : offset + step]
             if self._pacer is not None:
-                await self._pacer.wait_to_spend(len(piece))
+                await self._pacer.wait_to_spend(len(part))
             try:
-                if not stream.send_now(piece):
-                    await stream.send_all(piece)
+                if not stream.send_now(part):
+                    await stream.send_all(part)
             except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
                 raise StreamBroken(f"could not send: {error}") from error

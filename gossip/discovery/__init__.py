@@ -1,1 +1,1 @@
-"""Who is out there and how they are reached: addresses, links, the hash table, adverts, reachability."""
+"""Peer discovery and connectivity: the address book, connections, the DHT, adverts and reachability."""

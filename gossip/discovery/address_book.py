@@ -1,14 +1,15 @@
-"""Where peers can be dialled: addresses by source, how dialling them went, and when to try again.
+"""The address book: where each peer can be dialled, its dial history and its backoff.
 
-Owns the parsing of address text, the back-off schedule and the file ``peers.json``. Never dials and never
-resolves a name. A node restarted without its bootstrap peers finds the swarm through this file.
+The book is saved in ``peers.json``, so a restarted node finds the swarm even without its bootstrap peers. It
+never dials or resolves names itself. Failing peers are retried less and less often but never abandoned,
+because a whole swarm may be switched off overnight.
 
-Peers are never given up, only tried less and less often: a whole swarm may be switched off for a night. When
-the book is full an entry of the most crowded address range is displaced, there the most failed: whoever has many
-addresses of one range drives out its own kind. An entry from a bootstrap address or an invite never is, nor an anchor.
+A full book evicts the most-failed entry of the most crowded address range, so an attacker with many addresses
+in one range mostly evicts its own entries. Bootstrap peers, peers from an invite and reconnect peers are
+never evicted.
 
-Anchors are a few peers that were links of our own choice for long, in different address ranges: the next life begins
-with them, whatever the book was filled with since.
+Reconnect peers are a few long-lived outbound neighbours in different address ranges. The next incarnation
+dials them first, which defeats an eclipse attack that floods the book.
 """
 
 from __future__ import annotations
@@ -40,17 +41,17 @@ PATH = "peers.json"
 BACK_OFF_FIRST_S = 1.0
 BACK_OFF_MAX_S = 300.0
 BACK_OFF_PERMANENT_MAX_S = 20.0
-"""Bootstrap and invited peers are tried again at least this often: they may be the only way in."""
+"""The backoff limit for bootstrap and invite peers, which may be the only way into the swarm."""
 FAILURES_MAX, BACK_OFF_GONE_MAX_S = 24, 3600.0
-"""Who has not answered so often in a row, while somebody else did, is tried once an hour."""
+"""A peer that has failed this many times in a row, while other peers were reachable, is retried only hourly."""
 PARTED_S = 60.0
-"""The longest pause after a connection that one side had no need of."""
+"""The longest delay before redialling a peer after a graceful disconnect."""
 
 AddressSource = Literal["bootstrap", "invite", "heartbeat", "hello", "exchange", "lan", "dht"]
 _PERMANENT = ("bootstrap", "invite")
 ANCHORS_MAX = 4
 ADDRESSES_REMEMBERED = 1 << 14
-"""Addresses are named again and again, by each neighbour and in every heartbeat."""
+"""The size of the validation cache. The same addresses arrive from every neighbour and in every heartbeat."""
 _HOST_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*")
 _PORT = re.compile(r"[1-9][0-9]{0,4}")
 
@@ -59,13 +60,13 @@ log = structlog.get_logger()
 
 @functools.lru_cache(maxsize=ADDRESSES_REMEMBERED)
 def check_address(text: str, *, chars_max: int) -> str:
-    """``text`` if it is ``/ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT`` and can be dialled. Raises AddressError.
+    """Return ``text`` if it is a dialable ``/ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT``. Raises AddressError otherwise.
 
-    That may be a relay's, if ``/p2p/RELAY/p2p-circuit`` follows, with its peer id. Unspecified and multicast hosts are
-    refused, and zones (``%eth0``), which mean nothing elsewhere and may hold any character. Loopback and private hosts
-    are not: swarms live there too.
+    The address may be that of a relay, followed by ``/p2p/RELAY/p2p-circuit``. Unspecified and multicast
+    hosts are rejected, and so are zones (``%eth0``), which are meaningless on other machines and may contain
+    any character. Loopback and private hosts are accepted, because swarms also run on them.
     """
-    why = "peers connect to a host that others can reach, at a TCP port"
+    why = "an address needs a reachable host and a TCP port"
     fix = "addresses look like /ip4/192.0.2.7/tcp/4100 or /dns/example.org/tcp/4100"
     if len(text) > chars_max:
         raise AddressError(
@@ -80,7 +81,6 @@ def check_address(text: str, *, chars_max: int) -> str:
 
 
 def can_be_dialled(text: str, *, chars_max: int) -> bool:
-    """Whether ``check_address`` lets it pass."""
     try:
         check_address(text, chars_max=chars_max)
     except AddressError:
@@ -89,7 +89,7 @@ def can_be_dialled(text: str, *, chars_max: int) -> bool:
 
 
 def _is_libp2p_id(text: str) -> bool:
-    """Whatever its key type: public relays often have RSA keys."""
+    """Return whether ``text`` is a peer id of any key type. Public relays often have RSA keys."""
     try:
         id_bytes(PeerId(text))
     except ValueError:
@@ -98,17 +98,17 @@ def _is_libp2p_id(text: str) -> bool:
 
 
 def has_foreign_relay(address: str) -> bool:
-    """Whether ``address`` is a circuit through a relay whose id is not an Ed25519 key.
+    """Return whether ``address`` is a circuit through a relay whose id is not an Ed25519 key.
 
-    Earlier releases refuse an invite, advert or provider record that contains one.
+    Earlier releases reject an invite, advert or provider record that contains one.
     """
     circuit = split_circuit(address)
     return circuit is not None and not is_peer_id(circuit[1])
 
 
 def without_foreign_relays(addresses: Sequence[str]) -> list[str]:
-    """``addresses`` without circuits through foreign relays, unless those are the only circuits."""
-    native = [each for each in addresses if not has_foreign_relay(each)]
+    """Remove circuits through foreign relays, unless they are the only circuits."""
+    native = [address for address in addresses if not has_foreign_relay(address)]
     return native if any(map(split_circuit, native)) else list(addresses)
 
 
@@ -125,17 +125,14 @@ def _is_host(family: str, host: str) -> bool:
 
 
 def parse_peer_address(text: str, *, chars_max: int) -> tuple[PeerId, str]:
-    """The peer id and the address in ``ADDRESS/p2p/PEER``, as invites and bootstrap lists name peers.
-
-    Raises AddressError.
-    """
+    """Split ``ADDRESS/p2p/PEER``, the form used in invites and bootstrap lists. Raises AddressError."""
     address, _, peer = text.rpartition("/p2p/")
     try:
         public_key_of(PeerId(peer))
     except ValueError as error:
         raise AddressError(
             f"{text!r} does not end in /p2p/ and a peer id",
-            why="a peer is only believed when it proves the id it was named by",
+            why="the id is needed to authenticate the peer",
             fix="copy the whole line; it looks like /ip4/192.0.2.7/tcp/4100/p2p/12D3Koo...",
         ) from error
     return PeerId(peer), check_address(address, chars_max=chars_max)
@@ -148,17 +145,17 @@ def _ranges(addresses: Iterable[str]) -> set[str]:
 @dataclass(slots=True)
 class _Entry:
     sources: dict[str, AddressSource] = field(default_factory=dict)
-    """Address -> where it was learnt last, oldest first."""
-    told: tuple[AddressSource, tuple[str, ...]] | None = None
-    """What was added last, and from where."""
+    """The latest source of each address, oldest address first."""
+    last_added: tuple[AddressSource, tuple[str, ...]] | None = None
+    """The source and addresses of the last ``add`` call."""
     failures: int = 0
     successes: int = 0
     retry_s: float = 0.0
     last_error: str = ""
     permanent: bool = False
-    """Whether a source is permanent, as one stays then."""
+    """True once any address has come from a permanent source."""
     reached_at: str = ""
-    """Where it was dialled last, and answered."""
+    """The address of the last successful dial."""
 
     @property
     def badness(self) -> tuple[int, int]:
@@ -170,11 +167,11 @@ class _StoredPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     addresses: Annotated[list[str], Meta(max_length=64)]
     successes: Annotated[int, Meta(ge=0)]
     anchor: Annotated[str, Meta(max_length=256)] = ""
-    """Where this peer was dialled as a link that lasted; empty for all but ANCHORS_MAX."""
+    """The dialled address if this is a reconnect peer, otherwise empty."""
 
 
 class AddressBook:
-    """Addresses of at most ``limits.address_book_max`` peers, ourselves (``local``) left out."""
+    """Holds the addresses of at most ``limits.address_book_max`` peers, excluding this node (``local``)."""
 
     def __init__(self, disk: Disk, *, local: PeerId, limits: Limits, rng: random.Random) -> None:
         self._disk = disk
@@ -182,51 +179,46 @@ class AddressBook:
         self._limits = limits
         self._rng = rng
         self._entries: dict[PeerId, _Entry] = {}
-        self._crowd: Counter[str] = Counter()
-        """How many entries name addresses in each range."""
+        self._range_counts: Counter[str] = Counter()
         self._saved: bytes = b""
-        self._begun_with: dict[PeerId, str] = {}
-        """The anchors of the life before."""
-        self._anchors: dict[PeerId, str] = {}
-        """Those for the next one."""
+        self._initial_reconnect_peers: dict[PeerId, str] = {}
+        """The reconnect peers that the previous incarnation saved."""
+        self._reconnect_peers: dict[PeerId, str] = {}
+        """The reconnect peers to save for the next incarnation."""
 
-    # --- learning ---------------------------------------------------------------------------------------------
+    # --- adding addresses -------------------------------------------------------------------------------------
 
     def add(self, peer: PeerId, addresses: Iterable[str], source: AddressSource) -> bool:
-        """Remember where ``peer`` may be dialled; addresses that cannot be dialled are skipped.
-
-        A heartbeat or hello is the peer's own word, so it replaces what the peer said before. Returns whether
-        the peer is new.
-        """
+        """Add the dialable addresses and return whether ``peer`` is new. A heartbeat or hello replaces old ones."""
         entry = self._entries.get(peer)
-        told = source, tuple(addresses)
-        if entry is not None and entry.told == told:
-            return False  # Every heartbeat says it again.
+        last_added = source, tuple(addresses)
+        if entry is not None and entry.last_added == last_added:
+            return False  # Every heartbeat repeats the same addresses.
         usable = [
             address
-            for address in told[1]
+            for address in last_added[1]
             if can_be_dialled(address, chars_max=self._limits.address_chars_max)
         ][: self._limits.addresses_per_peer_max]
         if peer == self._local or not usable:
             return False
         known = entry is not None
         if entry is None:
-            if not self._make_room(usable, permanent=source in _PERMANENT):
+            if not self._evict_for(usable, permanent=source in _PERMANENT):
                 return False
             entry = self._entries[peer] = _Entry()
         ranges_before = _ranges(entry.sources)
-        entry.told = told
+        entry.last_added = last_added
         entry.permanent = entry.permanent or source in _PERMANENT
         if source in ("heartbeat", "hello"):
             entry.sources = {
-                address: learnt
-                for address, learnt in entry.sources.items()
-                if learnt in _PERMANENT or address in usable or address == entry.reached_at
+                address: old_source
+                for address, old_source in entry.sources.items()
+                if old_source in _PERMANENT or address in usable or address == entry.reached_at
             }
         for address in usable:
             if entry.sources.get(address) not in _PERMANENT:
                 if address not in entry.sources:
-                    # Somewhere new to try is worth trying at once.
+                    # A new address ends the backoff.
                     entry.retry_s = 0.0
                 entry.sources[address] = source
         while len(entry.sources) > self._limits.addresses_per_peer_max:
@@ -236,23 +228,23 @@ class AddressBook:
             del entry.sources[oldest]
         ranges = _ranges(entry.sources)
         if ranges != ranges_before:
-            self._crowd.update(ranges)
-            self._leave(ranges_before)
+            self._range_counts.update(ranges)
+            self._uncount_ranges(ranges_before)
         return not known
 
-    def _leave(self, ranges: Collection[str]) -> None:
-        self._crowd.subtract(ranges)
-        for each in ranges:
-            if not self._crowd[each]:
-                del self._crowd[each]
+    def _uncount_ranges(self, ranges: Collection[str]) -> None:
+        self._range_counts.subtract(ranges)
+        for address_range in ranges:
+            if not self._range_counts[address_range]:
+                del self._range_counts[address_range]
 
-    def _make_room(self, newcomer: Iterable[str], *, permanent: bool) -> bool:
-        """Whether there is room for an entry with the addresses ``newcomer``, if need be in place of another."""
+    def _evict_for(self, newcomer: Iterable[str], *, permanent: bool) -> bool:
+        """Return whether an entry with the addresses ``newcomer`` fits, evicting another entry if justified."""
         if len(self._entries) < self._limits.address_book_max:
             return True
-        kept = self._begun_with.keys() | self._anchors.keys()
+        protected = self._initial_reconnect_peers.keys() | self._reconnect_peers.keys()
         worst = max(
-            (peer for peer, entry in self._entries.items() if not entry.permanent and peer not in kept),
+            (peer for peer, entry in self._entries.items() if not entry.permanent and peer not in protected),
             key=lambda peer: (self._crowding(self._entries[peer].sources), self._entries[peer].badness),
             default=None,
         )
@@ -262,34 +254,32 @@ class AddressBook:
         crowded = self._crowding(entry.sources) > self._crowding(newcomer) + 1
         if not crowded and entry.failures == 0 and not permanent:
             return False
-        self._leave(_ranges(entry.sources))
+        self._uncount_ranges(_ranges(entry.sources))
         del self._entries[worst]
         return True
 
     def _crowding(self, addresses: Iterable[str]) -> int:
-        """How many entries share a range with the addresses of one, where they are most."""
-        return max(self._crowd[range_of(address)] for address in addresses)
+        return max(self._range_counts[range_of(address)] for address in addresses)
 
     # --- dialling ---------------------------------------------------------------------------------------------
 
     def peers(self) -> list[PeerId]:
-        """Everybody of whom an address is known."""
         return list(self._entries)
 
     def record(self, peer: PeerId) -> PeerRecord | None:
-        """Where ``peer`` may be dialled, newest addresses first; None when nothing is known."""
+        """Return the addresses of ``peer``, newest first, or None if it is unknown."""
         entry = self._entries.get(peer)
         return PeerRecord(peer, tuple(reversed(entry.sources))) if entry is not None else None
 
     def due(
         self, count: int, *, exclude: Iterable[PeerId], now_s: float, outside: Collection[str] = ()
     ) -> list[PeerRecord]:
-        """Up to ``count`` peers to dial now: permanent ones first, then the anchors of the life before, else at random
-        among the least failed.
+        """Return up to ``count`` peers to dial now: permanent peers, then reconnect peers, then the least failed.
 
-        With ``outside`` only at addresses that are in none of these ranges: an address that is only claimed fails.
+        Ties are broken at random. ``outside`` leaves out all addresses in the given ranges, so a peer gains
+        nothing by falsely claiming an address in another range.
         """
-        if outside and self._crowd.keys() <= set(outside):
+        if outside and self._range_counts.keys() <= set(outside):
             return []
         excluded = set(exclude)
         ready = [
@@ -313,19 +303,19 @@ class AddressBook:
         ]
 
     def any_due(self, *, exclude: Iterable[PeerId], now_s: float) -> PeerId | None:
-        """Anybody who may be dialled now, whatever became of earlier dials."""
+        """Return a random peer that is not in backoff, regardless of its past failures."""
         excluded = set(exclude)
         ready = [p for p, entry in self._entries.items() if entry.retry_s <= now_s and p not in excluded]
         return self._rng.choice(ready) if ready else None
 
     def _dial_order(self, peer: PeerId) -> tuple[bool, bool, int]:
         entry = self._entries[peer]
-        return not entry.permanent, peer not in self._begun_with, entry.failures
+        return not entry.permanent, peer not in self._initial_reconnect_peers, entry.failures
 
     def greeted(self, peer: PeerId, addresses: Iterable[str], *, reached_at: str | None) -> None:
-        """A connection stands, and this is what the peer says of itself.
+        """Record a completed handshake and the addresses that the peer announced in it.
 
-        Where it was reached stays known whatever it says: behind a router it may not know that address itself.
+        The address ``reached_at`` is kept even if it was not announced, because a peer behind NAT may not know it.
         """
         if reached_at is not None and (entry := self._entries.get(peer)) is not None:
             entry.reached_at = reached_at
@@ -333,7 +323,7 @@ class AddressBook:
         self.succeeded(peer)
 
     def succeeded(self, peer: PeerId) -> None:
-        """A dial worked, or the peer dialled us and greeted."""
+        """Record a successful dial or inbound handshake, and reset the backoff."""
         if (entry := self._entries.get(peer)) is not None:
             entry.successes += 1
             entry.failures = 0
@@ -341,58 +331,60 @@ class AddressBook:
             entry.last_error = ""
 
     def failed(self, peer: PeerId, error: str, now_s: float, *, for_long: bool = False) -> None:
-        """A dial failed: wait twice as long as last time, with jitter, up to a cap.
+        """Record a failed dial, and back off exponentially with jitter.
 
-        ``for_long``: it is there and follows another run or rests, so there is no hurry, even if a person has named it.
+        ``for_long`` forces a long backoff even for a permanent peer. Use it if the peer is paused or in
+        another run.
         """
         entry = self._entries.get(peer)
         if entry is None:
             return
         entry.failures += 1
         entry.last_error = error
-        may_be_only_way = entry.permanent or peer in self._anchors
-        in_touch = any(one.successes and not one.failures for one in self._entries.values())
-        gone_s = BACK_OFF_GONE_MAX_S if in_touch and entry.failures > FAILURES_MAX else BACK_OFF_MAX_S
+        may_be_only_way = entry.permanent or peer in self._reconnect_peers
+        is_online = any(other.successes and not other.failures for other in self._entries.values())
+        gone_s = BACK_OFF_GONE_MAX_S if is_online and entry.failures > FAILURES_MAX else BACK_OFF_MAX_S
         longest_s = BACK_OFF_PERMANENT_MAX_S if may_be_only_way else gone_s
-        # The exponent is capped too: 2.0 ** failures of a peer retried for ever would overflow one day.
+        # Cap the exponent too, or 2.0 ** failures would eventually overflow.
         delay_s = min(BACK_OFF_FIRST_S * 2.0 ** min(entry.failures - 1, 16), longest_s)
         if for_long:
             delay_s = BACK_OFF_MAX_S
         entry.retry_s = now_s + delay_s * self._rng.uniform(0.5, 1.0)
 
     def parted(self, peer: PeerId, now_s: float) -> None:
-        """A connection was closed in order, by one side that has enough of them: ``peer`` is not due for a while."""
+        """Delay redialling ``peer`` after a graceful disconnect, which means that one side has enough connections."""
         if (entry := self._entries.get(peer)) is not None:
             pause_s = BACK_OFF_PERMANENT_MAX_S if entry.permanent else PARTED_S
             entry.retry_s = max(entry.retry_s, now_s + pause_s * self._rng.uniform(0.5, 1.0))
 
     def failing(self) -> list[tuple[PeerId, str]]:
-        """Permanent peers whose last dial failed, with the error: what to tell a person who has no peers.
+        """Return the permanent peers whose last dial failed, with their errors, to explain why a node is isolated.
 
-        Where none is permanent, all peers, if all have failed.
+        If there are no permanent peers, return all peers, provided that all of them have failed.
         """
-        named = {peer: entry for peer, entry in self._entries.items() if entry.permanent}
-        considered = named or self._entries
+        permanent = {peer: entry for peer, entry in self._entries.items() if entry.permanent}
+        considered = permanent or self._entries
         failed = [(peer, entry.last_error) for peer, entry in considered.items() if entry.failures]
-        return failed if named or len(failed) == len(considered) else []
+        return failed if permanent or len(failed) == len(considered) else []
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def name_anchors(self, lasting: Iterable[tuple[PeerId, str]]) -> None:
-        """Peers that we have dialled and were linked to for long, and where, the oldest links first.
+    def name_anchors(self, stable_peers: Iterable[tuple[PeerId, str]]) -> None:
+        """Choose the reconnect peers from long-lived outbound connections, given as (peer, address), oldest first.
 
-        Fewer than ANCHORS_MAX are made up with those of before: who was cut off for long shall find back too.
+        Previous reconnect peers fill the remaining places, so that a node that was offline for long can still
+        return.
         """
-        candidates = [*lasting, *self._anchors.items()]
-        self._anchors = most_diverse(
+        candidates = [*stable_peers, *self._reconnect_peers.items()]
+        self._reconnect_peers = most_diverse(
             ((peer, address) for peer, address in candidates if peer in self._entries), ANCHORS_MAX
         )
 
-    # --- keeping ----------------------------------------------------------------------------------------------
+    # --- persistence ------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Add the peers of earlier lives. A damaged file is reported and ignored: it holds hints only."""
+        """Load the saved peers. A damaged file is logged and ignored, because it contains only hints."""
         try:
             stored = msgspec.json.decode(await self._disk.read(PATH), type=list[_StoredPeer])
         except FileNotFoundError:
@@ -404,9 +396,9 @@ class AddressBook:
             self.add(PeerId(item.peer), item.addresses, "exchange")
             if (entry := self._entries.get(PeerId(item.peer))) is not None:
                 entry.successes = item.successes
-                if item.anchor in entry.sources and len(self._begun_with) < ANCHORS_MAX:
-                    self._begun_with[PeerId(item.peer)] = item.anchor
-        self._anchors = dict(self._begun_with)
+                if item.anchor in entry.sources and len(self._initial_reconnect_peers) < ANCHORS_MAX:
+                    self._initial_reconnect_peers[PeerId(item.peer)] = item.anchor
+        self._reconnect_peers = dict(self._initial_reconnect_peers)
 
     async def save(self) -> None:
         """Write the file if it changed. Raises OSError."""
@@ -416,7 +408,7 @@ class AddressBook:
                     peer=peer,
                     addresses=list(entry.sources),
                     successes=entry.successes,
-                    anchor=self._anchors.get(peer, ""),
+                    anchor=self._reconnect_peers.get(peer, ""),
                 )
                 for peer, entry in sorted(self._entries.items())
             ]
@@ -428,14 +420,14 @@ class AddressBook:
 
 SAVE_S = 10.0
 SAVED_AT_ONCE = 100
-"""Larger books are written less often."""
+"""Books with more peers than this are saved proportionally less often."""
 
 
-async def keep_saved(book: AddressBook, lasting: Callable[[], Iterable[tuple[PeerId, str]]]) -> None:
-    """Save ``book`` until cancelled. ``lasting()``: peers that were good for long, and where."""
+async def keep_saved(book: AddressBook, stable_peers: Callable[[], Iterable[tuple[PeerId, str]]]) -> None:
+    """Save ``book`` periodically until cancelled. ``stable_peers()`` yields the candidates for reconnect peers."""
     while True:
         await trio.sleep(SAVE_S * max(1.0, len(book) / SAVED_AT_ONCE))
-        book.name_anchors(lasting())
+        book.name_anchors(stable_peers())
         try:
             await book.save()
         except OSError as error:

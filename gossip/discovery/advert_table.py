@@ -1,12 +1,13 @@
-"""Which swarms a node has heard of: adverts of members of any run, checked and bounded. No input or output.
+"""A bounded table of validated adverts from members of any run. No I/O.
 
-Owns what is held, for how long, and who gives way when there is no room. Its own advert a node does not hold, it makes
-it. Whether a run is worth joining nobody here can tell: anybody may sign an advert of any run.
+Anyone can sign an advert for any run, so adverts are only hints. A node does not store its own advert; it
+creates it on demand.
 
-Room is shared by givers, that is by who passed an advert on: one fills a quarter of the table at most, and of a full
-table, or a run with too many, the giver of most gives way to one of fewer. Not by what adverts say: addresses in them
-are only claimed, and keys cost nothing, but a giver was connected with. It is told by its address range on the
-internet (``giver_of``).
+Capacity is shared fairly among sources, the peers that forwarded the adverts, grouped by address range
+(``source_of``). One source may fill at most a quarter of the table. If the table or a run's share is full,
+the source with the most adverts yields a place to one with fewer. The content of an advert cannot be used for
+this, because keys are free and its addresses are unverified, whereas we were actually connected to the
+source.
 """
 
 from __future__ import annotations
@@ -27,100 +28,99 @@ from gossamer.p2p.transport import PeerId
 
 ADVERTS_HELD_MAX = 256
 ADVERTS_PER_RUN_MAX = 4
-"""Enough addresses to join by; a swarm of a thousand members leaves room for others."""
+"""Enough to join a run, and few enough that a large swarm does not crowd out others."""
 ADVERTS_PER_GIVER_MAX = 64
 ADVERT_S = 12 * 3600
-"""How long an advert counts that a node makes of itself: a swarm that is gone is told of for so long at most."""
+"""The lifetime of a node's own advert, and thus the longest time for which a stopped swarm is advertised."""
 ADVERT_S_MAX = 2 * 86400
-"""The same of a node of an earlier version."""
+"""The lifetime that earlier releases use."""
 TOLD_BYTES_MAX = 512 << 10
-"""Of one answer: half a frame."""
+"""The size limit of one reply: half a frame."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Held:
+class _Entry:
     advert: Advert
     line: bytes
-    giver: str
+    source: str
 
 
 class AdvertTable:
-    """The adverts that one node holds for others."""
-
     def __init__(self, *, signer: Signer, limits: Limits, rng: random.Random) -> None:
         self._signer = signer
         self._limits = limits
         self._rng = rng
-        self._held: dict[tuple[str, str], _Held] = {}
-        """By run and peer."""
+        self._entries: dict[tuple[str, str], _Entry] = {}
+        """Keyed by (run, peer)."""
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._entries)
 
-    def put(self, line: bytes, giver: str, *, now_unix_s: float) -> None:
-        """Hold an advert that ``giver`` has passed on, if there is room. Raises AdvertRefused."""
+    def put(self, line: bytes, source: str, *, now_unix_s: float) -> None:
+        """Store an advert forwarded by ``source`` if there is space. Raises AdvertRefused."""
         advert = read_advert(line, now_unix_s, self._signer)
         self._check(advert, now_unix_s)
         key = advert.claim.run, advert.peer
-        held = self._held.get(key)
-        if held is not None:
-            # Whoever brings a newer one makes no room and takes none: it is counted where it was.
-            giver = held.giver
-            if advert.claim.expires_unix_s <= held.advert.claim.expires_unix_s:
+        entry = self._entries.get(key)
+        if entry is not None:
+            # A newer version replaces the old one and still counts against the original source.
+            source = entry.source
+            if advert.claim.expires_unix_s <= entry.advert.claim.expires_unix_s:
                 return
-        elif advert.peer == self._signer.peer or not self._make_room(advert.claim.run, giver, now_unix_s):
+        elif advert.peer == self._signer.peer or not self._evict_for(advert.claim.run, source, now_unix_s):
             return
-        self._held[key] = _Held(advert, advert.line().encode(), giver)
+        self._entries[key] = _Entry(advert, advert.line().encode(), source)
 
     def told(self, own: Advert | None, count: int, *, now_unix_s: float) -> list[bytes]:
-        """``own``, and others at random: ``count`` lines, or as many as fit into an answer."""
+        """Return ``own`` and random stored adverts as encoded lines: up to ``count``, within the reply size limit."""
         self._drop_expired(now_unix_s)
         lines = [] if own is None else [own.line().encode()]
-        held = [each.line for each in self._held.values()]
-        lines += self._rng.sample(held, min(count - len(lines), len(held)))
+        stored = [entry.line for entry in self._entries.values()]
+        lines += self._rng.sample(stored, min(count - len(lines), len(stored)))
         while sum(map(len, lines)) > TOLD_BYTES_MAX:
             lines.pop()
         return lines
 
     def called(self, name: str) -> set[str]:
-        """The ids of the runs of this name that are held."""
-        return {run for (run, _), held in self._held.items() if held.advert.claim.name == name}
+        return {run for (run, _), entry in self._entries.items() if entry.advert.claim.name == name}
 
     def _check(self, advert: Advert, now_unix_s: float) -> None:
-        """What a node asks of an advert beyond what a list does. Raises AdvertRefused."""
+        """Apply the checks for forwarded adverts, which are stricter than those for lists. Raises AdvertRefused."""
         if advert.claim.expires_unix_s > now_unix_s + ADVERT_S_MAX + CLOCK_OFF_S:
-            raise AdvertRefused("expired", "it is good for longer than one that is passed on")
+            raise AdvertRefused("expired", "its lifetime is too long for a forwarded advert")
         try:
             for address in advert.claim.addresses:
                 parse_peer_address(address, chars_max=self._limits.address_chars_max)
         except AddressError as error:
             raise AdvertRefused("malformed", error.what) from error
 
-    def _make_room(self, run: str, giver: str, now_unix_s: float) -> bool:
-        """Whether there is room for one more of ``run`` from ``giver``, if need be in place of another's."""
+    def _evict_for(self, run: str, source: str, now_unix_s: float) -> bool:
+        """Return whether another advert for ``run`` from ``source`` fits, evicting another source's if justified."""
         self._drop_expired(now_unix_s)
-        if sum(each.giver == giver for each in self._held.values()) >= ADVERTS_PER_GIVER_MAX:
+        if sum(entry.source == source for entry in self._entries.values()) >= ADVERTS_PER_GIVER_MAX:
             return False
-        rivals = [key for key in self._held if key[0] == run]
+        rivals = [key for key in self._entries if key[0] == run]
         if len(rivals) < ADVERTS_PER_RUN_MAX:
-            if len(self._held) < ADVERTS_HELD_MAX:
+            if len(self._entries) < ADVERTS_HELD_MAX:
                 return True
-            rivals = list(self._held)
-        crowd = Counter(self._held[key].giver for key in rivals)
-        ((most, number),) = crowd.most_common(1)
-        if number <= crowd[giver] + 1:
+            rivals = list(self._entries)
+        counts = Counter(self._entries[key].source for key in rivals)
+        ((top_source, top_count),) = counts.most_common(1)
+        if top_count <= counts[source] + 1:
             return False
-        del self._held[self._rng.choice([key for key in rivals if self._held[key].giver == most])]
+        del self._entries[
+            self._rng.choice([key for key in rivals if self._entries[key].source == top_source])
+        ]
         return True
 
     def _drop_expired(self, now_unix_s: float) -> None:
-        for key, held in list(self._held.items()):
-            if held.advert.claim.expires_unix_s <= now_unix_s:
-                del self._held[key]
+        for key, entry in list(self._entries.items()):
+            if entry.advert.claim.expires_unix_s <= now_unix_s:
+                del self._entries[key]
 
 
 def giver_of(peer: PeerId, host: str | None) -> str:
-    """Who counts as one giver: an address range of the internet, all whom a relay carries, or a peer near by."""
+    """Return the source that a peer counts as: its public address range, "relayed", or on a LAN the peer itself."""
     if host is None:
         return "relayed"
     return range_of(multiaddr_of(host, 1)) if is_routed(host) else peer

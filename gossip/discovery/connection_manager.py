@@ -1,19 +1,20 @@
-"""Staying connected: dial, greet, replace what is lost, let go of whom the ledger has banned.
+"""Keep a node connected to its swarm: dial peers, run the handshake, replace lost connections and drop banned
+peers.
 
-Owns the set of greeted neighbours. Never judges a peer (``gossip.reputation``) and never picks an address
-(``gossip.discovery.address_book``). Bootstrap peers are retried for ever, and otherwise like all others.
+The manager aims for ``links_target`` neighbours, all in our run and none banned, and checks this periodically
+and whenever a connection opens or closes. Addresses come from the address book, and bans from
+``gossip.reputation``. Even with enough neighbours, a node occasionally dials a random peer, so that the two
+sides of a healed network partition find each other again.
 
-Every second, and whenever a connection comes or goes, the set of connections is compared with what is wanted:
-``links_target`` neighbours, all of our run, none banned. Even a node with enough neighbours dials one more now and
-then, anybody at all, so that two halves of a healed partition find each other again. Whoever is reached for that, for
-an exchange or a merge stays connected too, until there are many: then those that have not been used for longest are let
-go. Neither side dials the other as a link for some time then, or its place would be taken before a newcomer finds it.
+Connections opened for that purpose, for an exchange or for a merge stay open until the node has too many. The
+least recently used ones are then closed. Both sides wait before redialling, which leaves the free place to a
+newcomer.
 
-Who dials us has chosen us, and may be many under one roof. So a third of ``links_target`` are links that we have
-dialled ourselves, into different address ranges as far as members are known in several; the transport keeps room for
-them (``Limits.peers_inbound_max``). Visits (``gossip.discovery.transient_connections``) are no links.
+Inbound peers choose us and may all belong to one attacker. To resist an eclipse, a third of ``links_target``
+are outbound connections, into different address ranges if members are known in several. The transport
+reserves capacity for them (``Limits.peers_inbound_max``). Transient connections do not count as neighbours.
 
-A node may rest, for as long as it likes: then it dials nobody, and whoever comes is told so and shown out.
+A node can be paused indefinitely. It then dials no peers, and refuses and disconnects inbound ones.
 """
 
 from __future__ import annotations
@@ -47,27 +48,26 @@ from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerRecord
 
 LOOK_S = 1.0
 CALM_LOOK_S = 10.0
-"""Between two looks while no link is missing, new or one too many; whatever changes that ends the wait."""
+"""The check interval while the set of connections is as wanted. Any change triggers a check immediately."""
 DIALS_MAX = 8
-"""Dials in flight at once."""
+"""The most concurrent dials."""
 EXPLORE_S, EXPLORE_MANY_S = 20.0, 100.0
-"""Between dials beyond ``links_target``, and with half of ``peers_max`` connected."""
+"""The interval between exploratory dials. The second value applies once half of ``peers_max`` are connected."""
 HELLO_WAIT_S = 15.0
-"""A connection that is not greeted by then is closed; a newcomer may be fetching the spec until then."""
+"""A connection without a handshake is closed after this long. Until then, a newcomer may be fetching the spec."""
 RESTING_WAIT_S = 2.0
-"""The same while this node rests: as long as a greeting takes to come and to be refused."""
+"""The same timeout while this node is paused: just long enough to receive and refuse a hello."""
 PEERS_ASKED_AFTER_S = 0.5
-"""Between greeting a peer and asking it for others."""
 CROWDED_SHARE, ROOMY_SHARE = 0.75, 0.5
-"""With more than the first share of ``peers_max`` connected, idle connections are closed down to the second."""
+"""Above the first share of ``peers_max``, idle connections are closed until only the second share remains."""
 UNUSED_S = 5.0
-"""Connections used more recently are kept: whoever has just connected is about to ask for something."""
+"""Connections used within this time are kept, because a peer that has just connected is about to send a request."""
 MAKE_ROOM_S = 0.1
 ANCHOR_AFTER_S = 600.0
-"""A link that we have dialled and that has lasted for so long is one to begin the next life with."""
-IS_IT_THERE = "Is it up, and is that its address? there: gossamer invite"
+"""An outbound neighbour becomes a candidate reconnect peer after being connected for this long."""
+IS_IT_THERE = "Check that it is running and has that address; there: gossamer invite"
 REFUSALS = ("wrong-run", "version", "banned", "resting")
-"""Codes a greeting is refused with; what else a peer may write there does not become a counter's name."""
+"""The known handshake refusal codes. Others are counted as "refused", so that peers cannot create counter names."""
 
 log = structlog.get_logger()
 
@@ -75,8 +75,9 @@ log = structlog.get_logger()
 class Links:
     """Keeps this node connected to its swarm.
 
-    ``bootstrap``: ``ADDRESS/p2p/PEER`` texts; raises AddressError for one that is not. ``spec``: the canonical
-    bytes of the run spec. ``guests_max``: how many of other runs may visit at once.
+    ``bootstrap`` lists ``ADDRESS/p2p/PEER`` strings; an invalid one raises AddressError. ``spec`` is the
+    canonically encoded run spec. ``inbound_transient_max`` limits how many peers of other runs may be
+    connected at once.
     """
 
     def __init__(
@@ -92,21 +93,21 @@ class Links:
     ) -> None:
         self.visits = Visits(swarm.transport, guests_max=guests_max)
         self.relay_problem: Callable[[], str] = lambda: ""
-        """Set by a daemon: what is wrong with its public relays, or empty."""
+        """Set by the daemon. Returns a description of any problem with its public relays, or an empty string."""
         self._swarm = swarm
         self._transport = swarm.transport
         self._book = book
-        self._ledger = swarm.ledger
+        self._reputation = swarm.ledger
         self._notices = notices
-        self._greeting = Greeting(swarm, notices=notices, spec=spec, agent=agent, greeted=self._welcome)
+        self._handshake = Greeting(swarm, notices=notices, spec=spec, agent=agent, greeted=self._on_handshake)
         self._limits = limits = swarm.limits
         self._rng = swarm.rng
         self._connected_s: dict[PeerId, float] = {}
         self._used_s: dict[PeerId, float] = {}
-        """When a connected peer was last reached for."""
-        self._greeted = PeerEvents(limits.peer_events_max)
+        """When ``reach`` was last called for each connected peer."""
+        self._neighbour_events = PeerEvents(limits.peer_events_max)
         self._dialling: set[PeerId] = set()
-        self._own_choices = -(-limits.links_target // 3)
+        self._outbound_target = -(-limits.links_target // 3)
         self._wake = trio.Event()
         self._last_refusal = ""
         for text in bootstrap:
@@ -116,24 +117,24 @@ class Links:
 
     @property
     def neighbours(self) -> list[PeerId]:
-        """Connected peers of our run, sorted."""
+        """The connected peers of our run, sorted."""
         return sorted(self.peers())
 
     def peers(self) -> frozenset[PeerId]:
-        """The same as a set: as Company, links are those that have been greeted."""
-        return self._greeted.connected & self._transport.peers()
+        """Return the connected peers that have completed the handshake."""
+        return self._neighbour_events.connected & self._transport.peers()
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """A new subscription to neighbours coming and going."""
-        return self._greeted.subscribe()
+        """Subscribe to events for neighbours that connect and disconnect."""
+        return self._neighbour_events.subscribe()
 
     @property
     def problem(self) -> str:
-        """Why this node has no neighbours or only a poor connection to one; empty if all is well."""
-        return self._ledger.resting or self._isolation_problem() or self.relay_problem()
+        """The reason why this node has no neighbours or only a poor connection to one, or empty if all is well."""
+        return self._reputation.resting or self._isolation_problem() or self.relay_problem()
 
     def _isolation_problem(self) -> str:
-        """Why this node has no neighbours, with what is being tried; empty when it has some or expects none."""
+        """Explain why this node has no neighbours. Return an empty string if it has some or expects none."""
         if self.neighbours:
             return ""
         if self._last_refusal:
@@ -141,78 +142,73 @@ class Links:
         errors = [error for peer, error in self._book.failing() if not self._has_left(peer)]
         if not errors:
             return ""
-        known = f", of {len(errors)} that are known" if len(errors) > 1 else ""
+        known = f" ({len(errors)} are known)" if len(errors) > 1 else ""
         return f"no other node is connected{known}: {errors[0]}"
 
     def _has_left(self, peer: PeerId) -> bool:
         return bool((beat := self._notices.body_of(peer, "heartbeat", Heartbeat)) and beat.leaving)
 
     async def run(self) -> None:
-        """Serve greetings and keep the links until cancelled."""
-        self._ledger.on_ban(lambda peer, problem: self._wake.set())
+        """Answer handshakes and maintain the connections until cancelled."""
+        self._reputation.on_ban(lambda peer, problem: self._wake.set())
         self._notices.on_change(self._learn_addresses)
-        self._greeting.serve()
+        self._handshake.serve()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_events, self._transport.peer_events())
-            nursery.start_soon(self._keep, nursery)
+            nursery.start_soon(self._maintain, nursery)
             nursery.start_soon(self._explore)
-            nursery.start_soon(keep_saved, self._book, self._lasting)
+            nursery.start_soon(keep_saved, self._book, self._stable_peers)
 
     async def reach(self, peer: PeerId) -> None:
-        """Connect to ``peer`` if it is not connected. Raises PeerUnreachable.
-
-        Waits while every connection there may be is in use.
-        """
-        if self._ledger.resting:
-            raise PeerUnreachable("this node is in touch with nobody for now")
+        """Connect to ``peer`` if necessary, waiting while all connections are in use. Raises PeerUnreachable."""
+        if self._reputation.resting:
+            raise PeerUnreachable("this node has paused its network traffic")
         self._used_s[peer] = trio.current_time()
         await self.visits.wait_over(peer)
         if peer in self._transport.peers():
             return
         record = self._book.record(peer)
-        if record is None or self._ledger.banned(peer):
+        if record is None or self._reputation.banned(peer):
             raise PeerUnreachable(f"{peer} is {'banned' if record else 'at no known address'}")
         while len(self._transport.peers() | self._dialling) >= self._limits.peers_max - 1:
-            await self._let_go(unused_s=0.0)
+            await self._close_idle(unused_s=0.0)
             await trio.sleep(MAKE_ROOM_S)
         await self._dial(record)
         if peer not in self._transport.peers():
             raise PeerUnreachable(f"{peer} did not answer at {', '.join(record.addresses)}")
 
     def try_soon(self, record: PeerRecord, source: AddressSource) -> None:
-        """A hint from outside of the swarm: ``record`` may be a member, which a dial and a greeting will tell."""
+        """Add a possible member from an external source to the address book. A dial and a handshake will verify it."""
         if self._book.add(record.peer, record.addresses, source):
             self._wake.set()
 
-    # --- resting ----------------------------------------------------------------------------------------------
+    # --- pausing ----------------------------------------------------------------------------------------------
 
     def rest(self, why: str) -> None:
-        """Dial nobody and greet nobody until ``resume``; ``why`` is for people.
+        """Stop dialling and handshaking until ``resume``. ``why`` is shown to the user.
 
-        Who is linked stays so until ``part_with_all``, so that there is somebody to say goodbye to.
+        Existing connections stay open until ``disconnect_all``, so that the node can announce its departure.
         """
-        self._ledger.resting = why
+        self._reputation.resting = why
 
     def resume(self) -> None:
-        """Be linked again, as after a long sleep."""
-        self._ledger.resting = ""
+        self._reputation.resting = ""
         self._wake.set()
 
     async def part_with_all(self, reason: str) -> None:
-        """Close every connection in order."""
         async with trio.open_nursery() as nursery:
             for peer in sorted(self._transport.peers()):
                 nursery.start_soon(self._transport.disconnect, peer, reason)
 
-    # --- the set of links -------------------------------------------------------------------------------------
+    # --- maintaining connections ------------------------------------------------------------------------------
 
     async def _follow_events(self, events: trio.MemoryReceiveChannel[PeerEvent]) -> None:
         async for event in events:
             if isinstance(event, PeerDown):
-                if event.peer in self._greeted.connected:
+                if event.peer in self._neighbour_events.connected:
                     log.info("disconnected", peer=event.peer, reason=event.reason)
-                    # With nobody else left there is no time to lose: it may only have been restarted.
-                    if not event.broken and len(self._greeted.connected) > 1:
+                    # If this was the last neighbour, redial without delay: it may only have restarted.
+                    if not event.broken and len(self._neighbour_events.connected) > 1:
                         self._book.parted(event.peer, trio.current_time())
                 self._forget(event.peer, event.reason, broken=event.broken)
             self._wake.set()
@@ -220,37 +216,37 @@ class Links:
     def _forget(self, peer: PeerId, reason: str = "gone", *, broken: bool = False) -> None:
         self._connected_s.pop(peer, None)
         self._used_s.pop(peer, None)
-        self._greeted.down(peer, reason, broken=broken)
+        self._neighbour_events.down(peer, reason, broken=broken)
         self.visits.left(peer)
 
-    async def _keep(self, nursery: trio.Nursery) -> None:
+    async def _maintain(self, nursery: trio.Nursery) -> None:
         while True:
             self._wake = trio.Event()
             for peer in self._connected_s.keys() - self._transport.peers():
                 self._forget(peer)
-            await self._part_with_unwelcome()
-            await self._let_go(unused_s=UNUSED_S)
+            await self._disconnect_unwanted()
+            await self._close_idle(unused_s=UNUSED_S)
             for peer in sorted(self._transport.peers() - self._connected_s.keys()):
                 self._connected_s[peer] = trio.current_time()
-                if not self.visits.is_host(peer) and not self._ledger.resting:
-                    nursery.start_soon(self._greet, peer)
-            peers = self._links()
-            lacking = self._limits.links_target - len(peers | self._dialling)
-            if lacking > 0:
-                self._dial_some(nursery, lacking)
+                if not self.visits.is_host(peer) and not self._reputation.resting:
+                    nursery.start_soon(self._run_handshake, peer)
+            peers = self._persistent_peers()
+            missing = self._limits.links_target - len(peers | self._dialling)
+            if missing > 0:
+                self._dial_some(nursery, missing)
                 settled = False
             else:
                 settled = (
-                    not self._choose_some(nursery)
-                    and peers <= self._greeted.connected
-                    and not self._crowded()
+                    not self._diversify_outbound(nursery)
+                    and peers <= self._neighbour_events.connected
+                    and not self._is_crowded()
                 )
             with trio.move_on_after(CALM_LOOK_S if settled else LOOK_S):
                 await self._wake.wait()
 
     async def _explore(self) -> None:
         while True:
-            # Never quite over: half of a divided swarm may be enough to fill every place with its own.
+            # Never stop exploring: one side of a network partition may be large enough to fill every connection.
             many = len(self._transport.peers()) >= self._limits.peers_max // 2
             await trio.sleep((EXPLORE_MANY_S if many else EXPLORE_S) * self._rng.uniform(0.5, 1.5))
             peer = self._book.any_due(exclude=self._not_to_dial(), now_s=trio.current_time())
@@ -259,7 +255,7 @@ class Links:
                     await self.reach(peer)
 
     def _dial_some(self, nursery: trio.Nursery, count: int, outside: Collection[str] = ()) -> bool:
-        """Begin to dial up to ``count`` peers, at addresses ``outside`` of these ranges; whether there was any."""
+        """Start dialling up to ``count`` peers outside the given ranges. Return whether any dial was started."""
         count = min(count, DIALS_MAX - len(self._dialling))
         if count <= 0:
             return False
@@ -270,32 +266,34 @@ class Links:
         return bool(due)
 
     def _not_to_dial(self) -> Iterator[PeerId]:
-        """Who is connected or about to be, and who is shunned: nobody ever fails to reach those, and whoever has failed
-        least is dialled first."""
+        """Yield the peers that are connected, being dialled or blocked.
+
+        Blocked peers never accumulate dial failures, so the address book would otherwise always offer them first.
+        """
         yield from self._transport.peers()
         yield from self._dialling
-        yield from (peer for peer in self._book.peers() if self._ledger.shuns(peer))
+        yield from (peer for peer in self._book.peers() if self._reputation.shuns(peer))
 
-    def _choose_some(self, nursery: trio.Nursery) -> bool:
-        """Try one more link of our own choice, if they are too few or lead into too few address ranges.
+    def _diversify_outbound(self, nursery: trio.Nursery) -> bool:
+        """Dial one more peer if the outbound connections are too few or cover too few address ranges.
 
-        Returns whether there is anybody to try: most of those who claim to be elsewhere may lie.
+        Return whether a dial was started. Many attempts may be needed, because peers can lie about their ranges.
         """
-        chosen = self._chosen()
-        ranges = {range_of(address) for address in chosen.values()}
-        if len(ranges) < self._own_choices and self._dial_some(nursery, 1, outside=ranges):
+        outbound = self._outbound_peers()
+        ranges = {range_of(address) for address in outbound.values()}
+        if len(ranges) < self._outbound_target and self._dial_some(nursery, 1, outside=ranges):
             return True
-        return len(chosen) < self._own_choices and self._dial_some(nursery, 1)
+        return len(outbound) < self._outbound_target and self._dial_some(nursery, 1)
 
-    def _chosen(self) -> dict[PeerId, str]:
-        """The peers that we have dialled, and where, those connected for longest first."""
-        dialled = {peer: self._transport.dialled(peer) for peer in self._links()}
-        chosen = {peer: address for peer, address in dialled.items() if address is not None}
-        return {peer: chosen[peer] for peer in sorted(chosen, key=self._age_order)}
+    def _outbound_peers(self) -> dict[PeerId, str]:
+        """Return the dialled address of each outbound peer, oldest connection first."""
+        dialled = {peer: self._transport.dialled(peer) for peer in self._persistent_peers()}
+        outbound = {peer: address for peer, address in dialled.items() if address is not None}
+        return {peer: outbound[peer] for peer in sorted(outbound, key=self._age_order)}
 
-    def _links(self) -> set[PeerId]:
-        """The connected peers, without those that are here, or we there, for a question or to relay only."""
-        return self.visits.leave_out_strangers(self._greeted.connected)
+    def _persistent_peers(self) -> set[PeerId]:
+        """Return the connected peers, excluding transient connections and peers that are only relays."""
+        return self.visits.leave_out_strangers(self._neighbour_events.connected)
 
     def _age_order(self, peer: PeerId) -> tuple[float, PeerId]:
         return self._connected_s.get(peer, trio.current_time()), peer
@@ -306,7 +304,7 @@ class Links:
             await self._transport.connect(record)
         except TransportError as error:
             self._used_s.pop(record.peer, None)
-            # What a closer kind of error says is enough.
+            # More specific errors already say what to do.
             advice = f". {IS_IT_THERE}" if type(error) is PeerUnreachable else ""
             self._book.failed(record.peer, f"{error.what}{advice}", trio.current_time())
             if isinstance(error, SwarmKeyMismatch):
@@ -314,78 +312,78 @@ class Links:
         finally:
             self._dialling.discard(record.peer)
 
-    async def _part_with_unwelcome(self) -> None:
+    async def _disconnect_unwanted(self) -> None:
         now_s = trio.current_time()
-        wait_s = RESTING_WAIT_S if self._ledger.resting else HELLO_WAIT_S
-        known = self._greeted.connected | self._transport.relays()
+        wait_s = RESTING_WAIT_S if self._reputation.resting else HELLO_WAIT_S
+        known = self._neighbour_events.connected | self._transport.relays()
         for peer in sorted(self._transport.peers()):
-            if self._ledger.banned(peer):
-                await self._transport.disconnect(peer, f"banned: {self._ledger.last_problem(peer)}")
+            if self._reputation.banned(peer):
+                await self._transport.disconnect(peer, f"banned: {self._reputation.last_problem(peer)}")
             elif peer not in known and now_s - self._connected_s.get(peer, now_s) > wait_s:
-                self._miss_greeting(peer, now_s)
+                self._record_missing_handshake(peer, now_s)
                 await self._transport.disconnect(peer, "no greeting")
 
-    def _miss_greeting(self, peer: PeerId, now_s: float) -> None:
+    def _record_missing_handshake(self, peer: PeerId, now_s: float) -> None:
         if (address := self._transport.dialled(peer)) is not None and not self.visits.is_host(peer):
-            text = f"{peer} answers at {address}, but not as a Gossamer node that is up does"
+            text = f"{peer} answers at {address}, but did not complete the Gossamer handshake"
             self._book.failed(peer, f"{text}. {IS_IT_THERE}", now_s)
 
-    async def _let_go(self, *, unused_s: float) -> None:
-        """In a crowd, close the connections that are idle and have not been used for longest."""
-        if not self._crowded():
+    async def _close_idle(self, *, unused_s: float) -> None:
+        """If there are too many connections, close the least recently used idle ones."""
+        if not self._is_crowded():
             return
         connected = len(self._transport.peers())
         keep = max(int(ROOMY_SHARE * self._limits.peers_max), self._limits.links_target)
         latest_s = trio.current_time() - unused_s
-        needed = most_diverse(self._chosen().items(), self._own_choices)
+        needed = most_diverse(self._outbound_peers().items(), self._outbound_target)
         used_s = {peer: self._last_use_s(peer) for peer in self._transport.idle_peers() if peer not in needed}
         unused = sorted((peer for peer, at_s in used_s.items() if at_s <= latest_s), key=used_s.__getitem__)
         for peer in unused[: connected - keep]:
             await self._transport.disconnect(peer, "not needed for now")
 
-    def _crowded(self) -> bool:
+    def _is_crowded(self) -> bool:
         return len(self._transport.peers()) > CROWDED_SHARE * self._limits.peers_max
 
     def _last_use_s(self, peer: PeerId) -> float:
         return max(self._used_s.get(peer, 0.0), self._connected_s.get(peer, trio.current_time()))
 
-    # --- greeting ---------------------------------------------------------------------------------------------
+    # --- handshake --------------------------------------------------------------------------------------------
 
-    async def _greet(self, peer: PeerId) -> None:
+    async def _run_handshake(self, peer: PeerId) -> None:
         try:
-            theirs = await self._greeting.greet(peer)
+            theirs = await self._handshake.greet(peer)
         except CallRefused as refused:
             if refused.code == "wrong-run" and self.visits.admit(peer):
                 return
             self._last_refusal = refusal_text(peer, refused)
-            await self._part(peer, refused.code if refused.code in REFUSALS else "refused", refused.what)
+            await self._reject(peer, refused.code if refused.code in REFUSALS else "refused", refused.what)
         except MalformedMessage as error:
-            await self._part(peer, "malformed", error.what)
+            await self._reject(peer, "malformed", error.what)
         except ProtocolUnsupported:
-            # A newcomer still fetching the spec has nothing to greet with; it greets us, or leaves by HELLO_WAIT_S.
-            log.debug("not greeted", peer=peer)
+            # A newcomer that is still fetching the spec cannot answer yet. It sends its hello later or times out.
+            log.debug("handshake not supported yet", peer=peer)
         except TransportError as error:
             self._book.failed(peer, error.what, trio.current_time())
             await self._transport.disconnect(peer, f"no greeting: {error.what}")
         else:
-            self._welcome(peer, theirs)
-            # Whoever came at the same time as we did is told to it meanwhile.
+            self._on_handshake(peer, theirs)
+            # Give the peer time to learn of other nodes that joined at the same time as this one.
             await trio.sleep(PEERS_ASKED_AFTER_S)
             if len(self._transport.peers()) < self._limits.links_target:
-                await self._greeting.ask_for_peers(peer)
+                await self._handshake.ask_for_peers(peer)
 
-    async def _part(self, peer: PeerId, reason: str, detail: str) -> None:
-        self._ledger.note(peer, reason, detail)
+    async def _reject(self, peer: PeerId, reason: str, detail: str) -> None:
+        self._reputation.note(peer, reason, detail)
         self._book.failed(peer, detail, trio.current_time(), for_long=reason in ("wrong-run", "resting"))
         await self._transport.disconnect(peer, detail)
 
-    def _welcome(self, peer: PeerId, hello: Hello) -> None:
+    def _on_handshake(self, peer: PeerId, hello: Hello) -> None:
         self._book.greeted(peer, hello.addresses, reached_at=self._transport.dialled(peer))
         self._last_refusal = ""
         if self.visits.is_host(peer) or peer not in self._transport.peers():
-            return  # Whoever has left already would be taken for connected for good.
-        if peer not in self._greeted.connected:
-            self._greeted.up(peer, outbound=self._transport.dialled(peer) is not None)
+            return  # A peer that has already disconnected would otherwise be listed as connected forever.
+        if peer not in self._neighbour_events.connected:
+            self._neighbour_events.up(peer, outbound=self._transport.dialled(peer) is not None)
             log.info("connected", peer=peer, agent=hello.agent)
 
     # --- addresses --------------------------------------------------------------------------------------------
@@ -394,9 +392,8 @@ class Links:
         if isinstance(body, Heartbeat) and self._book.add(author, body.addresses, "heartbeat"):
             self._wake.set()
 
-    def _lasting(self) -> Iterator[tuple[PeerId, str]]:
-        """The links that we have dialled and that have lasted, and where."""
+    def _stable_peers(self) -> Iterator[tuple[PeerId, str]]:
         latest_s = trio.current_time() - ANCHOR_AFTER_S
-        for peer, address in self._chosen().items():
-            if peer in self._greeted.connected and self._connected_s.get(peer, math.inf) <= latest_s:
+        for peer, address in self._outbound_peers().items():
+            if peer in self._neighbour_events.connected and self._connected_s.get(peer, math.inf) <= latest_s:
                 yield peer, address

@@ -1,6 +1,6 @@
-"""The first exchange on every connection: who the other is, whether it is of this run, and whom it knows.
+"""The hello protocol: the handshake that checks a peer's run and version, plus peer exchange and serving the spec.
 
-Owns HELLO_PROTOCOL. What becomes of a connection is for ``gossip.discovery.connection_manager`` to decide.
+``gossip.discovery.connection_manager`` decides what happens to the connection afterwards.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from gossamer.p2p.transport import PeerId
 
 
 class Greeting:
-    """Greets, and answers greetings. ``greeted(peer, hello)`` hears of each peer of this run that has greeted us."""
+    """Sends and answers hellos. ``on_hello(peer, hello)`` is called for each valid hello that a peer sends us."""
 
     def __init__(
         self,
@@ -41,23 +41,18 @@ class Greeting:
         self._notices = notices
         self._spec = spec
         self._agent = agent
-        self._greeted = greeted
+        self._on_hello = greeted
 
     def serve(self) -> None:
-        """Answer from now on."""
         self._swarm.serve(HELLO_PROTOCOL, Hello | WantSpec | WantPeers, self._answer)
 
     async def greet(self, peer: PeerId) -> Hello:
-        """What ``peer`` says of itself.
-
-        Raises CallRefused where it is of another run or version, or says that we are.
-        """
+        """Exchange hellos and return the peer's. Raises CallRefused if the runs or versions do not match."""
         theirs = await self._swarm.call(peer, HELLO_PROTOCOL, self.hello(), Hello)
         self._check(theirs)
         return theirs
 
     def hello(self) -> Hello:
-        """What this peer says of itself."""
         addresses = self._swarm.transport.local.addresses[: self._swarm.limits.addresses_per_peer_max]
         return Hello(
             run=self._swarm.run, version=PROTOCOL_VERSION, agent=self._agent, addresses=list(addresses)
@@ -75,12 +70,12 @@ class Greeting:
             )
 
     async def ask_for_peers(self, peer: PeerId) -> None:
-        """Peer exchange: heartbeats carry their authors' signed addresses, and go through the table's checks."""
+        """Request heartbeats from ``peer``. They carry signed addresses, and the register table validates them."""
         try:
-            known = await self._swarm.call(peer, HELLO_PROTOCOL, WantPeers(count=PEERS_ASKED), Notices)
+            reply = await self._swarm.call(peer, HELLO_PROTOCOL, WantPeers(count=PEERS_ASKED), Notices)
         except (TransportError, MalformedMessage):
             return
-        offer_all(known.notices, peer, self._notices, self._swarm.ledger)
+        offer_all(reply.notices, peer, self._notices, self._swarm.ledger)
 
     async def _answer(
         self, peer: PeerId, request: Hello | WantSpec | WantPeers
@@ -89,7 +84,7 @@ class Greeting:
         match request:
             case Hello():
                 self._check(request)
-                self._greeted(peer, request)
+                self._on_hello(peer, request)
                 return self.hello()
             case WantSpec(run=run):
                 if run != self._swarm.run:
@@ -103,13 +98,13 @@ class Greeting:
 
 
 def refusal_text(peer: PeerId, refused: CallRefused) -> str:
-    """What a person is told who has no neighbours."""
+    """Describe a refused handshake for a user whose node has no neighbours."""
     match refused.code:
         case "wrong-run":
             return (
-                f"no node of this run is connected: {peer} takes part in another one ({refused.what}). To take part in"
-                " that one, have it invite you; there: gossamer invite"
+                f"no node of this run is connected: {peer} is in another run ({refused.what}). To join that run, get"
+                " an invite; there: gossamer invite"
             )
         case "version":
-            return f"{peer} is of another version of Gossamer ({refused.what}): update the older one"
+            return f"{peer} runs another version of Gossamer ({refused.what}): update the older node"
     return f"{peer} refused us: {refused.what}"

@@ -1,4 +1,4 @@
-"""Messages by which peers get to know each other: greetings, reachability, the hash table, adverts."""
+"""Messages of the discovery protocols: hello, reachability, the DHT and adverts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gossamer.p2p.transport import ProtocolName
 
 PROTOCOL_VERSION = 1
 VERSIONS_APART_MAX = 1
-"""Between neighbours: a swarm is updated node by node, and the newer of two speaks as the older does."""
+"""The largest version gap between neighbours. A swarm is upgraded node by node, and the newer side adapts."""
 
 HELLO_PROTOCOL = ProtocolName("/gossamer/hello/1")
 DHT_PROTOCOL = ProtocolName("/gossamer/dht/1")
@@ -23,7 +23,7 @@ ADVERTS_PROTOCOL = ProtocolName("/gossamer/adverts/1")
 
 
 class Hello(Message, frozen=True):
-    """Each side calls the other with it on a new connection; the reply is the other's Hello, or a refusal.
+    """Sent by each side of a new connection. The reply is the other side's Hello, or a refusal.
 
     Peers of different runs disconnect.
     """
@@ -35,21 +35,21 @@ class Hello(Message, frozen=True):
 
 
 class WantSpec(Message, frozen=True):
-    """Ask for the run spec whose canonical bytes hash to ``run``."""
+    """Request the run spec whose canonical encoding hashes to ``run``."""
 
     run: Hash
 
 
 class SpecBytes(Message, frozen=True):
-    """The canonical bytes of a run spec; the asker hashes them before believing them."""
+    """A canonically encoded run spec. The receiver verifies its hash."""
 
     spec: Annotated[bytes, Meta(max_length=64 << 10)]
 
 
 class WantPeers(Message, frozen=True):
-    """Peer exchange: ask for up to ``count`` members' heartbeat notices, which carry signed addresses.
+    """Peer exchange: request the heartbeats of up to ``count`` members, which carry signed addresses.
 
-    The reply is a Notices message.
+    The reply is a Registers message.
     """
 
     count: Annotated[int, Meta(ge=1, le=64)]
@@ -59,39 +59,40 @@ class WantPeers(Message, frozen=True):
 
 
 class WantDialBack(Message, frozen=True):
-    """Ask a connected peer to dial the asker where its packets come from, at the ports of these addresses."""
+    """Ask a connected peer to dial the sender's observed IP address at the ports of these addresses."""
 
     addresses: Annotated[list[Address], Meta(min_length=1, max_length=8)]
 
 
 class DialBack(Message, frozen=True):
-    """Where the asker's packets come from, and at which addresses of that host it answered."""
+    """The requester's observed IP address, and the addresses on that host at which it answered."""
 
     host: Annotated[str, Meta(min_length=2, max_length=64)]
     answered: Annotated[list[Address], Meta(max_length=8)]
 
 
-# --- the hash table: who takes part in a run, asked of nodes of any run ---------------------------------------
+# --- the DHT: finding the members of a run through nodes of any run -------------------------------------------
 
 
 DHT_BUCKET_MAX = 8
-"""k: contacts in one bucket of a routing table, peers named in one answer, holders of one record."""
+"""Kademlia's k: the size of a bucket, the number of contacts in a reply, and the number of replicas of a record."""
 DHT_RECORDS_TOLD_MAX = 16
 
 DhtAddresses = Annotated[list[Address], Meta(min_length=1, max_length=8)]
 
 
 class DhtContact(Message, frozen=True):
-    """A node of the hash table, and where it can be dialled."""
+    """A DHT node and its addresses."""
 
     peer: PeerText
     addresses: DhtAddresses
 
 
 class ProviderRecord(Message, frozen=True):
-    """``peer`` takes part in the run that ``key`` stands for, and can be dialled there until the record expires.
+    """States that ``peer`` is in the run behind ``key`` and can be dialled at ``addresses`` until the record
+    expires.
 
-    The signature's purpose is ``gossamer/provider/1`` and its payload the canonical bytes of a ProviderClaim.
+    The signature's purpose is ``gossamer/provider/1``, and its payload is a canonically encoded ProviderClaim.
     """
 
     key: Hash
@@ -102,7 +103,7 @@ class ProviderRecord(Message, frozen=True):
 
 
 class ProviderClaim(Message, frozen=True):
-    """What the signature of a ProviderRecord covers: all the rest of it."""
+    """The payload of a provider record's signature: all of its other fields."""
 
     key: Hash
     peer: PeerText
@@ -111,43 +112,43 @@ class ProviderClaim(Message, frozen=True):
 
 
 class Find(Message, frozen=True):
-    """Ask for the records of ``key``, and for contacts closer to it. Answered by Found."""
+    """Request the provider records for ``key`` and the contacts closest to it. The reply is a FindReply."""
 
     key: Hash
     addresses: Annotated[list[Address], Meta(max_length=8)]
-    """Where the asker answers such questions itself; none if it does not."""
+    """The addresses at which the sender serves the DHT. Empty if it is only a client."""
 
 
 class Found(Message, frozen=True):
-    """Some of the records that are held, and of the contacts known those closest to the key."""
+    """A sample of the stored provider records for the key, and the closest known contacts."""
 
     records: Annotated[list[ProviderRecord], Meta(max_length=DHT_RECORDS_TOLD_MAX)]
     closer: Annotated[list[DhtContact], Meta(max_length=DHT_BUCKET_MAX)]
 
 
 class Provide(Message, frozen=True):
-    """Hold this record, which is the sender's own. Answered by Noted."""
+    """Ask a node to store the sender's own provider record. The reply is an Ack."""
 
     record: ProviderRecord
 
 
-# --- adverts: which swarms there are, asked of nodes of any run -----------------------------------------------
+# --- adverts: finding swarms through nodes of any run ---------------------------------------------------------
 
 
 ADVERTS_TOLD_MAX = 256
 ADVERT_BYTES_MAX = 4608
-"""More than an advert takes that is within its bounds, and whose addresses can be dialled."""
+"""Exceeds the size of any advert with valid fields and dialable addresses."""
 PackedAdvert = Annotated[bytes, Meta(min_length=1, max_length=ADVERT_BYTES_MAX)]
-"""A line of a list of swarms, as text in UTF-8."""
+"""One line of a swarm list, encoded as UTF-8."""
 
 
 class WantAdverts(Message, frozen=True):
-    """Ask which swarms a peer knows of that anybody may join. Answered by Adverts."""
+    """Request the adverts of open swarms that a peer knows. The reply is an Adverts message."""
 
     count: Annotated[int, Meta(ge=1, le=ADVERTS_TOLD_MAX)]
 
 
 class Adverts(Message, frozen=True):
-    """The peer's own advert first, if it has one, then some at random of those it holds, as far as they fit."""
+    """The peer's own advert, if it has one, followed by a random sample of its stored adverts."""
 
     adverts: Annotated[list[PackedAdvert], Meta(max_length=ADVERTS_TOLD_MAX)]

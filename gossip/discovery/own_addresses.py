@@ -19,18 +19,18 @@ from gossamer.p2p.libp2p.tcp.listening import host_and_port, multiaddr_of
 from gossamer.p2p.transport import Transport
 
 REPORTS_MAX = 16
-"""How many of the latest reports of our external IP address are kept, one per reporter."""
+"""The number of reports of our external IP address that are kept: the latest ones, one per reporter."""
 ROUTER = "the router"
 NO_HOST = "0.0.0.0"  # noqa: S104 - nothing is bound to it
-"""The external address of a router that says it has none."""
+"""The external address that a router reports when it has none."""
 DISSENTERS_MIN = 2
 """How many peers must see another address than the router reports before the router is doubted."""
 
 
 class OwnAddresses:
-    """The only caller of ``transport.announce``.
+    """Combines all address sources. It is the only caller of ``transport.announce``.
 
-    ``listening``: the sockets whose ports may have been forwarded by hand. If there are none, no address is guessed.
+    ``listening`` lists the sockets whose ports may have been forwarded by hand. Without any, no address is guessed.
     """
 
     def __init__(self, transport: Transport, listening: Sequence[str] = ()) -> None:
@@ -48,19 +48,17 @@ class OwnAddresses:
         self.transport = transport
         self.listening = tuple(listening)
         self._last_confirmed: tuple[str, ...] = ()
-        """By the last check that had a result. Unlike ``confirmed`` it is kept when all neighbours leave."""
+        """The addresses confirmed by the last conclusive check. Unlike ``confirmed``, they outlast all neighbours."""
         self._interface_addresses = _direct(transport.local.addresses)
-        """What the transport announces by itself."""
+        """The addresses that the transport announces by itself."""
         self._reports: dict[str, str] = {}
         self._circuits: dict[str, tuple[str, ...]] = {}
         self._callbacks: list[Callable[[], None]] = []
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call ``callback()`` whenever the announced addresses change."""
         self._callbacks.append(callback)
 
     def set_mapped(self, addresses: Sequence[str]) -> None:
-        """The router forwards exactly these public addresses."""
         self.refuted -= set(addresses) - set(self.mapped)
         self.confirmed = tuple(
             each for each in self.confirmed if each in addresses or each not in self.mapped
@@ -69,20 +67,19 @@ class OwnAddresses:
         self._announce()
 
     def set_named(self, address: str) -> None:
-        """The user says that ``address`` leads to this node. It replaces the one named before."""
         self.refuted -= {address}
         self.named = (address,)
         self._announce()
 
     def set_router_host(self, host: str) -> None:
-        """The router reports ``host`` as its external IP address; empty if no router answers."""
+        """Record the external IP address that the router reports. ``host`` is empty if no router answers."""
         if host and self.router_host not in ("", host):
             self._forget_reports()
         self.router_host = host
         self.observe(ROUTER, host)
 
     def observe(self, reporter: str, host: str) -> None:
-        """``reporter`` sees this node at the IP address ``host``. A non-public ``host`` withdraws its report."""
+        """Record that ``reporter`` sees this node at ``host``. A non-public ``host`` withdraws its report."""
         self._reports.pop(reporter, None)
         if is_routed(host):
             self._reports[reporter] = str(ipaddress.ip_address(host))
@@ -126,7 +123,7 @@ class OwnAddresses:
 
     @property
     def behind_second_nat(self) -> bool:
-        """Whether the router's external address is private, or is not the one that peers see."""
+        """True if the router's external address is private, or differs from the one that peers see."""
         if not self.router_host:
             return False
         seen = [host for reporter, host in self._reports.items() if reporter != ROUTER and ":" not in host]
@@ -134,7 +131,7 @@ class OwnAddresses:
         return disputed or not is_routed(self.router_host)
 
     def is_doubtful(self, address: str) -> bool:
-        """Whether ``address``, ours or a member's in the same home, looks public but may well not work."""
+        """Return whether an address of this node, or of a member behind the same router, looks public but may fail."""
         if address in self.refuted:
             return True
         if split_circuit(address) is not None or address in (*self.named, *self._last_confirmed):
@@ -144,7 +141,7 @@ class OwnAddresses:
         return _host_of(address) in self.observed_hosts and address not in self._interface_addresses
 
     def ranked(self) -> list[str]:
-        """The announced addresses, those that most people can dial first and doubtful ones last."""
+        """Return the announced addresses, with the most widely reachable first and doubtful ones last."""
         return sorted(
             without_foreign_relays(self.transport.local.addresses),
             key=lambda each: (
@@ -155,7 +152,7 @@ class OwnAddresses:
         )
 
     def _forget_reports(self) -> None:
-        """The machine or its router has a new address, so what peers saw earlier no longer holds."""
+        """Discard the peers' reports after the address of the machine or its router has changed."""
         self._reports = {reporter: host for reporter, host in self._reports.items() if reporter == ROUTER}
         self._last_confirmed = ()
 

@@ -1,14 +1,13 @@
-"""Whether others can dial this peer, and by which way where they cannot.
+"""Find out whether other peers can dial this node, and use relays if they cannot.
 
-Owns REACH_PROTOCOL: neighbours are asked to dial back, and asked themselves they dial nobody but the host that the
-question came from. Owns what follows from the answers: which of ``own_addresses`` hold, whether this peer relays for
-others, the reservations at relays where it cannot be dialled itself, and the attempts to replace a relayed connection
-by a direct one. Never decides whom to be connected with (``gossip.discovery.connection_manager``).
+The node asks neighbours to dial it back. The result decides which of its addresses are confirmed, whether it
+acts as a relay, and whether it reserves slots at relays itself. Relayed connections are upgraded to direct
+ones where possible. When asked for a dial-back, the node dials only the host that the request came from.
 
-Only neighbours who see this peer at an address of the internet can tell what the internet can do; on a local network
-alone nobody is asked, and nothing changes. One who lies costs a detour, or a dial that fails, until the next look.
+Only neighbours that see this node at a public address can judge its reachability, so a swarm on one local
+network makes no dial-backs. A lying neighbour costs at most a detour or a failed dial until the next check.
 
-Not AutoNAT's messages but our own: those go over identify, which the simulated network does not have.
+The protocol resembles AutoNAT but has its own messages: AutoNAT depends on identify, which the simulator lacks.
 """
 
 from __future__ import annotations
@@ -35,44 +34,43 @@ from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerRecord
 
 ASKED_MAX = 4
-"""Neighbours who are asked at a time."""
 LOOK_S = 2.0
-"""While something is to be done about relays."""
+"""The polling interval while this node needs relays or has relayed connections."""
 CALM_LOOK_S = 10.0
 ASKED_AGAIN_S = 600.0
-"""Once there was an answer: routers are switched off and laptops carried home."""
+"""The interval between conclusive checks. Routers restart and laptops change networks."""
 RELAYS_WANTED = 2
-"""One may go at any moment."""
+"""More than one, because a relay can disappear at any time."""
 DECLINED_S = 300.0
-"""Until a relay that declined, or a peer that could not be dialled directly, is tried again."""
+"""The delay before retrying a relay that declined, or a peer that could not be dialled directly."""
 PORTS_MAX = 4
-"""Of one question."""
+"""The most ports dialled for one request."""
 DIAL_BACKS_MAX = 4
-"""Questions that are worked on at once, one of each peer."""
+"""The most requests served at once. Each peer may have only one."""
 
 Reach = Literal["unknown", "public", "private"]
-"""``public``: others can dial this peer. ``private``: they cannot. ``unknown``: nobody could tell so far."""
+"""``public``: other peers can dial this node. ``private``: they cannot. ``unknown``: no check was conclusive."""
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What follows from what neighbours have said."""
-
     reach: Reach
     addresses: tuple[str, ...]
-    """At which most of them got an answer."""
+    """The addresses that at least half of the neighbours reached."""
 
 
-def judge(views: Sequence[DialBack], claimed: Sequence[str]) -> Verdict:
-    """What those say together who see this peer on the internet: at least half of them must have got an answer.
+def judge(replies: Sequence[DialBack], claimed: Sequence[str]) -> Verdict:
+    """Combine dial-back replies: the node is public if at least half of those that see a public address reached it.
 
-    ``claimed``: the addresses they were asked about. An answer from anywhere but the host that they see, at a port of
-    these, was never asked for, and others are not told of it.
+    ``claimed`` lists the addresses in the request. A reported address counts only if it combines the observed
+    host with one of their ports, so a neighbour cannot make us announce an arbitrary address.
     """
     answers = [
-        set(view.answered) & set(where_to_dial(view.host, claimed)) for view in views if is_routed(view.host)
+        set(reply.answered) & set(where_to_dial(reply.host, claimed))
+        for reply in replies
+        if is_routed(reply.host)
     ]
     if not answers:
         return Verdict("unknown", ())
@@ -82,16 +80,18 @@ def judge(views: Sequence[DialBack], claimed: Sequence[str]) -> Verdict:
     return Verdict("public" if 2 * reached >= len(answers) else "private", agreed)
 
 
-def unanswered(views: Sequence[DialBack], claimed: Sequence[str]) -> set[str]:
-    """The addresses that some neighbour dialled and at which none got an answer."""
-    dialled = {each for view in views if is_routed(view.host) for each in where_to_dial(view.host, claimed)}
-    return dialled - {each for view in views for each in view.answered}
+def unanswered(replies: Sequence[DialBack], claimed: Sequence[str]) -> set[str]:
+    """Return the addresses that at least one neighbour dialled and none reached."""
+    dialled = {
+        each for reply in replies if is_routed(reply.host) for each in where_to_dial(reply.host, claimed)
+    }
+    return dialled - {each for reply in replies for each in reply.answered}
 
 
 def where_to_dial(host: str, claimed: Sequence[str]) -> list[str]:
-    """Where an asker whose packets come from ``host`` may be dialled: there and nowhere else, at the ports it claims.
+    """Return the dial-back targets: the requester's observed ``host`` with the ports in ``claimed``.
 
-    So nobody can have a third party dialled. Names and ways through relays are passed over.
+    No other host is dialled, so a request cannot target a third party. DNS names and circuits are skipped.
     """
     ports = dict.fromkeys(
         port
@@ -104,33 +104,33 @@ def where_to_dial(host: str, claimed: Sequence[str]) -> list[str]:
 
 
 def to_ask_about(address: str) -> str:
-    """What neighbours are told of ``address``: of a name its port alone, in a form that they do not pass over."""
+    """Return ``address`` for a dial-back request. A DNS name would be skipped, so only its port is sent."""
     _, family, _, _, port = address.split("/")
     return address if family in ("ip4", "ip6") else multiaddr_of("127.0.0.1", int(port))
 
 
 class Reachability:
-    """What one peer knows of its own reachability, and does about it."""
+    """Tracks this node's reachability, and manages its relay reservations."""
 
     def __init__(self, swarm: Swarm, *, links: Links, book: AddressBook) -> None:
         self.reach: Reach = "unknown"
         self.addresses = OwnAddresses(swarm.transport)
-        """What this peer announces. Report observed hosts and circuits through public relays there."""
+        """The addresses that this node announces. Report observed hosts and public relay circuits to it."""
         self._swarm = swarm
         self._transport = swarm.transport
-        self._links = links
+        self._connections = links
         self._book = book
-        self._ledger = swarm.ledger
+        self._reputation = swarm.ledger
         self._limits = swarm.limits
-        self._asked_about: set[str] = set()
+        self._checked_addresses: set[str] = set()
         """The mapped, named and guessed addresses at the time of the last check."""
         self._relays: dict[PeerId, str] = {}
-        """At which this peer holds a reservation, and its address through each."""
-        self._asking: dict[PeerId, trio.CancelScope] = {}
-        """Relays that are asked or hold a reservation of ours."""
-        self._ask_at_s = 0.0
+        """The circuit address through each relay at which this node holds a reservation."""
+        self._reservations: dict[PeerId, trio.CancelScope] = {}
+        """The tasks that request or hold a reservation, by relay."""
+        self._check_at_s = 0.0
         self._not_before_s: dict[PeerId, float] = {}
-        """When to try a relay again, or a direct connection."""
+        """The earliest time to retry each relay or direct connection."""
         self._dialled_back: set[PeerId] = set()
         self._on_change: list[Callable[[], None]] = []
         self.addresses.on_change(self._changed)
@@ -142,114 +142,114 @@ class Reachability:
 
     @property
     def mapped(self) -> tuple[str, ...]:
-        """Where a router says that it forwards to this peer."""
         return self.addresses.mapped
 
     @property
     def relays(self) -> list[PeerId]:
-        """Through whom this peer can be reached, sorted: members and public relays."""
+        """The relays through which this node is reachable, both members and public relays, sorted."""
         circuits = filter(None, map(split_circuit, self._transport.local.addresses))
         return sorted({relay for _, relay in circuits})
 
     def mapped_at(self, addresses: Sequence[str]) -> None:
-        """A router says that it forwards ``addresses`` to this peer, and no others: announce and check them."""
+        """Replace the addresses that the router forwards to this node, announce them and schedule a check."""
         self.addresses.set_mapped(addresses)
-        self._ask_at_s = 0.0
+        self._check_at_s = 0.0
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call ``callback()`` when others have to be told of other addresses."""
         self._on_change.append(callback)
 
     async def run(self) -> None:
-        """Look, ask and answer until cancelled."""
+        """Answer dial-back requests, check reachability and maintain relays until cancelled."""
         self._swarm.serve(REACH_PROTOCOL, WantDialBack, self._dial_back)
         await trio.sleep(LOOK_S)
         async with trio.open_nursery() as nursery:
             while True:
-                await self._look()
-                self._keep_relays(nursery)
+                await self._check_if_due()
+                self._maintain_reservations(nursery)
                 busy = self._replace_circuits(nursery) or self.reach == "private"
                 await trio.sleep(LOOK_S if busy else CALM_LOOK_S)
 
-    # --- can we be dialled? -------------------------------------------------------------------------------------
+    # --- checking our reachability ------------------------------------------------------------------------------
 
-    async def _look(self) -> None:
+    async def _check_if_due(self) -> None:
         unchecked = {*self.addresses.named, *self.mapped, *self.addresses.guessed}
-        if unchecked != self._asked_about:
-            self._asked_about, self._ask_at_s = unchecked, 0.0
-        if not self._links.neighbours:
-            # Wherever this peer is when it has some again, it has to be asked anew.
-            self._ask_at_s = 0.0
-            self._learn(Verdict("unknown", ()), set())
-        elif (now_s := trio.current_time()) >= self._ask_at_s:
-            # Before the question, so that a mapping which is made meanwhile leads to another one.
-            self._ask_at_s = now_s + ASKED_AGAIN_S
-            verdict, refuted, hosts = await self._ask_around()
-            if verdict.reach != "unknown":
-                self._learn(verdict, refuted)
+        if unchecked != self._checked_addresses:
+            self._checked_addresses, self._check_at_s = unchecked, 0.0
+        if not self._connections.neighbours:
+            # The node may be on another network when it reconnects, so check again then.
+            self._check_at_s = 0.0
+            self._apply_result(Verdict("unknown", ()), set())
+        elif (now_s := trio.current_time()) >= self._check_at_s:
+            # Set this before the check, so that a port mapping made during it triggers another one.
+            self._check_at_s = now_s + ASKED_AGAIN_S
+            result, refuted, hosts = await self._request_dial_backs()
+            if result.reach != "unknown":
+                self._apply_result(result, refuted)
                 for peer, host in hosts.items():
                     self.addresses.observe(peer, host)
             else:
-                self._ask_at_s = 0.0
+                self._check_at_s = 0.0
 
-    async def _ask_around(self) -> tuple[Verdict, set[str], dict[PeerId, str]]:
+    async def _request_dial_backs(self) -> tuple[Verdict, set[str], dict[PeerId, str]]:
         """Ask a few neighbours in different address ranges to dial back.
 
-        Returns their verdict, the addresses that they could not reach, and the host at which each sees this peer.
+        Return the combined result, the addresses that they could not reach, and the host that each one observed.
         """
         local = [each for each in self._transport.local.addresses if split_circuit(each) is None]
         own = list(dict.fromkeys((*self.addresses.named, *self.mapped, *local)))[
             : self._limits.addresses_per_peer_max
         ]
-        asked = list(dict.fromkeys(map(to_ask_about, own)))
-        seen = {peer: self._transport.host_of(peer) for peer in self._links.neighbours}
-        near = [(peer, multiaddr_of(host, 1)) for peer, host in seen.items() if host and is_routed(host)]
-        views: list[DialBack] = []
+        requested = list(dict.fromkeys(map(to_ask_about, own)))
+        seen = {peer: self._transport.host_of(peer) for peer in self._connections.neighbours}
+        public_peers = [
+            (peer, multiaddr_of(host, 1)) for peer, host in seen.items() if host and is_routed(host)
+        ]
+        replies: list[DialBack] = []
         hosts: dict[PeerId, str] = {}
 
         async def ask(peer: PeerId) -> None:
             try:
-                view = await call(
+                reply = await call(
                     self._transport,
                     peer,
                     REACH_PROTOCOL,
-                    WantDialBack(addresses=asked),
+                    WantDialBack(addresses=requested),
                     DialBack,
                     timeout_s=self._limits.call_timeout_s,
                 )
             except (TransportError, MalformedMessage) as error:
-                log.debug("not dialled back", peer=peer, error=error.what)
+                log.debug("dial-back request failed", peer=peer, error=error.what)
             else:
-                views.append(view)
-                hosts[peer] = view.host
+                replies.append(reply)
+                hosts[peer] = reply.host
 
-        if own and near:
+        if own and public_peers:
             async with trio.open_nursery() as nursery:
-                for peer in most_diverse(near, ASKED_MAX):
+                for peer in most_diverse(public_peers, ASKED_MAX):
                     nursery.start_soon(ask, peer)
-        # Whoever announces a name wants others to come by it: they are not told of the host that it leads to.
-        told = [each for each in own if to_ask_about(each) == each]
-        verdict = Verdict(judge(views, asked).reach, judge(views, told).addresses)
-        return verdict, unanswered(views, asked), hosts
+        # A node that announces a DNS name wants to be dialled by that name, so do not announce its IP address.
+        ip_addresses = [each for each in own if to_ask_about(each) == each]
+        result = Verdict(judge(replies, requested).reach, judge(replies, ip_addresses).addresses)
+        return result, unanswered(replies, requested), hosts
 
-    def _learn(self, verdict: Verdict, refuted: set[str]) -> None:
-        if verdict.reach != self.reach:
-            log.info("reachability", reach=verdict.reach, addresses=verdict.addresses)
-        self.reach = verdict.reach
-        self._transport.offer_relay(verdict.reach == "public")
-        self.addresses.set_checked(verdict.addresses, refuted)
+    def _apply_result(self, result: Verdict, refuted: set[str]) -> None:
+        if result.reach != self.reach:
+            log.info("reachability", reach=result.reach, addresses=result.addresses)
+        self.reach = result.reach
+        self._transport.offer_relay(result.reach == "public")
+        self.addresses.set_checked(result.addresses, refuted)
 
-    def _tell(self) -> None:
+    def _announce_circuits(self) -> None:
         self.addresses.set_circuits("members", list(self._relays.values()))
 
     def _changed(self) -> None:
         for callback in self._on_change:
             callback()
 
-    # --- dialling others back -----------------------------------------------------------------------------------
+    # --- answering dial-back requests ---------------------------------------------------------------------------
 
     async def _dial_back(self, peer: PeerId, request: WantDialBack) -> DialBack:
-        if self._ledger.shuns(peer):
+        if self._reputation.shuns(peer):
             raise CallRefused("banned", "this peer dials nobody back for you now")
         host = self._transport.host_of(peer)
         if host is None:
@@ -264,7 +264,7 @@ class Reachability:
             try:
                 await self._transport.answers_at(peer, address)
             except TransportError as error:
-                log.debug("cannot be dialled", peer=peer, error=error.what)
+                log.debug("dial-back failed", peer=peer, error=error.what)
             else:
                 answered.append(address)
 
@@ -277,64 +277,63 @@ class Reachability:
             self._dialled_back.discard(peer)
         return DialBack(host=host, answered=sorted(answered))
 
-    # --- being reached through relays ---------------------------------------------------------------------------
+    # --- relay reservations -------------------------------------------------------------------------------------
 
-    def _keep_relays(self, nursery: trio.Nursery) -> None:
-        now_s, neighbours = trio.current_time(), set(self._links.neighbours)
+    def _maintain_reservations(self, nursery: trio.Nursery) -> None:
+        now_s, neighbours = trio.current_time(), set(self._connections.neighbours)
         self._not_before_s = {peer: at_s for peer, at_s in self._not_before_s.items() if at_s > now_s}
-        for relay, asking in self._asking.items():
+        for relay, reservation in self._reservations.items():
             if relay not in neighbours or self.reach != "private":
-                asking.cancel()
-        if self.reach == "private" and len(self._asking) < RELAYS_WANTED:
-            for relay, address in self._candidates(RELAYS_WANTED - len(self._asking)).items():
-                self._asking[relay] = trio.CancelScope()
-                nursery.start_soon(self._rely_on, relay, address)
+                reservation.cancel()
+        if self.reach == "private" and len(self._reservations) < RELAYS_WANTED:
+            for relay, address in self._candidates(RELAYS_WANTED - len(self._reservations)).items():
+                self._reservations[relay] = trio.CancelScope()
+                nursery.start_soon(self._hold_reservation, relay, address)
 
     def _candidates(self, count: int) -> dict[PeerId, str]:
-        """Neighbours whom we have dialled on the internet, so others can: few, in different places."""
+        """Choose relays in different address ranges among the neighbours that we have dialled at a public address."""
         chars_max = self._limits.address_chars_max
-        dialled = {peer: self._transport.dialled(peer) for peer in self._links.neighbours}
-        fit = [
+        dialled = {peer: self._transport.dialled(peer) for peer in self._connections.neighbours}
+        eligible = [
             (peer, address)
             for peer, address in dialled.items()
             if address is not None
             and split_circuit(address) is None
             and can_be_dialled(circuit_address(address, peer), chars_max=chars_max)
             and is_routed(self._transport.host_of(peer) or "")
-            and peer not in self._asking
+            and peer not in self._reservations
             and peer not in self._not_before_s
         ]
-        return most_diverse(fit, count)
+        return most_diverse(eligible, count)
 
-    async def _rely_on(self, relay: PeerId, address: str) -> None:
+    async def _hold_reservation(self, relay: PeerId, address: str) -> None:
         try:
-            with self._asking[relay]:
-                await self._transport.hold_reservation(relay, partial(self._held, relay, address))
+            with self._reservations[relay]:
+                await self._transport.hold_reservation(relay, partial(self._on_reserved, relay, address))
         except TransportError as error:
-            log.debug("no relay", peer=relay, error=error.what)
+            log.debug("relay reservation failed", peer=relay, error=error.what)
             self._not_before_s[relay] = trio.current_time() + DECLINED_S
         except MalformedMessage as error:
-            self._ledger.note(relay, "malformed", error.what)
+            self._reputation.note(relay, "malformed", error.what)
             self._not_before_s[relay] = trio.current_time() + DECLINED_S
         finally:
-            del self._asking[relay]
+            del self._reservations[relay]
             if self._relays.pop(relay, None) is not None:
                 log.info("relay lost", peer=relay)
-                self._tell()
+                self._announce_circuits()
 
-    def _held(self, relay: PeerId, address: str) -> None:
+    def _on_reserved(self, relay: PeerId, address: str) -> None:
         log.info("reachable through a relay", peer=relay)
         self._relays[relay] = circuit_address(address, relay)
-        self._tell()
+        self._announce_circuits()
 
-    # --- doing without relays -----------------------------------------------------------------------------------
+    # --- upgrading relayed connections --------------------------------------------------------------------------
 
     def _replace_circuits(self, nursery: trio.Nursery) -> bool:
-        """Whoever is connected through a relay is dialled directly, from both ends: one of them may get through.
-
-        Returns whether anybody is.
-        """
-        circuits = [peer for peer in self._links.neighbours if self._transport.relay_of(peer) is not None]
+        """Dial relayed neighbours directly and return whether there are any. Both ends try, as only one may succeed."""
+        circuits = [
+            peer for peer in self._connections.neighbours if self._transport.relay_of(peer) is not None
+        ]
         for peer in circuits:
             if peer not in self._not_before_s:
                 self._not_before_s[peer] = trio.current_time() + DECLINED_S
@@ -346,6 +345,6 @@ class Reachability:
         try:
             await self._transport.connect(record or PeerRecord(peer, ()), direct=True)
         except TransportError as error:
-            log.debug("only through a relay", peer=peer, error=error.what)
+            log.debug("direct dial failed, still relayed", peer=peer, error=error.what)
         else:
             log.info("connected directly, without the relay", peer=peer)

@@ -1,12 +1,11 @@
-"""Visits: connections that are made for one question, and are no links of the swarm.
+"""Track transient connections, which are opened for a single request and do not count as neighbours.
 
-Owns who is connected for that alone, in both directions: our hosts, whom we have dialled to ask something, and our
-guests, who follow another run and may stay for a while to ask. They are greeted by nobody or in vain, so they are no
-neighbours, and links are counted without them (``leave_out_strangers``). Never greets and never judges.
+An outbound transient connection is one that we dialled to send a request. An inbound one comes from a peer of
+another run, which may stay briefly to send its own. Neither completes the handshake, and
+``gossip.discovery.connection_manager`` closes inbound ones after the handshake timeout.
 
-A visit stays a visit. A host that turns out to be of our run is in the address book from then on, and dialled as a link
-if one is wanted. ``gossip.discovery.connection_manager`` sends guests away that stay for longer than it waits for
-a greeting.
+A transient connection is never promoted. If its peer turns out to be in our run, the peer enters the address
+book and is dialled again when a neighbour is needed.
 """
 
 from __future__ import annotations
@@ -20,82 +19,75 @@ import trio
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 
 GUESTS_MAX = 16
-"""Of ``Limits.peers_inbound_max`` connections; whoever comes then is sent away at once."""
+"""The part of ``Limits.peers_inbound_max`` for transient connections. Further ones are closed immediately."""
 PARTING_S = 1.0
 
 
 @dataclass(slots=True)
-class _Stay:
-    """With one host, for all the questions that go to it at the same time."""
+class _Outbound:
+    """An outbound transient connection, shared by all concurrent requests to its peer."""
 
-    questions: int = 0
-    over: trio.Event = field(default_factory=trio.Event)
+    requests: int = 0
+    closed: trio.Event = field(default_factory=trio.Event)
 
 
 class Visits:
-    """The visits of one node. ``guests_max`` 0: peers of other runs are not let in."""
+    """The transient connections of one node. With ``inbound_max`` 0, peers of other runs are not admitted."""
 
     def __init__(self, transport: Transport, *, guests_max: int) -> None:
         self._transport = transport
-        self._guests_max = guests_max
-        self._hosts: dict[PeerId, _Stay] = {}
-        self._guests: set[PeerId] = set()
+        self._inbound_max = guests_max
+        self._outbound: dict[PeerId, _Outbound] = {}
+        self._inbound: set[PeerId] = set()
 
     def is_stranger(self, peer: PeerId) -> bool:
-        """Whether ``peer`` is a host or a guest: connected, if it is, and no link."""
-        return peer in self._hosts or peer in self._guests
+        return peer in self._outbound or peer in self._inbound
 
     def leave_out_strangers(self, greeted: Collection[PeerId]) -> set[PeerId]:
-        """The connected peers that are links: no hosts, no guests, and of relays those alone that are ``greeted``."""
+        """Return the connected peers that are not transient. A relay counts only if it is in ``neighbours``."""
         only_relays = self._transport.relays().difference(greeted)
         return {peer for peer in self._transport.peers() - only_relays if not self.is_stranger(peer)}
 
     def is_host(self, peer: PeerId) -> bool:
-        """Whether we are with ``peer`` for a question only."""
-        return peer in self._hosts
+        return peer in self._outbound
 
     @contextlib.asynccontextmanager
     async def visit(self, record: PeerRecord) -> AsyncIterator[None]:
-        """Be connected to a peer for the length of the block. Raises PeerUnreachable.
-
-        Who is connected anyway is asked by that way, and stays connected.
-        """
+        """Stay connected for the duration of the block. A persistent connection stays open. Raises PeerUnreachable."""
         peer = record.peer
-        while (parting := self._hosts.get(peer)) is not None and not parting.questions:
-            await parting.over.wait()
-        if peer in self._transport.peers() and peer not in self._hosts:
+        while (closing := self._outbound.get(peer)) is not None and not closing.requests:
+            await closing.closed.wait()
+        if peer in self._transport.peers() and peer not in self._outbound:
             yield
             return
-        stay = self._hosts.setdefault(peer, _Stay())
-        stay.questions += 1
+        connection = self._outbound.setdefault(peer, _Outbound())
+        connection.requests += 1
         try:
             await self._transport.connect(record)
             yield
         finally:
-            stay.questions -= 1
-            if not stay.questions:
+            connection.requests -= 1
+            if not connection.requests:
                 with trio.move_on_after(PARTING_S) as deadline:
                     deadline.shield = True
                     await self._transport.disconnect(peer, "that was all")
-                # Until it is gone it is a stranger, and whoever has another question waits.
-                del self._hosts[peer]
-                stay.over.set()
+                # The peer stays transient until it has disconnected, and new requests wait until then.
+                del self._outbound[peer]
+                connection.closed.set()
 
     async def wait_over(self, peer: PeerId) -> None:
-        """Return once we are not with ``peer`` for a question only."""
-        if (stay := self._hosts.get(peer)) is not None:
-            await stay.over.wait()
+        if (connection := self._outbound.get(peer)) is not None:
+            await connection.closed.wait()
 
     def admit(self, peer: PeerId) -> bool:
-        """Whether ``peer``, who has dialled us and follows another run, may stay for now."""
-        # It may have left before its answer was read, and nobody would tell of that again.
+        """Admit an inbound peer of another run if there is capacity, and return whether it was admitted."""
+        # If the peer disconnected before its reply was read, no later event would remove it.
         if peer not in self._transport.peers() or self._transport.dialled(peer) is not None:
             return False
-        if len(self._guests) >= self._guests_max:
+        if len(self._inbound) >= self._inbound_max:
             return False
-        self._guests.add(peer)
+        self._inbound.add(peer)
         return True
 
     def left(self, peer: PeerId) -> None:
-        """``peer`` is not connected any more."""
-        self._guests.discard(peer)
+        self._inbound.discard(peer)

@@ -1,1 +1,1 @@
-"""Signed words that reach every member: who is here, how far they are, what they offer."""
+"""Swarm membership: signed registers, their replication by anti-entropy, and failure detection."""

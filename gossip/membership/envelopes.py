@@ -1,7 +1,7 @@
-"""Notices as they travel: opened, read, and what is said of them. Pure functions.
+"""Decode signed registers and derive their keys and signed payloads.
 
-A simulation of a thousand members has each notice worked out once for all of them (``netsim.world.shared_work``),
-so what is made here depends on nothing but its arguments and is never changed.
+The simulator computes these functions once per register and shares the results among all nodes
+(``netsim.world.shared_work``). They must therefore be pure, and their results must never be modified.
 """
 
 from __future__ import annotations
@@ -26,15 +26,13 @@ from gossamer.gossip.messages import Message
 from gossamer.p2p.transport import PeerId
 
 KEYS_REMEMBERED = 1 << 14
-"""Registers whose keys need not be worked out again: more than a table holds."""
+"""The size of the key cache. It exceeds the number of registers in a full table."""
 
 
 class Verdict(StrEnum):
-    """What became of an offered notice."""
-
     ACCEPTED = "accepted"
     KNOWN = "known"
-    """Not newer than what is held: a duplicate or a replay, both normal between honest peers."""
+    """Not newer than the stored version. Duplicates and replays are normal between honest peers."""
     UNKNOWN_KIND = "unknown-kind"
     OVERSIZED = "oversized"
     SIGNATURE = "signature"
@@ -43,19 +41,19 @@ class Verdict(StrEnum):
 
     @property
     def blames_sender(self) -> bool:
-        """Whether no honest peer could have passed the notice on: each checks before it holds."""
+        """True if an honest peer would not have forwarded the register, since each peer validates before storing."""
         return self in (Verdict.OVERSIZED, Verdict.SIGNATURE, Verdict.MALFORMED)
 
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A notice as it travels, and where it belongs."""
+    """A signed register with its encoded bytes and its table key."""
 
     packed: bytes
     notice: Notice
     key: bytes
     row: bytes
-    """As Versions has it: key and stamp."""
+    """The key followed by the stamp, as in a Versions message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +63,7 @@ class Register:
 
 
 def parse_keys(want: bytes) -> list[bytes]:
-    """The keys that Swap wants. Raises MalformedMessage unless they are whole."""
+    """Split ``Swap.want`` into keys. Raises MalformedMessage if the last key is incomplete."""
     whole(want, REGISTER_KEY_BYTES)
     return [want[at : at + REGISTER_KEY_BYTES] for at in range(0, len(want), REGISTER_KEY_BYTES)]
 
@@ -81,12 +79,8 @@ def register_key(author: PeerId, kind: str) -> bytes:
     return blake3(f"{author}\0{kind}".encode()).digest(length=REGISTER_KEY_BYTES)
 
 
-# Everything below depends on nothing but its arguments and gives what is never changed: a simulation of a thousand
-# members has each notice worked out once for all of them (netsim.sharing).
-
-
 def open_notice(packed: bytes) -> Envelope:
-    """Raises MalformedMessage."""
+    """Decode a register without its body. Raises MalformedMessage."""
     notice = decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX)
     key = register_key(PeerId(notice.author), notice.kind)
     numbers = notice.incarnation.to_bytes(8, "big") + notice.sequence.to_bytes(8, "big")
@@ -94,7 +88,7 @@ def open_notice(packed: bytes) -> Envelope:
 
 
 def claim_of(run: bytes, notice: Notice) -> bytes:
-    """What the signature of ``notice`` covers."""
+    """Return the bytes that a register's signature covers."""
     return encode(
         NoticeClaim(
             run=run,
@@ -108,7 +102,7 @@ def claim_of(run: bytes, notice: Notice) -> bytes:
 
 
 def read_notice(envelope: Envelope) -> Register:
-    """Raises MalformedMessage unless the body is one of its kind."""
+    """Decode a register's body. Raises MalformedMessage if it does not match the register's kind."""
     notice = envelope.notice
     body_type = NOTICE_BODIES[notice.kind]
     return Register(envelope, decode(notice.body, body_type, bytes_max=NOTICE_BODY_BYTES_MAX))

@@ -1,4 +1,4 @@
-"""Notices, which are signed registers, what they say, and how two tables of them are compared."""
+"""Signed registers, their bodies, and the messages of the anti-entropy protocol."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from gossamer.p2p.transport import ProtocolName
 
 SYNC_PROTOCOL = ProtocolName("/gossamer/sync/1")
 Kind = Annotated[str, Meta(min_length=1, max_length=16)]
-"""The name of a register; NOTICE_BODIES lists those in use."""
+"""The name of a register. REGISTER_BODIES lists the kinds in use."""
 
 NOTICE_BODY_BYTES_MAX = 12 << 10
 NoticeBody = Annotated[bytes, Meta(max_length=NOTICE_BODY_BYTES_MAX)]
 
 
-# --- notices: signed last-writer-wins registers ---------------------------------------------------------------
+# --- signed last-writer-wins registers ------------------------------------------------------------------------
 
 
 class Notice(Message, frozen=True):
-    """The newest word of ``author`` on ``kind``; ordered by (incarnation, sequence); signed over all of it.
+    """One version of the register ``kind`` of ``author``. Versions are ordered by (incarnation, sequence).
 
-    The signature's purpose is ``gossamer/notice/1`` and its payload the canonical bytes of a NoticeClaim.
+    The signature's purpose is ``gossamer/notice/1``, and its payload is a canonically encoded RegisterClaim.
     """
 
     author: PeerText
@@ -45,7 +45,7 @@ class Notice(Message, frozen=True):
 
 
 class NoticeClaim(Message, frozen=True):
-    """What a notice's signature covers: the notice itself without the signature, and the run it belongs to."""
+    """The payload of a register's signature: all other fields of the register, and the run id."""
 
     run: Hash
     author: PeerText
@@ -56,7 +56,7 @@ class NoticeClaim(Message, frozen=True):
 
 
 class Heartbeat(Message, frozen=True):
-    """Body of kind ``heartbeat``: a member is here, where it can be reached, and how far it is."""
+    """Body of kind ``heartbeat``: a member's liveness, addresses and training progress."""
 
     addresses: Annotated[list[Address], Meta(max_length=8)]
     agent: Label
@@ -69,51 +69,51 @@ class Heartbeat(Message, frozen=True):
     loss: Annotated[float, Meta(ge=0, le=1e9)]
     """Smoothed training loss in nats per byte; 0 before the first step since the node was started."""
     head: Hash
-    """The last merge record this member holds as committed."""
+    """The hash of the member's latest committed merge record."""
     head_height: Count
     head_participants: Count
-    """Participants accumulated over the whole branch: which branch wins when two meet."""
+    """The total number of participants over the whole branch, which decides between competing branches."""
     leaving: bool
-    """A goodbye: the member is shutting down on purpose."""
+    """True if the member is shutting down gracefully."""
     records: Count
-    """One-byte mode: records that count here. Gossip mode: the height of the member's departure, or 0."""
+    """One-byte mode: the number of probes applied. Gossip mode: the height of the member's departure, or 0."""
     vector: Digest
-    """The digest of the version vector (Heads) that goes with ``records``; empty in gossip mode."""
+    """The digest of the version vector for those probes. Empty in gossip mode."""
     state: Digest
-    """The state hash at that vector; empty where it was not worked out."""
+    """The state hash at that version vector. Empty if it was not computed."""
 
 
 class RecordSnapshot(Message, frozen=True):
-    """The state that some records come to."""
+    """The state that results from applying a set of probes."""
 
     records: Count
     settlement: ShardRef
-    """The canonical bytes of a Settlement: which records."""
+    """A canonically encoded Settlement, which identifies the probes."""
     state: ShardRef
     """All states, sorted by tensor name, int32 little-endian."""
 
 
 class SnapshotVote(Message, frozen=True):
-    """Body of kind ``snapshot``: this member has come to that snapshot by itself."""
+    """Body of kind ``snapshot``: the member has computed this snapshot independently."""
 
     snapshot: RecordSnapshot
     certificate: ShardRef | None
-    """The canonical bytes of the Certificate of the latest snapshot that it relies on."""
+    """The canonically encoded certificate of the latest snapshot that the member relies on."""
 
 
 PACKED_NOTICE_BYTES_MAX = 16 << 10
 PackedNotice = Annotated[bytes, Meta(max_length=PACKED_NOTICE_BYTES_MAX)]
-"""The canonical bytes of a Notice: they are passed on as they came."""
+"""A canonically encoded register. Peers forward these bytes unchanged."""
 
 
 class Certificate(Message, frozen=True):
-    """Votes for one snapshot, by different members: as many as the run asks for."""
+    """Votes for one snapshot from as many distinct members as the run requires."""
 
     votes: Annotated[list[PackedNotice], Meta(max_length=1024)]
 
 
 NOTICE_BODIES: dict[str, type[Message]] = {"heartbeat": Heartbeat, "snapshot": SnapshotVote}
-"""Every kind of notice and the message its body holds; other kinds are refused."""
+"""The body type of each register kind. Other kinds are rejected."""
 
 
 REGISTER_KEY_BYTES = 16
@@ -121,24 +121,24 @@ REGISTER_STAMP_BYTES = 24
 
 
 class Versions(Message, frozen=True):
-    """Open a reconciliation; this is what my table holds: of each register its key and its stamp, ascending by key.
+    """Opens a sync by listing the key and stamp of every register in the sender's table, in ascending key order.
 
-    A key is the first 16 bytes of the BLAKE3 digest of ``author || 0x00 || kind``. A stamp is the incarnation and the
-    sequence number, each 8 bytes big-endian, and the first 8 bytes of the signature: the greater one wins, so even an
-    author that signs two notices under one number leaves every table equal.
+    A key is the first 16 bytes of the BLAKE3 digest of ``author || 0x00 || kind``. A stamp is the incarnation
+    and the sequence number, each 8 bytes big-endian, and the first 8 bytes of the signature. The greater
+    stamp wins, so tables converge even if an author signs two versions with the same numbers.
     """
 
     registers: Annotated[bytes, Meta(max_length=8192 * (REGISTER_KEY_BYTES + REGISTER_STAMP_BYTES))]
 
 
 class Swap(Message, frozen=True):
-    """Here is what you lack; send me the registers of these keys in return, unless there are none."""
+    """The reply to Versions: the registers that the initiator lacks, and the keys of those wanted in return."""
 
     notices: Annotated[list[PackedNotice], Meta(max_length=256)]
     want: Annotated[bytes, Meta(max_length=256 * REGISTER_KEY_BYTES)]
 
 
 class Notices(Message, frozen=True):
-    """The notices that were asked for, as far as they are held and fit."""
+    """The requested registers, limited to those that the sender holds and that fit in the frame."""
 
     notices: Annotated[list[PackedNotice], Meta(max_length=256)]

@@ -1,7 +1,7 @@
-"""Swarm: the others of a run, as every part of a node deals with them.
+"""The shared context through which a node's components communicate with the other members of a run.
 
-Owns no state: it joins the connections, the ledger and the member table, so that a part that talks to others takes one
-thing and not seven. Each protocol is served and asked by the part that it belongs to.
+``Swarm`` bundles the transport, reputation and member table, so that a component needs one argument instead
+of seven. It has no state of its own, and each component serves and calls its own protocol.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class Swarm:
-    """The others, and the ways to ask, answer and report them. ``run``: the id of the run that all of them are in."""
+    """Queries membership, calls and serves protocols, and reports offences. ``run`` is the run id."""
 
     def __init__(
         self,
@@ -47,27 +47,27 @@ class Swarm:
         self.members = members
         self.limits = limits
         self.rng = rng
-        self.reach: Callable[[PeerId], Awaitable[None]] = self._be_connected
-        """Connect to a peer if it is not connected. Raises PeerUnreachable.
-        ``gossip.discovery.connection_manager`` dials."""
+        self.reach: Callable[[PeerId], Awaitable[None]] = self._require_connected
+        """Connects to a peer if necessary, or raises PeerUnreachable. The connection manager replaces it."""
         self.company: Company = transport
-        """Who is connected and known to be in the run: whom the links have greeted, once there are links."""
+        """The connected peers. The connection manager narrows this to those that completed the handshake."""
 
-    # --- who is there ---------------------------------------------------------------------------------------------
+    # --- membership -----------------------------------------------------------------------------------------------
 
     def alive(self) -> list[PeerId]:
-        """Members believed alive, this one included, sorted."""
+        """Return the live members, including this node, sorted."""
         return sorted({self.local, *self.members.alive(trio.current_time())})
 
     def unheard_s(self, peer: PeerId) -> float:
-        """Seconds since anything new was heard from ``peer``."""
+        """Return the time since the latest heartbeat of ``peer`` arrived."""
         return self.members.unheard_s(peer, trio.current_time())
 
     def heads(self) -> Mapping[PeerId, bytes]:
-        """The last merge of each other member that may be alive, as it last said.
+        """Return the latest merge record that each possibly live member has reported.
 
-        Also of those heard of only once: after a start that is everybody, and one liar would be the majority. But no
-        longer than a second heartbeat takes: members that died long ago are told of too, and may be more than live.
+        Members with only one heartbeat are included: just after a start that is all of them, and without them
+        a single liar would be the majority. They count only until their second heartbeat is overdue, because
+        the heartbeats of long-dead members are forwarded too and may outnumber those of live ones.
         """
         return {
             member.peer: member.heartbeat.head
@@ -75,7 +75,7 @@ class Swarm:
             if not member.overdue and member.state != "left" and not self.ledger.shuns(member.peer)
         }
 
-    # --- asking and answering -------------------------------------------------------------------------------------
+    # --- calls ----------------------------------------------------------------------------------------------------
 
     async def call(
         self,
@@ -87,7 +87,7 @@ class Swarm:
         timeout_s: float | None = None,
         bytes_max: int | None = None,
     ) -> T:
-        """The reply of ``peer``, which is connected. Raises TransportError or MalformedMessage."""
+        """Call a connected peer and return its reply. Raises TransportError or MalformedMessage."""
         return await call(
             self.transport,
             peer,
@@ -106,7 +106,7 @@ class Swarm:
         *,
         limits: Limits | None = None,
     ) -> None:
-        """Answer calls of ``protocol`` from now on, within ``limits`` where they are others than everybody's."""
+        """Start answering calls of ``protocol``. ``limits`` overrides the swarm's limits."""
         serve_calls(
             self.transport,
             protocol,
@@ -117,9 +117,8 @@ class Swarm:
         )
 
     def report(self, peer: PeerId, reason: str, detail: str = "") -> None:
-        """Note an offence of ``peer``, which costs it standing."""
         self.ledger.note(peer, reason, detail)
 
-    async def _be_connected(self, peer: PeerId) -> None:
+    async def _require_connected(self, peer: PeerId) -> None:
         if peer not in self.transport.peers():
             raise PeerUnreachable(f"{peer} is not connected")

@@ -1,4 +1,4 @@
-"""Messages of the roster protocol. Earlier releases do not support it, and are not penalized for that."""
+"""Messages of the presence protocol. Earlier releases do not support it, and are not penalized for that."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROSTER_PROTOCOL = ProtocolName("/gossamer/roster/1")
 DOWNLOADING, LOADING, READY = "downloading", "loading", "ready"
 
 
-# --- roster: display names and the start of training ----------------------------------------------------------
+# --- presence: display names and the start of training --------------------------------------------------------
 
 
 class WantPresence(Message, frozen=True):
@@ -25,14 +25,13 @@ class WantPresence(Message, frozen=True):
 
 
 class Presence(Message, frozen=True, kw_only=True):
-    """A peer's display name, how far its startup is, and whether it waits for members before it trains."""
+    """A peer's display name, its startup stage, and whether it waits for more members before it trains."""
 
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
     stage: Label
     """DOWNLOADING, LOADING or READY."""
     wait_for: Annotated[int, Meta(ge=0, le=1024)] | None
-    """The number of members it waits for; 0 if it does not wait, None if it does not know yet."""
+    """The number of members that the peer waits for: 0 if it does not wait, None if it does not know yet."""
     inherited: bool
-    """Whether it took that number from another peer."""
+    """True if ``wait_for`` was adopted from another peer."""
     started: bool
-    """Whether training has begun."""

@@ -1,4 +1,4 @@
-"""The rule for display names. It applies to this node's own setting and to every name received from a peer."""
+"""Validation of display names, both for this node's own setting and for every name received from a peer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def check_display_name(name: str) -> None:
 
 
 def trusted_name(name: str) -> str:
-    """``name`` if it is a valid display name, otherwise the empty string.
+    """Return ``name`` if it is a valid display name, otherwise the empty string.
 
     An invalid name is not an offence: the sender's Python may know a newer version of Unicode.
     """
@@ -36,7 +36,7 @@ def trusted_name(name: str) -> str:
 
 
 def member_label(peer: str, name: str) -> str:
-    """How a member is shown. Names are not unique, so the end of the peer id always accompanies them."""
+    """Return the label shown for a member. Names are not unique, so it always includes the end of the peer id."""
     return f"{name} ({peer[-8:]})" if name else peer[-8:]
 
 

@@ -1,7 +1,7 @@
-"""Polls connected peers for their Presence, and answers their polls.
+"""Poll connected peers for their Presence, and answer their polls.
 
-Everything here is first-hand: a peer speaks only for itself, over an authenticated connection, so nothing is signed or
-forwarded. The roster works before a node has its model, which is when it sends no heartbeats yet.
+A peer reports only its own state, over an authenticated connection, so nothing is signed or forwarded. The
+protocol works before a node has its model, when it does not yet send heartbeats.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from gossamer.p2p.transport import PeerId, Transport
 
 TICK_S = 0.5
 POLL_S = 1.0
-"""Between polls of a peer that has not started training."""
+"""The polling interval for a peer that has not started training."""
 RETRY_S = 5.0
 REFRESH_S = 120.0
-"""Between polls of any other peer. A name changes only with a restart, and a new connection is polled at once."""
+"""The polling interval for other peers. A name changes only on restart, and a new connection is polled at once."""
 CALLS_MAX = 8
 REPLY_BYTES_MAX = 1024
 
@@ -51,9 +51,9 @@ class _Entry:
 
 
 class Roster:
-    """What the connected peers of ``run`` say about themselves.
+    """Tracks the presence of the connected peers of ``run``.
 
-    ``own()`` is this node's answer. ``heard(peer, presence)`` is called with every answer, after it has been checked.
+    ``own()`` returns this node's presence. ``on_presence(peer, presence)`` is called with every validated reply.
     """
 
     def __init__(
@@ -69,33 +69,34 @@ class Roster:
         self._run = run
         self._limits = limits
         self._own = own
-        self._heard = heard
+        self._on_presence = heard
         self._entries: dict[PeerId, _Entry] = {}
-        """Of connected peers only."""
+        """One entry per connected peer."""
         self._names: dict[PeerId, str] = {}
-        """These outlast connections. The least recently confirmed comes first."""
+        """Names are kept after a disconnect, ordered from least to most recently confirmed."""
 
     def name_of(self, peer: PeerId) -> str:
-        """The display name of ``peer``; empty if it has none, or was never connected."""
+        """Return the display name of ``peer``, or an empty string if it has none or was never connected."""
         return self._names.get(peer, "")
 
     def present(self) -> dict[PeerId, Presence]:
-        """The latest answer of each connected peer that has given one."""
+        """Return the latest reply of each connected peer that has answered."""
         return {peer: entry.presence for peer, entry in self._entries.items() if entry.presence is not None}
 
     def is_unsupported_by(self, peer: PeerId) -> bool:
-        """Whether ``peer`` does not speak this protocol."""
         return peer in self._entries and self._entries[peer].unsupported
 
     async def run(self, candidates: Callable[[], Collection[PeerId]]) -> None:
-        """Until cancelled, answer polls, and poll those of ``candidates()`` that are connected and whoever polls us."""
+        """Until cancelled, answer polls and poll both the connected ``candidates()`` and any peer that polls us."""
         serve_calls(
             self._transport,
             ROSTER_PROTOCOL,
             WantPresence,
             self._answer,
             limits=self._limits,
-            on_malformed=lambda peer, error: log.debug("malformed roster call", peer=peer, error=error.what),
+            on_malformed=lambda peer, error: log.debug(
+                "malformed presence call", peer=peer, error=error.what
+            ),
         )
         async with trio.open_nursery() as nursery:
             while True:
@@ -114,7 +115,7 @@ class Roster:
         if not hmac.compare_digest(request.proof, self._proof(peer, self._transport.local.peer)):
             raise CallRefused("wrong-run", "this node takes part in another run")
         entry = self._entries.setdefault(peer, _Entry())
-        if entry.unsupported:  # It had not begun to serve the protocol when it was polled.
+        if entry.unsupported:  # The peer was not yet serving the protocol when we polled it.
             self._entries[peer] = _Entry()
         return self._own()
 
@@ -133,14 +134,14 @@ class Roster:
         except ProtocolUnsupported:
             entry.unsupported = True
         except (CallRefused, MalformedMessage) as error:
-            log.debug("roster call refused", peer=peer, error=error.what)
+            log.debug("presence call refused", peer=peer, error=error.what)
         except TransportError:
             pause_s = RETRY_S
         else:
             stage = presence.stage if presence.stage in (DOWNLOADING, READY) else LOADING
             entry.presence = replace(presence, name=trusted_name(presence.name), stage=stage)
             self._remember_name(peer, entry.presence.name)
-            self._heard(peer, entry.presence)
+            self._on_presence(peer, entry.presence)
             if stage != READY or not presence.started:
                 pause_s = POLL_S
         entry.due_s = trio.current_time() + pause_s

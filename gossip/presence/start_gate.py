@@ -1,7 +1,7 @@
-"""Decides when a node may take its first training step. No I/O: peers' answers and elapsed time are passed in.
+"""Decide when a node may take its first training step. No I/O: peers' replies and elapsed time are passed in.
 
-A node waits for the number of members that its user chose, or else for the number that its peers wait for. Once any
-member has started, all do, and none waits again.
+A node waits for the number of members that its user chose, or else for the number that its peers wait for.
+Once any member has started, all members start and never wait again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class GateState(msgspec.Struct, frozen=True):
 
 
 class StartGate:
-    """``wait_for``: the user's setting, 0 for none. ``joining``: whether there are peers to ask before starting."""
+    """The start barrier. ``wait_for`` is the user's setting (0 for none); ``joining`` means peers are asked first."""
 
     def __init__(self, stored: GateState, *, wait_for: int, joining: bool) -> None:
         self.state = replace(stored, wait_for=wait_for, inherited=False) if wait_for else stored
@@ -32,35 +32,34 @@ class StartGate:
 
     @property
     def wait_for(self) -> int | None:
-        """The number of members awaited; 0 for none, None until a peer has said whether the swarm waits."""
+        """The number of members to wait for: 0 for none, or None until a peer has reported whether the swarm waits."""
         return self.state.wait_for or (0 if self._informed else None)
 
     @property
     def waiting(self) -> bool:
-        """Whether training is known to be on hold for more members."""
+        """True if training is known to be on hold for more members."""
         return bool(self.state.wait_for) and not self.state.started
 
     def heard(self, presence: Presence) -> None:
-        """Take a peer's answer into account."""
         if presence.started:
             self.open()
         elif presence.wait_for is not None:
             self._informed = True
-            # A number that a user has chosen replaces one that was passed on, which may be out of date.
+            # A number chosen by a user replaces an inherited one, which may be out of date.
             replaces = self.state.inherited and not presence.inherited
             if presence.wait_for and not self.state.started and (replaces or not self.state.wait_for):
                 self.state = GateState(wait_for=presence.wait_for, inherited=True)
 
     def heard_old_member(self) -> None:
-        """A member runs a release that cannot wait, so there is no answer to expect."""
+        """Record that a member runs a release without the presence protocol, so no reply will come."""
         self._informed = True
 
     def may_open(self, *, ready: int, ready_for_s: float) -> bool:
-        """Whether to start with ``ready`` members, this one included, which has been ready for ``ready_for_s``."""
+        """Return whether training may start. ``ready`` includes this node, which has been ready for ``ready_for_s``."""
         if self.wait_for is None:
             return ready_for_s >= ANSWER_WAIT_S
         return ready >= self.wait_for
 
     def open(self) -> None:
-        """Training begins, for good."""
+        """Open the gate permanently."""
         self.state = replace(self.state, started=True)

@@ -1,4 +1,4 @@
-"""Ranges of addresses, and what the address book makes of somebody who has many addresses of one."""
+"""Address ranges, and the address book's defence against an attacker with many addresses in one range."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gossamer.gossip.discovery.address_book import ANCHORS_MAX, AddressBook, che
 from gossamer.p2p.identity.keys import peer_id_of
 from tests.gossip.world import MemoryDisk
 
-ROOM = 12
+CAPACITY = 12
 
 
 def peer(number: int):
@@ -22,7 +22,7 @@ def peer(number: int):
 
 
 def at(block: int, host: int) -> str:
-    """An address in the ``block``-th range of 11.0.0.0/8."""
+    """Return an address in range number ``block`` of 11.0.0.0/8."""
     return f"/ip4/11.{block}.{host // 250}.{host % 250 + 1}/tcp/4100"
 
 
@@ -30,7 +30,7 @@ def small_book(disk: MemoryDisk | None = None) -> AddressBook:
     return AddressBook(
         disk or MemoryDisk(),
         local=peer(10**6),
-        limits=Limits(address_book_max=ROOM),
+        limits=Limits(address_book_max=CAPACITY),
         rng=random.Random(1),
     )
 
@@ -49,13 +49,13 @@ def small_book(disk: MemoryDisk | None = None) -> AddressBook:
         ("/dns4/example.net/tcp/1", NAMES),
     ],
 )
-def test_the_range_of_an_address(address: str, expected: str) -> None:
+def test_range_of_an_address(address: str, expected: str) -> None:
     assert check_address(address, chars_max=256)
     assert range_of(address) == expected
 
 
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 5)), max_size=40), st.integers(0, 10))
-def test_as_many_ranges_as_there_are_come_first(members: list[tuple[int, int]], count: int) -> None:
+def test_most_diverse_covers_as_many_ranges_as_possible(members: list[tuple[int, int]], count: int) -> None:
     candidates = [(peer(number), at(block, number)) for number, block in members]
     chosen = most_diverse(candidates, count)
     first_seen = dict(reversed(candidates))
@@ -77,7 +77,7 @@ actions = st.lists(
 
 @given(actions)
 @settings(max_examples=200)
-def test_the_count_of_each_range_is_that_of_the_entries_whatever_happens(
+def test_range_counts_always_match_the_entries(
     history: list[tuple[str, int, list[int]]],
 ) -> None:
     book = small_book()
@@ -93,27 +93,27 @@ def test_the_count_of_each_range_is_that_of_the_entries_whatever_happens(
                 book.add(peer(number), addresses, what)  # type: ignore[arg-type]
                 if what == "bootstrap" and book.record(peer(number)) is not None:
                     permanent.add(peer(number))
-        assert len(book) <= ROOM
-        assert all(book.record(kept) is not None for kept in permanent)
+        assert len(book) <= CAPACITY
+        assert all(book.record(permanent_peer) is not None for permanent_peer in permanent)
     counted: dict[str, int] = {}
     for entry in book._entries.values():
         for each in {range_of(address) for address in entry.sources}:
             counted[each] = counted.get(each, 0) + 1
-    assert dict(book._crowd) == counted
+    assert dict(book._range_counts) == counted
 
 
 @given(
-    honest=st.integers(1, ROOM - 2),
+    honest=st.integers(1, CAPACITY - 2),
     flood=st.lists(st.integers(0, 10_000), max_size=200),
     failing=st.booleans(),
     claims=st.booleans(),
     data=st.data(),
 )
 @settings(max_examples=100)
-def test_whoever_has_one_range_drives_nobody_out_of_the_book(
+def test_flood_from_one_range_evicts_no_honest_peer(
     honest: int, flood: list[int], *, failing: bool, claims: bool, data: st.DataObject
 ) -> None:
-    """Before, between or after the flood, with honest peers that are off for now, and liars that claim more."""
+    """This holds in any arrival order, for offline honest peers, and if the attacker claims further ranges."""
     arrivals = [("honest", number) for number in range(honest)] + [("flood", number) for number in flood]
     book = small_book()
     for kind, number in data.draw(st.permutations(arrivals)):
@@ -128,8 +128,8 @@ def test_whoever_has_one_range_drives_nobody_out_of_the_book(
         assert book.record(peer(number)) is not None
 
 
-def test_an_address_that_is_wanted_elsewhere_is_dialled_there_alone() -> None:
-    """Who claims an address in another range must be there, or the dial fails."""
+def test_due_outside_ranges_returns_only_addresses_outside_them() -> None:
+    """A peer that claims an address in another range must really be there, or the dial fails."""
     book = small_book()
     book.add(peer(1), [at(1, 1), at(2, 1)], "heartbeat")
     book.add(peer(2), [at(1, 2)], "heartbeat")
@@ -138,12 +138,12 @@ def test_an_address_that_is_wanted_elsewhere_is_dialled_there_alone() -> None:
     assert book.due(9, exclude=(), now_s=0.0, outside={range_of(at(1, 0)), range_of(at(2, 0))}) == []
 
 
-async def test_anchors_come_first_in_the_next_life_and_are_never_displaced() -> None:
+async def test_reconnect_peers_are_dialled_first_after_a_restart_and_never_evicted() -> None:
     disk = MemoryDisk()
     before = small_book(disk)
     for number in range(8):
         before.add(peer(number), [at(number // 2, number)], "heartbeat")
-    # The four oldest links lead into two ranges, the others into two more: one of each range is an anchor.
+    # The eight peers are in four ranges, and the oldest peer of each range is chosen.
     before.name_anchors((peer(number), at(number // 2, number)) for number in range(8))
     await before.save()
 
@@ -152,17 +152,17 @@ async def test_anchors_come_first_in_the_next_life_and_are_never_displaced() -> 
     for number in range(100):
         after.add(peer(1000 + number), [at(200, number)], "heartbeat")
         after.failed(peer(1000 + number), "no answer", 0.0)
-    anchors = {peer(number) for number in (0, 2, 4, 6)}
-    assert {record.peer for record in after.due(ANCHORS_MAX, exclude=(), now_s=0.0)} == anchors
-    # Who was cut off for all of a life still has them in the one after.
+    reconnect_peers = {peer(number) for number in (0, 2, 4, 6)}
+    assert {record.peer for record in after.due(ANCHORS_MAX, exclude=(), now_s=0.0)} == reconnect_peers
+    # They survive an incarnation in which the node had no connections.
     after.name_anchors([])
     await after.save()
     third = small_book(disk)
     await third.load()
-    assert {record.peer for record in third.due(ANCHORS_MAX, exclude=(), now_s=0.0)} == anchors
+    assert {record.peer for record in third.due(ANCHORS_MAX, exclude=(), now_s=0.0)} == reconnect_peers
 
 
-async def test_a_file_of_anchors_only_is_bounded_too() -> None:
+async def test_number_of_loaded_reconnect_peers_is_bounded() -> None:
     disk = MemoryDisk()
     disk.files["peers.json"] = (
         "["
@@ -174,4 +174,4 @@ async def test_a_file_of_anchors_only_is_bounded_too() -> None:
     ).encode()
     book = small_book(disk)
     await book.load()
-    assert len(book._begun_with) == ANCHORS_MAX
+    assert len(book._initial_reconnect_peers) == ANCHORS_MAX

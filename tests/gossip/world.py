@@ -1,4 +1,4 @@
-"""Small real things the gossip tests share: a disk in memory, identities, bodies of notices."""
+"""Shared helpers for the gossip tests: an in-memory disk, identities and heartbeats."""
 
 from __future__ import annotations
 
@@ -24,60 +24,52 @@ OTHER_RUN = bytes(32)
 
 
 class MemoryDisk:
-    """A Disk in memory with a size, whose files a test may damage."""
+    """An in-memory Disk of limited capacity, whose files a test can corrupt."""
 
     def __init__(self, capacity_bytes: int = 1 << 30) -> None:
         self.capacity_bytes = capacity_bytes
         self.files: dict[str, bytes] = {}
 
     async def read(self, path: str) -> bytes:
-        """The file, or FileNotFoundError."""
         try:
             return self.files[path]
         except KeyError:
             raise FileNotFoundError(errno.ENOENT, "no such file", path) from None
 
     async def read_part(self, path: str, start: int, size: int) -> bytes:
-        """A part of the file, or FileNotFoundError."""
         return (await self.read(path))[start : start + size]
 
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
-        """Replace the file, or ENOSPC."""
         if await self.free_bytes() + len(self.files.get(path, b"")) < len(data):
             raise OSError(errno.ENOSPC, "No space left on device", path)
         self.files[path] = bytes(data)
 
     async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
-        """One write, once all parts are there."""
         data = b""
         while part := await parts():
             data += part
         await self.write_atomic(f"{folder}/{name()}", data)
 
     async def delete(self, *paths: str) -> None:
-        """Remove the files that are there."""
         for path in paths:
             self.files.pop(path, None)
 
     async def list(self, folder: str) -> list[tuple[str, int]]:
-        """Files directly in the folder."""
         return sorted(
             (path, len(data)) for path, data in self.files.items() if path.rpartition("/")[0] == folder
         )
 
     async def free_bytes(self) -> int:
-        """What is left of the capacity."""
         return self.capacity_bytes - sum(len(data) for data in self.files.values())
 
     def flip_bit(self, path: str, byte: int) -> None:
-        """Let one bit rot."""
         damaged = bytearray(self.files[path])
         damaged[byte] ^= 1
         self.files[path] = bytes(damaged)
 
 
 IDENTITIES = [Identity(Ed25519PrivateKey.from_private_bytes(bytes([number]) * 32)) for number in range(6)]
-"""The same in every run, so that nothing drawn or sorted by peer differs."""
+"""Fixed keys, so that random draws and orderings by peer id are repeatable."""
 
 
 def swarm_of(
@@ -89,7 +81,7 @@ def swarm_of(
     limits: Limits = DEFAULT_LIMITS,
     rng: random.Random | None = None,
 ) -> Swarm:
-    """What a part of a node is given to deal with others, over ``host``."""
+    """Create a Swarm over ``host`` with defaults for tests."""
     return Swarm(
         transport=host,
         signer=signer,
@@ -102,7 +94,7 @@ def swarm_of(
 
 
 def heartbeat(**changes: object) -> Heartbeat:
-    """A heartbeat of a member that has just begun, with ``changes``."""
+    """Return the heartbeat of a member that has just started, with ``changes`` applied."""
     fields: dict[str, object] = {
         "addresses": ["/ip4/127.0.0.1/tcp/4100"],
         "agent": "test/1",
@@ -123,6 +115,6 @@ def heartbeat(**changes: object) -> Heartbeat:
 
 
 def notice_bytes(identity: Identity, **fields: object) -> bytes:
-    """A first heartbeat of ``identity``, as it travels."""
+    """Return the encoded first heartbeat register of ``identity``."""
     table = NoticeTable(signer=identity, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
     return encode(table.publish("heartbeat", heartbeat(**fields), 0.0))

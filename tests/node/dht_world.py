@@ -1,4 +1,4 @@
-"""Many small nodes of many runs, and newcomers among them, on whatever network a test has."""
+"""Helpers for DHT tests: many small nodes of several runs, newcomers and hostile nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.netsim.world.test_world import SPEC
 
 
 def spec_named(name: str) -> RunSpec:
-    """Another run."""
+    """Return the spec of a distinct run."""
     return msgspec.structs.replace(SPEC, name=name)
 
 
@@ -45,7 +45,7 @@ def rendezvous_in(
     dht: bool = True,
     advertise: str = "",
 ) -> Rendezvous:
-    """The smallest node there is."""
+    """Create a rendezvous, the smallest kind of node."""
     return Rendezvous(
         transport=transport,
         disk=MemoryDisk(),
@@ -60,7 +60,7 @@ def rendezvous_in(
 
 
 def invitation(peer: PeerId) -> str:
-    """Where a simulated peer is, as a person would write it."""
+    """Return the bootstrap address of a simulated peer."""
     return f"{address_of(peer)}/p2p/{peer}"
 
 
@@ -74,7 +74,7 @@ async def simulated(
     dht: bool = True,
     advertise: str = "",
 ) -> AsyncIterator[Rendezvous]:
-    """A node for the length of the block, or until its host is crashed."""
+    """Run a node for the duration of the block, or until its host is crashed."""
     async with network.open_host(identity.peer) as host, open_service_nursery() as nursery:
         node = rendezvous_in(host, identity, spec, bootstrap=bootstrap, dht=dht, advertise=advertise)
         nursery.start_soon(node.run)
@@ -89,7 +89,7 @@ async def live(
     nodes: dict[PeerId, Rendezvous],
     bootstrap: Sequence[str],
 ) -> None:
-    """The same as a task: ``nodes`` has it while it is up."""
+    """Run a node as a task, and list it in ``nodes`` while it is up."""
     async with simulated(network, identity, spec, bootstrap=bootstrap) as node:
         nodes[identity.peer] = node
         try:
@@ -99,7 +99,7 @@ async def live(
 
 
 async def found_in_s(network: SimNetwork, spec: RunSpec, bootstrap: str, *, patience_s: float = 120) -> float:
-    """How long a newcomer takes that knows the id of ``spec`` and one address. Raises GossamerError."""
+    """Return how long a newcomer takes to find a run from its id and one address. Raises GossamerError."""
     identity = Identity.generate()
     began_s = trio.current_time()
     async with network.open_host(identity.peer) as host:
@@ -116,19 +116,19 @@ async def found_in_s(network: SimNetwork, spec: RunSpec, bootstrap: str, *, pati
 
 
 LIES = ("garbage", "nobody", "forged", "expired", "crowd", "silence")
-"""What a hostile node answers about the key it is after; about any other it answers like an honest one."""
+"""The ways in which a hostile node answers for its target key. It answers other queries with valid, empty replies."""
 
 
 async def lie(network: SimNetwork, identity: Signer, how: str, key: bytes, gate: PeerRecord) -> None:
-    """A node of no run that has itself passed on, and lies about ``key``."""
+    """Run a hostile node that gets itself into routing tables and lies about ``key``."""
     rng = random.Random(how)
     crowd = [DhtContact(peer=Identity.generate().peer, addresses=["/ip4/10.9.9.9/tcp/1"]) for _ in range(40)]
     others = [Identity.generate() for _ in range(8)]
-    late = [sign_record(other, key, ["/ip4/10.9.9.9/tcp/1"], now_unix_s=-2 * RECORD_S) for other in others]
-    true = [
+    expired = [sign_record(other, key, ["/ip4/10.9.9.9/tcp/1"], now_unix_s=-2 * RECORD_S) for other in others]
+    valid = [
         sign_record(other, key, ["/ip4/10.9.9.9/tcp/1"], now_unix_s=trio.current_time()) for other in others
     ]
-    forged = [msgspec.structs.replace(each, addresses=["/ip4/10.9.9.8/tcp/1"]) for each in true]
+    forged = [msgspec.structs.replace(each, addresses=["/ip4/10.9.9.8/tcp/1"]) for each in valid]
 
     async def answer(peer: PeerId, stream: FlowStream) -> None:
         request = await receive_message(stream, Find | Provide, bytes_max=1 << 20)
@@ -145,14 +145,14 @@ async def lie(network: SimNetwork, identity: Signer, how: str, key: bytes, gate:
             case "forged":
                 await send_message(stream, Found(records=forged, closer=[]))
             case "expired":
-                await send_message(stream, Found(records=late, closer=[]))
+                await send_message(stream, Found(records=expired, closer=[]))
             case "crowd":
-                # Without end: whoever is named is somebody else each time.
+                # Return new contacts every time, so that the lookup never converges.
                 named = [
                     DhtContact(peer=Identity.generate().peer, addresses=[address_of(identity.peer)])
                     for _ in range(8)
                 ]
-                await send_message(stream, Found(records=true, closer=named))
+                await send_message(stream, Found(records=valid, closer=named))
             case "silence":
                 await trio.sleep_forever()
 

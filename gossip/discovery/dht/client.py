@@ -1,11 +1,11 @@
-"""Asking the hash table: one lookup after the other, by calls to whoever ``gossip.discovery.dht.lookup`` says is next.
+"""The DHT client: sends the calls of a lookup and validates the replies.
 
-Owns the calls, their deadlines and what is believed of the answers. A record counts when its provider's signature does;
-a contact is somebody to ask and nothing more. Never answers: that is ``gossip.discovery.dht.service``. A newcomer
-that has nothing but a run id and an address needs no more than this.
+A provider record is accepted only with a valid signature from its provider, and a contact is only a candidate
+to query. A newcomer with just a run id and one address needs only this client;
+``gossip.discovery.dht.service`` is the server side.
 
-Every call ends within CALL_TIMEOUT_S and every lookup within LOOKUP_TIMEOUT_S. What is found is handed on as it comes,
-so that nobody waits for the end of one.
+Every call ends within CALL_TIMEOUT_S and every lookup within LOOKUP_TIMEOUT_S. Providers are reported as they
+are found, so callers need not wait for the lookup to finish.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 
 CALL_TIMEOUT_S = 5.0
-"""From the dial to the answer."""
+"""The timeout of one call, including the dial."""
 CALLS_MAX = 4
-"""Under way at once, for all that this node wants to know."""
+"""The most concurrent calls, over all lookups of this node."""
 LOOKUP_TIMEOUT_S = 30.0
 ANSWER_BYTES_MAX = 64 << 10
 SEEDS_MAX = 8
@@ -45,10 +45,10 @@ log = structlog.get_logger()
 
 
 class DhtSearch:
-    """One node's questions to the hash table.
+    """Queries the DHT for one node.
 
-    ``seeds()``: whom to ask as long as ``table`` is all but empty. ``addresses()``: where this node answers such
-    questions itself, now; empty where it does not.
+    ``seeds()`` returns the peers to query while ``table`` is nearly empty. ``addresses()`` returns the
+    addresses at which this node currently serves the DHT, or none if it is only a client.
     """
 
     def __init__(
@@ -65,9 +65,9 @@ class DhtSearch:
     ) -> None:
         self.table = RoutingTable(signer.peer)
         self._transport = transport
-        self._visits = visits
+        self._transient = visits
         self._signer = signer
-        self._ledger = ledger
+        self._reputation = ledger
         self._limits = limits
         self._wall_time_s = wall_time_s
         self._seeds = seeds
@@ -75,24 +75,24 @@ class DhtSearch:
         self._calls = trio.Semaphore(CALLS_MAX)
 
     async def find(self, key: bytes, found: Callable[[ProviderRecord], None]) -> list[PeerRecord]:
-        """Look ``key`` up; ``found`` hears of each provider's record once. Returns the closest that have answered."""
-        lookup = Lookup(key, self._first_asked(key), local=self._signer.peer)
+        """Look up ``key``, calling ``on_provider`` once per provider. Return the closest peers that answered."""
+        lookup = Lookup(key, self._initial_peers(key), local=self._signer.peer)
         known: set[str] = {self._signer.peer}
 
         async def ask(record: PeerRecord) -> list[PeerRecord] | None:
             answer = await self.ask(record, key)
             if answer is None:
                 return None
-            for each in answer.records:
-                if each.peer not in known and self._counts(each, key, record.peer):
-                    known.add(each.peer)
-                    found(each)
+            for provider in answer.records:
+                if provider.peer not in known and self._is_valid(provider, key, record.peer):
+                    known.add(provider.peer)
+                    found(provider)
             return contacts(answer.closer, self._limits)
 
         return await look_up(lookup, ask, timeout_s=LOOKUP_TIMEOUT_S)
 
     async def ask(self, record: PeerRecord, key: bytes) -> Found | None:
-        """What one peer says about ``key``, or None; whether it answers is noted in the table."""
+        """Query one peer for ``key`` and update the routing table. Return None if the peer does not answer."""
         answer = await self._call(record, Find(key=key, addresses=list(self._addresses())), Found)
         if answer is None:
             self.table.failed(record.peer)
@@ -101,31 +101,31 @@ class DhtSearch:
         return answer
 
     async def provide(self, record: ProviderRecord, holders: Iterable[PeerRecord]) -> list[PeerRecord]:
-        """Ask ``holders`` to hold this node's record; returns those that took it."""
-        took = []
+        """Send this node's provider record to ``holders``, and return those that accepted it."""
+        accepted = []
 
         async def ask(holder: PeerRecord) -> None:
             if await self._call(holder, Provide(record=record), Noted) is not None:
-                took.append(holder)
+                accepted.append(holder)
 
         async with trio.open_nursery() as nursery:
             for holder in holders:
                 nursery.start_soon(ask, holder)
-        return took
+        return accepted
 
-    def _first_asked(self, key: bytes) -> list[PeerRecord]:
+    def _initial_peers(self, key: bytes) -> list[PeerRecord]:
         known = self.table.closest(key)
         if len(known) < ALPHA:
             known += [seed for seed in self._seeds() if seed.peer not in self.table][:SEEDS_MAX]
         return known
 
     async def _call(self, record: PeerRecord, request: Message, reply_type: type[T]) -> T | None:
-        if self._ledger.shuns(record.peer):
+        if self._reputation.shuns(record.peer):
             return None
         async with self._calls:
             with trio.move_on_after(CALL_TIMEOUT_S):
                 try:
-                    async with self._visits.visit(record):
+                    async with self._transient.visit(record):
                         return await call(
                             self._transport,
                             record.peer,
@@ -136,29 +136,29 @@ class DhtSearch:
                             bytes_max=ANSWER_BYTES_MAX,
                         )
                 except MalformedMessage as error:
-                    self._ledger.note(record.peer, "malformed", error.what)
+                    self._reputation.note(record.peer, "malformed", error.what)
                 except TransportError as error:
-                    log.debug("no answer from the hash table", peer=record.peer, error=error.what)
+                    log.debug("DHT call failed", peer=record.peer, error=error.what)
         return None
 
-    def _counts(self, record: ProviderRecord, key: bytes, teller: PeerId) -> bool:
+    def _is_valid(self, record: ProviderRecord, key: bytes, sender: PeerId) -> bool:
         try:
             check_record(
                 record, key, now_unix_s=self._wall_time_s(), signer=self._signer, limits=self._limits
             )
         except RecordRefused as refused:
-            # An old record is no offence: clocks differ.
+            # An expired record is no offence, since clocks differ.
             if refused.reason != "expired":
-                self._ledger.note(teller, refused.reason, "a provider record that does not hold")
+                self._reputation.note(sender, refused.reason, "a provider record that does not hold")
             return False
         return True
 
 
 def contacts(named: Iterable[DhtContact], limits: Limits) -> list[PeerRecord]:
-    """Those of ``named`` who have ids and addresses that can be dialled."""
-    found = []
+    """Return the contacts that have a valid peer id and at least one dialable address."""
+    records = []
     for contact in named:
         usable = tuple(a for a in contact.addresses if can_be_dialled(a, chars_max=limits.address_chars_max))
         if usable and is_peer_id(contact.peer):
-            found.append(PeerRecord(PeerId(contact.peer), usable))
-    return found
+            records.append(PeerRecord(PeerId(contact.peer), usable))
+    return records

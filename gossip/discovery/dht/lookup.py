@@ -1,12 +1,12 @@
-"""One search of the hash table: whom to ask next, and when there is nobody left to ask. No input or output.
+"""The state machine of an iterative Kademlia lookup. No I/O.
 
-Owns the course of an iterative Kademlia lookup: it asks the closest that it knows, who name closer ones, until those
-closest to the key have all answered. Believes nobody: a name is somebody to ask, and only who answers counts.
+A lookup queries the closest known peers, which return closer ones, until the peers closest to the key have
+all answered. Only peers that have answered appear in the result.
 
-What is named may be made up, always closer and without end. Two things bound that. A lookup asks ASKED_MAX peers at
-most. And what a peer names is of its branch, one for each peer that the search began with (where it began with a single
-one, for each that this one names). A branch comes after the others once more for each failure in it, and for every
-TURN questions: a liar has a share of the questions and never all of them.
+A malicious peer can invent ever closer contacts without end. Two rules limit this. First, a lookup sends at
+most QUERIES_MAX queries. Second, each contact belongs to the branch of the seed through which it was found;
+with a single seed, each contact that the seed returns starts a branch. A branch drops in priority with each
+failure and after every BRANCH_QUERIES queries, so a liar gets only a share of the queries.
 """
 
 from __future__ import annotations
@@ -20,21 +20,20 @@ from gossamer.gossip.discovery.dht.routing_table import BUCKET_MAX, closest, dis
 from gossamer.p2p.transport import PeerId, PeerRecord
 
 ALPHA = 3
-"""Questions under way at once."""
+"""The number of concurrent queries."""
 ASKED_MAX = 64
 NAMED_MAX = 512
-"""Peers remembered, of whom it asks some."""
 TURN = BUCKET_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """What one hash table has its own of: by default, that of the nodes of Gossamer."""
+    """The parameters of a Kademlia network. The defaults are those of Gossamer's own DHT."""
 
     point: Callable[[PeerId], bytes] = peer_key
-    """Where a peer is."""
+    """Maps a peer to its position in the key space."""
     holders: int = BUCKET_MAX
-    """How many of the closest to a key hold its records."""
+    """The replication factor: how many of the peers closest to a key store its records."""
     at_once: int = ALPHA
     asked_max: int = ASKED_MAX
 
@@ -53,66 +52,62 @@ class _Candidate:
 
 
 class Lookup:
-    """The search for ``key`` in ``table``, by ``local``, beginning with ``seeds``."""
-
     def __init__(
         self, key: bytes, seeds: Iterable[PeerRecord], *, local: PeerId, table: Table = OURS
     ) -> None:
-        self._table = table
+        self._parameters = table
         self._key = key
         self._local = local
         self._candidates: dict[PeerId, _Candidate] = {}
-        self._asked: Counter[PeerId] = Counter()
-        """Questions by branch."""
-        self._failed: Counter[PeerId] = Counter()
-        """Those of them that came to nothing."""
+        self._queries: Counter[PeerId] = Counter()
+        self._failures: Counter[PeerId] = Counter()
         for record in seeds:
             self._add(record, branch=record.peer)
         self._root = next(iter(self._candidates)) if len(self._candidates) == 1 else None
 
     def next(self) -> PeerRecord | None:
-        """Whom to ask now; None while the answers under way must be waited for, and once there is nobody left."""
-        under_way = sum(each.state == "asked" for each in self._candidates.values())
-        if under_way >= self._table.at_once or self._asked.total() >= self._table.asked_max:
+        """Return the next peer to query, or None if the lookup must wait for replies or has no candidates left."""
+        in_flight = sum(each.state == "asked" for each in self._candidates.values())
+        if in_flight >= self._parameters.at_once or self._queries.total() >= self._parameters.asked_max:
             return None
-        named = [each for each in self._candidates.values() if each.state == "named"]
+        pending = [each for each in self._candidates.values() if each.state == "named"]
         answered = self.closest()
-        for candidate in sorted(named, key=self._order):
-            if len(answered) < self._table.holders or candidate.record in self._closest(
+        for candidate in sorted(pending, key=self._order):
+            if len(answered) < self._parameters.holders or candidate.record in self._closest(
                 [*answered, candidate.record]
             ):
                 candidate.state = "asked"
-                self._asked[candidate.branch] += 1
+                self._queries[candidate.branch] += 1
                 return candidate.record
         return None
 
-    def answered(self, peer: PeerId, named: Iterable[PeerRecord]) -> None:
-        """``peer``, who was asked, has answered and named others."""
+    def answered(self, peer: PeerId, contacts: Iterable[PeerRecord]) -> None:
+        """Record a reply from ``peer`` and the contacts that it returned."""
         candidate = self._candidates[peer]
         candidate.state = "answered"
-        for record in list(named)[: self._table.holders]:
+        for record in list(contacts)[: self._parameters.holders]:
             self._add(record, branch=record.peer if peer == self._root else candidate.branch)
 
     def failed(self, peer: PeerId) -> None:
-        """``peer``, who was asked, has not answered, or with something that is no answer."""
+        """Record that ``peer`` did not answer, or sent an invalid reply."""
         candidate = self._candidates[peer]
         candidate.state = "failed"
-        self._failed[candidate.branch] += 1
+        self._failures[candidate.branch] += 1
 
     def closest(self) -> list[PeerRecord]:
-        """Of those that have answered the closest, in order."""
+        """Return the closest peers that have answered, nearest first."""
         return self._closest(each.record for each in self._candidates.values() if each.state == "answered")
 
     def _closest(self, records: Iterable[PeerRecord]) -> list[PeerRecord]:
-        return closest(records, self._key, self._table.holders, self._table.point)
+        return closest(records, self._key, self._parameters.holders, self._parameters.point)
 
     def _order(self, candidate: _Candidate) -> tuple[int, int]:
         branch = candidate.branch
-        return self._failed[branch] + self._asked[branch] // TURN, candidate.distance
+        return self._failures[branch] + self._queries[branch] // TURN, candidate.distance
 
     def _add(self, record: PeerRecord, *, branch: PeerId) -> None:
         if record.peer == self._local or record.peer in self._candidates or not record.addresses:
             return
         if len(self._candidates) < NAMED_MAX:
-            far = distance(self._table.point(record.peer), self._key)
-            self._candidates[record.peer] = _Candidate(record, far, branch)
+            key_distance = distance(self._parameters.point(record.peer), self._key)
+            self._candidates[record.peer] = _Candidate(record, key_distance, branch)

@@ -1,7 +1,4 @@
-"""Carrying out a lookup in a hash table, whoever its nodes are and however they are asked.
-
-Owns the tasks that ask side by side, and the end of the search; whom to ask is ``gossip.discovery.dht.lookup``'s.
-"""
+"""Run the queries of a ``Lookup`` concurrently. Used for both Gossamer's DHT and the public one."""
 
 from __future__ import annotations
 
@@ -16,17 +13,17 @@ from gossamer.p2p.transport import PeerRecord
 async def look_up(
     lookup: Lookup, ask: Callable[[PeerRecord], Awaitable[Sequence[PeerRecord] | None]], *, timeout_s: float
 ) -> list[PeerRecord]:
-    """The closest that have answered, after ``timeout_s`` at most.
+    """Run ``lookup`` for at most ``timeout_s``, and return the closest peers that answered.
 
-    ``ask(record)``: whom that node names, or None where it has not answered.
+    ``ask(record)`` queries one node and returns its contacts, or None if it did not answer.
     """
 
     async def ask_one(record: PeerRecord) -> None:
-        named = await ask(record)
-        if named is None:
+        contacts = await ask(record)
+        if contacts is None:
             lookup.failed(record.peer)
         else:
-            lookup.answered(record.peer, named)
+            lookup.answered(record.peer, contacts)
         ask_next()
 
     def ask_next() -> None:

@@ -1,10 +1,10 @@
-"""What the hash table holds: who takes part in a run, in the provider's own signed words, for a while. No IO.
+"""Sign, validate and store provider records, which state that a peer is in a run. No I/O.
 
-Owns the making of provider records, the check of others', and the store of those held here. A member's heartbeat would
-not do for one: it tells whoever holds it the run, it never ends, and a rendezvous has none.
+Heartbeats cannot serve this purpose: they reveal the run to the node that stores them, they never expire, and
+a rendezvous has none.
 
-Records expire by the wall clock, and nothing else does: a node whose clock is off by more than CLOCK_OFF_S is not found
-by this way, and not harmed.
+Provider records expire by the wall clock. A node whose clock is off by more than CLOCK_SKEW_S cannot be found
+through the DHT, but is otherwise unaffected.
 """
 
 from __future__ import annotations
@@ -23,11 +23,10 @@ from gossamer.p2p.transport import PeerId
 
 PURPOSE = "gossamer/provider/1"
 RECORD_S = 3600
-"""How long a record counts: somebody who is gone is named for so long at most."""
+"""The lifetime of a record, and thus the longest time for which a departed provider is listed."""
 CLOCK_OFF_S = 600
-"""By so much two clocks may differ."""
 RENEWED_S_MIN = 60
-"""A record that says the same and ends hardly later is not taken again: checking a signature is work."""
+"""A record with the same addresses that extends the expiry by less than this is ignored, to save a signature check."""
 RECORDS_MAX = 4096
 RECORDS_PER_KEY_MAX = 64
 RECORDS_PER_PEER_MAX = 16
@@ -35,7 +34,7 @@ RECORDS_PER_RANGE_MAX = 1024
 
 
 class RecordRefused(Exception):
-    """A record does not hold; ``reason`` is one of the ledger's, or "expired", which an honest peer's may be."""
+    """A provider record is invalid. ``reason`` is a reputation offence, or "expired", which is not penalized."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -43,7 +42,6 @@ class RecordRefused(Exception):
 
 
 def sign_record(signer: Signer, key: bytes, addresses: Sequence[str], *, now_unix_s: float) -> ProviderRecord:
-    """That ``signer`` provides ``key`` at ``addresses``, from now on."""
     claim = ProviderClaim(
         key=key, peer=signer.peer, addresses=list(addresses), expires_unix_s=int(now_unix_s) + RECORD_S
     )
@@ -59,7 +57,7 @@ def sign_record(signer: Signer, key: bytes, addresses: Sequence[str], *, now_uni
 def check_record(
     record: ProviderRecord, key: bytes, *, now_unix_s: float, signer: Signer, limits: Limits
 ) -> None:
-    """That ``record`` is one of ``key`` and counts now. Raises RecordRefused."""
+    """Raise RecordRefused unless ``record`` is a valid, unexpired record for ``key``."""
     if record.key != key:
         raise RecordRefused("malformed")
     if not now_unix_s < record.expires_unix_s <= now_unix_s + RECORD_S + CLOCK_OFF_S:
@@ -74,14 +72,13 @@ def check_record(
 
 
 class RecordStore:
-    """The records held here, each brought by its provider itself."""
+    """A bounded store of provider records, each received directly from its provider."""
 
     def __init__(self, *, signer: Signer, limits: Limits, rng: random.Random) -> None:
         self._signer = signer
         self._limits = limits
         self._rng = rng
         self._keys: dict[bytes, dict[str, ProviderRecord]] = {}
-        """By key and provider."""
         self._of_peer: Counter[str] = Counter()
         self._of_range: Counter[str] = Counter()
 
@@ -89,31 +86,31 @@ class RecordStore:
         return self._of_peer.total()
 
     def put(self, record: ProviderRecord, *, now_unix_s: float) -> None:
-        """Hold ``record`` if there is room. Raises RecordRefused."""
-        held = self._keys.get(record.key, {}).get(record.peer)
+        """Store ``record`` if there is space. Raises RecordRefused."""
+        stored = self._keys.get(record.key, {}).get(record.peer)
         if (
-            held is not None
-            and record.addresses == held.addresses
-            and record.expires_unix_s < held.expires_unix_s + RENEWED_S_MIN
+            stored is not None
+            and record.addresses == stored.addresses
+            and record.expires_unix_s < stored.expires_unix_s + RENEWED_S_MIN
         ):
             return
         check_record(record, record.key, now_unix_s=now_unix_s, signer=self._signer, limits=self._limits)
-        if held is not None:
-            if record.expires_unix_s <= held.expires_unix_s:
-                return  # An old one of those that its provider has signed.
-            self._drop(held)
-        if self._make_room(record, now_unix_s):
+        if stored is not None:
+            if record.expires_unix_s <= stored.expires_unix_s:
+                return  # A replay of an older record.
+            self._drop(stored)
+        if self._evict_for(record, now_unix_s):
             self._keys.setdefault(record.key, {})[record.peer] = record
             self._count(record, 1)
 
     def of(self, key: bytes, *, now_unix_s: float) -> list[ProviderRecord]:
-        """Some records of ``key`` at random, as many as one answer tells."""
+        """Return a random sample of the unexpired records for ``key``, as many as fit in one reply."""
         self._drop_where(lambda each: each.expires_unix_s <= now_unix_s, self._of_key(key))
-        held = self._of_key(key)
-        return self._rng.sample(held, min(DHT_RECORDS_TOLD_MAX, len(held)))
+        stored = self._of_key(key)
+        return self._rng.sample(stored, min(DHT_RECORDS_TOLD_MAX, len(stored)))
 
-    def _make_room(self, record: ProviderRecord, now_unix_s: float) -> bool:
-        """Whether ``record`` may be held, if need be in place of another of its key."""
+    def _evict_for(self, record: ProviderRecord, now_unix_s: float) -> bool:
+        """Return whether ``record`` fits, evicting another record of its key if justified."""
         if self._is_full_for(record):
             self._drop_where(lambda each: each.expires_unix_s <= now_unix_s, self._all())
         if self._is_full_for(record):
@@ -121,10 +118,10 @@ class RecordStore:
         of_key = self._of_key(record.key)
         if len(of_key) < RECORDS_PER_KEY_MAX:
             return True
-        # Of one key too many: whoever has many addresses of one range drives out its own kind.
-        crowd = Counter(each for one in of_key for each in _ranges(one))
-        worst = max(of_key, key=lambda one: _crowding(one, crowd))
-        if _crowding(worst, crowd) <= _crowding(record, crowd) + 1:
+        # Evict from the most crowded address range, so that a Sybil attacker mostly evicts its own records.
+        range_counts = Counter(each for other in of_key for each in _ranges(other))
+        worst = max(of_key, key=lambda other: _crowding(other, range_counts))
+        if _crowding(worst, range_counts) <= _crowding(record, range_counts) + 1:
             return False
         self._drop(worst)
         return True
@@ -167,5 +164,5 @@ def _ranges(record: ProviderRecord) -> set[str]:
     return {range_of(address) for address in record.addresses}
 
 
-def _crowding(record: ProviderRecord, crowd: Counter[str]) -> int:
-    return max(crowd[each] for each in _ranges(record))
+def _crowding(record: ProviderRecord, range_counts: Counter[str]) -> int:
+    return max(range_counts[each] for each in _ranges(record))

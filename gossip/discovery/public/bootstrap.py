@@ -1,7 +1,7 @@
-"""By which nodes the public hash table of libp2p is entered, and how such nodes are named.
+"""Bootstrap peers of the public libp2p DHT: the default list, and the validation and resolution of addresses.
 
-Owns the one list of addresses outside that Gossamer knows. It is used where a person asks for the public network and
-names no other nodes, and nowhere else.
+The default list holds the only external addresses built into Gossamer. It is used only if the user asks for
+the public network and names no other bootstrap peers.
 """
 
 from __future__ import annotations
@@ -24,16 +24,15 @@ LIBP2P_BOOTSTRAP = (
     "/dnsaddr/bootstrap.libp2p.io/p2p/QmcZf59bWwK5XFi76CZX8cbJ4BhTzzA3gU1ZjYZcYW3dwt",
     "/ip4/104.131.131.82/tcp/4001/p2p/QmaCpDMGvV2BGHeYERUEnRQAwe3N8SzbUtfsmvsqQLuvuJ",
 )
-"""Those with which programs of libp2p begin."""
 
 
 def entrances(named: Sequence[str]) -> tuple[str, ...]:
-    """Where to enter: by the nodes ``named``, or by everybody's. Raises AddressError."""
+    """Return the validated ``named`` bootstrap peers, or the defaults if there are none. Raises AddressError."""
     return tuple(map(check_entrance, named)) or LIBP2P_BOOTSTRAP
 
 
 def check_entrance(text: str) -> str:
-    """``text``, if it is the address of a peer of libp2p over TCP, or ``/dnsaddr/``. Raises AddressError."""
+    """Return ``text`` normalized if it is a libp2p peer's TCP or ``/dnsaddr/`` address. Raises AddressError."""
     address = text.rpartition("/p2p/")[0]
     host = address.removeprefix("/dnsaddr/")
     try:
@@ -43,23 +42,23 @@ def check_entrance(text: str) -> str:
     except ValueError:
         pass
     raise AddressError(
-        f"{text!r} names no node of the public hash table",
-        why="it is entered by nodes that answer at a TCP port, each named with its peer id",
+        f"{text!r} is not the address of a public DHT node",
+        why="a bootstrap address needs a TCP port or /dnsaddr/, and a peer id",
         fix="addresses look like /ip4/192.0.2.7/tcp/4001/p2p/12D3Koo... or /dnsaddr/example.org/p2p/Qm...",
     )
 
 
 async def look_up_entrances(texts: Iterable[str], look_up: TextRecords = text_records) -> list[PeerRecord]:
-    """The nodes that ``texts`` name, with the addresses of each that can be dialled."""
-    found: dict[PeerId, set[str]] = {}
+    """Resolve bootstrap addresses to peers with their dialable addresses."""
+    resolved: dict[PeerId, set[str]] = {}
 
     async def add(text: str) -> None:
         peer = PeerId(text.rpartition("/p2p/")[2])
         addresses = [each.rpartition("/p2p/")[0] for each in await addresses_behind(text, look_up)]
         usable = {each for each in addresses if can_be_dialled(each, chars_max=PACKED_BYTES_MAX)}
-        found[peer] = found.get(peer, set()) | usable
+        resolved[peer] = resolved.get(peer, set()) | usable
 
     async with trio.open_nursery() as nursery:
         for text in texts:
             nursery.start_soon(add, text)
-    return [PeerRecord(peer, tuple(sorted(addresses))) for peer, addresses in found.items() if addresses]
+    return [PeerRecord(peer, tuple(sorted(addresses))) for peer, addresses in resolved.items() if addresses]

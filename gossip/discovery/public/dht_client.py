@@ -1,10 +1,11 @@
-"""The public hash table of libp2p, as a client: who provides a key, and having others know that we do.
+"""A client of the public libp2p DHT: finds the providers of a key and publishes our own provider records.
 
-Owns the searches, and which of the addresses that strangers name are dialled: nodes of the table at IP addresses, and
-where the one who names them is on the internet, only such on the internet, so that nobody there sends us about a local
-network. Never answers questions of the table, and believes nobody: who is named is a hint.
+It never answers DHT queries, and treats all results as hints. DHT nodes are dialled only at IP addresses.
+Addresses returned by a node on the internet must be public, so that a remote node cannot make us dial into
+our local network.
 
-A search costs at most ``PUBLIC.asked_max`` dials with an answer of 256 KiB each, and LOOKUP_TIMEOUT_S.
+A lookup costs at most ``PUBLIC_DHT.queries_max`` dials with a reply of 256 KiB each, and ends within
+LOOKUP_TIMEOUT_S.
 """
 
 from __future__ import annotations
@@ -34,19 +35,18 @@ from gossamer.p2p.transport import PeerId, PeerRecord, Transport
 PUBLIC = Table(point=point_of_peer, holders=20, at_once=10, asked_max=64)
 LOOKUP_TIMEOUT_S = 30.0
 PROVIDERS_MAX = 256
-"""Handed on by one search."""
 KNOWN_MAX = 128
-"""Nodes that have answered, remembered for the next search."""
+"""The number of responsive nodes remembered as seeds for the next lookup."""
 
 _log = logging.getLogger(__name__)
-"""Of the standard library, which is silent in commands that set up no log."""
+"""A standard library logger, because it stays silent in commands that do not configure logging."""
 
 
 class PublicTable:
-    """The table as one peer knows it. ``stranger(record)`` hears of entrances that are up and no nodes of the table."""
+    """Queries the public DHT. ``on_non_dht_peer(record)`` is called for bootstrap peers that do not serve the DHT."""
 
     def __init__(self, stranger: Callable[[PeerRecord], None]) -> None:
-        self._stranger = stranger
+        self._on_non_dht_peer = stranger
         self._known: dict[PeerId, PeerRecord] = {}
 
     async def find(
@@ -58,28 +58,28 @@ class PublicTable:
         *,
         timeout_s: float = LOOKUP_TIMEOUT_S,
     ) -> list[PeerRecord]:
-        """Look ``key`` up; ``found`` hears of each provider once. Returns the closest that have answered."""
-        local, point, heard = transport.local.peer, point_of_key(key), set[PeerId]()
+        """Look up ``key``, calling ``on_provider`` once per provider. Return the closest nodes that answered."""
+        local, point, seen = transport.local.peer, point_of_key(key), set[PeerId]()
 
         async def ask(record: PeerRecord) -> list[PeerRecord] | None:
             try:
                 await transport.connect(record)
-                named = await ask_providers(transport, record.peer, key)
+                reply = await ask_providers(transport, record.peer, key)
             except GossamerError as error:
                 _log.debug("no answer from %s: %s", record.peer, error.what)
                 self._known.pop(record.peer, None)
                 if isinstance(error, ProtocolUnsupported) and record in entrances:
                     # A Gossamer node would send its calls over this connection, which does not answer them.
                     await transport.disconnect(record.peer, "not a DHT node")
-                    self._stranger(record)
+                    self._on_non_dht_peer(record)
                 return None
             self._remember(record)
             routed = is_routed(transport.host_of(record.peer) or "")
-            for each in members(named.providers, routed=routed):
-                if each.peer != local and each.peer not in heard and len(heard) < PROVIDERS_MAX:
-                    heard.add(each.peer)
+            for each in members(reply.providers, routed=routed):
+                if each.peer != local and each.peer not in seen and len(seen) < PROVIDERS_MAX:
+                    seen.add(each.peer)
                     found(each)
-            return nodes(named.closer, routed=routed)
+            return nodes(reply.closer, routed=routed)
 
         known = closest(self._known.values(), point, PUBLIC.holders, PUBLIC.point)
         lookup = Lookup(point, [*known, *entrances], local=local, table=PUBLIC)
@@ -88,22 +88,22 @@ class PublicTable:
     async def provide(
         self, transport: Transport, key: bytes, holders: Iterable[PeerRecord], addresses: Sequence[str]
     ) -> int:
-        """Send ``holders`` a provider record for ``key`` with our ``addresses``; returns how many received it."""
-        own, told = PeerRecord(transport.local.peer, tuple(addresses)), 0
+        """Send ``holders`` a provider record for ``key`` with our ``addresses``. Return how many received it."""
+        own, sent = PeerRecord(transport.local.peer, tuple(addresses)), 0
 
-        async def tell(holder: PeerRecord) -> None:
-            nonlocal told
+        async def send(holder: PeerRecord) -> None:
+            nonlocal sent
             try:
                 await transport.connect(holder)
                 await tell_provider(transport, holder.peer, key, own)
-                told += 1
+                sent += 1
             except GossamerError as error:
-                _log.debug("%s was not told: %s", holder.peer, error.what)
+                _log.debug("provider record not sent to %s: %s", holder.peer, error.what)
 
         async with trio.open_nursery() as nursery:
             for holder in holders:
-                nursery.start_soon(tell, holder)
-        return told
+                nursery.start_soon(send, holder)
+        return sent
 
     def _remember(self, record: PeerRecord) -> None:
         self._known.pop(record.peer, None)
@@ -113,17 +113,17 @@ class PublicTable:
 
 
 def nodes(named: Iterable[PeerRecord], *, routed: bool) -> list[PeerRecord]:
-    """Those of ``named`` that may be asked too; ``routed``: whether who names them is on the internet."""
+    """Return the DHT nodes in ``named`` that may be dialled. ``routed`` is true if the sender is on the internet."""
     return _usable(named, lambda text: _is_ip(text) and split_circuit(text) is None, routed=routed)
 
 
 def members(named: Iterable[PeerRecord], *, routed: bool) -> list[PeerRecord]:
-    """Those of ``named`` that may be nodes of Gossamer, which have names and relays too."""
+    """Return the providers in ``named`` that may be Gossamer nodes. These may also use DNS names and relays."""
     return _usable((each for each in named if is_peer_id(each.peer)), lambda text: True, routed=routed)
 
 
 def _usable(named: Iterable[PeerRecord], wanted: Callable[[str], bool], *, routed: bool) -> list[PeerRecord]:
-    found = []
+    records = []
     for record in named:
         addresses = (text.removesuffix(f"/p2p/{record.peer}") for text in record.addresses)
         usable = tuple(
@@ -134,12 +134,12 @@ def _usable(named: Iterable[PeerRecord], wanted: Callable[[str], bool], *, route
             and (leads_there(text) or not routed)
         )
         if usable:
-            found.append(PeerRecord(record.peer, usable))
-    return found
+            records.append(PeerRecord(record.peer, usable))
+    return records
 
 
 def leads_there(address: str) -> bool:
-    """Whether ``address`` means the same on the whole internet: names and routed hosts do, also those of relays."""
+    """Return whether ``address``, or its relay's address, has a DNS name or a public IP address."""
     return not _is_ip(address) or is_routed(address.split("/")[2])
 
 

@@ -13,7 +13,7 @@ from gossamer.p2p.transport import PeerId
 
 POLL_S = 1.0
 STUCK_AFTER_S = 25.0
-"""All attempts of the first hole punch have failed by then."""
+"""By this time, every attempt of the first hole punch has failed."""
 FORGET_AFTER_S = 60.0
 """A peer that reconnects within this time keeps its history: circuits come and go."""
 PEERS_NAMED = 3
@@ -26,12 +26,12 @@ class RelayWatch:
 
     def __init__(self) -> None:
         self._seen_s: dict[PeerId, tuple[float, float]] = {}
-        """When each was first and last seen on one."""
+        """When each peer was first and last seen on a limited circuit."""
         self._stuck: list[PeerId] = []
         self._reported: set[PeerId] = set()
 
     def problem(self) -> str:
-        """Which peers are stuck and what to do about it; empty if none is."""
+        """Describe the stuck peers and the remedy, or return an empty string if there are none."""
         if not self._stuck:
             return ""
         more = len(self._stuck) - PEERS_NAMED
@@ -43,7 +43,6 @@ class RelayWatch:
         )
 
     async def run(self, transport: Libp2pTransport) -> None:
-        """Watch ``transport`` until cancelled."""
         while True:
             self.update(transport.peers(), transport.limited_peers(), trio.current_time())
             await trio.sleep(POLL_S)

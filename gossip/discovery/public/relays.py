@@ -39,14 +39,14 @@ from gossamer.p2p.libp2p.transport import Libp2pTransport
 from gossamer.p2p.transport import PeerId, PeerRecord
 
 SOURCE = "public relays"
-"""How ``OwnAddresses`` and ``invite`` refer to this source of addresses."""
+"""The name under which ``OwnAddresses`` and ``invite`` refer to this source of addresses."""
 PATH = "relays.json"
 RELAYS_WANTED = 2
 POLL_S = 0.5
 SEARCH_S = 10.0
 """Any DHT nodes will do, so the lookup need not converge."""
 RETRY_S_MIN, RETRY_S_MAX = 5.0, 600.0
-"""Before the same relay, or another search, is tried again; it doubles with each failure."""
+"""The backoff before retrying a relay or a search. It doubles with each failure."""
 OPEN_A_PORT = (
     "forward a TCP port to one member, add a member that has a public address (gossamer join 'INVITE'"
     " --bootstrap-only), or put all members into one overlay network such as Tailscale"
@@ -66,18 +66,14 @@ class SavedRelays(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class Backoff:
-    """When something that failed may be tried again."""
-
     not_before_s: float = 0.0
     pause_s: float = 0.0
 
     @property
     def due(self) -> bool:
-        """Whether it may be tried now."""
         return trio.current_time() >= self.not_before_s
 
     def failed(self) -> None:
-        """Wait longer than last time."""
         self.pause_s = min(max(2 * self.pause_s, RETRY_S_MIN), RETRY_S_MAX)
         self.not_before_s = trio.current_time() + self.pause_s
 
@@ -85,7 +81,7 @@ class Backoff:
 async def find_relays(
     dht_peers: Sequence[str], rng: random.Random, meter: Meter, member: Callable[[PeerRecord], None]
 ) -> list[PeerRecord]:
-    """DHT nodes near a random key that offer to relay, each with one address. The search uses a throwaway identity.
+    """Find DHT nodes near a random key that offer to relay, with one address each. Uses a throwaway identity.
 
     ``member`` is called for each of the ``dht_peers`` that is not a DHT node, and so may be a Gossamer node.
     """
@@ -93,14 +89,16 @@ async def find_relays(
 
     async def check(node: PeerRecord) -> None:
         with contextlib.suppress(GossamerError):
-            if HOP_PROTOCOL in (await abroad.identify.ask(node.peer)).protocols:
-                # Every home has IPv4, and hole punching needs both peers in one address family.
-                addresses = (abroad.dialled(node.peer) or node.addresses[0], *node.addresses)
+            if HOP_PROTOCOL in (await public_transport.identify.ask(node.peer)).protocols:
+                # Prefer IPv4: every home network has it, and hole punching needs both peers in one address family.
+                addresses = (public_transport.dialled(node.peer) or node.addresses[0], *node.addresses)
                 relays.append((node.peer, max(addresses, key=lambda each: each.startswith("/ip4/"))))
 
-    async with open_abroad(Identity.generate(), meter=meter) as abroad:
+    async with open_abroad(Identity.generate(), meter=meter) as public_transport:
         known, key = await look_up_entrances(dht_peers), content_key(rng.randbytes(32))
-        nodes = await PublicTable(member).find(abroad, known, key, lambda provider: None, timeout_s=SEARCH_S)
+        nodes = await PublicTable(member).find(
+            public_transport, known, key, lambda provider: None, timeout_s=SEARCH_S
+        )
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(check, node)
@@ -110,7 +108,6 @@ async def find_relays(
 
 
 def relays_in(addresses: Iterable[str]) -> list[PeerRecord]:
-    """The relays that ``addresses`` lead through."""
     circuits = (split_circuit(each) for each in addresses if can_be_dialled(each, chars_max=PACKED_BYTES_MAX))
     return [
         PeerRecord(circuit[1], (circuit[0],)) for circuit in dict.fromkeys(circuits) if circuit is not None
@@ -118,10 +115,11 @@ def relays_in(addresses: Iterable[str]) -> list[PeerRecord]:
 
 
 class PublicRelays:
-    """The reservations of one node.
+    """Holds this node's reservations at public relays.
 
-    ``dht_peers``: bootstrap nodes of the public DHT; empty if it may not be contacted. ``invited``: the relays in the
-    invite. ``manual``: relays that the user named with ``--listen``, which have reservations already.
+    ``dht_peers`` are the bootstrap peers of the public DHT, or empty if it must not be contacted. ``invited``
+    are the relays in the invite. ``manual`` are relays that the user named with ``--listen``, which already
+    have reservations.
     """
 
     def __init__(
@@ -139,7 +137,6 @@ class PublicRelays:
         self.needed: Callable[[], bool] = lambda: True
         """While this returns False, no slots are held."""
         self.is_member: Callable[[PeerId], bool] = lambda peer: False
-        """Whether a peer is known to be a Gossamer node."""
         self._run = run
         self._transport = transport
         self._access = transport.relay_access
@@ -149,8 +146,8 @@ class PublicRelays:
         self._dht_peers = list(dht_peers)
         self._invited = invited
         self._excluded = {relay.peer for relay in manual}
-        self._found: list[PeerRecord] = []
-        """Saved or found, and not tried yet."""
+        self._candidates: list[PeerRecord] = []
+        """Relays that were saved or found, and have not been tried yet."""
         self._tasks: dict[PeerId, trio.CancelScope] = {}
         self._circuits: dict[PeerId, str] = {}
         self._saved: list[str] = []
@@ -163,14 +160,14 @@ class PublicRelays:
             addresses.pending.add(SOURCE)
 
     def may_contact(self, relay: PeerId) -> bool:
-        """Whether the user has asked for public relays or named this one, or whether it is a member."""
+        """Return whether the user has enabled public relays or named this relay, or the relay is a member."""
         if self._dht_peers or self._saved or self._access.public_relays:
             return True
         named = relay in self._excluded or any(relay == each.peer for each in self._invited)
         return named or self.is_member(relay)
 
     def on_member(self, callback: Callable[[PeerRecord], None]) -> None:
-        """Call ``callback`` for each bootstrap node that has turned out, or turns out, to be a Gossamer node."""
+        """Call ``callback`` for each bootstrap peer found to be a Gossamer node, including those found earlier."""
         self._on_member = callback
         for record in self._members:
             callback(record)
@@ -180,12 +177,12 @@ class PublicRelays:
         self._on_member(record)
 
     def problem(self) -> str:
-        """Why this node is unreachable; empty if it is reachable, or if the first search is still running."""
+        """Explain why this node is unreachable. Return an empty string if it is reachable or still searching."""
         reachable = self._transport.peers() or any(map(leads_there, self._transport.local.addresses))
         if reachable or not self._none_found:
             return ""
         return (
-            "no public relay was found yet, so only the local network can reach this node. The search goes on; to do"
+            "no public relay was found yet, so only the local network can reach this node. The search continues; to do"
             f" without relays, {OPEN_A_PORT}"
         )
 
@@ -210,16 +207,16 @@ class PublicRelays:
         if len(self._tasks) == RELAYS_WANTED or not self._dht_peers:
             return
         if self._search.due:
-            self._found = await find_relays(
+            self._candidates = await find_relays(
                 self._dht_peers, self._rng, self._transport.meter, self._met_member
             )
-            self._search.failed()  # Until both slots are held.
-            if self._found:
+            self._search.failed()  # The backoff is reset once both slots are held.
+            if self._candidates:
                 return
         if not self._tasks and not self._none_found:
             self._none_found = True
-            say = log.warning if self.problem() else log.info
-            say("no public relay was found; the search goes on", bootstrap=self._dht_peers[:3])
+            report = log.warning if self.problem() else log.info
+            report("no public relay was found; the search continues", bootstrap=self._dht_peers[:3])
         if len(self._tasks) == len(self._circuits):
             self._addresses.pending.discard(SOURCE)
 
@@ -228,13 +225,13 @@ class PublicRelays:
         known = [*used, *self._invited] if used else []
         self._retries = {relay.peer: self._retries.get(relay.peer) or Backoff() for relay in known}
         due = [relay for relay in known if self._is_free(relay) and self._retries[relay.peer].due]
-        self._found = [
-            relay for relay in self._found if self._is_free(relay) and relay.peer not in self._retries
+        self._candidates = [
+            relay for relay in self._candidates if self._is_free(relay) and relay.peer not in self._retries
         ]
         for relay in due:
             if not self._retries[relay.peer].pause_s:
                 return relay
-        return self._found.pop(0) if self._found else next(iter(due), None)
+        return self._candidates.pop(0) if self._candidates else next(iter(due), None)
 
     def _is_free(self, relay: PeerRecord) -> bool:
         return relay.peer not in self._tasks and relay.peer not in self._excluded
@@ -248,7 +245,7 @@ class PublicRelays:
             self._report_failure(relay, error)
             retry = self._retries.setdefault(relay.peer, Backoff())
             if trio.current_time() - started_s > RETRY_S_MAX:
-                # Invites name this relay, and it may only have been our own line: try it once more at once.
+                # Invites name this relay, and our own link may have been at fault, so retry once immediately.
                 retry.pause_s = 0.0
             else:
                 retry.failed()
@@ -258,7 +255,7 @@ class PublicRelays:
                 self._announce()
 
     async def _reserve(self, relay: PeerRecord) -> None:
-        """Hold a slot until that fails. Returns only if the relay is a member: ``reachability`` uses those."""
+        """Hold a slot until it fails. Return only if the relay is a member, which ``reachability`` handles."""
         public = self._access.public
         with trio.fail_after(SEARCH_S):
             if relay not in self._invited:
@@ -267,9 +264,9 @@ class PublicRelays:
                 self._excluded.add(relay.peer)
                 return
         observed = await public.observed_by(relay.peer)
-        await public.hold_reservation(relay.peer, partial(self._held, relay, observed))
+        await public.hold_reservation(relay.peer, partial(self._on_reserved, relay, observed))
 
-    def _held(self, relay: PeerRecord, observed: str | None) -> None:
+    def _on_reserved(self, relay: PeerRecord, observed: str | None) -> None:
         log.info("reachable through a public relay", relay=relay.addresses[0])
         self._circuits[relay.peer] = circuit_address(relay.addresses[0], relay.peer)
         self._none_found = False
@@ -296,11 +293,12 @@ class PublicRelays:
         self._addresses.set_circuits(SOURCE, list(self._circuits.values()))
 
     async def _load(self) -> None:
-        with contextlib.suppress(OSError, GossamerError, msgspec.DecodeError):  # Then there is a search.
+        # Without a usable file, the node searches.
+        with contextlib.suppress(OSError, GossamerError, msgspec.DecodeError):
             saved = msgspec.json.decode(await self._disk.read(PATH), type=SavedRelays)
             if (saved.run, saved.bootstrap) == (self._run, self._dht_peers):
                 self._saved = saved.circuits[:RELAYS_WANTED]
-                self._found = relays_in(self._saved)
+                self._candidates = relays_in(self._saved)
 
     async def _save(self) -> None:
         circuits = sorted(self._circuits.values())

@@ -1,10 +1,10 @@
-"""Public runs, as the public hash table of libp2p leads to them: its keys, and a search by who is no member of any.
+"""Find public runs and their members through the public libp2p DHT, without being a member of any run.
 
-Owns which keys members of a public run provide, and what a search believes. Providers are hints, and are asked for
-adverts of swarms like any other peer. One that a member says of itself shows that its run is up. Of a run that others
-tell of, one of the members named has to prove that it is there, so that runs which are over are not found.
+Providers are only hints, and are asked for adverts like any other peer. A run counts as live if one of its
+members serves its own advert, or if a member named in a forwarded advert accepts a connection. This filters
+out finished runs.
 
-The one who searches shows its IP address to those it asks, and keys made for the occasion.
+A search reveals this machine's IP address to the peers that it queries, but uses throwaway keys.
 """
 
 from __future__ import annotations
@@ -28,39 +28,41 @@ from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerRecord, Transport
 
 PUBLIC_RUNS = content_key(b"gossamer/public-runs/1")
-"""Provided by members of all public runs."""
+"""The key that the members of all public runs provide."""
 SEARCH_S = 40.0
 ASKED_AT_ONCE = 32
 ASK_S = 8.0
-"""From the dial to the adverts."""
+"""The timeout for fetching one provider's adverts, including the dial."""
 HELD_MAX = 512
 TRIED_PER_RUN = 4
-"""Members of a run that are tried before it counts as over."""
+"""The number of members dialled before a run counts as finished."""
 LIMITS = Limits(dial_timeout_s=5.0)
 
 
 def key_of_run(run: bytes) -> bytes:
-    """What members of ``run`` provide. It does not tell which run that is."""
+    """Return the key that members of ``run`` provide. It does not reveal the run id."""
     return content_key(b"gossamer/public-run/1\0" + run)
 
 
 async def find_members(entrances: Sequence[str], run: bytes, count: int) -> list[str]:
-    """Addresses of up to ``count`` members of ``run``, with their ids. Raises PeerUnreachable."""
-    found: list[PeerRecord] = []
-    async with open_abroad(Identity.generate()) as abroad:
-        table = PublicTable(found.append)
-        nodes = await table.find(abroad, await look_up_entrances(entrances), key_of_run(run), found.append)
-    _check_entered([*nodes, *found], entrances)
-    return [f"{address}/p2p/{record.peer}" for record in found for address in record.addresses][:count]
+    """Return up to ``count`` ``ADDRESS/p2p/PEER`` addresses of members of ``run``. Raises PeerUnreachable."""
+    providers: list[PeerRecord] = []
+    async with open_abroad(Identity.generate()) as public_transport:
+        table = PublicTable(providers.append)
+        nodes = await table.find(
+            public_transport, await look_up_entrances(entrances), key_of_run(run), providers.append
+        )
+    _check_answered([*nodes, *providers], entrances)
+    return [f"{address}/p2p/{record.peer}" for record in providers for address in record.addresses][:count]
 
 
 async def find_adverts(entrances: Sequence[str], *, now_unix_s: float) -> list[Advert]:
-    """Adverts of the public runs that are up. Raises PeerUnreachable where nobody leads to the table."""
+    """Return the adverts of live public runs. Raises PeerUnreachable if no bootstrap peer answers."""
     async with (
-        open_abroad(Identity.generate()) as abroad,
+        open_abroad(Identity.generate()) as public_transport,
         open_libp2p(Identity.generate(), listen=[], limits=LIMITS) as transport,
     ):
-        search = _Search(transport, now_unix_s)
+        search = _AdvertSearch(transport, now_unix_s)
         others: list[PeerRecord] = []
         nodes: list[PeerRecord] = []
         with trio.move_on_after(SEARCH_S):
@@ -74,62 +76,60 @@ async def find_adverts(entrances: Sequence[str], *, now_unix_s: float) -> list[A
                     ask(record)
 
                 known = await look_up_entrances(entrances)
-                nodes += await PublicTable(ask_other).find(abroad, known, PUBLIC_RUNS, ask)
-            await search.try_unseen()
-    _check_entered([*nodes, *others], entrances)
+                nodes += await PublicTable(ask_other).find(public_transport, known, PUBLIC_RUNS, ask)
+            await search.probe_unconfirmed_runs()
+    _check_answered([*nodes, *others], entrances)
     return search.result()
 
 
-def _check_entered(answered: Sequence[PeerRecord], entrances: Sequence[str]) -> None:
-    """Raises PeerUnreachable where nobody has answered, of the table or of Gossamer."""
+def _check_answered(answered: Sequence[PeerRecord], entrances: Sequence[str]) -> None:
     if not answered:
         raise PeerUnreachable(
-            "no node of the public hash table answers",
+            "no node of the public DHT answers",
             why=f"tried: {', '.join(entrances[:3])}",
-            fix="see whether this machine has a way to the internet: gossamer doctor    or join by an invite",
+            fix="check this machine's internet connection: gossamer doctor    or join with an invite",
         )
 
 
-class _Search:
-    """What providers tell, over ``transport``."""
+class _AdvertSearch:
+    """Collects adverts from providers and checks which of their runs are live."""
 
     def __init__(self, transport: Transport, now_unix_s: float) -> None:
         self._transport = transport
         self._now_unix_s = now_unix_s
         self._asking = trio.Semaphore(ASKED_AT_ONCE)
-        self._held: dict[tuple[str, str], Advert] = {}
-        """By run and peer."""
-        self._up: set[str] = set()
-        """Runs of which a member was there."""
+        self._adverts: dict[tuple[str, str], Advert] = {}
+        """Keyed by (run, peer)."""
+        self._live_runs: set[str] = set()
 
     async def ask(self, provider: PeerRecord) -> None:
-        """Hold the adverts that one peer tells, if it is there."""
+        """Fetch and store the adverts of one provider, ignoring failures."""
         async with self._asking:
             with trio.move_on_after(ASK_S):
                 try:
                     await self._transport.connect(provider)
                     lines = await fetch_adverts(self._transport, provider.peer, ADVERTS_PER_GIVER_MAX)
                     for line in lines:
-                        self._hold(read_advert(line, self._now_unix_s), provider)
+                        self._add(read_advert(line, self._now_unix_s), provider)
                 except (GossamerError, AdvertRefused):
-                    pass  # Whoever tells one that is none, or old, is not listened to any further.
+                    pass  # After an invalid or expired advert, the provider's remaining ones are ignored.
             await self._transport.disconnect(provider.peer, "asked")
 
-    def _hold(self, advert: Advert, provider: PeerRecord) -> None:
+    def _add(self, advert: Advert, provider: PeerRecord) -> None:
         if advert.peer == provider.peer:
-            self._up.add(advert.claim.run)
-        elif len(self._held) >= HELD_MAX:
+            self._live_runs.add(advert.claim.run)
+        elif len(self._adverts) >= HELD_MAX:
             return
-        self._held[advert.claim.run, advert.peer] = advert
+        self._adverts[advert.claim.run, advert.peer] = advert
 
-    async def try_unseen(self) -> None:
-        """Dial members of the runs that only others have told of."""
+    async def probe_unconfirmed_runs(self) -> None:
+        """Dial members of the runs that are known only from forwarded adverts."""
         async with trio.open_nursery() as nursery:
-            for run in {run for run, _ in self._held} - self._up:
+            for run in {run for run, _ in self._adverts} - self._live_runs:
                 nursery.start_soon(self._try_members, run)
 
     async def _try_members(self, run: str) -> None:
-        adverts = [advert for (of, _), advert in self._held.items() if of == run]
+        adverts = [advert for (advert_run, _), advert in self._adverts.items() if advert_run == run]
         addresses = dict.fromkeys(address for advert in adverts for address in advert.claim.addresses)
         for text in list(addresses)[:TRIED_PER_RUN]:
             async with self._asking:
@@ -139,9 +139,8 @@ class _Search:
                 except GossamerError:
                     continue
                 await self._transport.disconnect(peer, "it is there")
-                self._up.add(run)
+                self._live_runs.add(run)
                 return
 
     def result(self) -> list[Advert]:
-        """Of the runs that are up."""
-        return [advert for (run, _), advert in self._held.items() if run in self._up]
+        return [advert for (run, _), advert in self._adverts.items() if run in self._live_runs]

@@ -1,4 +1,4 @@
-"""Consecutive chunks in one reply, over a real socket that counts as quick: the clock stands still."""
+"""Coalescing consecutive chunks into one reply, over a real socket. The clock is frozen, so the link counts as fast."""
 
 from __future__ import annotations
 
@@ -68,26 +68,26 @@ async def fetched(line: Line, holder: Holder, pacer: Pacer | None = None) -> byt
 
 
 @pytest.mark.parametrize("cap", [None, 100e6])
-async def test_a_shard_in_memory_comes_four_chunks_at_a_time(cap: float | None) -> None:
+async def test_blob_in_memory_is_sent_four_chunks_at_a_time(cap: float | None) -> None:
     async with connected() as line:
         assert await fetched(line, await honest(), cap and Pacer(cap)) == DATA
         assert line.sending.bulk_frames == 3
 
 
-async def test_one_on_disk_comes_chunk_by_chunk() -> None:
+async def test_blob_on_disk_is_sent_chunk_by_chunk() -> None:
     async with connected() as line:
         assert await fetched(line, await honest(cache_bytes=0)) == DATA
         assert line.sending.bulk_frames == 10
 
 
-async def test_a_reader_that_knows_no_runs_is_sent_none(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_chunks_are_not_coalesced_for_a_reader_without_support(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossamer.p2p.libp2p.mux.yamux.LONG", 0)
     async with connected() as line:
         assert await fetched(line, await honest()) == DATA
         assert line.sending.bulk_frames == 10
 
 
-async def test_a_run_ends_where_the_requests_are_not_consecutive() -> None:
+async def test_only_consecutive_requests_are_coalesced() -> None:
     async with connected() as line, trio.open_nursery() as nursery:
         outward, inward = await line.quick_stream()
         nursery.start_soon(await honest(), SEEKER, outward)
@@ -104,7 +104,7 @@ async def test_a_run_ends_where_the_requests_are_not_consecutive() -> None:
 @pytest.mark.parametrize(
     ("wrong", "why"), [(6 * CHUNK_BYTES, "chunk 6 does not match"), (None, "not asked for")]
 )
-async def test_every_chunk_of_a_run_is_checked_and_was_asked_for(wrong: int | None, why: str) -> None:
+async def test_coalesced_chunks_must_be_valid_and_requested(wrong: int | None, why: str) -> None:
     data = bytearray(DATA)
     if wrong is not None:
         data[wrong] ^= 1

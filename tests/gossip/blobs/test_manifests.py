@@ -1,4 +1,4 @@
-"""The name of a shard whose bytes are never all there."""
+"""Computing a blob's content address incrementally."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from gossamer.gossip.blobs.messages import CHUNK_BYTES
 
 @pytest.mark.parametrize("size", [1, 100, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES + 4321])
 @pytest.mark.parametrize("cuts", [0, 1, 30])
-def test_parts_in_any_order_come_to_the_name_of_the_whole(size: int, cuts: int) -> None:
+def test_parts_in_any_order_yield_the_same_content_address(size: int, cuts: int) -> None:
     rng = random.Random(cuts)
-    data, outliner = rng.randbytes(size), Outliner(size)
-    places = [*pairwise(sorted({0, size, *rng.choices(range(size), k=cuts)}))]
-    for start, stop in rng.sample(places, len(places)):
-        room = memoryview(bytearray(data[start:stop]))
-        outliner.add(start, room)
-        room[:] = bytes(len(room))
-    shard = outliner.shard(lambda: data)
+    data, builder = rng.randbytes(size), Outliner(size)
+    ranges = [*pairwise(sorted({0, size, *rng.choices(range(size), k=cuts)}))]
+    for start, stop in rng.sample(ranges, len(ranges)):
+        buffer = memoryview(bytearray(data[start:stop]))
+        builder.add(start, buffer)
+        buffer[:] = bytes(len(buffer))
+    shard = builder.shard(lambda: data)
     assert (shard.ref, shard.data) == (Shard.of(data).ref, data)

@@ -1,4 +1,4 @@
-"""Shards through a relay that cuts every connection after little: nothing that has arrived is asked for twice."""
+"""Fetching blobs through a relay with a data limit: bytes that have arrived are never requested again."""
 
 from __future__ import annotations
 
@@ -37,27 +37,27 @@ SMALL = blake3(b"small").digest(length=200_000)
 LARGE = blake3(b"large").digest(length=CHUNK_BYTES + 100_000)
 
 
-class Narrow:
-    """A seeker whose connections are cut each time ``cut_after`` more bytes have come on them."""
+class LimitedSeeker:
+    """A fetching node whose connections are cut after every ``cut_after`` bytes received."""
 
     def __init__(self, network: SimNetwork, host: SimHost, cut_after: int) -> None:
         self.network, self.host, self.cut_after = network, host, cut_after
         self.cuts = 0
-        self.narrow = True
-        self.ledger = PeerLedger()
+        self.limited = True
+        self.reputation = PeerLedger()
         self.fetcher = ShardFetcher(
-            transport=host, ledger=self.ledger, limits=Limits(), rng=random.Random(5), reach=self._reach
+            transport=host, ledger=self.reputation, limits=Limits(), rng=random.Random(5), reach=self._reach
         )
         host.portion = self._portion  # type: ignore[method-assign]
 
     async def _portion(self, peer: PeerId) -> int | None:
-        return PORTION if self.narrow else None
+        return PORTION if self.limited else None
 
     async def _reach(self, peer: PeerId) -> None:
         await self.host.connect(self.network.hosts[peer].local)
 
     async def cut(self) -> None:
-        """Do that until cancelled."""
+        """Cut the connections until cancelled."""
         cut_at = self.cut_after
         while True:
             await trio.sleep(0.005)
@@ -68,7 +68,7 @@ class Narrow:
 
 
 @contextlib.asynccontextmanager
-async def narrow_world(*, cut_after: int = 60_000) -> AsyncIterator[Narrow]:
+async def limited_world(*, cut_after: int = 60_000) -> AsyncIterator[LimitedSeeker]:
     link = LinkModel(latency_s=0.01, bytes_per_s=1e6)
     async with (
         open_sim_network(random.Random(1), link=link) as network,
@@ -80,27 +80,29 @@ async def narrow_world(*, cut_after: int = 60_000) -> AsyncIterator[Narrow]:
         await store.put(SMALL)
         await store.put(LARGE)
         ShardServer(transport=holder, store=store, ledger=PeerLedger()).serve()
-        seeker = Narrow(network, host, cut_after)
+        seeker = LimitedSeeker(network, host, cut_after)
         nursery.start_soon(seeker.cut)
         yield seeker
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=["one chunk", "two chunks"])
-async def test_a_shard_comes_over_many_short_connections(autojump_clock: trio.abc.Clock, data: bytes) -> None:
+async def test_blob_is_fetched_over_many_short_connections(
+    autojump_clock: trio.abc.Clock, data: bytes
+) -> None:
     ref, _ = await outline_of(data)
-    async with narrow_world() as seeker:
+    async with limited_world() as seeker:
         assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600) == data
         assert seeker.cuts >= len(data) // (60_000 + 2 * PORTION)
         received = seeker.host.meter.bytes_received
-        # What a cut takes is one part at most.
+        # Each cut wastes at most one range.
         assert received < len(data) + seeker.cuts * PORTION + 0.05 * len(data)
-        assert not seeker.ledger.refusals, "nobody is to blame for the relay"
+        assert not seeker.reputation.refusals, "the holder is not penalized for the relay"
 
 
-async def test_the_beginning_of_a_chunk_outlives_the_fetch(autojump_clock: trio.abc.Clock) -> None:
+async def test_partial_chunk_survives_a_failed_fetch(autojump_clock: trio.abc.Clock) -> None:
     ref, _ = await outline_of(SMALL)
-    async with narrow_world(cut_after=1 << 30) as seeker:
+    async with limited_world(cut_after=1 << 30) as seeker:
         with pytest.raises(FetchFailed):
             await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=0.25)
         before = seeker.host.meter.bytes_received
@@ -109,78 +111,80 @@ async def test_the_beginning_of_a_chunk_outlives_the_fetch(autojump_clock: trio.
         assert seeker.host.meter.bytes_received < len(SMALL) + 2 * PORTION
 
 
-async def test_several_shards_take_turns_at_one_holder(autojump_clock: trio.abc.Clock) -> None:
+async def test_concurrent_fetches_use_one_stream_at_a_time(autojump_clock: trio.abc.Clock) -> None:
     refs = [(await outline_of(data))[0] for data in (SMALL, LARGE)]
-    asked, most = 0, 0
-    async with narrow_world() as seeker:
+    opened, most_open = 0, 0
+    async with limited_world() as seeker:
         open_stream = seeker.host.open_stream
 
         async def counted(peer: PeerId, protocol: str) -> FlowStream:
-            nonlocal asked, most
+            nonlocal opened, most_open
             stream = await open_stream(peer, protocol)  # type: ignore[arg-type]
-            asked += 1
-            most = max(most, sum(len(side.streams) for side in seeker.host.sides()))
+            opened += 1
+            most_open = max(most_open, sum(len(side.streams) for side in seeker.host.sides()))
             return stream
 
         seeker.host.open_stream = counted  # type: ignore[method-assign]
         async with trio.open_nursery() as nursery:
             for ref in refs:
                 nursery.start_soon(lambda ref=ref: seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600))
-        assert asked > (len(SMALL) + len(LARGE)) // PORTION
-        assert most == 1
+        assert opened > (len(SMALL) + len(LARGE)) // PORTION
+        assert most_open == 1
 
 
-async def test_who_knows_no_parts_is_asked_for_chunks(autojump_clock: trio.abc.Clock) -> None:
+async def test_fetch_falls_back_to_chunks_without_range_support(autojump_clock: trio.abc.Clock) -> None:
     ref, _ = await outline_of(SMALL)
-    async with narrow_world(cut_after=1 << 30) as seeker:
+    async with limited_world(cut_after=1 << 30) as seeker:
         del seeker.network.hosts[HOLDER].protocols._handlers[PARTS_PROTOCOL]
         assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=60) == SMALL
 
 
-async def test_a_better_connection_is_used_as_soon_as_there_is_one(autojump_clock: trio.abc.Clock) -> None:
+async def test_fetch_switches_to_an_unlimited_connection(autojump_clock: trio.abc.Clock) -> None:
     ref, _ = await outline_of(LARGE)
-    async with narrow_world(cut_after=1 << 30) as seeker, trio.open_nursery() as nursery:
+    async with limited_world(cut_after=1 << 30) as seeker, trio.open_nursery() as nursery:
 
         async def widen() -> None:
             await trio.sleep(1.0)
-            seeker.narrow = False
+            seeker.limited = False
 
         nursery.start_soon(widen)
         assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600) == LARGE
 
 
-async def test_parts_keep_to_the_rate(autojump_clock: trio.abc.Clock) -> None:
+async def test_range_requests_respect_the_rate_limit(autojump_clock: trio.abc.Clock) -> None:
     ref, _ = await outline_of(SMALL)
-    async with narrow_world(cut_after=1 << 30) as seeker:
+    async with limited_world(cut_after=1 << 30) as seeker:
         began_s = trio.current_time()
         assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600, pacer=Pacer(50_000)) == SMALL
         assert trio.current_time() - began_s == pytest.approx(len(SMALL) / 50_000, rel=0.15)
 
 
 @pytest.mark.parametrize("cut", ["stream", "connection"])
-async def test_half_a_part_is_not_asked_for_again(autojump_clock: trio.abc.Clock, cut: str) -> None:
+async def test_half_received_range_is_not_requested_again(autojump_clock: trio.abc.Clock, cut: str) -> None:
     ref, _ = await outline_of(SMALL)
-    asked: list[int] = []
+    offsets: list[int] = []
 
     async def answer(_: PeerId, stream: FlowStream) -> None:
         request = await receive_message(stream, WantPart, bytes_max=REQUEST_BYTES_MAX)
         assert request is not None
-        asked.append(request.offset)
+        offsets.append(request.offset)
         await send_message(stream, ChunkFollows(size=request.size))
         await stream.send_all(SMALL[request.offset :][: -(-request.size // 2)])
         if cut == "connection" and request.size > 1:
             await trio.sleep(1)
             seeker.network.break_all(SEEKER)
 
-    async with narrow_world(cut_after=1 << 30) as seeker, seeker.network.open_host(OTHER) as host:
+    async with limited_world(cut_after=1 << 30) as seeker, seeker.network.open_host(OTHER) as host:
         host.serve(PARTS_PROTOCOL, answer)
         assert await seeker.fetcher.fetch(ref, [OTHER], timeout_s=600) == SMALL
-        assert asked == sorted(set(asked))
-        assert not seeker.ledger.refusals
+        assert offsets == sorted(set(offsets))
+        assert not seeker.reputation.refusals
 
 
 @pytest.mark.parametrize("lie", ["other bytes", "other size", "silence", "an end"])
-async def test_a_bad_holder_costs_itself(autojump_clock: trio.abc.Clock, lie: str) -> None:
+async def test_bad_holder_is_dropped_and_penalized_only_for_invalid_replies(
+    autojump_clock: trio.abc.Clock, lie: str
+) -> None:
     ref, _ = await outline_of(SMALL)
 
     async def answer(_: PeerId, stream: FlowStream) -> None:
@@ -193,12 +197,12 @@ async def test_a_bad_holder_costs_itself(autojump_clock: trio.abc.Clock, lie: st
         await send_message(stream, ChunkFollows(size=request.size if lie == "other bytes" else 1))
         await stream.send_all(bytes(request.size))
 
-    async with narrow_world(cut_after=1 << 30) as seeker, seeker.network.open_host(OTHER) as host:
+    async with limited_world(cut_after=1 << 30) as seeker, seeker.network.open_host(OTHER) as host:
         host.serve(PARTS_PROTOCOL, answer)
         began_s = trio.current_time()
         with pytest.raises(FetchFailed):
             await seeker.fetcher.fetch(ref, [OTHER], timeout_s=600)
         assert trio.current_time() - began_s < 60
-        noted = {"other bytes": {"hash": 1}, "other size": {"malformed": 1}}
-        assert seeker.ledger.refusals == noted.get(lie, {})
+        penalties = {"other bytes": {"hash": 1}, "other size": {"malformed": 1}}
+        assert seeker.reputation.refusals == penalties.get(lie, {})
         assert await seeker.fetcher.fetch(ref, [OTHER, HOLDER], timeout_s=600) == SMALL

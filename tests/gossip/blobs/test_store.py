@@ -1,4 +1,4 @@
-"""The shard store: what comes out is what went in, or nothing; within its quota; over restarts."""
+"""The blob store returns exactly what was stored or nothing, respects its quota, and survives restarts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def shard(number, size=1000):
     return bytes([number]) * size
 
 
-async def test_the_root_is_as_documented():
+async def test_root_matches_the_documented_format():
     data = bytes(range(256)) * (CHUNK_BYTES // 100)
     ref, outline = await outline_of(data)
     chunks = [
@@ -37,7 +37,7 @@ async def test_the_root_is_as_documented():
 
 
 @given(st.integers(1, 1 << 30))
-def test_chunks_cover_the_shard_exactly(size):
+def test_chunks_cover_the_blob_exactly(size):
     ref = ShardRef(root=bytes(32), size=size)
     count = chunk_count(ref)
     assert (
@@ -48,7 +48,7 @@ def test_chunks_cover_the_shard_exactly(size):
     assert chunk_size(ref, count) <= 0 < chunk_size(ref, count - 1)
 
 
-async def test_put_and_get_over_a_restart():
+async def test_put_and_get_across_a_restart():
     disk = MemoryDisk()
     store = ShardStore(disk, quota_bytes=1 << 20)
     ref = await store.put(shard(1))
@@ -62,7 +62,7 @@ async def test_put_and_get_over_a_restart():
 
 
 @pytest.mark.parametrize("byte", [0, 500, 999])
-async def test_a_flipped_bit_makes_the_shard_missing_and_it_can_be_put_again(byte):
+async def test_corrupt_blob_is_missing_and_can_be_put_again(byte):
     disk = MemoryDisk()
     ref = await ShardStore(disk, quota_bytes=1 << 20).put(shard(1))
     store = ShardStore(disk, quota_bytes=1 << 20)
@@ -88,7 +88,7 @@ async def test_truncated_and_foreign_files_are_removed_on_load():
     assert disk.files == {}
 
 
-async def test_the_quota_evicts_the_oldest_that_nobody_pinned():
+async def test_quota_evicts_the_oldest_unpinned_blob():
     store = ShardStore(MemoryDisk(), quota_bytes=3000)
     first = await store.put(shard(1), owner="mine")
     second, third = await store.put(shard(2)), await store.put(shard(3))
@@ -113,17 +113,17 @@ async def test_pins_count_per_owner():
     assert not store.holds(ref)
 
 
-async def test_a_full_disk_evicts_what_it_may_and_then_says_so():
+async def test_full_disk_evicts_unpinned_blobs_and_then_raises():
     disk = MemoryDisk(capacity_bytes=2500)
     store = ShardStore(disk, quota_bytes=1 << 20)
     spare = await store.put(shard(1))
-    kept = await store.put(shard(2), owner="mine")
+    pinned = await store.put(shard(2), owner="mine")
     third = await store.put(shard(3), owner="mine")
-    assert [store.holds(ref) for ref in (spare, kept, third)] == [False, True, True]
+    assert [store.holds(ref) for ref in (spare, pinned, third)] == [False, True, True]
     with pytest.raises(StoreFull, match="disk is full") as caught:
         await store.put(shard(4))
     assert caught.value.fix
-    assert await store.get(kept) == shard(2)
+    assert await store.get(pinned) == shard(2)
     assert store.statistics().bytes_held == 2000
 
 
@@ -135,27 +135,29 @@ async def test_memory_is_bounded_and_disk_serves_the_rest():
     assert store.statistics().bytes_in_memory == 4000
     large = await store.put(bytes(1200))
     assert await store.get(large) == bytes(1200)
-    assert store.statistics().bytes_in_memory == 4000, "of a large one no copy is kept"
+    assert store.statistics().bytes_in_memory == 4000, "a large blob is not cached"
 
 
-async def test_what_a_later_life_has_no_use_for_is_not_written_while_memory_has_room() -> None:
+async def test_volatile_blobs_are_not_written_while_they_fit_in_memory() -> None:
     disk = MemoryDisk()
     store = ShardStore(disk, quota_bytes=1 << 20, cache_bytes=5000)
     refs = [await store.put(shard(number), owner="merge", volatile=True) for number in range(4)]
-    kept = [await store.put(shard(number)) for number in range(10, 20)]
-    assert len(disk.files) == 2 + 10, "two of the four are half of what memory may hold"
+    persistent = [await store.put(shard(number)) for number in range(10, 20)]
+    assert len(disk.files) == 2 + 10, "only two volatile blobs fit in half of the cache"
     assert store.statistics().bytes_in_memory <= 5000
     assert store.statistics().bytes_on_disk == sum(map(len, disk.files.values()))
-    assert [await store.get(ref) for ref in refs + kept[:1]] == [shard(number) for number in (0, 1, 2, 3, 10)]
+    assert [await store.get(ref) for ref in refs + persistent[:1]] == [
+        shard(number) for number in (0, 1, 2, 3, 10)
+    ]
     await store.release("merge")
     assert not any(map(store.holds, refs))
     assert len(disk.files) == 10
     again = [await store.put(shard(number), volatile=True) for number in range(2)]
-    assert len(disk.files) == 10, "what was released made room"
+    assert len(disk.files) == 10, "the release freed memory"
     assert await store.get(again[1]) == shard(1)
 
 
-async def test_a_shard_in_memory_alone_is_written_once_it_is_to_stay() -> None:
+async def test_volatile_blob_is_written_when_it_must_persist() -> None:
     for sync in (False, True):
         disk = MemoryDisk()
         store = ShardStore(disk, quota_bytes=1 << 20)
@@ -169,7 +171,7 @@ async def test_a_shard_in_memory_alone_is_written_once_it_is_to_stay() -> None:
         assert store.statistics().bytes_in_memory == store.statistics().bytes_held == 1000
 
 
-async def test_a_shard_in_memory_alone_outlives_a_full_disk() -> None:
+async def test_volatile_blob_survives_a_full_disk() -> None:
     disk = MemoryDisk(capacity_bytes=500)
     store = ShardStore(disk, quota_bytes=1 << 20)
     ref = await store.put(shard(1), volatile=True)
@@ -178,7 +180,7 @@ async def test_a_shard_in_memory_alone_outlives_a_full_disk() -> None:
     assert await store.get(ref) == shard(1)
 
 
-async def test_a_shard_in_memory_alone_counts_towards_the_quota_and_can_be_evicted() -> None:
+async def test_volatile_blob_counts_towards_the_quota_and_can_be_evicted() -> None:
     store = ShardStore(MemoryDisk(), quota_bytes=1500)
     first = await store.put(shard(1), volatile=True)
     second = await store.put(shard(2), volatile=True)
@@ -187,21 +189,21 @@ async def test_a_shard_in_memory_alone_counts_towards_the_quota_and_can_be_evict
         await store.get(first)
 
 
-async def test_what_an_owner_releases_is_gone_unless_somebody_else_wants_it() -> None:
+async def test_release_deletes_only_blobs_without_other_pins() -> None:
     disk = MemoryDisk()
     store = ShardStore(disk, quota_bytes=1 << 20)
-    mine, ours, kept = b"mine", b"ours", b"nobody's, kept until room is needed"
+    mine, ours, unpinned = b"mine", b"ours", b"unpinned, stays until space is needed"
     await store.put(mine, owner="snapshot")
     await store.put(ours, owner="snapshot")
     shared = await store.put(ours, owner="merge")
-    free = await store.put(kept)
+    free = await store.put(unpinned)
     await store.release("snapshot")
-    assert [await store.get(ref) for ref in (shared, free)] == [ours, kept]
+    assert [await store.get(ref) for ref in (shared, free)] == [ours, unpinned]
     assert store.statistics().shards == 2
     assert len(await disk.list("shards")) == 2
 
 
-async def test_a_shard_becomes_durable_once_it_is_asked_to(autojump_clock: SimClock) -> None:
+async def test_put_with_sync_makes_a_stored_blob_durable_once(autojump_clock: SimClock) -> None:
     disk = SimDisk()
     store = ShardStore(disk, quota_bytes=1000)
     ref = await store.put(b"x" * 100)
@@ -214,7 +216,7 @@ async def test_a_shard_becomes_durable_once_it_is_asked_to(autojump_clock: SimCl
     assert disk.operations == operations, "it is durable already"
 
 
-async def test_what_is_made_durable_makes_no_room_for_itself(autojump_clock: SimClock) -> None:
+async def test_syncing_a_blob_does_not_evict_it(autojump_clock: SimClock) -> None:
     disk = SimDisk(capacity_bytes=150)
     store = ShardStore(disk, quota_bytes=1000)
     ref = await store.put(b"x" * 100)
@@ -226,7 +228,7 @@ async def test_what_is_made_durable_makes_no_room_for_itself(autojump_clock: Sim
 
 
 class WatchedDisk(MemoryDisk):
-    """Notes how much each read took into memory, and can fail."""
+    """Records the size of each read, and can be made to fail."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -243,14 +245,14 @@ class WatchedDisk(MemoryDisk):
 
 
 async def after_a_restart(disk: MemoryDisk, data: bytes, **options: int) -> tuple[ShardStore, ShardRef]:
-    """A store that has just found ``data``."""
+    """Return a freshly loaded store whose disk contains ``data``."""
     ref = await ShardStore(disk, quota_bytes=1 << 30).put(data)
     store = ShardStore(disk, quota_bytes=1 << 30, **options)
     await store.load()
     return store, ref
 
 
-async def test_a_chunk_costs_no_more_memory_than_itself_and_the_shard_is_hashed_once() -> None:
+async def test_chunk_reads_are_bounded_and_the_blob_is_hashed_once() -> None:
     disk = WatchedDisk()
     data = bytes(range(256)) * (3 * CHUNK_BYTES // 256) + b"the end"
     store, ref = await after_a_restart(disk, data)
@@ -270,7 +272,7 @@ async def test_a_chunk_costs_no_more_memory_than_itself_and_the_shard_is_hashed_
         await store.chunk(ref, 4)
 
 
-async def test_a_chunk_that_rots_after_its_shard_was_checked_is_not_handed_out() -> None:
+async def test_chunk_corrupted_after_verification_is_not_served() -> None:
     disk = MemoryDisk()
     store, ref = await after_a_restart(disk, bytes(2 * CHUNK_BYTES))
     assert await store.chunk(ref, 1) == bytes(CHUNK_BYTES)
@@ -281,21 +283,21 @@ async def test_a_chunk_that_rots_after_its_shard_was_checked_is_not_handed_out()
     assert not store.holds(ref)
 
 
-async def test_what_cannot_be_read_for_now_stays_on_disk() -> None:
+async def test_temporarily_unreadable_blob_stays_on_disk() -> None:
     disk = WatchedDisk()
     store, ref = await after_a_restart(disk, shard(1))
     store.pin(ref, "base")
     disk.failing = errno.EMFILE
     with pytest.raises(ShardMissing, match="Too many open files"):
         await store.get(ref)
-    assert not store.holds(ref), "so that who needs it now asks others for it"
+    assert not store.holds(ref), "callers must fetch it from peers meanwhile"
     disk.failing = 0
     assert await store.get(ref) == shard(1)
     assert store.holds(ref)
     assert store.statistics().damaged == 0
 
 
-async def test_what_cannot_be_read_is_written_anew_once_it_is_here_again() -> None:
+async def test_put_rewrites_an_unreadable_blob() -> None:
     disk = WatchedDisk()
     store, ref = await after_a_restart(disk, shard(1), cache_bytes=0)
     disk.failing = errno.EIO
@@ -308,7 +310,7 @@ async def test_what_cannot_be_read_is_written_anew_once_it_is_here_again() -> No
     assert await store.get(ref) == shard(1)
 
 
-async def test_a_file_that_is_gone_is_a_shard_that_is_gone() -> None:
+async def test_blob_whose_file_was_deleted_is_missing() -> None:
     disk = MemoryDisk()
     store, ref = await after_a_restart(disk, shard(1))
     disk.files.clear()
@@ -318,7 +320,7 @@ async def test_a_file_that_is_gone_is_a_shard_that_is_gone() -> None:
     assert store.statistics().bytes_held == 0
 
 
-async def test_a_file_backed_shard_whose_file_is_gone_is_missing():
+async def test_file_backed_blob_whose_file_was_deleted_is_missing():
     ref, outline = await outline_of(b"12345")
     shards = LentShards(MemoryDisk())
     shards.add(outline, "model", 0)

@@ -1,6 +1,6 @@
-"""Pulling shards over the simulated network, from holders that are honest, lying, stalling, dying or slow.
+"""Fetching blobs over the simulated network from holders that are honest, lying, stalling, dying or slow.
 
-Goal: the bytes that come out always match their name, whoever serves them, and one honest holder suffices.
+Fetched bytes must always match their content address, and one honest holder must be enough.
 """
 
 from __future__ import annotations
@@ -46,18 +46,17 @@ LARGE = b"".join(blake3(bytes([n])).digest(length=CHUNK_BYTES) for n in range(9)
 
 
 class Seeker:
-    """The side that fetches, and the network it fetches over."""
+    """The fetching node and its network."""
 
     def __init__(self, network, host):
         self.network = network
         self.host = host
-        self.ledger = PeerLedger()
-        self.ledgers = {}
-        """Of those who really serve."""
+        self.reputation = PeerLedger()
+        self.holder_reputations = {}
+        """The reputation table of each real server."""
         self.fetcher = ShardFetcher(
-            transport=host, ledger=self.ledger, limits=LIMITS, rng=random.Random(5), reach=self._reach
+            transport=host, ledger=self.reputation, limits=LIMITS, rng=random.Random(5), reach=self._reach
         )
-        self.asked = []
 
     async def _reach(self, peer):
         if peer not in self.network.hosts:
@@ -70,7 +69,7 @@ class Seeker:
 
 @contextlib.asynccontextmanager
 async def world(*handlers, link=LINK):
-    """A seeker, and one holder per handler; a handler of None is a real server that holds SMALL and LARGE."""
+    """Yield a seeker with one holder per handler. A handler of None is a real server that holds SMALL and LARGE."""
     async with (
         open_sim_network(random.Random(1), link=link, limits=LIMITS) as network,
         contextlib.AsyncExitStack() as stack,
@@ -82,15 +81,15 @@ async def world(*handlers, link=LINK):
                 store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
                 await store.put(SMALL)
                 await store.put(LARGE)
-                ledger = seeker.ledgers[peer] = PeerLedger()
-                ShardServer(transport=host, store=store, ledger=ledger).serve()
+                reputation = seeker.holder_reputations[peer] = PeerLedger()
+                ShardServer(transport=host, store=store, ledger=reputation).serve()
             else:
                 host.serve(SHARD_PROTOCOL, handler)
         yield seeker
 
 
 def count_streams(seeker):
-    """How many streams the seeker opens from now on, by holder."""
+    """Return a counter of the streams that the seeker opens from now on, by holder."""
     opened, open_stream = Counter(), seeker.host.open_stream
 
     async def counted(peer, protocol):
@@ -101,7 +100,7 @@ def count_streams(seeker):
     return opened
 
 
-# --- holders that fail, each in its own way ---------------------------------------------------------------------
+# --- faulty holders ---------------------------------------------------------------------------------------------
 
 
 async def serve_faithfully(stream, *, chunk=lambda index, data: data, outline=lambda o: o, before=None):
@@ -146,7 +145,7 @@ async def breaks(peer, stream):
     await serve_faithfully(stream, before=before)
 
 
-async def babbles(peer, stream):
+async def sends_garbage(peer, stream):
     await stream.send_all(b"\x00\x00\x00\x04what")
     await trio.sleep_forever()
 
@@ -162,7 +161,7 @@ BAD_HOLDERS = {
     sends_a_short_chunk: "malformed",
     stalls: "stall",
     breaks: "broken",
-    babbles: "malformed",
+    sends_garbage: "malformed",
     holds_nothing: "not-held",
 }
 
@@ -184,7 +183,7 @@ async def test_fetch_from_honest_holders(autojump_clock, data):
                 ShardServer(transport=seeker.network.hosts[peer], store=store, ledger=PeerLedger()).serve()
         assert await seeker.fetch(ref, HOLDERS[:3]) == data
         assert sum(seeker.fetcher.bytes_pulled.values()) == len(data)
-        assert not seeker.ledger.refusals
+        assert not seeker.reputation.refusals
 
 
 async def test_several_holders_share_the_work(autojump_clock):
@@ -200,24 +199,24 @@ async def test_several_holders_share_the_work(autojump_clock):
     assert all(seeker.fetcher.bytes_pulled[peer] for peer in HOLDERS[:3])
 
 
-async def test_small_shards_take_one_holder_each_and_all_holders_give_their_part(autojump_clock):
-    pieces = [bytes([number]) * 5000 for number in range(9)]
+async def test_small_blobs_use_one_holder_each_and_are_spread_over_all_holders(autojump_clock):
+    payloads = [bytes([number]) * 5000 for number in range(9)]
     async with world(None, None, None) as seeker:
         servers = [seeker.network.hosts[peer] for peer in HOLDERS[:3]]
         for host in servers:
             store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
-            for piece in pieces:
-                await store.put(piece)
+            for payload in payloads:
+                await store.put(payload)
             host.protocols._handlers.clear()
             ShardServer(transport=host, store=store, ledger=PeerLedger()).serve()
             await seeker.host.connect(host.local)
-        asked = count_streams(seeker)
+        opened = count_streams(seeker)
         async with trio.open_nursery() as nursery:
-            for piece in pieces:
-                ref, _ = await outline_of(piece)
+            for payload in payloads:
+                ref, _ = await outline_of(payload)
                 nursery.start_soon(seeker.fetch, ref, HOLDERS[:3])
-        assert asked == dict.fromkeys(HOLDERS[:3], 3)
-        assert not seeker.fetcher._pulls
+        assert opened == dict.fromkeys(HOLDERS[:3], 3)
+        assert not seeker.fetcher._open_streams
 
 
 async def test_pipelining_hides_the_round_trips(autojump_clock):
@@ -230,7 +229,7 @@ async def test_pipelining_hides_the_round_trips(autojump_clock):
     assert taken_s < 0.2 + 1.02 * len(LARGE) / 8e6
 
 
-async def test_a_chunk_from_the_only_holder_takes_one_round_trip(autojump_clock):
+async def test_chunk_from_the_only_holder_takes_one_round_trip(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world(None, link=LinkModel(latency_s=0.25)) as seeker:
         await seeker.host.connect(seeker.network.hosts[HOLDERS[0]].local)
@@ -239,7 +238,7 @@ async def test_a_chunk_from_the_only_holder_takes_one_round_trip(autojump_clock)
         assert trio.current_time() - began_s == pytest.approx(0.5)
 
 
-async def test_a_holder_that_does_not_answer_keeps_no_chunk_from_the_others(autojump_clock):
+async def test_silent_holder_does_not_block_the_others(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world(None, None) as seeker:
         for silent in HOLDERS[:2]:  # whichever is asked first
@@ -253,7 +252,7 @@ async def test_a_holder_that_does_not_answer_keeps_no_chunk_from_the_others(auto
             assert trio.current_time() - began_s < 1
 
 
-async def test_a_holder_that_takes_nobody_on_costs_the_fetch_and_no_standing(autojump_clock):
+async def test_holder_that_accepts_no_stream_fails_the_fetch_without_penalty(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world(None) as seeker:
         host = seeker.network.hosts[HOLDERS[0]]
@@ -277,17 +276,17 @@ async def test_a_holder_that_takes_nobody_on_costs_the_fetch_and_no_standing(aut
         with pytest.raises(FetchFailed) as caught:
             await seeker.fetch(ref, HOLDERS[:1])
         assert "did not answer within 15 s" in caught.value.why
-    assert not seeker.ledger.refusals
+    assert not seeker.reputation.refusals
 
 
 @pytest.mark.parametrize("bad", BAD_HOLDERS)
-async def test_a_bad_holder_alone_fails_the_fetch_and_is_noted(autojump_clock, bad):
+async def test_bad_holder_alone_fails_the_fetch_and_is_penalized(autojump_clock, bad):
     ref, _ = await outline_of(LARGE)
     async with world(bad) as seeker:
         with pytest.raises(FetchFailed) as caught:
             await seeker.fetch(ref, HOLDERS[:1])
     assert HOLDERS[0] in caught.value.why
-    assert seeker.ledger.refusals == {BAD_HOLDERS[bad]: 1}
+    assert seeker.reputation.refusals == {BAD_HOLDERS[bad]: 1}
 
 
 @pytest.mark.parametrize("bad", BAD_HOLDERS)
@@ -295,16 +294,16 @@ async def test_one_honest_holder_among_bad_ones_suffices(autojump_clock, bad):
     ref, _ = await outline_of(LARGE)
     async with world(bad, bad, None) as seeker:
         assert await seeker.fetch(ref, HOLDERS[:3]) == LARGE
-        assert seeker.ledger.standing(HOLDERS[2]) == 100.0
+        assert seeker.reputation.standing(HOLDERS[2]) == 100.0
 
 
-async def test_standing_by_holders_are_used_when_the_first_four_fail(autojump_clock):
+async def test_fallback_holders_are_used_when_the_first_four_fail(autojump_clock):
     ref, _ = await outline_of(LARGE)
     async with world(*[holds_nothing] * 4, None) as seeker:
         assert await seeker.fetch(ref, HOLDERS) == LARGE
 
 
-async def test_a_holder_that_dies_in_the_middle_is_replaced_and_its_chunks_are_kept(autojump_clock):
+async def test_holder_that_dies_is_replaced_and_its_chunks_are_kept(autojump_clock):
     ref, _ = await outline_of(LARGE)
     async with world(None, None) as seeker:
         async with trio.open_nursery() as nursery:
@@ -319,7 +318,7 @@ async def test_a_holder_that_dies_in_the_middle_is_replaced_and_its_chunks_are_k
         assert sum(seeker.fetcher.bytes_pulled.values()) == len(LARGE), "no chunk was accepted twice"
 
 
-async def test_what_a_failed_fetch_has_brought_is_not_asked_for_again(autojump_clock):
+async def test_failed_fetch_is_resumed_without_repeating_chunks(autojump_clock):
     ref, _ = await outline_of(LARGE)
     async with world(None) as seeker:
 
@@ -334,29 +333,29 @@ async def test_what_a_failed_fetch_has_brought_is_not_asked_for_again(autojump_c
                 with pytest.raises(FetchFailed):
                     await seeker.fetch(ref, HOLDERS[:1])
             assert seeker.fetcher.progress_of(ref)[0] == seeker.fetcher.bytes_pulled[HOLDERS[0]]
-        with trio.move_on_after(0.1):  # Whoever gives up keeps it as well.
+        with trio.move_on_after(0.1):  # A cancelled fetch keeps its chunks too.
             await seeker.fetch(ref, HOLDERS[:1])
         assert await seeker.fetch(ref, HOLDERS[:1]) == LARGE
         assert seeker.fetcher.bytes_pulled[HOLDERS[0]] == len(LARGE), "no chunk came twice"
         assert seeker.fetcher.progress_of(ref)[0] == 0
 
 
-async def test_what_failed_fetches_have_brought_is_kept_for_a_while_and_within_bounds(autojump_clock):
+async def test_partial_download_cache_is_bounded_in_size_and_time(autojump_clock):
     limits = Limits(kept_chunks_bytes_max=1000, kept_chunks_s=60.0)
-    kept = KeptChunks(limits)
+    cache = KeptChunks(limits)
     refs = [(await outline_of(bytes([number]) * 900))[0] for number in range(4)]
     for ref in refs[:3]:
-        kept.keep(ref, [b"", b""], [bytes(400), b""], {})
-    assert [kept.size_of(ref) for ref in refs] == [0, 400, 400, 0]
+        cache.keep(ref, [b"", b""], [bytes(400), b""], {})
+    assert [cache.size_of(ref) for ref in refs] == [0, 400, 400, 0]
     await trio.sleep(61)
-    assert kept.take(refs[1]) is None
-    kept.keep(refs[3], [b"", b""], [b"", bytes(400)], {})
-    assert [kept.size_of(ref) for ref in refs] == [0, 0, 0, 400]
-    assert kept.take(refs[3]).chunks == [b"", bytes(400)]
-    assert kept.take(refs[3]) is None
+    assert cache.take(refs[1]) is None
+    cache.keep(refs[3], [b"", b""], [b"", bytes(400)], {})
+    assert [cache.size_of(ref) for ref in refs] == [0, 0, 0, 400]
+    assert cache.take(refs[3]).chunks == [b"", bytes(400)]
+    assert cache.take(refs[3]) is None
 
 
-async def test_nobody_to_ask(autojump_clock):
+async def test_fetch_fails_without_a_reachable_holder(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world() as seeker:
         for holders in ([], [HOLDERS[0]]):
@@ -364,7 +363,7 @@ async def test_nobody_to_ask(autojump_clock):
                 await seeker.fetch(ref, holders)
 
 
-async def test_the_deadline_holds(autojump_clock):
+async def test_fetch_respects_its_timeout(autojump_clock):
     ref, _ = await outline_of(LARGE)
     async with world(stalls) as seeker:
         began_s = trio.current_time()
@@ -374,7 +373,7 @@ async def test_the_deadline_holds(autojump_clock):
         assert "not done after 3 s" in caught.value.why
 
 
-async def test_a_shard_beyond_the_limit_is_not_even_asked_for(autojump_clock):
+async def test_blob_above_the_size_limit_is_not_requested(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world(None) as seeker:
         seeker.fetcher.limits = Limits(shard_bytes_max=len(SMALL) - 1)
@@ -382,27 +381,27 @@ async def test_a_shard_beyond_the_limit_is_not_even_asked_for(autojump_clock):
             await seeker.fetch(ref, HOLDERS[:1])
 
 
-async def test_banned_holders_are_not_asked_and_not_answered(autojump_clock):
+async def test_banned_holder_is_not_dialled(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world(None) as seeker:
         for _ in range(2):
-            seeker.ledger.note(HOLDERS[0], "hash")
+            seeker.reputation.note(HOLDERS[0], "hash")
         with pytest.raises(FetchFailed, match="could not be fetched"):
             await seeker.fetch(ref, HOLDERS[:1])
         assert HOLDERS[0] not in seeker.host.peers()
 
 
-async def test_who_rests_serves_nobody_though_it_is_connected(autojump_clock):
+async def test_paused_node_serves_no_blobs(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world(None) as seeker:
-        seeker.ledgers[HOLDERS[0]].resting = "enough for today"
+        seeker.holder_reputations[HOLDERS[0]].resting = "enough for today"
         with pytest.raises(FetchFailed, match="could not be fetched"):
             await seeker.fetch(ref, HOLDERS[:1])
-        seeker.ledgers[HOLDERS[0]].resting = ""
+        seeker.holder_reputations[HOLDERS[0]].resting = ""
         assert await seeker.fetch(ref, HOLDERS[:1]) == SMALL
 
 
-async def test_a_pacer_bounds_the_rate_of_all_who_share_it(autojump_clock):
+async def test_pacer_limits_the_combined_rate_of_its_fetches(autojump_clock):
     ref, _ = await outline_of(LARGE)
     async with world(None, None) as seeker:
         pacer = Pacer(2e6)
@@ -415,7 +414,7 @@ async def test_a_pacer_bounds_the_rate_of_all_who_share_it(autojump_clock):
     assert expected_s * 0.85 < taken_s < expected_s * 1.15
 
 
-async def test_a_server_under_a_rate_limit_is_slow_but_never_called_stalled(autojump_clock):
+async def test_rate_limited_server_is_slow_but_not_stalled(autojump_clock):
     ref, _ = await outline_of(LARGE)
     async with world() as seeker, seeker.network.open_host(HOLDERS[0]) as host:
         store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
@@ -424,10 +423,10 @@ async def test_a_server_under_a_rate_limit_is_slow_but_never_called_stalled(auto
         began_s = trio.current_time()
         assert await seeker.fetch(ref, HOLDERS[:1]) == LARGE
         assert trio.current_time() - began_s == pytest.approx(len(LARGE) / 100e3, rel=0.1)
-    assert not seeker.ledger.refusals
+    assert not seeker.reputation.refusals
 
 
-async def test_the_server_survives_strange_requests_and_closes_idle_streams(autojump_clock):
+async def test_server_survives_invalid_requests_and_closes_idle_streams(autojump_clock):
     ref, _ = await outline_of(SMALL)
     async with world(None) as seeker:
         await seeker.host.connect(PeerRecord(HOLDERS[0], seeker.network.hosts[HOLDERS[0]].local.addresses))
@@ -445,7 +444,7 @@ async def test_the_server_survives_strange_requests_and_closes_idle_streams(auto
         assert await seeker.fetch(ref, HOLDERS[:1]) == SMALL
 
 
-async def test_damage_at_rest_is_not_passed_on_and_can_be_repaired_from_a_peer(autojump_clock):
+async def test_corrupt_blob_is_not_served_and_can_be_repaired_from_a_peer(autojump_clock):
     ref, _ = await outline_of(LARGE)
     disk = MemoryDisk()
     await ShardStore(disk, quota_bytes=1 << 30).put(LARGE)
@@ -461,7 +460,7 @@ async def test_damage_at_rest_is_not_passed_on_and_can_be_repaired_from_a_peer(a
         assert await store.get(ref) == LARGE
 
 
-# --- many who ask one holder ------------------------------------------------------------------------------------
+# --- many readers of one holder ---------------------------------------------------------------------------------
 
 
 MANY = [Identity(Ed25519PrivateKey.from_private_bytes(bytes([100 + n]) * 32)).peer for n in range(12)]
@@ -469,7 +468,7 @@ MANY = [Identity(Ed25519PrivateKey.from_private_bytes(bytes([100 + n]) * 32)).pe
 
 @contextlib.asynccontextmanager
 async def crowd(*, up_bytes_per_s, data):
-    """A holder of ``data`` on a line of that rate; ``join(peer)`` is a host connected with it, and its fetcher."""
+    """Yield a holder of ``data`` with that uplink rate, and ``join(peer)``, which returns a host and its fetcher."""
     async with (
         open_sim_network(random.Random(1), limits=LIMITS) as network,
         network.open_host(HOLDERS[0]) as holder,
@@ -482,14 +481,14 @@ async def crowd(*, up_bytes_per_s, data):
 
         async def join(peer):
             host = await stack.enter_async_context(network.open_host(peer))
-            ledger = PeerLedger()
+            reputation = PeerLedger()
 
             async def reach(peer):
                 await host.connect(holder.local)
 
             await reach(HOLDERS[0])
             return host, ShardFetcher(
-                transport=host, ledger=ledger, limits=LIMITS, rng=random.Random(5), reach=reach
+                transport=host, ledger=reputation, limits=LIMITS, rng=random.Random(5), reach=reach
             )
 
         yield holder, join
@@ -498,10 +497,10 @@ async def crowd(*, up_bytes_per_s, data):
 @pytest.mark.parametrize(
     ("up_bytes_per_s", "size", "timeout_s"), [(250e3, 2 * CHUNK_BYTES, 300), (100e3, 500_000, 100)]
 )
-async def test_many_who_share_a_slow_line_get_every_byte_once(
+async def test_readers_that_share_a_slow_uplink_get_every_byte_once(
     up_bytes_per_s, size, timeout_s, autojump_clock
 ):
-    """The second time with less than half a window each: served at once, none of them would be done in time."""
+    """In the second case each reader needs less than half a window, and all would time out if served at once."""
     data = LARGE[:size]
     ref, _ = await outline_of(data)
     async with crowd(up_bytes_per_s=up_bytes_per_s, data=data) as (holder, join):
@@ -514,13 +513,13 @@ async def test_many_who_share_a_slow_line_get_every_byte_once(
         assert holder.traffic().bytes_sent < 1.01 * len(MANY) * len(data)
 
 
-async def test_who_does_not_read_keeps_nobody_waiting_for_long(autojump_clock):
-    """Ten peers each ask for 16 chunks and take as good as nothing of them."""
+async def test_slow_readers_do_not_starve_others(autojump_clock):
+    """Ten peers each request 16 chunks and read almost nothing."""
     data = LARGE
     ref, _ = await outline_of(data)
     async with crowd(up_bytes_per_s=10e6, data=data) as (_, join):
 
-        async def dawdle(host):
+        async def read_slowly(host):
             while True:
                 stream = await host.open_stream(HOLDERS[0], SHARD_PROTOCOL)
                 with contextlib.suppress(trio.BrokenResourceError):
@@ -529,10 +528,10 @@ async def test_who_does_not_read_keeps_nobody_waiting_for_long(autojump_clock):
                     while await stream.receive_some(1):
                         await trio.sleep(1)
 
-        *dawdlers, (_, fetcher) = [await join(peer) for peer in MANY[:11]]
+        *slow_readers, (_, fetcher) = [await join(peer) for peer in MANY[:11]]
         async with trio.open_nursery() as nursery:
-            for host, _ in dawdlers * 8:
-                nursery.start_soon(dawdle, host)
+            for host, _ in slow_readers * 8:
+                nursery.start_soon(read_slowly, host)
             await trio.sleep(100)
             began_s = trio.current_time()
             assert await fetcher.fetch(ref, HOLDERS[:1], timeout_s=300) == data
@@ -540,7 +539,7 @@ async def test_who_does_not_read_keeps_nobody_waiting_for_long(autojump_clock):
             nursery.cancel_scope.cancel()
 
 
-async def test_who_is_on_the_holders_own_network_is_not_served_in_turn_with_those_behind_its_uplink(
+async def test_lan_reader_does_not_queue_behind_internet_readers(
     autojump_clock,
 ):
     ref, _ = await outline_of(LARGE)
@@ -548,7 +547,7 @@ async def test_who_is_on_the_holders_own_network_is_not_served_in_turn_with_thos
         near, *far = MANY[:5]
         for number, peer in enumerate(far):
             holder.network.addresses[peer] = f"/ip4/20.{number}.0.1/tcp/4100"
-        for host in [(await join(peer))[0] for peer in far]:  # They ask, and read nothing.
+        for host in [(await join(peer))[0] for peer in far]:  # They request chunks but never read.
             stream = await host.open_stream(HOLDERS[0], SHARD_PROTOCOL)
             for index in range(2):
                 await send_message(stream, WantChunk(shard=ref, index=index))
@@ -558,7 +557,7 @@ async def test_who_is_on_the_holders_own_network_is_not_served_in_turn_with_thos
             assert await fetcher.fetch(ref, HOLDERS[:1], timeout_s=300) == LARGE
 
 
-async def test_a_fast_line_serves_slow_readers_side_by_side(autojump_clock):
+async def test_fast_uplink_serves_slow_readers_concurrently(autojump_clock):
     ref, _ = await outline_of(LARGE)
     async with crowd(up_bytes_per_s=20e6, data=LARGE) as (_, join):
         joined = [await join(peer) for peer in MANY]
@@ -572,12 +571,12 @@ async def test_a_fast_line_serves_slow_readers_side_by_side(autojump_clock):
 
 
 @pytest.mark.parametrize(("window_chunks", "asked_ahead"), [(1, 4), (9, 8)])
-async def test_a_wide_window_is_kept_full(window_chunks, asked_ahead, autojump_clock):
-    asked = []
+async def test_wide_window_is_kept_full(window_chunks, asked_ahead, autojump_clock):
+    requests = []
 
     async def listen(_, stream):
         while request := await receive_message(stream, WantOutline | WantChunk, bytes_max=1024):
-            asked.append(request)
+            requests.append(request)
 
     async with world(listen, None) as seeker:
         open_stream = seeker.host.open_stream
@@ -591,5 +590,5 @@ async def test_a_wide_window_is_kept_full(window_chunks, asked_ahead, autojump_c
         ref, _ = await outline_of(LARGE)
         with pytest.raises(FetchFailed):
             await seeker.fetch(ref, HOLDERS[:1])
-        assert sum(isinstance(request, WantChunk) for request in asked) == asked_ahead
+        assert sum(isinstance(request, WantChunk) for request in requests) == asked_ahead
         assert await seeker.fetch(ref, HOLDERS[1:2]) == LARGE

@@ -1,4 +1,4 @@
-"""Who is served next, and how many at once, on a clock of its own."""
+"""The order and number of upload slots, on a virtual clock."""
 
 from __future__ import annotations
 
@@ -9,62 +9,62 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.p2p.transport import PeerId
 
 
-def asked(turns: ServingTurns, peer: str) -> Turn:
-    turn = Turn(turns, PeerId(peer))
-    turns.ask(turn)
-    return turn
+def request_slot(scheduler: ServingTurns, peer: str) -> Turn:
+    slot = Turn(scheduler, PeerId(peer))
+    scheduler.ask(slot)
+    return slot
 
 
-async def test_each_peer_has_one_turn_before_anybody_has_two(autojump_clock: SimClock) -> None:
-    turns = ServingTurns()
-    greedy = [asked(turns, "greedy") for _ in range(5)]
-    others = [asked(turns, name) for name in "ab"]
-    assert [turn.begun for turn in greedy] == [True] * AT_ONCE_FIRST + [False] * 3
-    for turn in greedy[:AT_ONCE_FIRST]:
+async def test_each_peer_gets_one_slot_before_any_gets_two(autojump_clock: SimClock) -> None:
+    scheduler = ServingTurns()
+    greedy = [request_slot(scheduler, "greedy") for _ in range(5)]
+    others = [request_slot(scheduler, name) for name in "ab"]
+    assert [slot.begun for slot in greedy] == [True] * AT_ONCE_FIRST + [False] * 3
+    for slot in greedy[:AT_ONCE_FIRST]:
         await trio.sleep(QUICK_S)
-        turn.end()
-    assert all(turn.begun for turn in others)
-    assert not any(turn.begun for turn in greedy)
+        slot.end()
+    assert all(slot.begun for slot in others)
+    assert not any(slot.begun for slot in greedy)
 
 
-async def test_who_took_least_time_comes_first(autojump_clock: SimClock) -> None:
-    turns = ServingTurns()
-    slow, quick = asked(turns, "slow"), asked(turns, "quick")
+async def test_peer_with_the_least_upload_time_goes_first(autojump_clock: SimClock) -> None:
+    scheduler = ServingTurns()
+    slow, fast = request_slot(scheduler, "slow"), request_slot(scheduler, "fast")
     await trio.sleep(QUICK_S)
-    quick.end()
+    fast.end()
     await trio.sleep(SLOW_S / 2)
-    blocking = asked(turns, "somebody")
-    turns.ask(again := Turn(turns, slow.peer))
-    turns.ask(quick)
+    blocking = request_slot(scheduler, "other")
+    scheduler.ask(again := Turn(scheduler, slow.peer))
+    scheduler.ask(fast)
     slow.end()
     assert blocking.begun
-    assert quick.begun
+    assert fast.begun
     assert not again.begun
 
 
-async def test_there_are_as_many_turns_at_once_as_get_through(autojump_clock: SimClock) -> None:
-    turns = ServingTurns()
-    queue = [asked(turns, str(number)) for number in range(40)]
+async def test_slot_count_adapts_to_upload_speed(autojump_clock: SimClock) -> None:
+    scheduler = ServingTurns()
+    queue = [request_slot(scheduler, str(number)) for number in range(40)]
 
-    def under_way() -> list[Turn]:
-        return [turn for turn in queue if turn.begun]
+    def active() -> list[Turn]:
+        return [slot for slot in queue if slot.begun]
 
     for expected in (3, 4, 5):
-        first = under_way()[0]
+        first = active()[0]
         first.chunks_sent = 1
         first.end()
-        assert len(under_way()) == expected
-    for expected in (5, 1):  # The first five were under way beside quick ones, so the line was not at fault.
+        assert len(active()) == expected
+    for expected in (5, 1):  # The first five overlapped with fast uploads, so the link was not at fault.
         await trio.sleep(SLOW_S)
-        for turn in under_way():
-            turn.end()
-        assert len(under_way()) == expected
+        for slot in active():
+            slot.end()
+        assert len(active()) == expected
 
 
-async def test_a_place_is_not_held_for_ever(autojump_clock: SimClock) -> None:
-    turns = ServingTurns()
+async def test_overdue_slot_is_reclaimed(autojump_clock: SimClock) -> None:
+    scheduler = ServingTurns()
     for number in range(AT_ONCE_FIRST):
-        asked(turns, str(number))
-    late = asked(turns, "late")
+        request_slot(scheduler, str(number))
+    late = request_slot(scheduler, "late")
     assert not await late.wait_begun(PLACE_S / 2)
     assert await late.wait_begun(PLACE_S / 2 + 1)

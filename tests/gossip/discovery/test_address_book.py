@@ -1,4 +1,4 @@
-"""Addresses: what is dialled, in which order, how often, and what survives a restart."""
+"""The address book: validation, dial order, backoff and persistence."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_dialable_addresses_pass(text):
         "/ip4/192.0.2.7/tcp/٤١٠٠",
     ],
 )
-def test_everything_else_is_refused(text):
+def test_other_addresses_are_rejected(text):
     with pytest.raises(AddressError):
         check_address(text, chars_max=256)
 
@@ -74,7 +74,7 @@ def test_peer_addresses_name_their_peer():
             parse_peer_address(text, chars_max=256)
 
 
-def test_a_peers_own_word_replaces_what_it_said_before_but_never_the_bootstrap_address():
+def test_heartbeat_replaces_earlier_addresses_except_the_bootstrap_address():
     known = book()
     known.add(ALICE, [HOME], "bootstrap")
     known.add(ALICE, ["/ip4/192.0.2.8/tcp/1", "/ip4/0.0.0.0/tcp/1"], "heartbeat")
@@ -84,21 +84,21 @@ def test_a_peers_own_word_replaces_what_it_said_before_but_never_the_bootstrap_a
     assert record.addresses == ("/ip4/192.0.2.9/tcp/1", HOME)
 
 
-def test_bounded_per_peer_and_in_all():
+def test_book_is_bounded_per_peer_and_in_total():
     known = book(limits=Limits(addresses_per_peer_max=2, address_book_max=2))
     known.add(ALICE, [f"/ip4/192.0.2.{n}/tcp/1" for n in range(9)], "hello")
     record = known.record(ALICE)
     assert record is not None
     assert len(record.addresses) == 2
     known.add(BOB, [HOME], "heartbeat")
-    assert not known.add(CAROL, [HOME], "heartbeat"), "nobody has failed: no reason to displace anybody"
+    assert not known.add(CAROL, [HOME], "heartbeat"), "no peer has failed, so none is evicted"
     known.failed(BOB, "no answer", 0.0)
     assert known.add(CAROL, [HOME], "heartbeat")
     assert known.record(BOB) is None
     assert len(known) == 2
 
 
-def test_back_off_grows_to_a_cap_and_permanent_peers_come_first_and_stay_near():
+def test_backoff_is_capped_and_permanent_peers_are_dialled_first_and_more_often():
     known = book()
     known.add(ALICE, [HOME], "heartbeat")
     known.add(BOB, [HOME], "invite")
@@ -118,7 +118,7 @@ def test_back_off_grows_to_a_cap_and_permanent_peers_come_first_and_stay_near():
     assert known.failing() == []
 
 
-def test_who_has_gone_is_hardly_ever_dialled_while_others_answer():
+def test_long_gone_peer_is_rarely_dialled_while_others_answer():
     known = book()
     for peer in (ALICE, BOB):
         known.add(peer, [HOME], "heartbeat")
@@ -135,14 +135,14 @@ def test_who_has_gone_is_hardly_ever_dialled_while_others_answer():
     assert pause_s() <= BACK_OFF_MAX_S
 
 
-def test_excluded_peers_and_ourselves_are_never_due():
+def test_excluded_peers_and_the_local_node_are_never_due():
     known = book()
     known.add(ME, [HOME], "heartbeat")
     known.add(ALICE, [HOME], "heartbeat")
     assert known.due(5, exclude={ALICE}, now_s=0.0) == []
 
 
-async def test_a_restarted_node_knows_its_swarm():
+async def test_addresses_survive_a_restart():
     disk = MemoryDisk()
     before = book(disk)
     before.add(ALICE, [HOME], "heartbeat")
@@ -166,7 +166,7 @@ async def test_a_restarted_node_knows_its_swarm():
         b'[{"peer":"x","addresses":["/ip4/0.0.0.0/tcp/1"],"successes":0}]',
     ],
 )
-async def test_a_damaged_file_is_no_obstacle(data):
+async def test_damaged_file_is_ignored(data):
     disk = MemoryDisk()
     disk.files[PATH] = data
     known = book(disk)
@@ -174,8 +174,8 @@ async def test_a_damaged_file_is_no_obstacle(data):
     assert len(known) == 0
 
 
-def test_where_a_peer_was_reached_stays_known_whatever_it_says() -> None:
-    """Behind a router that forwards a port it names its own address first, and the other one once it was told of it."""
+def test_address_of_a_successful_dial_is_kept_even_if_not_announced() -> None:
+    """A peer behind a forwarded port announces only its private address until it learns the public one."""
     known, inner = book(), "/ip4/192.168.1.7/tcp/4100"
     known.add(ALICE, [HOME], "heartbeat")
     known.greeted(ALICE, [inner], reached_at=HOME)

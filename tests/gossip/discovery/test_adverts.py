@@ -1,4 +1,4 @@
-"""Adverts of swarms: which are held, who gives way, and how they travel from one node to another."""
+"""Adverts: validation, eviction from the table, and exchange between nodes."""
 
 from __future__ import annotations
 
@@ -73,22 +73,22 @@ def new_table() -> AdvertTable:
     return AdvertTable(signer=LOCAL, limits=DEFAULT_LIMITS, rng=random.Random(1))
 
 
-def put(table: AdvertTable, line: bytes, giver: str = "a", *, now_s: float = NOW_S) -> None:
-    table.put(line, giver, now_unix_s=now_s)
+def put(table: AdvertTable, line: bytes, source: str = "a", *, now_s: float = NOW_S) -> None:
+    table.put(line, source, now_unix_s=now_s)
 
 
-def told(table: AdvertTable, count: int = ADVERTS_TOLD_MAX, *, now_s: float = NOW_S) -> set[bytes]:
+def stored(table: AdvertTable, count: int = ADVERTS_TOLD_MAX, *, now_s: float = NOW_S) -> set[bytes]:
     return set(table.told(None, count, now_unix_s=now_s))
 
 
-def test_of_one_peer_for_one_run_the_latest_stands_until_it_expires() -> None:
+def test_latest_advert_per_peer_and_run_is_stored_until_it_expires() -> None:
     table = new_table()
     for expires_s in (60, 90, 30):
         put(table, line_of(expires_s=expires_s))
     put(table, line_of(signer=BOB, expires_s=50))
-    assert told(table) == {line_of(expires_s=90), line_of(signer=BOB, expires_s=50)}
-    assert told(table, now_s=NOW_S + 50) == {line_of(expires_s=90)}
-    assert told(table, now_s=NOW_S + 90) == set()
+    assert stored(table) == {line_of(expires_s=90), line_of(signer=BOB, expires_s=50)}
+    assert stored(table, now_s=NOW_S + 50) == {line_of(expires_s=90)}
+    assert stored(table, now_s=NOW_S + 90) == set()
     assert len(table) == 0
 
 
@@ -104,28 +104,28 @@ def test_of_one_peer_for_one_run_the_latest_stands_until_it_expires() -> None:
         (line_of(addresses=[f"/ip4/45.1.0.7/tcp/4100/p2p/{'Q' * 46}"]), "malformed"),
     ],
 )
-def test_what_does_not_hold_is_not_held(line: bytes, reason: str) -> None:
+def test_invalid_advert_is_not_stored(line: bytes, reason: str) -> None:
     table = new_table()
     with pytest.raises(AdvertRefused) as refused:
         put(table, line)
     assert (refused.value.reason, len(table)) == (reason, 0)
 
 
-def test_our_own_of_an_earlier_life_is_not_held() -> None:
+def test_own_advert_is_not_stored() -> None:
     table = new_table()
     put(table, line_of(signer=LOCAL))
     assert len(table) == 0
 
 
-def test_one_giver_fills_a_quarter_and_many_make_room_for_others() -> None:
+def test_source_fills_at_most_a_quarter_and_large_sources_yield_to_others() -> None:
     table = new_table()
     for run in range(ADVERTS_PER_GIVER_MAX + 5):
         put(table, line_of(run), "flood")
     assert len(table) == ADVERTS_PER_GIVER_MAX
-    # A newer one of what is held is taken all the same, and stays counted where it was.
+    # A newer version of a stored advert is accepted, and still counts against the original source.
     put(table, line_of(0, expires_s=ADVERT_S + 60), "honest")
     put(table, line_of(999), "flood")
-    assert line_of(0, expires_s=ADVERT_S + 60) in told(table)
+    assert line_of(0, expires_s=ADVERT_S + 60) in stored(table)
     assert len(table) == ADVERTS_PER_GIVER_MAX
     for run in range(1000, 1000 + ADVERTS_HELD_MAX):
         put(table, line_of(run), f"flood-{run % 3}")
@@ -133,24 +133,24 @@ def test_one_giver_fills_a_quarter_and_many_make_room_for_others() -> None:
     for run in range(2000, 2020):
         put(table, line_of(run), "honest")
     assert len(table) == ADVERTS_HELD_MAX
-    assert {line_of(run) for run in range(2000, 2020)} < told(table)
+    assert {line_of(run) for run in range(2000, 2020)} < stored(table)
 
 
-def test_of_one_run_a_few_are_held_of_as_many_givers_as_there_are() -> None:
+def test_adverts_of_one_run_are_limited_and_shared_among_sources() -> None:
     table = new_table()
     signers = [Identity.generate() for _ in range(ADVERTS_PER_RUN_MAX + 5)]
     liars, honest = signers[: ADVERTS_PER_RUN_MAX + 2], signers[ADVERTS_PER_RUN_MAX + 2 :]
     for signer in liars:
         put(table, line_of(signer=signer), "liar")
     for number, signer in enumerate(honest):
-        put(table, line_of(signer=signer), f"giver-{number}")
+        put(table, line_of(signer=signer), f"source-{number}")
     assert len(table) == ADVERTS_PER_RUN_MAX
-    assert {line_of(signer=signer) for signer in honest} < told(table)
+    assert {line_of(signer=signer) for signer in honest} < stored(table)
 
 
-def test_an_answer_begins_with_ones_own_and_has_a_bound() -> None:
+def test_reply_starts_with_the_own_advert_and_is_bounded() -> None:
     table = new_table()
-    # The largest there is: whatever may be in it takes as many bytes as it can.
+    # The largest possible advert: every field has its maximum encoded size.
     where = f"/ip6/{'1111:' * 7}1111/tcp/41000/p2p/{BOB.peer}/p2p-circuit/p2p/{ALICE.peer}"
     large = {"about": "\x01" * ABOUT_CHARS_MAX, "addresses": [where] * ADDRESSES_MAX, "parameters": 2**53}
     for run in range(ADVERTS_HELD_MAX):
@@ -166,7 +166,7 @@ def test_an_answer_begins_with_ones_own_and_has_a_bound() -> None:
     assert TOLD_BYTES_MAX - ADVERT_BYTES_MAX < sum(map(len, lines)) <= TOLD_BYTES_MAX
 
 
-def test_givers_of_one_address_range_are_one() -> None:
+def test_peers_in_one_address_range_are_one_source() -> None:
     assert giver_of(ALICE.peer, "45.1.0.7") == giver_of(BOB.peer, "45.1.9.9")
     assert giver_of(ALICE.peer, "45.2.0.7") != giver_of(BOB.peer, "45.1.9.9")
     assert giver_of(ALICE.peer, "192.168.1.7") != giver_of(BOB.peer, "192.168.1.8")
@@ -189,7 +189,7 @@ def exchange_on(
     )
 
 
-async def test_adverts_travel_by_questions_and_are_signed_anew(autojump_clock: MockClock) -> None:
+async def test_adverts_spread_by_requests_and_are_renewed(autojump_clock: MockClock) -> None:
     def own() -> Advert:
         return advert_of(expires_s=ADVERT_S + trio.current_time())
 
@@ -208,7 +208,7 @@ async def test_adverts_travel_by_questions_and_are_signed_anew(autojump_clock: M
         for exchange in exchanges:
             nursery.start_soon(exchange.run)
         await trio.sleep(FIRST_ASK_S * 2 + ASK_S * 2)
-        # The third has never met the first; nobody stays connected for this.
+        # The third node never connected to the first, and no connection stays open.
         (line,) = exchanges[2].told()
         before = msgspec.json.decode(line, type=Advert)
         assert before.peer == ALICE.peer
@@ -218,7 +218,7 @@ async def test_adverts_travel_by_questions_and_are_signed_anew(autojump_clock: M
         assert msgspec.json.decode(line, type=Advert).claim.expires_unix_s > before.claim.expires_unix_s
 
 
-async def test_who_passes_on_a_forged_advert_is_noted_and_the_rest_not_looked_at(
+async def test_forged_advert_is_penalized_and_the_rest_of_the_reply_ignored(
     autojump_clock: MockClock,
 ) -> None:
     forged = msgspec.structs.replace(advert_of(1), signature=base64.b64encode(bytes(64)).decode())
@@ -245,9 +245,9 @@ async def test_who_passes_on_a_forged_advert_is_noted_and_the_rest_not_looked_at
         nursery.start_soon(exchange.run)
         await trio.sleep(FIRST_ASK_S * 2)
         assert exchange.told() == [line_of(0)]
-        assert exchange._ledger.refusals == {"signature": 1}
-        assert 0 < exchange._ledger.standing(ALICE.peer) < STANDING_MAX
-        # More than was asked for is not looked at either.
+        assert exchange._reputation.refusals == {"signature": 1}
+        assert 0 < exchange._reputation.standing(ALICE.peer) < STANDING_MAX
+        # A reply with more adverts than requested is rejected.
         await host.connect(PeerRecord(ALICE.peer, (address_of(ALICE.peer),)))
         with pytest.raises(MalformedMessage, match="were asked for"):
             await fetch_adverts(host, ALICE.peer, 4)

@@ -1,4 +1,4 @@
-"""Links over the simulated network: finding the swarm, keeping to one run, surviving the loss of anybody."""
+"""The connection manager on the simulated network: finding the swarm, keeping to one run, and surviving failures."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ RUN = blake3(SPEC).digest()
 LIMITS = Limits()
 
 
-def invitation(identity):
+def bootstrap_address(identity):
     return f"{address_of(identity.peer)}/p2p/{identity.peer}"
 
 
@@ -46,12 +46,12 @@ class World:
 
     @contextlib.asynccontextmanager
     async def node(self, identity, *, bootstrap=(), spec=SPEC, limits=LIMITS, allowed=()):
-        """One node's gossip, on the disk its identity had before."""
+        """Run one node's gossip services, reusing the disk of its earlier incarnations."""
         run = blake3(spec).digest()
         rng = random.Random(identity.peer)
         async with open_service_nursery() as nursery, self.network.open_host(identity.peer) as host:
             node = Node()
-            node.peer, node.host, node.ledger = identity.peer, host, PeerLedger(allowed)
+            node.peer, node.host, node.reputation = identity.peer, host, PeerLedger(allowed)
             node.book = AddressBook(
                 self.disks.setdefault(identity.peer, MemoryDisk()),
                 local=identity.peer,
@@ -60,9 +60,9 @@ class World:
             )
             await node.book.load()
             node.table = NoticeTable(signer=identity, run=run, incarnation=1, limits=limits)
-            node.swarm = swarm_of(host, identity, run=run, ledger=node.ledger, limits=limits, rng=rng)
+            node.swarm = swarm_of(host, identity, run=run, ledger=node.reputation, limits=limits, rng=rng)
             sync = AntiEntropy(node.swarm, node.table)
-            node.links = Links(
+            node.connections = Links(
                 node.swarm,
                 book=node.book,
                 notices=node.table,
@@ -71,13 +71,13 @@ class World:
                 bootstrap=bootstrap,
             )
             node.table.publish("heartbeat", heartbeat(addresses=list(host.local.addresses)), 0.0)
-            nursery.start_soon(node.links.run)
+            nursery.start_soon(node.connections.run)
             nursery.start_soon(sync.run)
             yield node
 
 
 class Node:
-    """Attributes only."""
+    """A container for one node's components."""
 
 
 @pytest.fixture
@@ -92,36 +92,36 @@ async def wait_for(condition, timeout_s=60.0):
             await trio.sleep(0.1)
 
 
-async def test_strangers_with_one_bootstrap_peer_become_a_full_mesh(world, autojump_clock):
+async def test_nodes_with_one_bootstrap_peer_become_a_full_mesh(world, autojump_clock):
     async with contextlib.AsyncExitStack() as stack:
         nodes = []
         for identity in IDENTITIES:
-            bootstrap = [invitation(IDENTITIES[0])] if nodes else []
+            bootstrap = [bootstrap_address(IDENTITIES[0])] if nodes else []
             nodes.append(await stack.enter_async_context(world.node(identity, bootstrap=bootstrap)))
         began_s = trio.current_time()
-        await wait_for(lambda: all(len(node.links.neighbours) == len(nodes) - 1 for node in nodes))
+        await wait_for(lambda: all(len(node.connections.neighbours) == len(nodes) - 1 for node in nodes))
         assert trio.current_time() - began_s < 10
-        assert all(node.links.problem == "" for node in nodes)
-        assert not any(node.ledger.refusals for node in nodes)
+        assert all(node.connections.problem == "" for node in nodes)
+        assert not any(node.reputation.refusals for node in nodes)
 
 
-async def test_links_stay_near_their_target_in_a_larger_swarm(world, autojump_clock):
+async def test_connections_stay_near_their_target_in_a_larger_swarm(world, autojump_clock):
     limits = Limits(links_target=3, peers_max=12)
     crowd = [Identity.generate() for _ in range(16)]
     async with contextlib.AsyncExitStack() as stack:
         nodes = [
             await stack.enter_async_context(
-                world.node(identity, bootstrap=[invitation(crowd[0])], limits=limits)
+                world.node(identity, bootstrap=[bootstrap_address(crowd[0])], limits=limits)
             )
             for identity in crowd
         ]
         await wait_for(lambda: all(len(node.table.authors()) == len(crowd) for node in nodes))
-        await wait_for(lambda: all(len(node.links.neighbours) >= 3 for node in nodes))
-        await trio.sleep(10)  # Whoever has more than enough must not go on dialling.
-        assert sum(len(node.links.neighbours) for node in nodes[1:]) / 15 < 9
+        await wait_for(lambda: all(len(node.connections.neighbours) >= 3 for node in nodes))
+        await trio.sleep(10)  # A node with enough neighbours must stop dialling.
+        assert sum(len(node.connections.neighbours) for node in nodes[1:]) / 15 < 9
 
 
-async def test_everybody_can_be_reached_though_few_can_be_connected_at_once(autojump_clock):
+async def test_every_peer_is_reachable_despite_a_low_connection_limit(autojump_clock):
     limits = Limits(links_target=3, peers_max=8)
     crowd = [Identity.generate() for _ in range(16)]
     async with (
@@ -130,61 +130,61 @@ async def test_everybody_can_be_reached_though_few_can_be_connected_at_once(auto
     ):
         nodes = []
         for identity in crowd:
-            known = [invitation(other) for other in crowd[max(0, len(nodes) - 3) : len(nodes)]]
+            known = [bootstrap_address(other) for other in crowd[max(0, len(nodes) - 3) : len(nodes)]]
             nodes.append(
                 await stack.enter_async_context(World(network).node(identity, bootstrap=known, limits=limits))
             )
         await wait_for(lambda: all(len(node.table.authors()) == len(crowd) for node in nodes))
         with trio.fail_after(60):
             for identity in crowd[1:]:
-                await nodes[0].links.reach(identity.peer)
+                await nodes[0].connections.reach(identity.peer)
                 await trio.sleep(1)
             async with trio.open_nursery() as nursery:  # and all at once, as a proposer does
                 for identity in crowd[2:]:
-                    nursery.start_soon(nodes[1].links.reach, identity.peer)
+                    nursery.start_soon(nodes[1].connections.reach, identity.peer)
         await trio.sleep(20)
-        assert all(3 <= len(node.links.neighbours) <= 6 for node in nodes)
+        assert all(3 <= len(node.connections.neighbours) <= 6 for node in nodes)
 
 
-async def test_the_swarm_outlives_its_bootstrap_peer_and_a_restarted_node_needs_none(world, autojump_clock):
+async def test_swarm_outlives_its_bootstrap_peer_and_a_restarted_node_needs_none(world, autojump_clock):
     first, second, third = IDENTITIES[:3]
-    async with world.node(second, bootstrap=[invitation(first)]) as survivor:
-        async with world.node(first), world.node(third, bootstrap=[invitation(first)]):
-            await wait_for(lambda: len(survivor.links.neighbours) == 2)
+    async with world.node(second, bootstrap=[bootstrap_address(first)]) as survivor:
+        async with world.node(first), world.node(third, bootstrap=[bootstrap_address(first)]):
+            await wait_for(lambda: len(survivor.connections.neighbours) == 2)
             # Long enough for the address books to have been saved.
             await trio.sleep(30)
-        await wait_for(lambda: survivor.links.neighbours == [], timeout_s=1)
+        await wait_for(lambda: survivor.connections.neighbours == [], timeout_s=1)
         async with world.node(third) as restarted:
-            await wait_for(lambda: restarted.links.neighbours == [second.peer])
+            await wait_for(lambda: restarted.connections.neighbours == [second.peer])
 
 
-async def test_a_bootstrap_peer_that_comes_up_late_is_found_soon(world, autojump_clock):
+async def test_bootstrap_peer_that_starts_late_is_found_soon(world, autojump_clock):
     first, second = IDENTITIES[:2]
-    async with world.node(second, bootstrap=[invitation(first)]) as early:
+    async with world.node(second, bootstrap=[bootstrap_address(first)]) as early:
         await trio.sleep(3600)
-        assert f"no other node is connected: cannot reach {first.peer}" in early.links.problem
-        assert "there: gossamer invite" in early.links.problem
+        assert f"no other node is connected: cannot reach {first.peer}" in early.connections.problem
+        assert "there: gossamer invite" in early.connections.problem
         async with world.node(first):
-            await wait_for(lambda: early.links.neighbours == [first.peer], timeout_s=25)
-            assert early.links.problem == ""
+            await wait_for(lambda: early.connections.neighbours == [first.peer], timeout_s=25)
+            assert early.connections.problem == ""
 
 
-async def test_a_killed_neighbour_is_dropped_and_met_again(world, autojump_clock):
+async def test_killed_neighbour_is_dropped_and_reconnected(world, autojump_clock):
     first, second = IDENTITIES[:2]
     async with world.node(first) as survivor:
-        async with world.node(second, bootstrap=[invitation(first)]):
-            await wait_for(lambda: survivor.links.neighbours == [second.peer])
-        await wait_for(lambda: survivor.links.neighbours == [], timeout_s=1)
+        async with world.node(second, bootstrap=[bootstrap_address(first)]):
+            await wait_for(lambda: survivor.connections.neighbours == [second.peer])
+        await wait_for(lambda: survivor.connections.neighbours == [], timeout_s=1)
         async with world.node(second):
-            await wait_for(lambda: survivor.links.neighbours == [second.peer])
+            await wait_for(lambda: survivor.connections.neighbours == [second.peer])
 
 
-async def test_partitioned_halves_find_each_other_again(world, autojump_clock):
+async def test_nodes_reconnect_after_a_network_partition(world, autojump_clock):
     limits = Limits(links_target=1)
     async with contextlib.AsyncExitStack() as stack:
         nodes = [
             await stack.enter_async_context(
-                world.node(identity, bootstrap=[invitation(IDENTITIES[0])], limits=limits)
+                world.node(identity, bootstrap=[bootstrap_address(IDENTITIES[0])], limits=limits)
             )
             for identity in IDENTITIES[:4]
         ]
@@ -192,14 +192,14 @@ async def test_partitioned_halves_find_each_other_again(world, autojump_clock):
         left, right = [n.peer for n in nodes[:2]], [n.peer for n in nodes[2:]]
         world.network.cut(left, right)
         await trio.sleep(300)
-        assert not any(set(node.links.neighbours) & set(right) for node in nodes[:2])
+        assert not any(set(node.connections.neighbours) & set(right) for node in nodes[:2])
         world.network.heal()
         nodes[0].table.publish("heartbeat", heartbeat(step=77, addresses=[address_of(nodes[0].peer)]), 0.0)
         await wait_for(lambda: len({node.table.versions() for node in nodes}) == 1, timeout_s=300)
 
 
 @pytest.mark.parametrize(("linked", "dead"), [(2, 0), (1, 2)])
-async def test_a_node_looks_beyond_its_half_however_many_links_it_has_and_whoever_is_dead(
+async def test_node_explores_despite_enough_neighbours_or_dead_bootstrap_peers(
     world, autojump_clock, linked, dead
 ):
     one, lost, *others = IDENTITIES
@@ -207,43 +207,43 @@ async def test_a_node_looks_beyond_its_half_however_many_links_it_has_and_whoeve
     async with contextlib.AsyncExitStack() as stack:
         for identity in (lost, *others[:linked]):
             await stack.enter_async_context(world.node(identity))
-        invites = [invitation(identity) for identity in others[linked : linked + dead]]
+        invites = [bootstrap_address(identity) for identity in others[linked : linked + dead]]
         node = await stack.enter_async_context(world.node(one, limits=limits, bootstrap=invites))
         for identity in others[:linked]:
             node.book.add(identity.peer, [address_of(identity.peer)], "heartbeat")
-        await wait_for(lambda: len(node.links.neighbours) == linked)
+        await wait_for(lambda: len(node.connections.neighbours) == linked)
         await trio.sleep(60)
         node.book.add(lost.peer, [address_of(lost.peer)], "heartbeat")
-        await wait_for(lambda: lost.peer in node.links.neighbours, timeout_s=300)
+        await wait_for(lambda: lost.peer in node.connections.neighbours, timeout_s=300)
 
 
-async def test_peers_of_another_run_part_without_harm(world, autojump_clock):
+async def test_peers_of_another_run_disconnect_without_a_ban(world, autojump_clock):
     ours, theirs = IDENTITIES[:2]
     async with (
         world.node(ours) as home,
-        world.node(theirs, bootstrap=[invitation(ours)], spec=b"other") as stranger,
+        world.node(theirs, bootstrap=[bootstrap_address(ours)], spec=b"other") as stranger,
     ):
         await trio.sleep(60)
-        assert home.links.neighbours == stranger.links.neighbours == []
+        assert home.connections.neighbours == stranger.connections.neighbours == []
         assert home.table.authors() == [ours.peer]
-        assert "run" in stranger.links.problem
-        assert stranger.ledger.refusals["wrong-run"] > 0
-        assert not home.ledger.banned(theirs.peer)
+        assert "run" in stranger.connections.problem
+        assert stranger.reputation.refusals["wrong-run"] > 0
+        assert not home.reputation.banned(theirs.peer)
 
 
-async def test_who_answers_and_does_not_greet_is_told_of(world, autojump_clock):
-    """Another program that speaks libp2p, or a node that is still starting."""
+async def test_peer_without_a_handshake_is_reported(world, autojump_clock):
+    """The peer may be another libp2p program, or a node that is still starting."""
     stranger, ours = IDENTITIES[:2]
     async with (
         world.network.open_host(stranger.peer),
-        world.node(ours, bootstrap=[invitation(stranger)]) as node,
+        world.node(ours, bootstrap=[bootstrap_address(stranger)]) as node,
     ):
         await trio.sleep(2 * HELLO_WAIT_S)
-        assert f"{stranger.peer} answers at {address_of(stranger.peer)}, but not as a" in node.links.problem
-        assert "there: gossamer invite" in node.links.problem
+        assert f"{stranger.peer} answers at {address_of(stranger.peer)}" in node.connections.problem
+        assert "there: gossamer invite" in node.connections.problem
 
 
-async def test_who_leaves_while_its_greeting_is_on_the_way_is_no_neighbour(world, autojump_clock):
+async def test_peer_that_leaves_during_its_handshake_is_not_a_neighbour(world, autojump_clock):
     ours, *others = IDENTITIES
     async with world.node(ours) as node:
         for other in others:
@@ -253,25 +253,25 @@ async def test_who_leaves_while_its_greeting_is_on_the_way_is_no_neighbour(world
                 hello = Hello(run=RUN, version=PROTOCOL_VERSION, agent="test/1", addresses=[])
                 await send_message(stream, hello)
             await trio.sleep(1)
-        assert not node.links._greeted.connected
+        assert not node.connections._neighbour_events.connected
 
 
-async def test_a_node_that_finds_nobody_any_more_says_so_unless_they_have_left(world, autojump_clock):
+async def test_isolation_is_reported_unless_the_peers_left_cleanly(world, autojump_clock):
     one, other = IDENTITIES[:2]
     async with world.node(one) as node:
-        async with world.node(other, bootstrap=[invitation(one)]) as far:
-            await wait_for(lambda: node.links.neighbours == [other.peer])
+        async with world.node(other, bootstrap=[bootstrap_address(one)]) as far:
+            await wait_for(lambda: node.connections.neighbours == [other.peer])
             await trio.sleep(30)
-            assert node.links.problem == ""
+            assert node.connections.problem == ""
             far.table.publish("heartbeat", heartbeat(leaving=True), trio.current_time())
             await trio.sleep(10)
         await trio.sleep(120)
-        assert node.links.problem == ""
-    async with world.node(one) as again:  # It cannot know what the other one said before.
-        await wait_for(lambda: f"cannot reach {other.peer}" in again.links.problem, timeout_s=60)
+        assert node.connections.problem == ""
+    async with world.node(one) as again:  # A restarted node does not know that the peer left.
+        await wait_for(lambda: f"cannot reach {other.peer}" in again.connections.problem, timeout_s=60)
 
 
-async def test_a_node_of_another_version_says_which_is_to_be_updated(world, autojump_clock):
+async def test_version_mismatch_is_reported(world, autojump_clock):
     newer, ours = IDENTITIES[:2]
 
     async def answer(peer, request):
@@ -279,85 +279,86 @@ async def test_a_node_of_another_version_says_which_is_to_be_updated(world, auto
 
     async with (
         world.network.open_host(newer.peer) as host,
-        world.node(ours, bootstrap=[invitation(newer)]) as node,
+        world.node(ours, bootstrap=[bootstrap_address(newer)]) as node,
     ):
         serve_calls(host, HELLO_PROTOCOL, Hello, answer, limits=LIMITS, on_malformed=lambda peer, error: None)
         await trio.sleep(5)
-        assert f"{newer.peer} is of another version of Gossamer" in node.links.problem
-        assert "update the older one" in node.links.problem
+        assert f"{newer.peer} runs another version" in node.connections.problem
+        assert "update the older" in node.connections.problem
 
 
 async def test_banned_peers_are_disconnected_refused_and_forgiven(world, autojump_clock):
     first, second = IDENTITIES[:2]
-    async with world.node(first) as judge, world.node(second, bootstrap=[invitation(first)]) as culprit:
-        await wait_for(lambda: judge.links.neighbours == [second.peer])
+    async with (
+        world.node(first) as judge,
+        world.node(second, bootstrap=[bootstrap_address(first)]) as culprit,
+    ):
+        await wait_for(lambda: judge.connections.neighbours == [second.peer])
         for _ in range(4):
-            judge.ledger.note(second.peer, "malformed")
+            judge.reputation.note(second.peer, "malformed")
         await wait_for(lambda: second.peer not in judge.host.peers(), timeout_s=1)
         with pytest.raises(PeerUnreachable, match="banned"):
-            await judge.links.reach(second.peer)
+            await judge.connections.reach(second.peer)
         await trio.sleep(BAN_S / 2)
-        assert culprit.links.neighbours == []
-        await wait_for(lambda: judge.links.neighbours == [second.peer], timeout_s=BAN_S)
+        assert culprit.connections.neighbours == []
+        await wait_for(lambda: judge.connections.neighbours == [second.peer], timeout_s=BAN_S)
 
 
-async def test_a_friend_is_met_again_though_the_book_is_full_of_peers_not_on_the_allow_list(
-    world, autojump_clock
-):
+async def test_allowed_peer_is_redialled_although_the_book_is_full_of_blocked_peers(world, autojump_clock):
     one, friend, *others = IDENTITIES
     allowed = {one.peer, friend.peer}
     limits = Limits(links_target=1)
     async with world.node(one, allowed=allowed, limits=limits) as node, world.node(friend) as far:
         for identity in (friend, *others):
             node.book.add(identity.peer, [address_of(identity.peer)], "heartbeat")
-        await wait_for(lambda: node.links.neighbours == [friend.peer])
+        await wait_for(lambda: node.connections.neighbours == [friend.peer])
         world.network.undiallable.add(one.peer)
         world.network.cut([one.peer], [friend.peer])
-        await wait_for(lambda: not node.links.neighbours and not far.links.neighbours)
+        await wait_for(lambda: not node.connections.neighbours and not far.connections.neighbours)
         await trio.sleep(30)
         world.network.heal()
-        await wait_for(lambda: node.links.neighbours == [friend.peer])
+        await wait_for(lambda: node.connections.neighbours == [friend.peer])
 
 
-async def test_reach_connects_and_says_why_not(world, autojump_clock):
+async def test_reach_connects_or_reports_why_not(world, autojump_clock):
     first, second, third = IDENTITIES[:3]
     async with world.node(first, limits=Limits(links_target=0)) as node, world.node(second):
         with pytest.raises(PeerUnreachable, match="no known address"):
-            await node.links.reach(second.peer)
+            await node.connections.reach(second.peer)
         node.book.add(second.peer, [address_of(second.peer)], "heartbeat")
-        await node.links.reach(second.peer)
-        await node.links.reach(second.peer)
+        await node.connections.reach(second.peer)
+        await node.connections.reach(second.peer)
         assert second.peer in node.host.peers()
         node.book.add(third.peer, [address_of(third.peer)], "heartbeat")
         with pytest.raises(PeerUnreachable, match="did not answer"):
-            await node.links.reach(third.peer)
+            await node.connections.reach(third.peer)
 
 
-async def test_a_hint_from_the_local_network_is_dialled_at_once(world, autojump_clock):
+async def test_lan_hint_is_dialled_immediately(world, autojump_clock):
     first, second = IDENTITIES[:2]
     async with world.node(first) as node, world.node(second):
         await trio.sleep(60)
-        assert node.links.neighbours == []
-        node.links.try_soon(PeerRecord(second.peer, (address_of(second.peer),)), "lan")
-        await wait_for(lambda: node.links.neighbours == [second.peer], timeout_s=1)
+        assert node.connections.neighbours == []
+        node.connections.try_soon(PeerRecord(second.peer, (address_of(second.peer),)), "lan")
+        await wait_for(lambda: node.connections.neighbours == [second.peer], timeout_s=1)
 
 
-async def test_a_newcomer_fetches_the_spec_and_believes_only_its_hash(world, autojump_clock):
+async def test_newcomer_fetches_the_spec_and_verifies_its_hash(world, autojump_clock):
     first, newcomer = IDENTITIES[:2]
     async with world.node(first) as member, world.network.open_host(newcomer.peer) as host:
         await host.connect(member.host.local)
         assert await fetch_spec(host, first.peer, RUN, timeout_s=5) == SPEC
         with pytest.raises(CallRefused, match="run"):
             await fetch_spec(host, first.peer, bytes(32), timeout_s=5)
-        member.links._greeting._spec = b"something else"
+        member.connections._handshake._spec = b"something else"
         with pytest.raises(GossamerError, match="does not match"):
             await fetch_spec(host, first.peer, RUN, timeout_s=5)
         peers = await call(host, first.peer, HELLO_PROTOCOL, WantPeers(count=9), Notices, timeout_s=5)
         [packed] = peers.notices
         assert decode(packed, Notice, bytes_max=1 << 14).author == first.peer
-        # It never greets, so it is shown out in the end, and holds no grudge.
+        # The newcomer never sends a hello, so it is eventually disconnected, but not penalized.
         await wait_for(lambda: newcomer.peer not in member.host.peers(), timeout_s=HELLO_WAIT_S + 2)
-        assert member.ledger.standing(newcomer.peer) == 100.0
+        assert member.reputation.standing(newcomer.peer) == 100.0
 
 
 @pytest.mark.parametrize("apart", [-1, 1])
@@ -368,10 +369,10 @@ async def test_neighbours_may_be_one_version_apart(world, autojump_clock, apart)
         hello = Hello(run=RUN, version=PROTOCOL_VERSION + apart, agent="x", addresses=[])
         answer = await call(host, first.peer, HELLO_PROTOCOL, hello, Hello, timeout_s=5)
         assert answer.version == PROTOCOL_VERSION
-        assert member.links.neighbours == [other.peer]
+        assert member.connections.neighbours == [other.peer]
 
 
-async def test_strange_greetings_are_refused(world, autojump_clock):
+async def test_invalid_hellos_are_refused(world, autojump_clock):
     first, stranger = IDENTITIES[:2]
     async with world.node(first) as member, world.network.open_host(stranger.peer) as host:
         await host.connect(member.host.local)
@@ -383,36 +384,37 @@ async def test_strange_greetings_are_refused(world, autojump_clock):
             await stream.send_all(garbage)
             with pytest.raises(trio.BrokenResourceError):
                 await stream.receive_some(1)
-        assert member.ledger.refusals["malformed"] == 2
+        assert member.reputation.refusals["malformed"] == 2
         with pytest.raises(CallRefused):
             await call(host, first.peer, HELLO_PROTOCOL, WantSpec(run=bytes(32)), Hello, timeout_s=5)
-        assert member.links.neighbours == []
+        assert member.connections.neighbours == []
 
 
-async def test_who_rests_parts_in_order_is_left_alone_and_comes_back(world, autojump_clock):
+async def test_paused_node_disconnects_gracefully_is_rarely_dialled_and_resumes(world, autojump_clock):
     first, second, newcomer = IDENTITIES[:3]
     async with (
-        world.node(first) as keen,
-        world.node(second, bootstrap=[invitation(first)]) as sparing,
+        world.node(first) as active,
+        world.node(second, bootstrap=[bootstrap_address(first)]) as paused,
         world.network.open_host(newcomer.peer) as host,
     ):
-        keen.book.add(second.peer, [address_of(second.peer)], "bootstrap")
-        await wait_for(lambda: sparing.links.neighbours == [first.peer])
-        partings = keen.host.peer_events()
-        sparing.links.rest("enough for today")
-        assert sparing.links.neighbours == [first.peer]  # There is somebody left to say goodbye to.
-        await sparing.links.part_with_all("resting")
-        assert not (await partings.receive()).broken
-        with pytest.raises(PeerUnreachable, match="nobody for now"):
-            await sparing.links.reach(first.peer)
+        active.book.add(second.peer, [address_of(second.peer)], "bootstrap")
+        await wait_for(lambda: paused.connections.neighbours == [first.peer])
+        events = active.host.peer_events()
+        paused.connections.rest("enough for today")
+        # Still connected, so that it can announce its departure.
+        assert paused.connections.neighbours == [first.peer]
+        await paused.connections.part_with_all("resting")
+        assert not (await events.receive()).broken
+        with pytest.raises(PeerUnreachable, match="paused"):
+            await paused.connections.reach(first.peer)
         # A bootstrap peer that does not answer would be tried three times a minute.
         await trio.sleep(1200)
-        assert 1200 / 300 - 2 < keen.ledger.refusals["resting"] < 1200 / 150 + 2
-        assert keen.ledger.standing(second.peer) == sparing.ledger.standing(first.peer) == 100.0
-        assert sparing.links.problem == "enough for today"
-        assert "comes back by itself" in keen.links.problem
-        # Whoever stays on and asks for other things is shown out soon, and learns nothing.
-        await host.connect(sparing.host.local)
+        assert 1200 / 300 - 2 < active.reputation.refusals["resting"] < 1200 / 150 + 2
+        assert active.reputation.standing(second.peer) == paused.reputation.standing(first.peer) == 100.0
+        assert paused.connections.problem == "enough for today"
+        assert "comes back by itself" in active.connections.problem
+        # A peer that stays connected has all its requests refused and is soon disconnected.
+        await host.connect(paused.host.local)
         for request in (
             WantSpec(run=RUN),
             WantPeers(count=9),
@@ -421,13 +423,13 @@ async def test_who_rests_parts_in_order_is_left_alone_and_comes_back(world, auto
             with pytest.raises(CallRefused) as refused:
                 await call(host, second.peer, HELLO_PROTOCOL, request, Hello, timeout_s=5)
             assert refused.value.code == "resting"
-        await wait_for(lambda: sparing.host.peers() == set(), timeout_s=RESTING_WAIT_S + 2)
-        sparing.links.resume()
-        await wait_for(lambda: keen.links.neighbours == [second.peer], timeout_s=2)
-        assert sparing.links.problem == keen.links.problem == ""
+        await wait_for(lambda: paused.host.peers() == set(), timeout_s=RESTING_WAIT_S + 2)
+        paused.connections.resume()
+        await wait_for(lambda: active.connections.neighbours == [second.peer], timeout_s=2)
+        assert paused.connections.problem == active.connections.problem == ""
 
 
-async def test_a_malformed_bootstrap_address_is_a_clear_error(world, autojump_clock):
+async def test_malformed_bootstrap_address_is_rejected(world, autojump_clock):
     with pytest.raises(AddressError, match="does not end in /p2p/"):
         async with world.node(IDENTITIES[0], bootstrap=["/ip4/192.0.2.1/tcp/4100"]):
             raise AssertionError("unreachable")

@@ -1,7 +1,7 @@
-"""Eclipse: somebody with many peer ids and addresses of one range wants to be all that a node sees.
+"""Eclipse attacks: an attacker with many peer ids in one address range tries to become a node's only neighbour.
 
-Goal: whatever the attacker puts into the address book, and however often it dials, the node stays linked to honest
-members that it has chosen itself, as long as it knows of any; and without what defends it, it would not.
+However the attacker floods the address book and however often it dials, the node must keep outbound
+connections to honest members if it knows any. Without the defence, the attack succeeds.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ SYBIL_BLOCK = 200
 PAUSE_S = 0.5
 
 
-def where(number: int) -> str:
-    """Of the ``number``-th honest member: each is in a range of its own."""
+def honest_address(number: int) -> str:
+    """Return the address of an honest member. Each is in its own range."""
     return at(10 + number, number)
 
 
@@ -43,22 +43,22 @@ def where(number: int) -> str:
 async def open_eclipse():
     async with open_sim_network(random.Random(1), limits=LIMITS) as network:
         for number, identity in enumerate(HONEST):
-            network.addresses[identity.peer] = where(number)
+            network.addresses[identity.peer] = honest_address(number)
         network.addresses[VICTIM.peer] = at(1, 1)
         for number, peer in enumerate(SYBILS):
             network.addresses[peer] = at(SYBIL_BLOCK, number)
         async with contextlib.AsyncExitStack() as stack:
             world = World(network)
             for number, identity in enumerate(HONEST):
-                known = [f"{where(0)}/p2p/{HONEST[0].peer}"] if number else []
+                known = [f"{honest_address(0)}/p2p/{HONEST[0].peer}"] if number else []
                 await stack.enter_async_context(world.node(identity, bootstrap=known, limits=LIMITS))
             yield world
 
 
 async def besiege(network: SimNetwork, peer: PeerId) -> None:
-    """One of many: greets like a member, knows nobody, and dials the victim again whenever it is let go."""
+    """Run one Sybil node, which completes the handshake, lists no peers, and keeps redialling the victim."""
     async with network.open_host(peer) as host:
-        greet(host)
+        serve_hello(host)
         while True:
             with contextlib.suppress(GossamerError):
                 await host.connect(PeerRecord(VICTIM.peer, (at(1, 1),)))
@@ -67,7 +67,7 @@ async def besiege(network: SimNetwork, peer: PeerId) -> None:
             await trio.sleep(PAUSE_S)
 
 
-def greet(host: SimHost) -> None:
+def serve_hello(host: SimHost) -> None:
     async def answer(_: PeerId, request: Hello | WantSpec | WantPeers) -> Hello | Notices:
         if isinstance(request, Hello):
             addresses = list(host.local.addresses)
@@ -84,63 +84,63 @@ def greet(host: SimHost) -> None:
     )
 
 
-def honest_links(node: Node) -> list[PeerId]:
-    return [identity.peer for identity in HONEST if identity.peer in node.links.neighbours]
+def honest_neighbours(node: Node) -> list[PeerId]:
+    return [identity.peer for identity in HONEST if identity.peer in node.connections.neighbours]
 
 
-def chosen_ranges(node: Node) -> int:
+def outbound_ranges(node: Node) -> int:
     dialled = {node.host.dialled(peer) for peer in node.host.peers()} - {None}
     return len({range_of(address) for address in dialled})
 
 
 def flood(node: Node) -> None:
-    """As if it had been told of: the attacker's own addresses, and lies about the ranges of others."""
+    """Add the Sybils to the address book, with their real addresses and false ones in the honest members' ranges."""
     for number, peer in enumerate(SYBILS):
         node.book.add(peer, [at(SYBIL_BLOCK, number), at(10 + number % len(HONEST), 77)], "heartbeat")
 
 
 @pytest.mark.parametrize("defended", [True, False])
-async def test_a_third_of_the_links_are_of_ones_own_choice(
-    autojump_clock: MockClock, *, defended: bool
-) -> None:
-    """The victim knows all honest members, and the attackers are there first, with every connection it has."""
+async def test_outbound_connections_defeat_an_eclipse(autojump_clock: MockClock, *, defended: bool) -> None:
+    """The victim knows all honest members, but the attackers have already taken all of its inbound connections."""
     async with open_eclipse() as world, trio.open_nursery() as siege:
         await trio.sleep(30)
         for peer in SYBILS:
             siege.start_soon(besiege, world.network, peer)
         async with world.node(VICTIM, limits=LIMITS) as victim:
             if not defended:
-                victim.links._own_choices = 0
+                victim.connections._outbound_target = 0
             await trio.sleep(5)
             assert len(victim.host.peers()) >= LIMITS.links_target
             flood(victim)
             for number, identity in enumerate(HONEST):
-                victim.book.add(identity.peer, [where(number)], "exchange")
+                victim.book.add(identity.peer, [honest_address(number)], "exchange")
             if defended:
-                await wait_for(lambda: chosen_ranges(victim) >= 3, timeout_s=90)
-                await wait_for(lambda: len(honest_links(victim)) >= 2)
+                await wait_for(lambda: outbound_ranges(victim) >= 3, timeout_s=90)
+                await wait_for(lambda: len(honest_neighbours(victim)) >= 2)
                 await wait_for(lambda: {each.peer for each in HONEST} <= set(victim.table.authors()))
             else:
                 await trio.sleep(90)
-                assert honest_links(victim) == []
+                assert honest_neighbours(victim) == []
                 assert victim.table.authors() == [VICTIM.peer]
         siege.cancel_scope.cancel()
 
 
-async def test_a_restarted_node_begins_with_those_that_were_good_for_long(autojump_clock: MockClock) -> None:
-    """While it was off its address book was filled with the attacker's entries, and everybody dials it at once."""
+async def test_restarted_node_dials_its_reconnect_peers_first(autojump_clock: MockClock) -> None:
+    """The saved address book is full of the attacker's entries, and all Sybils dial the node as soon as it starts."""
     async with open_eclipse() as world, trio.open_nursery() as siege:
         async with world.node(
-            VICTIM, bootstrap=[f"{where(0)}/p2p/{HONEST[0].peer}"], limits=LIMITS
+            VICTIM, bootstrap=[f"{honest_address(0)}/p2p/{HONEST[0].peer}"], limits=LIMITS
         ) as victim:
-            await wait_for(lambda: len(honest_links(victim)) == len(HONEST))
+            await wait_for(lambda: len(honest_neighbours(victim)) == len(HONEST))
             await trio.sleep(ANCHOR_AFTER_S + 60)
             flood(victim)
             await trio.sleep(60)
         for peer in SYBILS:
             siege.start_soon(besiege, world.network, peer)
         async with world.node(VICTIM, limits=LIMITS) as again:
-            anchors = again.book._begun_with
-            assert len({range_of(address) for address in anchors.values()}) == len(anchors) >= 2
-            await wait_for(lambda: set(anchors) <= set(again.links.neighbours), timeout_s=5)
+            reconnect_peers = again.book._initial_reconnect_peers
+            assert (
+                len({range_of(address) for address in reconnect_peers.values()}) == len(reconnect_peers) >= 2
+            )
+            await wait_for(lambda: set(reconnect_peers) <= set(again.connections.neighbours), timeout_s=5)
         siege.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Whether a peer can be dialled: what follows from what neighbours say, and who is dialled because somebody asks."""
+"""Reachability: combining dial-back replies, and limiting which addresses a request can make a node dial."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerRecord
-from tests.gossip.discovery.test_connection_manager import World, invitation, wait_for
+from tests.gossip.discovery.test_connection_manager import World, bootstrap_address, wait_for
 from tests.gossip.world import IDENTITIES
 
 LIMITS = Limits()
@@ -37,46 +37,46 @@ HERE = "/ip4/45.1.0.7/tcp/4100"
 RELAY = IDENTITIES[0].peer
 
 
-def view(host="45.1.0.7", *answered):
+def reply(host="45.1.0.7", *answered):
     return DialBack(host=host, answered=list(answered))
 
 
 @pytest.mark.parametrize(
-    ("views", "verdict"),
+    ("replies", "verdict"),
     [
         ([], Verdict("unknown", ())),
-        ([view("192.168.1.9", "/ip4/192.168.1.9/tcp/4100"), view("127.0.0.1")], Verdict("unknown", ())),
-        ([view("no address at all", HERE)], Verdict("unknown", ())),
-        ([view("224.0.0.7", "/ip4/224.0.0.7/tcp/4100")], Verdict("unknown", ())),
-        ([view("ff0e::7", "/ip6/ff0e::7/tcp/4100")], Verdict("unknown", ())),
-        ([view("2600::7%x", "/ip6/2600::7%x/tcp/4100")], Verdict("unknown", ())),
-        ([view()], Verdict("private", ())),
-        ([view("45.1.0.7", HERE)], Verdict("public", (HERE,))),
-        ([view("45.1.0.7", HERE), view(), view()], Verdict("private", ())),
-        ([view("45.1.0.7", HERE), view("45.1.0.7", HERE), view()], Verdict("public", (HERE,))),
-        ([view("45.1.0.7", HERE), view("10.0.0.1")], Verdict("public", (HERE,))),
-        ([view("45.1.0.7", HERE, HERE, HERE), view(), view()], Verdict("private", ())),
+        ([reply("192.168.1.9", "/ip4/192.168.1.9/tcp/4100"), reply("127.0.0.1")], Verdict("unknown", ())),
+        ([reply("no address at all", HERE)], Verdict("unknown", ())),
+        ([reply("224.0.0.7", "/ip4/224.0.0.7/tcp/4100")], Verdict("unknown", ())),
+        ([reply("ff0e::7", "/ip6/ff0e::7/tcp/4100")], Verdict("unknown", ())),
+        ([reply("2600::7%x", "/ip6/2600::7%x/tcp/4100")], Verdict("unknown", ())),
+        ([reply()], Verdict("private", ())),
+        ([reply("45.1.0.7", HERE)], Verdict("public", (HERE,))),
+        ([reply("45.1.0.7", HERE), reply(), reply()], Verdict("private", ())),
+        ([reply("45.1.0.7", HERE), reply("45.1.0.7", HERE), reply()], Verdict("public", (HERE,))),
+        ([reply("45.1.0.7", HERE), reply("10.0.0.1")], Verdict("public", (HERE,))),
+        ([reply("45.1.0.7", HERE, HERE, HERE), reply(), reply()], Verdict("private", ())),
     ],
 )
-def test_half_of_those_who_can_tell_decide(views, verdict):
-    assert judge(views, [HERE]) == verdict
+def test_half_of_the_conclusive_replies_decide(replies, verdict):
+    assert judge(replies, [HERE]) == verdict
 
 
-def test_nobody_has_us_tell_of_what_was_not_asked_for():
+def test_reported_addresses_that_were_not_requested_are_ignored():
     lies = ("/ip4/203.0.113.9/tcp/4100", "/ip4/45.1.0.7/tcp/22", "nonsense", "/dns/example.org/tcp/4100")
-    assert judge([view("45.1.0.7", *lies)], [HERE]) == Verdict("private", ())
-    # The port that was claimed, at the address of a router that forwards it.
-    seen = [view("45.1.0.7", HERE, *lies)]
+    assert judge([reply("45.1.0.7", *lies)], [HERE]) == Verdict("private", ())
+    # The claimed port, at the address of a router that forwards it.
+    seen = [reply("45.1.0.7", HERE, *lies)]
     assert judge(seen, ["/ip4/192.168.1.5/tcp/4100"]) == Verdict("public", (HERE,))
 
 
 @given(st.lists(st.builds(DialBack, host=st.text(max_size=20), answered=st.lists(st.text(), max_size=8))))
-def test_whatever_is_said_there_is_a_verdict(views):
-    verdict = judge(views, [HERE])
-    assert set(verdict.addresses) <= {address for each in views for address in each.answered}
+def test_arbitrary_replies_yield_a_result(replies):
+    verdict = judge(replies, [HERE])
+    assert set(verdict.addresses) <= {address for each in replies for address in each.answered}
 
 
-def test_nobody_has_a_third_party_dialled():
+def test_request_cannot_target_a_third_party():
     claimed = [
         "/ip4/192.168.1.5/tcp/4100",
         "/ip4/203.0.113.9/tcp/22",
@@ -90,7 +90,7 @@ def test_nobody_has_a_third_party_dialled():
     assert where_to_dial("45.1.0.7", many) == many[:PORTS_MAX]
 
 
-def test_strangers_are_told_of_the_address_that_most_can_reach():
+def test_best_public_address_is_the_most_widely_reachable():
     local, routed, name = "/ip4/192.168.1.5/tcp/4100", "/ip4/45.1.0.9/tcp/4100", "/dns/example.org/tcp/4100"
     circuit = circuit_address(routed, RELAY)
     assert best_for_strangers([local, circuit, routed]) == routed
@@ -104,7 +104,7 @@ def test_strangers_are_told_of_the_address_that_most_can_reach():
 
 
 class Named:
-    """A host that tells others of a name in place of its address, as ``announce`` in the settings has it."""
+    """A host that announces a DNS name instead of its address, as with the ``announce`` setting."""
 
     def __init__(self, host, name):
         self._host = host
@@ -124,9 +124,9 @@ class Named:
 
 @contextlib.asynccontextmanager
 async def swarm(*, hidden=(), routed=True, names=None):
-    """Five nodes, the first everybody's bootstrap; ``hidden`` ones can dial and not be dialled.
+    """Yield five nodes that bootstrap from the first. The ``hidden`` ones can dial but cannot be dialled.
 
-    ``names``: what some announce, by number.
+    ``names`` maps node numbers to the DNS names that they announce.
     """
     async with (
         open_sim_network(random.Random(1), limits=LIMITS) as network,
@@ -141,20 +141,22 @@ async def swarm(*, hidden=(), routed=True, names=None):
                 network.undiallable.add(identity.peer)
         for number, identity in enumerate(IDENTITIES[:5]):
             first = IDENTITIES[0]
-            address = f"{network.addresses[first.peer]}/p2p/{first.peer}" if routed else invitation(first)
+            address = (
+                f"{network.addresses[first.peer]}/p2p/{first.peer}" if routed else bootstrap_address(first)
+            )
             bootstrap = [address] if nodes else []
             node = await stack.enter_async_context(world.node(identity, bootstrap=bootstrap))
             node.changes = []
             if names and number in names:
                 node.swarm.transport = node.host = Named(node.host, names[number])
-            node.reachability = Reachability(node.swarm, links=node.links, book=node.book)
+            node.reachability = Reachability(node.swarm, links=node.connections, book=node.book)
             node.reachability.on_change(lambda node=node: node.changes.append(node.host.local.addresses))
             nursery.start_soon(node.reachability.run)
             nodes.append(node)
         yield nodes, network
 
 
-async def test_each_finds_out_whether_it_can_be_dialled(autojump_clock):
+async def test_each_node_finds_out_whether_it_can_be_dialled(autojump_clock):
     async with swarm(hidden=(2, 4)) as (nodes, _):
         await wait_for(lambda: all(node.reachability.reach != "unknown" for node in nodes))
         assert [node.reachability.reach for node in nodes] == [
@@ -164,13 +166,13 @@ async def test_each_finds_out_whether_it_can_be_dialled(autojump_clock):
             "public",
             "private",
         ]
-        assert not any(node.ledger.refusals for node in nodes)
-        assert not any(node.reachability.relays for node in nodes), "here nobody relays"
-        assert not any(node.changes for node in nodes), "and nothing new is to be told"
+        assert not any(node.reputation.refusals for node in nodes)
+        assert not any(node.reachability.relays for node in nodes), "the simulator has no relays"
+        assert not any(node.changes for node in nodes), "so no address has changed"
 
 
-async def test_who_announces_a_name_alone_is_asked_about_at_its_port(autojump_clock):
-    """Neighbours dial no names, and took such a node for one that cannot be dialled."""
+async def test_node_that_announces_only_a_dns_name_is_checked_by_port(autojump_clock):
+    """Neighbours do not dial DNS names, so the node would otherwise count as unreachable."""
     right, wrong = "/dns/node.example.org/tcp/4100", "/dns/node.example.org/tcp/4101"
     async with swarm(names={2: right, 3: wrong}) as (nodes, _):
         await wait_for(lambda: all(node.reachability.reach != "unknown" for node in nodes))
@@ -179,29 +181,29 @@ async def test_who_announces_a_name_alone_is_asked_about_at_its_port(autojump_cl
         assert [node.host.local.addresses for node in nodes[2:4]] == [(right,), (wrong,)]
 
 
-async def test_on_a_local_network_nobody_asks(autojump_clock):
+async def test_no_dial_backs_on_a_local_network(autojump_clock):
     async with swarm(hidden=(2,), routed=False) as (nodes, _):
         await trio.sleep(10 * CALM_LOOK_S)
-        assert all(node.links.neighbours for node in nodes)
+        assert all(node.connections.neighbours for node in nodes)
         assert all(node.reachability.reach == "unknown" for node in nodes)
 
 
-async def test_what_has_changed_is_found_out_in_time(autojump_clock):
+async def test_change_of_reachability_is_detected(autojump_clock):
     async with swarm() as (nodes, network):
         await wait_for(lambda: all(node.reachability.reach == "public" for node in nodes))
         network.undiallable.add(nodes[3].peer)
         await trio.sleep(ASKED_AGAIN_S + 60)
         assert nodes[3].reachability.reach == "private"
         network.undiallable.clear()
-        # Carried somewhere else, where it has no connection at first: it asks at once when it has one again.
+        # The node moves to another network. It checks again as soon as it has reconnected.
         cut = network.cut([nodes[3].peer], [node.peer for node in nodes if node is not nodes[3]])
         await wait_for(lambda: nodes[3].reachability.reach == "unknown", timeout_s=120)
         network.heal([cut])
         await wait_for(lambda: nodes[3].reachability.reach == "public", timeout_s=120)
 
 
-async def test_a_port_of_the_router_is_asked_about_at_once_and_told_where_it_answers(autojump_clock):
-    """Also where it is opened while the last question is still under way."""
+async def test_new_port_mapping_is_checked_immediately_and_announced_first(autojump_clock):
+    """This also holds if the port is mapped while a check is in progress."""
     mapped = "/ip4/45.3.0.1/tcp/4101"
     async with swarm(hidden=(3,)) as (nodes, _):
         asked, opened = trio.Event(), set()
@@ -232,7 +234,7 @@ async def test_a_port_of_the_router_is_asked_about_at_once_and_told_where_it_ans
         assert hidden.reach == "private"
 
 
-async def test_a_mapped_address_is_announced_at_once_and_withdrawn_if_it_does_not_answer(autojump_clock):
+async def test_mapped_address_is_announced_at_once_and_withdrawn_if_it_does_not_answer(autojump_clock):
     mapped = "/ip4/45.3.0.1/tcp/4101"
     async with swarm(hidden=(3,)) as (nodes, _):
         nodes[3].reachability.mapped_at([mapped])
@@ -241,16 +243,16 @@ async def test_a_mapped_address_is_announced_at_once_and_withdrawn_if_it_does_no
         assert mapped not in nodes[3].host.local.addresses
 
 
-def test_only_an_address_that_was_dialled_in_vain_is_withdrawn():
+def test_only_an_address_whose_dial_failed_is_withdrawn():
     """Neighbours dial only the host that they see, which may be an IPv6 address while the mapping is for IPv4."""
-    assert unanswered([view("2a00:1450::7")], [HERE]) == {"/ip6/2a00:1450::7/tcp/4100"}
-    assert unanswered([view(), view("10.0.0.1")], [HERE]) == {HERE}
-    assert not unanswered([view(), view("45.1.0.7", HERE)], [HERE])
+    assert unanswered([reply("2a00:1450::7")], [HERE]) == {"/ip6/2a00:1450::7/tcp/4100"}
+    assert unanswered([reply(), reply("10.0.0.1")], [HERE]) == {HERE}
+    assert not unanswered([reply(), reply("45.1.0.7", HERE)], [HERE])
 
 
-async def test_one_question_at_a_time_is_worked_on(autojump_clock):
+async def test_one_request_per_peer_is_served_at_a_time(autojump_clock):
     async with swarm(hidden=(1,)) as (nodes, _):
-        await wait_for(lambda: nodes[0].peer in nodes[1].links.neighbours)
+        await wait_for(lambda: nodes[0].peer in nodes[1].connections.neighbours)
         refused = []
 
         async def ask():

@@ -1,4 +1,4 @@
-"""Visits: connected for a question, gone after it, and never taken for a link."""
+"""Transient connections are opened for a request, closed after it, and never count as neighbours."""
 
 import random
 
@@ -28,34 +28,34 @@ async def hosts():
         yield ours, theirs
 
 
-async def test_a_host_is_a_stranger_until_it_is_gone(hosts, autojump_clock):
+async def test_outbound_peer_is_transient_until_it_disconnects(hosts, autojump_clock):
     ours, _ = hosts
-    visits = Visits(ours, guests_max=0)
-    async with visits.visit(record(THEM)):
+    transient = Visits(ours, guests_max=0)
+    async with transient.visit(record(THEM)):
         assert THEM in ours.peers()
-        assert visits.is_stranger(THEM)
-        assert visits.is_host(THEM)
+        assert transient.is_stranger(THEM)
+        assert transient.is_host(THEM)
     assert THEM not in ours.peers()
-    assert not visits.is_stranger(THEM)
+    assert not transient.is_stranger(THEM)
 
 
-async def test_a_link_is_used_and_kept(hosts, autojump_clock):
+async def test_existing_connection_is_reused_and_kept(hosts, autojump_clock):
     ours, _ = hosts
-    visits = Visits(ours, guests_max=0)
+    transient = Visits(ours, guests_max=0)
     await ours.connect(record(THEM))
-    async with visits.visit(record(THEM)):
-        assert not visits.is_stranger(THEM)
+    async with transient.visit(record(THEM)):
+        assert not transient.is_stranger(THEM)
     assert THEM in ours.peers()
 
 
-async def test_questions_at_the_same_time_share_a_connection_and_none_loses_it(hosts, autojump_clock):
+async def test_concurrent_requests_share_a_connection_and_none_loses_it(hosts, autojump_clock):
     ours, _ = hosts
-    visits = Visits(ours, guests_max=0)
+    transient = Visits(ours, guests_max=0)
     rng = random.Random(3)
 
     async def ask():
         await trio.sleep(rng.random())
-        async with visits.visit(record(THEM)):
+        async with transient.visit(record(THEM)):
             for _ in range(4):
                 await trio.sleep(0.05 * rng.random())
                 assert THEM in ours.peers()
@@ -64,44 +64,44 @@ async def test_questions_at_the_same_time_share_a_connection_and_none_loses_it(h
         for _ in range(60):
             nursery.start_soon(ask)
     assert ours.peers() == frozenset()
-    assert not visits.is_host(THEM)
+    assert not transient.is_host(THEM)
 
 
-async def test_who_cannot_be_reached_is_no_host(hosts, autojump_clock):
+async def test_unreachable_peer_is_not_left_marked_as_transient(hosts, autojump_clock):
     ours, _ = hosts
-    visits = Visits(ours, guests_max=0)
+    transient = Visits(ours, guests_max=0)
     with pytest.raises(PeerUnreachable):
-        async with visits.visit(record(THIRD)):
+        async with transient.visit(record(THIRD)):
             pass
-    assert not visits.is_host(THIRD)
-    await visits.wait_over(THIRD)
+    assert not transient.is_host(THIRD)
+    await transient.wait_over(THIRD)
 
 
-async def test_a_link_is_waited_for_until_the_visit_is_over(hosts, autojump_clock):
+async def test_wait_closed_blocks_while_the_connection_is_in_use(hosts, autojump_clock):
     ours, _ = hosts
-    visits = Visits(ours, guests_max=0)
-    async with trio.open_nursery() as nursery, visits.visit(record(THEM)):
-        nursery.start_soon(visits.wait_over, THEM)
+    transient = Visits(ours, guests_max=0)
+    async with trio.open_nursery() as nursery, transient.visit(record(THEM)):
+        nursery.start_soon(transient.wait_over, THEM)
         await trio.sleep(1)
         assert len(nursery.child_tasks) == 1
 
 
-async def test_guests_are_few_and_have_dialled_us(hosts, autojump_clock):
+async def test_only_connected_inbound_peers_are_admitted(hosts, autojump_clock):
     ours, theirs = hosts
-    visits = Visits(ours, guests_max=1)
+    transient = Visits(ours, guests_max=1)
     await ours.connect(record(THEM))
-    assert not visits.admit(THEM)  # It was we who dialled.
+    assert not transient.admit(THEM)  # This connection is outbound.
     await ours.disconnect(THEM, "")
     await trio.sleep(1)
     await theirs.connect(record(US))
     await trio.sleep(1)
-    assert visits.admit(THEM)
-    assert visits.is_stranger(THEM)
-    assert not visits.is_host(THEM)
+    assert transient.admit(THEM)
+    assert transient.is_stranger(THEM)
+    assert not transient.is_host(THEM)
     await theirs.disconnect(US, "")
     await trio.sleep(1)
-    visits.left(THEM)
-    assert not visits.admit(THEM)  # Gone already.
+    transient.left(THEM)
+    assert not transient.admit(THEM)  # Already disconnected.
     await theirs.connect(record(US))
     await trio.sleep(1)
-    assert visits.admit(THEM)
+    assert transient.admit(THEM)

@@ -1,4 +1,4 @@
-"""Reconciliation over the simulated network: news spreads, partitions heal, hostile neighbours cost nothing."""
+"""Anti-entropy on the simulated network: changes spread, network partitions heal, and hostile peers do no harm."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from tests.gossip.world import IDENTITIES, OTHER_RUN, RUN, heartbeat, swarm_of
 
 
 class Member:
-    """One node's notices and their reconciliation."""
+    """One node's register table and its anti-entropy service."""
 
     def __init__(self, identity, host, limits, seed):
         self.peer = identity.peer
         self.host = host
         self.table = NoticeTable(signer=identity, run=RUN, incarnation=1, limits=limits)
-        self.ledger = PeerLedger()
-        self.swarm = swarm_of(host, identity, ledger=self.ledger, limits=limits, rng=random.Random(seed))
+        self.reputation = PeerLedger()
+        self.swarm = swarm_of(host, identity, ledger=self.reputation, limits=limits, rng=random.Random(seed))
         self.sync = AntiEntropy(self.swarm, self.table)
 
     async def settled(self, others):
-        """Wait until this table equals all others; at most a virtual minute."""
+        """Wait up to a virtual minute until this table equals all others."""
         with trio.fail_after(60):
             while any(other.table.versions() != self.table.versions() for other in others):
                 await trio.sleep(0.02)
@@ -66,8 +66,8 @@ async def connect_all(members):
 
 
 @pytest.mark.parametrize(("count", "typical_s", "longest_s"), [(2, 0.3, 0.5), (4, 0.3, 0.5), (6, 1.5, 3.5)])
-async def test_news_crosses_a_small_swarm_quickly(autojump_clock, count, typical_s, longest_s):
-    # Up to 4 members the author tells everybody at once; beyond, regular rounds reach the rest.
+async def test_change_spreads_fast_in_a_small_swarm(autojump_clock, count, typical_s, longest_s):
+    # With up to 4 members, the author syncs with all of them at once. Periodic syncs reach any others.
     async with swarm(count) as (_, members):
         for member in members:
             member.table.publish("heartbeat", heartbeat(), 0.0)
@@ -84,7 +84,7 @@ async def test_news_crosses_a_small_swarm_quickly(autojump_clock, count, typical
     assert sorted(times)[10] < typical_s
 
 
-async def test_counting_heartbeats_wait_for_the_regular_round_but_goodbyes_do_not(autojump_clock):
+async def test_only_important_heartbeat_changes_trigger_an_early_sync(autojump_clock):
     async with swarm(2) as (_, (left, right)):
         left.table.publish("heartbeat", heartbeat(), 0.0)
         await left.settled([right])
@@ -94,7 +94,7 @@ async def test_counting_heartbeats_wait_for_the_regular_round_but_goodbyes_do_no
             left.table.publish("heartbeat", heartbeat(step=step), 0.0)
             await trio.sleep(0.05)
         assert left.sync.rounds + right.sync.rounds - rounds <= 2 * 5 / 0.8 + 1
-        # Who learns now took part in nothing before, and the next merge waits for nobody else.
+        # A member that starts training is urgent, because merges wait only for members that train.
         for news in (heartbeat(steps_per_s=2.0), heartbeat(leaving=True)):
             left.table.publish("heartbeat", news, 0.0)
             began_s = trio.current_time()
@@ -102,7 +102,7 @@ async def test_counting_heartbeats_wait_for_the_regular_round_but_goodbyes_do_no
             assert trio.current_time() - began_s < 0.5
 
 
-async def test_a_swarm_that_is_a_chain_still_agrees(autojump_clock):
+async def test_chain_topology_converges(autojump_clock):
     async with swarm(6, connected=False) as (_, members):
         for left, right in itertools.pairwise(members):
             await left.host.connect(right.host.local)
@@ -113,7 +113,7 @@ async def test_a_swarm_that_is_a_chain_still_agrees(autojump_clock):
         assert trio.current_time() - began_s < 5
 
 
-async def test_partitioned_halves_agree_after_they_meet_again(autojump_clock):
+async def test_tables_converge_after_a_network_partition_heals(autojump_clock):
     async with swarm(4) as (network, members):
         left, right = members[:2], members[2:]
         network.cut([m.peer for m in left], [m.peer for m in right])
@@ -128,7 +128,7 @@ async def test_partitioned_halves_agree_after_they_meet_again(autojump_clock):
         await members[0].settled(members)
 
 
-async def test_reconcile_with_all_says_goodbye_at_once(autojump_clock):
+async def test_sync_with_all_announces_a_departure_immediately(autojump_clock):
     async with swarm(4) as (_, members):
         await trio.sleep(3)
         members[0].table.publish("heartbeat", heartbeat(leaving=True), 0.0)
@@ -136,7 +136,7 @@ async def test_reconcile_with_all_says_goodbye_at_once(autojump_clock):
         assert all(member.table.get(members[0].peer, "heartbeat") for member in members)
 
 
-async def test_more_than_one_swap_carries_takes_several_rounds(autojump_clock):
+async def test_large_difference_converges_over_several_syncs(autojump_clock):
     limits = Limits(notices_per_swap_max=4)
     crowd = [Identity.generate() for _ in range(30)]
     async with swarm(2, connected=False, limits=limits) as (_, (left, right)):
@@ -148,7 +148,7 @@ async def test_more_than_one_swap_carries_takes_several_rounds(autojump_clock):
         assert len(right.table.authors()) == 30
 
 
-async def test_a_full_swap_of_the_largest_notices_fits_a_frame(autojump_clock):
+async def test_full_swap_of_the_largest_registers_fits_a_frame(autojump_clock):
     crowd = [Identity.generate() for _ in range(120)]
     async with swarm(2, connected=False) as (_, (left, right)):
         largest = heartbeat(addresses=["/dns4/" + "a" * 240 + "/tcp/4100"] * 8, agent="x" * 64)
@@ -164,7 +164,7 @@ async def test_a_full_swap_of_the_largest_notices_fits_a_frame(autojump_clock):
 
 
 @pytest.mark.parametrize("run", [OTHER_RUN, RUN])
-async def test_notices_of_another_run_or_name_cost_their_sender(autojump_clock, run):
+async def test_register_with_a_wrong_run_or_author_is_penalized(autojump_clock, run):
     async with swarm(2) as (_, (honest, hostile)):
         forger = NoticeTable(signer=IDENTITIES[2], run=run, incarnation=1, limits=DEFAULT_LIMITS)
         notice = forger.publish("heartbeat", heartbeat(), 0.0)
@@ -177,43 +177,43 @@ async def test_notices_of_another_run_or_name_cost_their_sender(autojump_clock, 
         await send_message(stream, Notices(notices=[encode(notice)]))
         await trio.sleep(1)
         assert honest.table.authors() == []
-        assert honest.ledger.refusals == {"signature": 1}
-        assert honest.ledger.standing(hostile.peer) < 100
+        assert honest.reputation.refusals == {"signature": 1}
+        assert honest.reputation.standing(hostile.peer) < 100
 
 
-async def test_wanting_what_is_not_held_gets_nothing(autojump_clock):
+async def test_request_for_unknown_keys_gets_an_empty_reply(autojump_clock):
     async with swarm(1) as (network, (honest,)), network.open_host(IDENTITIES[3].peer) as asker:
-        given = []
+        replies = []
 
         async def answer(_, stream):
             await receive_message(stream, Versions, bytes_max=1 << 20)
             await send_message(stream, Swap(notices=[], want=bytes(16) * 256))
-            given.append(await receive_message(stream, Notices, bytes_max=1 << 20))
+            replies.append(await receive_message(stream, Notices, bytes_max=1 << 20))
 
         asker.serve(SYNC_PROTOCOL, answer)
         await honest.host.connect(asker.local)
         with trio.fail_after(10):
-            while not given:
+            while not replies:
                 await trio.sleep(0.1)
-        assert given[0] == Notices(notices=[])
-        assert honest.ledger.standing(asker.local.peer) == 100
+        assert replies[0] == Notices(notices=[])
+        assert honest.reputation.standing(asker.local.peer) == 100
 
 
 @pytest.mark.parametrize(
     "registers",
     [bytes(39), b"b" * 40 + b"a" * 40, b"a" * 40 + b"a" * 40],
-    ids=["not whole", "not sorted", "named twice"],
+    ids=["truncated", "not sorted", "named twice"],
 )
-async def test_versions_that_are_none_cost_standing(autojump_clock, registers):
+async def test_malformed_versions_are_penalized(autojump_clock, registers):
     async with swarm(2) as (_, (honest, hostile)):
         stream = await hostile.host.open_stream(honest.peer, SYNC_PROTOCOL)
         await send_message(stream, Versions(registers=registers))
         with pytest.raises(trio.BrokenResourceError):
             await stream.receive_some(1)
-        assert honest.ledger.refusals == {"malformed": 1}
+        assert honest.reputation.refusals == {"malformed": 1}
 
 
-async def test_wanting_keys_that_are_none_costs_standing(autojump_clock):
+async def test_truncated_wanted_keys_are_penalized(autojump_clock):
     async with swarm(1) as (network, (honest,)), network.open_host(IDENTITIES[3].peer) as hostile:
 
         async def answer(_, stream):
@@ -224,26 +224,26 @@ async def test_wanting_keys_that_are_none_costs_standing(autojump_clock):
         hostile.serve(SYNC_PROTOCOL, answer)
         await honest.host.connect(hostile.local)
         with trio.fail_after(10):
-            while not honest.ledger.refusals:
+            while not honest.reputation.refusals:
                 await trio.sleep(0.1)
-        assert honest.ledger.refusals == {"malformed": 1}
+        assert honest.reputation.refusals == {"malformed": 1}
 
 
 @pytest.mark.parametrize(
     "garbage", [b"\xff\xff\xff\xff", b"\x00\x00\x00\x01\xff", b"\x00\x00\x00\x09\xa1dtypedSwap"]
 )
-async def test_garbage_costs_the_stream_and_standing_and_nothing_else(autojump_clock, garbage):
+async def test_garbage_resets_only_the_stream_and_is_penalized(autojump_clock, garbage):
     async with swarm(2) as (_, (honest, hostile)):
         stream = await hostile.host.open_stream(honest.peer, SYNC_PROTOCOL)
         await stream.send_all(garbage)
         with pytest.raises(trio.BrokenResourceError):
             await stream.receive_some(1)
-        assert honest.ledger.refusals == {"malformed": 1}
+        assert honest.reputation.refusals == {"malformed": 1}
         honest.table.publish("heartbeat", heartbeat(), 0.0)
         await honest.settled([hostile])
 
 
-async def test_a_silent_neighbour_does_not_hold_up_the_others(autojump_clock):
+async def test_silent_neighbour_does_not_delay_the_others(autojump_clock):
     async with (
         swarm(3, connected=False) as (network, (first, second, third)),
         network.open_host(IDENTITIES[3].peer) as mute,

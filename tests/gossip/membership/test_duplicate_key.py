@@ -1,4 +1,4 @@
-"""A key that two nodes use: both find out, and nobody else is taken for a copy of itself."""
+"""Two nodes with the same key both detect it, and a single node never raises a false alarm."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HERE, THERE = "/ip4/192.0.2.1/tcp/4100", "/ip4/192.0.2.2/tcp/4100"
 
 
 class Connections:
-    """As much of a transport as is asked about keys; a copy of this node answers at the addresses ``copies``."""
+    """A stub transport on which a copy of this node answers at the addresses in ``copies``."""
 
     local = SimpleNamespace(peer=ALICE.peer)
 
@@ -45,12 +45,12 @@ class Connections:
 
 
 class Node:
-    """A table of notices, and what it makes of those that are its own and that it has not written."""
+    """A register table with a duplicate key detector."""
 
     def __init__(self, identity: Any = ALICE, *, incarnation: int = 1, silent: bool = False) -> None:
         self.table = NoticeTable(signer=identity, run=RUN, incarnation=incarnation, limits=DEFAULT_LIMITS)
-        self.key_use = KeyUse(Connections())  # type: ignore[arg-type]
-        self.table.on_answer(self.key_use.answered)
+        self.detector = KeyUse(Connections())  # type: ignore[arg-type]
+        self.table.on_answer(self.detector.answered)
         self.silent = silent
         self.beat()
 
@@ -58,88 +58,89 @@ class Node:
         if not self.silent:
             self.table.publish("heartbeat", heartbeat(), trio.current_time())
 
-    def meet(self, other: Node) -> None:
-        """A round of reconciliation."""
+    def sync_with(self, other: Node) -> None:
         for one, two in ((self.table, other.table), (other.table, self.table)):
             for packed in one.compare(two.versions()).missing:
                 two.offer(packed, trio.current_time())
 
 
 def warned(watching: Node | KeyUse) -> bool:
-    """Whether a person would be told that the key is in use twice."""
-    problem = (watching.key_use if isinstance(watching, Node) else watching).problem
+    """Return whether the user would see the duplicate key warning."""
+    problem = (watching.detector if isinstance(watching, Node) else watching).problem
     assert not problem or ("in use twice" in problem and "gossamer keys renew" in problem)
     return bool(problem)
 
 
-async def live(nodes: Sequence[Node], *, seconds: float, every_s: float = 2.0) -> None:
-    """All beat, and each meets one other, for so long."""
+async def run_swarm(nodes: Sequence[Node], *, seconds: float, every_s: float = 2.0) -> None:
+    """For ``seconds``, let each node send heartbeats and sync with a random other node."""
     rng = random.Random(0)
     for _ in range(round(seconds / every_s)):
         await trio.sleep(every_s)
         for node in nodes:
             node.beat()
-            node.meet(rng.choice([each for each in nodes if each is not node]))
+            node.sync_with(rng.choice([each for each in nodes if each is not node]))
 
 
 @pytest.mark.parametrize(("every_s", "seconds"), [(0.2, 20), (2.0, 60), (10.0, 240)])
-async def test_both_of_two_with_one_key_know_it_soon_and_a_third_is_sure_of_itself(
+async def test_both_copies_warn_soon_and_a_third_node_does_not(
     autojump_clock: SimClock, told: Entries, every_s: float, seconds: float
 ) -> None:
     one, copy, third = Node(), Node(), Node(BOB)
-    await live([one, copy, third], seconds=seconds, every_s=every_s)
+    await run_swarm([one, copy, third], seconds=seconds, every_s=every_s)
     assert [warned(node) for node in (one, copy, third)] == [True, True, False]
     assert len(told) == 2, "each logs it once"
 
 
-async def test_it_is_over_soon_after_one_of_them_has_another_key(autojump_clock: SimClock) -> None:
+async def test_warning_clears_after_one_copy_gets_a_new_key(autojump_clock: SimClock) -> None:
     one, copy, third = Node(), Node(), Node(BOB)
-    await live([one, copy, third], seconds=60)
-    await live([one, Node(CAROL), third], seconds=OVER_AFTER_S + 4)
+    await run_swarm([one, copy, third], seconds=60)
+    await run_swarm([one, Node(CAROL), third], seconds=OVER_AFTER_S + 4)
     assert not warned(one)
 
 
-async def test_a_rendezvous_knows_that_a_member_has_its_key(autojump_clock: SimClock) -> None:
+async def test_rendezvous_detects_a_member_with_its_key(autojump_clock: SimClock) -> None:
     rendezvous, copy, third = Node(silent=True), Node(), Node(BOB)
-    await live([rendezvous, copy, third], seconds=60)
+    await run_swarm([rendezvous, copy, third], seconds=60)
     assert warned(rendezvous)
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_what_earlier_lives_have_left_behind_is_no_copy(autojump_clock: SimClock, seed: int) -> None:
-    """Restarts, some from a backup or with a clock set back, in a swarm whose members were not all there each time."""
+async def test_registers_of_earlier_incarnations_cause_no_warning(
+    autojump_clock: SimClock, seed: int
+) -> None:
+    """Some restarts are from a backup or with the clock set back, and each reaches only part of the swarm."""
     rng = random.Random(seed)
     others = [Node(identity) for identity in SIGNERS[1:6]]
     incarnation = 1_000
     for _ in range(10):
         incarnation = max(1, incarnation + rng.choice([1, 1, 1, -2, -900]))
         node = Node(incarnation=incarnation)
-        await live([node, *rng.sample(others, 3)], seconds=rng.uniform(4, 60))
+        await run_swarm([node, *rng.sample(others, 3)], seconds=rng.uniform(4, 60))
         assert not warned(node)
         incarnation = node.table.incarnation
 
 
-async def test_two_with_one_key_do_not_flood_the_others(autojump_clock: SimClock) -> None:
+async def test_two_copies_do_not_flood_the_swarm(autojump_clock: SimClock) -> None:
     one, copy = Node(), Node()
     for _ in range(1_000):
-        one.meet(copy)
+        one.sync_with(copy)
     assert one.table.incarnation <= 2 + 2 * ANSWERED_AT_ONCE
 
 
-async def test_who_answers_where_this_node_is_said_to_be(autojump_clock: SimClock) -> None:
-    for copies, found in (([], False), ([THERE], True)):
-        key_use = KeyUse(Connections(copies), [HERE, THERE])  # type: ignore[arg-type]
+async def test_copy_at_a_named_address_is_detected(autojump_clock: SimClock) -> None:
+    for copies, expected in (([], False), ([THERE], True)):
+        detector = KeyUse(Connections(copies), [HERE, THERE])  # type: ignore[arg-type]
         with trio.move_on_after(1):
-            await key_use.visit_named()
-        assert warned(key_use) == found
+            await detector.visit_named()
+        assert warned(detector) == expected
 
 
-async def test_who_has_dialled_with_our_key(autojump_clock: SimClock) -> None:
+async def test_inbound_connection_with_our_key_is_detected(autojump_clock: SimClock) -> None:
     connections = Connections()
-    key_use = KeyUse(connections)  # type: ignore[arg-type]
+    detector = KeyUse(connections)  # type: ignore[arg-type]
     connections.refused_s = {"not-allowed": trio.current_time()}
-    assert not warned(key_use)
+    assert not warned(detector)
     connections.refused_s[OWN_KEY] = trio.current_time()
-    assert warned(key_use)
+    assert warned(detector)
     await trio.sleep(OVER_AFTER_S + 1)
-    assert not warned(key_use)
+    assert not warned(detector)

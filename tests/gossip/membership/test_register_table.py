@@ -1,4 +1,4 @@
-"""The notice table: converges whatever the order, and holds nothing unchecked."""
+"""The register table converges in any delivery order and stores only validated registers."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def table(identity=ALICE, *, run=RUN, incarnation=1, limits=DEFAULT_LIMITS):
 
 
 def _history():
-    """Notices of three authors over two lives each, equivocations included: the pool schedules draw from."""
+    """Return registers of three authors with two incarnations each, including equivocations."""
     notices = []
     for author in (ALICE, BOB, CAROL):
         for incarnation in (1, 2):
-            said = table(author, incarnation=incarnation)
-            notices += [said.publish("heartbeat", heartbeat(step=step), 0.0) for step in range(3)]
-            notices.append(said.publish("heartbeat", heartbeat(leaving=True), 0.0))
+            author_table = table(author, incarnation=incarnation)
+            notices += [author_table.publish("heartbeat", heartbeat(step=step), 0.0) for step in range(3)]
+            notices.append(author_table.publish("heartbeat", heartbeat(leaving=True), 0.0))
         twin = table(author, incarnation=2)
         notices.append(twin.publish("heartbeat", heartbeat(agent="twin"), 0.0))
     return notices
@@ -50,7 +50,7 @@ HISTORY = _history()
 
 
 @given(st.permutations(range(len(HISTORY))), st.lists(st.sampled_from(range(len(HISTORY)))))
-def test_tables_that_saw_the_same_notices_are_equal(order, repeats):
+def test_tables_that_saw_the_same_registers_are_equal(order, repeats):
     reference, shuffled = table(IDENTITIES[3]), table(IDENTITIES[4])
     for index in range(len(HISTORY)):
         reference.offer(encode(HISTORY[index]), 0.0)
@@ -80,20 +80,20 @@ def test_one_exchange_of_differences_makes_two_tables_equal(left_seen, right_see
 @pytest.mark.parametrize(
     "registers",
     [bytes(39), b"b" * 40 + b"a" * 40, b"a" * 40 + b"a" * 40],
-    ids=["not whole", "not sorted", "named twice"],
+    ids=["truncated", "not sorted", "named twice"],
 )
-def test_versions_that_are_none_are_not_compared(registers):
+def test_malformed_versions_are_rejected(registers):
     with pytest.raises(MalformedMessage):
         table().compare(registers)
 
 
-def test_bytes_that_are_no_notice_are_malformed():
+def test_bytes_that_are_not_a_register_are_malformed():
     assert table().offer(b"\xff" * 8, 0.0) is Verdict.MALFORMED
     assert table().offer(encode(heartbeat()), 0.0) is Verdict.MALFORMED
 
 
 def _forgeries():
-    """Hostile variants of one genuine notice of BOB's, and what must become of each."""
+    """Return forged variants of a genuine register of BOB, each with its expected result."""
     genuine = table(BOB).publish("heartbeat", heartbeat(), 0.0)
 
     def signed(**changes: object) -> Notice:
@@ -118,28 +118,28 @@ def _forgeries():
 
 
 @pytest.mark.parametrize("forgery", _forgeries())
-def test_hostile_notices_leave_no_trace(forgery):
+def test_forged_registers_leave_the_table_unchanged(forgery):
     notice, expected = _forgeries()[forgery]
-    held = table(limits=Limits(notice_bytes_max=8 << 10))
-    before = held.versions()
-    assert held.offer(encode(notice), 0.0) is expected
-    assert held.versions() == before
-    assert held.authors() == []
+    local = table(limits=Limits(notice_bytes_max=8 << 10))
+    before = local.versions()
+    assert local.offer(encode(notice), 0.0) is expected
+    assert local.versions() == before
+    assert local.authors() == []
 
 
-def test_replays_are_known_not_news():
+def test_replays_are_reported_as_known():
     bob = table(BOB)
     first, second = (bob.publish("heartbeat", heartbeat(step=step), 0.0) for step in (1, 2))
-    held = table()
-    assert [held.offer(encode(n), 0.0) for n in (second, first, second)] == [
+    local = table()
+    assert [local.offer(encode(n), 0.0) for n in (second, first, second)] == [
         Verdict.ACCEPTED,
         Verdict.KNOWN,
         Verdict.KNOWN,
     ]
-    assert held.get(BOB.peer, "heartbeat") == second
+    assert local.get(BOB.peer, "heartbeat") == second
 
 
-def test_own_notice_from_a_forgotten_life_makes_the_incarnation_jump():
+def test_own_register_from_a_higher_incarnation_makes_the_incarnation_jump():
     forgotten = table(incarnation=40)
     returned = [forgotten.publish("heartbeat", heartbeat(step=step), 0.0) for step in range(5)][-1]
     restored = table(incarnation=7)
@@ -151,92 +151,94 @@ def test_own_notice_from_a_forgotten_life_makes_the_incarnation_jump():
 
     assert restored.incarnation == 41
     assert restored.statistics().incarnation_jumps == 1
-    now_said = restored.get(ALICE.peer, "heartbeat")
-    assert now_said is not None
-    assert other.offer(encode(now_said), 0.0) is Verdict.ACCEPTED
+    republished = restored.get(ALICE.peer, "heartbeat")
+    assert republished is not None
+    assert other.offer(encode(republished), 0.0) is Verdict.ACCEPTED
     assert other.body_of(ALICE.peer, "heartbeat", type(heartbeat())).step == 3
 
 
-def test_full_table_keeps_the_living_and_drops_the_longest_silent():
-    held = table(limits=Limits(members_max=3))
+def test_full_table_keeps_active_authors_and_drops_silent_ones():
+    local = table(limits=Limits(members_max=3))
     tables = [table(identity) for identity in IDENTITIES[1:4]]
     bob, carol, dave = (encode(each.publish("heartbeat", heartbeat(), 0.0)) for each in tables)
-    lively = tables[1]
-    assert held.offer(bob, 0.0) is Verdict.ACCEPTED
-    assert held.offer(carol, 4.0) is Verdict.ACCEPTED
-    assert held.offer(encode(lively.publish("heartbeat", heartbeat(), 5.0)), 5.0) is Verdict.ACCEPTED
-    assert held.offer(dave, 10.0) is Verdict.TABLE_FULL
-    assert held.offer(dave, AUTHOR_SILENCE_S) is Verdict.ACCEPTED
-    assert held.authors() == [CAROL.peer, IDENTITIES[3].peer]
+    active = tables[1]
+    assert local.offer(bob, 0.0) is Verdict.ACCEPTED
+    assert local.offer(carol, 4.0) is Verdict.ACCEPTED
+    assert local.offer(encode(active.publish("heartbeat", heartbeat(), 5.0)), 5.0) is Verdict.ACCEPTED
+    assert local.offer(dave, 10.0) is Verdict.TABLE_FULL
+    assert local.offer(dave, AUTHOR_SILENCE_S) is Verdict.ACCEPTED
+    assert local.authors() == [CAROL.peer, IDENTITIES[3].peer]
 
 
-def test_many_that_are_long_gone_are_forgotten_and_a_few_are_remembered():
-    held = table()
+def test_long_silent_authors_are_dropped_only_when_there_are_many():
+    local = table()
     for number in range(GONE_KEPT + 1):
         author = table(Identity.generate())
         for at_s in (-2.0, 0.0 if number else 1.0):
-            word = encode(author.publish("heartbeat", heartbeat(), at_s))
-            assert held.offer(word, at_s) is Verdict.ACCEPTED
-    lively = table(BOB)
+            packed = encode(author.publish("heartbeat", heartbeat(), at_s))
+            assert local.offer(packed, at_s) is Verdict.ACCEPTED
+    active = table(BOB)
     for at_s in (598.0, 600.0):
-        held.offer(encode(lively.publish("heartbeat", heartbeat(), at_s)), at_s)
-    held.drop_gone(GONE_S)
-    assert held.count_authors() == GONE_KEPT + 2
-    held.drop_gone(GONE_S + 1.0)
-    assert held.authors() == [BOB.peer]
+        local.offer(encode(active.publish("heartbeat", heartbeat(), at_s)), at_s)
+    local.drop_gone(GONE_S)
+    assert local.count_authors() == GONE_KEPT + 2
+    local.drop_gone(GONE_S + 1.0)
+    assert local.authors() == [BOB.peer]
 
 
-def test_the_last_words_of_those_who_went_before_are_not_handed_on_for_ever():
-    """A newcomer is told of more than it would keep, and cannot know how old that is."""
-    words = [encode(table(Identity.generate()).publish("heartbeat", heartbeat(), 0.0)) for _ in range(200)]
-    held, lively = table(), table(BOB)
-    for word in words:
-        held.offer(word, 0.0)
+def test_authors_heard_only_once_are_dropped_early():
+    """A newcomer receives the last heartbeats of many departed members and cannot know how old they are."""
+    last_heartbeats = [
+        encode(table(Identity.generate()).publish("heartbeat", heartbeat(), 0.0)) for _ in range(200)
+    ]
+    local, active = table(), table(BOB)
+    for packed in last_heartbeats:
+        local.offer(packed, 0.0)
     for at_s in range(0, int(HEARD_ONCE_S), 30):
-        held.offer(encode(lively.publish("heartbeat", heartbeat(), at_s)), at_s)
-        held.drop_gone(at_s)
-    assert held.count_authors() == 201
-    held.drop_gone(HEARD_ONCE_S)
-    assert held.authors() == [BOB.peer]
+        local.offer(encode(active.publish("heartbeat", heartbeat(), at_s)), at_s)
+        local.drop_gone(at_s)
+    assert local.count_authors() == 201
+    local.drop_gone(HEARD_ONCE_S)
+    assert local.authors() == [BOB.peer]
 
 
-def test_a_dropped_author_comes_back_with_news_only():
-    author, held, other = table(BOB), table(limits=Limits(members_max=2)), table(CAROL)
-    word = encode(author.publish("heartbeat", heartbeat(), 0.0))
-    for each in (held, other):
-        assert each.offer(word, 0.0) is Verdict.ACCEPTED
+def test_dropped_author_returns_only_with_a_newer_register():
+    author, local, other = table(BOB), table(limits=Limits(members_max=2)), table(CAROL)
+    packed = encode(author.publish("heartbeat", heartbeat(), 0.0))
+    for each in (local, other):
+        assert each.offer(packed, 0.0) is Verdict.ACCEPTED
     newcomer = encode(table(IDENTITIES[3]).publish("heartbeat", heartbeat(), 0.0))
-    assert held.offer(newcomer, AUTHOR_SILENCE_S) is Verdict.ACCEPTED
-    assert held.compare(other.versions()).wanted == []
-    assert held.offer(word, 2 * AUTHOR_SILENCE_S) is Verdict.KNOWN
-    assert held.authors() == [IDENTITIES[3].peer]
+    assert local.offer(newcomer, AUTHOR_SILENCE_S) is Verdict.ACCEPTED
+    assert local.compare(other.versions()).wanted == []
+    assert local.offer(packed, 2 * AUTHOR_SILENCE_S) is Verdict.KNOWN
+    assert local.authors() == [IDENTITIES[3].peer]
     news = encode(author.publish("heartbeat", heartbeat(step=1), 2 * AUTHOR_SILENCE_S))
-    assert held.offer(news, 2 * AUTHOR_SILENCE_S) is Verdict.ACCEPTED
-    assert held.authors() == [BOB.peer]
+    assert local.offer(news, 2 * AUTHOR_SILENCE_S) is Verdict.ACCEPTED
+    assert local.authors() == [BOB.peer]
 
 
-def test_the_last_word_of_a_dropped_author_is_forgotten_in_time():
-    """Who has lost count of its lives says nothing newer, and is only told so by those who hold its notices."""
-    held = table(limits=Limits(members_max=2))
-    word, newcomer = (
+def test_tombstone_expires():
+    """A node that lost its incarnation counter publishes old stamps, and a tombstone would never correct it."""
+    local = table(limits=Limits(members_max=2))
+    packed, newcomer = (
         encode(table(identity).publish("heartbeat", heartbeat(), 0.0)) for identity in (BOB, CAROL)
     )
-    held.offer(word, 0.0)
-    held.offer(newcomer, AUTHOR_SILENCE_S)
-    assert held.offer(word, AUTHOR_SILENCE_S + DROPPED_S - 1) is Verdict.KNOWN
-    assert held.offer(word, AUTHOR_SILENCE_S + DROPPED_S) is Verdict.ACCEPTED
+    local.offer(packed, 0.0)
+    local.offer(newcomer, AUTHOR_SILENCE_S)
+    assert local.offer(packed, AUTHOR_SILENCE_S + DROPPED_S - 1) is Verdict.KNOWN
+    assert local.offer(packed, AUTHOR_SILENCE_S + DROPPED_S) is Verdict.ACCEPTED
 
 
-def test_who_heeds_changes_is_told_of_what_is_held_then_of_every_change_and_of_what_is_dropped():
-    held = table(limits=Limits(members_max=2))
-    held.publish("heartbeat", heartbeat(), 0.0)
-    told = []
-    held.on_change(lambda author, kind, body: told.append((author, kind, body)))
+def test_listener_gets_stored_registers_then_changes_and_drops():
+    local = table(limits=Limits(members_max=2))
+    local.publish("heartbeat", heartbeat(), 0.0)
+    changes = []
+    local.on_change(lambda author, kind, body: changes.append((author, kind, body)))
     bob = encode(table(BOB).publish("heartbeat", heartbeat(), 0.0))
-    assert [held.offer(bob, 0.0) for _ in range(2)] == [Verdict.ACCEPTED, Verdict.KNOWN]
-    held.publish("heartbeat", heartbeat(step=1), 0.0)
-    held.offer(encode(table(CAROL).publish("heartbeat", heartbeat(), 0.0)), AUTHOR_SILENCE_S)
-    assert told == [
+    assert [local.offer(bob, 0.0) for _ in range(2)] == [Verdict.ACCEPTED, Verdict.KNOWN]
+    local.publish("heartbeat", heartbeat(step=1), 0.0)
+    local.offer(encode(table(CAROL).publish("heartbeat", heartbeat(), 0.0)), AUTHOR_SILENCE_S)
+    assert changes == [
         (ALICE.peer, "heartbeat", heartbeat()),
         (BOB.peer, "heartbeat", heartbeat()),
         (ALICE.peer, "heartbeat", heartbeat(step=1)),
@@ -245,15 +247,15 @@ def test_who_heeds_changes_is_told_of_what_is_held_then_of_every_change_and_of_w
     ]
 
 
-def test_the_largest_notices_within_their_own_bounds_are_accepted():
+def test_largest_valid_register_is_accepted():
     address = "/dns4/" + "a" * 240 + "/tcp/4100"
-    said, held = table(BOB), table()
+    author_table, local = table(BOB), table()
     largest = heartbeat(addresses=[address] * 8, agent="x" * 64)
-    assert held.offer(encode(said.publish("heartbeat", largest, 0.0)), 0.0) is Verdict.ACCEPTED
+    assert local.offer(encode(author_table.publish("heartbeat", largest, 0.0)), 0.0) is Verdict.ACCEPTED
 
 
-def test_publishing_too_much_is_refused():
-    with pytest.raises(ValueError, match="more than peers accept"):
+def test_publishing_an_oversized_register_is_rejected():
+    with pytest.raises(ValueError, match="peers accept"):
         table(limits=Limits(notice_bytes_max=300)).publish("heartbeat", heartbeat(), 0.0)
 
 
@@ -265,25 +267,25 @@ def test_publishing_too_much_is_refused():
         )
     )
 )
-def test_versions_are_what_sorting_them_would_give(changes):
-    kept, plain = _Versions(), {}
+def test_versions_stay_sorted(changes):
+    versions, plain = _Versions(), {}
     for key, stamp in changes:
         if stamp is not None:
-            kept.put(key + stamp)
+            versions.put(key + stamp)
             plain[key] = stamp
         elif key in plain:
-            kept.drop(key)
+            versions.drop(key)
             del plain[key]
-    assert kept.to_bytes() == b"".join(sorted(key + stamp for key, stamp in plain.items()))
+    assert versions.to_bytes() == b"".join(sorted(key + stamp for key, stamp in plain.items()))
 
 
 def test_authors_are_counted_without_listing_them():
-    held = table()
-    counts = [held.count_authors()]
-    held.offer(encode(table(BOB).publish("heartbeat", heartbeat(), 0.0)), 0.0)
-    counts.append(held.count_authors())
-    held.publish("heartbeat", heartbeat(), 0.0)
-    held.publish("heartbeat", heartbeat(step=1), 0.0)
-    counts.append(held.count_authors())
+    local = table()
+    counts = [local.count_authors()]
+    local.offer(encode(table(BOB).publish("heartbeat", heartbeat(), 0.0)), 0.0)
+    counts.append(local.count_authors())
+    local.publish("heartbeat", heartbeat(), 0.0)
+    local.publish("heartbeat", heartbeat(step=1), 0.0)
+    counts.append(local.count_authors())
     assert counts == [0, 1, 2]
-    assert len(held.authors()) == 2
+    assert len(local.authors()) == 2

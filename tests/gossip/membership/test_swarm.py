@@ -1,4 +1,4 @@
-"""What parts of a node are given to deal with others."""
+"""The default behaviour of Swarm, without a connection manager."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from gossamer.netsim.world.network import open_sim_network
 from tests.gossip.world import IDENTITIES, swarm_of
 
 
-async def test_without_links_only_who_is_connected_can_be_reached(autojump_clock: object) -> None:
+async def test_only_connected_peers_are_reachable_without_a_connection_manager(
+    autojump_clock: object,
+) -> None:
     own, other = IDENTITIES[:2]
     async with (
         open_sim_network(random.Random(1)) as network,
@@ -23,4 +25,4 @@ async def test_without_links_only_who_is_connected_can_be_reached(autojump_clock
             await swarm.reach(other.peer)
         await host.connect(there.local)
         await swarm.reach(other.peer)
-        assert swarm.alive() == [own.peer], "nobody has heard a heartbeat"
+        assert swarm.alive() == [own.peer], "no heartbeat has arrived"

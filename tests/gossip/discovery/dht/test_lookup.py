@@ -1,4 +1,4 @@
-"""A lookup ends with the closest in an honest network, ends in any other, and gives no liar all of its questions."""
+"""A lookup finds the closest peers in an honest network, always terminates, and limits a liar's share of queries."""
 
 import random
 
@@ -23,7 +23,7 @@ seeds = st.integers(0, 2**32 - 1)
 
 
 def network(rng, size, among=RECORDS):
-    """Records, and what each answers for a key."""
+    """Return the members of a random network, and a function that gives each member's reply for a key."""
     members = rng.sample(among, size)
     tables = {}
     for member in members:
@@ -34,38 +34,38 @@ def network(rng, size, among=RECORDS):
 
 
 def search(lookup, answer, rng):
-    """Run it, the answers coming in any order; ``answer(record)`` names others, or is None. Returns who was asked."""
-    under_way, asked = [], []
+    """Run a lookup with replies in random order, and return the queried peers. ``answer`` returns contacts or None."""
+    in_flight, queried = [], []
     while True:
         while (record := lookup.next()) is not None:
-            under_way.append(record)
-            asked.append(record)
-        assert len(under_way) <= ALPHA
-        if not under_way:
-            return asked
-        record = under_way.pop(rng.randrange(len(under_way)))
-        named = answer(record)
-        if named is None:
+            in_flight.append(record)
+            queried.append(record)
+        assert len(in_flight) <= ALPHA
+        if not in_flight:
+            return queried
+        record = in_flight.pop(rng.randrange(len(in_flight)))
+        contacts = answer(record)
+        if contacts is None:
             lookup.failed(record.peer)
         else:
-            lookup.answered(record.peer, named)
+            lookup.answered(record.peer, contacts)
 
 
 @settings(max_examples=12, deadline=None)
 @given(seeds, st.integers(1, 60), st.integers(1, 8))
-def test_an_honest_network_leads_to_the_closest_with_few_questions(seed, size, known):
+def test_honest_network_yields_the_closest_peers_in_few_queries(seed, size, known):
     rng = random.Random(seed)
     members, answer = network(rng, size)
     key = rng.randbytes(32)
     lookup = Lookup(key, rng.sample(members, min(known, size)), local=LOCAL)
-    asked = search(lookup, lambda record: answer(record.peer, key), rng)
+    queried = search(lookup, lambda record: answer(record.peer, key), rng)
     assert lookup.closest() == closest(members, key)
-    assert len(asked) == len(set(asked)) <= 40
+    assert len(queried) == len(set(queried)) <= 40
 
 
 @settings(max_examples=12, deadline=None)
 @given(seeds, st.floats(0, 0.3))
-def test_the_dead_are_passed_over(seed, dead_share):
+def test_dead_peers_are_skipped(seed, dead_share):
     rng = random.Random(seed)
     members, answer = network(rng, 40)
     key = rng.randbytes(32)
@@ -74,14 +74,14 @@ def test_the_dead_are_passed_over(seed, dead_share):
     lookup = Lookup(key, rng.sample(alive, 3), local=LOCAL)
     search(lookup, lambda record: None if record in dead else answer(record.peer, key), rng)
     assert set(lookup.closest()[:3]) <= set(alive)
-    # Who holds a record is among the closest; one of them is enough.
+    # The closest peers store the record, and reaching one of them is enough.
     assert set(lookup.closest()) & set(closest(members, key))
 
 
 @settings(max_examples=12, deadline=None)
 @given(seeds, st.booleans(), st.integers(1, 3))
-def test_endless_referrals_end_and_leave_questions_for_others(seed, they_answer, liars):
-    """Liars among the first eight name others of their own range, closer than anybody honest, who do the same."""
+def test_endless_referrals_terminate_and_leave_queries_for_honest_peers(seed, they_answer, liars):
+    """Some seeds return Sybils that are closer than any honest peer, and those return further Sybils."""
     rng = random.Random(seed)
     key = rng.randbytes(32)
     ordered = sorted(RECORDS, key=lambda each: distance(peer_key(each.peer), key))
@@ -100,19 +100,19 @@ def test_endless_referrals_end_and_leave_questions_for_others(seed, they_answer,
         return answer(record.peer, key)
 
     lookup = Lookup(key, begin, local=LOCAL)
-    asked = search(lookup, reply, rng)
-    assert len(asked) <= ASKED_MAX
+    queried = search(lookup, reply, rng)
+    assert len(queried) <= ASKED_MAX
     assert len(lookup._candidates) <= NAMED_MAX
     honest = [record for record in closest(members, key) if record.peer not in lying]
-    assert set(asked) & set(honest)
+    assert set(queried) & set(honest)
 
 
-def test_nobody_is_asked_twice_nor_oneself():
+def test_no_peer_is_queried_twice_and_the_local_node_never():
     lookup = Lookup(bytes(32), RECORDS[:1], local=LOCAL)
     myself = PeerRecord(LOCAL, (at(1, 1),))
-    asked = search(lookup, lambda record: [myself, *RECORDS[:4]], random.Random(1))
-    assert sorted(record.peer for record in asked) == sorted(record.peer for record in RECORDS[:4])
+    queried = search(lookup, lambda record: [myself, *RECORDS[:4]], random.Random(1))
+    assert sorted(record.peer for record in queried) == sorted(record.peer for record in RECORDS[:4])
 
 
-def test_nobody_known_is_nobody_asked():
+def test_lookup_without_seeds_queries_no_peer():
     assert Lookup(bytes(32), [], local=LOCAL).next() is None

@@ -1,4 +1,4 @@
-"""Provider records: only true ones count, only for a while, and what one holder keeps of them is bounded."""
+"""Provider records must be validly signed and unexpired, and their store is bounded."""
 
 import random
 
@@ -43,7 +43,7 @@ def stub(number):
     return StubSigner(machine_peer(1, number), world_key(1))
 
 
-def test_a_record_counts_for_its_key_from_now_until_it_ends():
+def test_record_is_valid_for_its_key_until_it_expires():
     record = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     check(record)
     check(record, now_s=NOW_S + RECORD_S - 1)
@@ -64,19 +64,19 @@ def test_a_record_counts_for_its_key_from_now_until_it_ends():
         {"signature": bytes(64)},
     ],
 )
-def test_a_changed_record_does_not_count(change):
+def test_modified_record_is_rejected(change):
     record = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     with pytest.raises(RecordRefused, match="signature"):
         check(msgspec.structs.replace(record, **change))
 
 
 @pytest.mark.parametrize("address", ["/ip4/0.0.0.0/tcp/1", "/ip4/192.0.2.7/udp/1", "nowhere"])
-def test_an_address_that_cannot_be_dialled_does_not_count(address):
+def test_record_with_an_undialable_address_is_rejected(address):
     with pytest.raises(RecordRefused, match="malformed"):
         check(sign_record(THEIRS, KEY, [address], now_unix_s=NOW_S))
 
 
-def test_the_store_gives_back_what_it_was_given_while_it_counts():
+def test_store_returns_a_record_until_it_expires():
     store = new_store()
     record = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     store.put(record, now_unix_s=NOW_S)
@@ -86,7 +86,7 @@ def test_the_store_gives_back_what_it_was_given_while_it_counts():
     assert len(store) == 0
 
 
-def test_the_newest_word_stands():
+def test_newest_record_wins():
     store = new_store()
     old = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     new = sign_record(THEIRS, KEY, ["/ip4/192.0.2.9/tcp/4100"], now_unix_s=NOW_S + RENEWED_S_MIN)
@@ -95,7 +95,7 @@ def test_the_newest_word_stands():
     assert store.of(KEY, now_unix_s=NOW_S) == [new]
 
 
-def test_what_says_nothing_new_is_not_even_checked():
+def test_duplicate_record_is_ignored_without_a_signature_check():
     store = new_store()
     record = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     store.put(record, now_unix_s=NOW_S)
@@ -110,7 +110,7 @@ def test_what_says_nothing_new_is_not_even_checked():
         max_size=120,
     )
 )
-def test_no_bound_is_ever_passed(puts):
+def test_store_never_exceeds_its_bounds(puts):
     bounds = {
         "RECORDS_MAX": 40,
         "RECORDS_PER_KEY_MAX": 8,
@@ -133,7 +133,7 @@ def test_no_bound_is_ever_passed(puts):
             assert max(store._of_range.values()) <= 20
 
 
-def test_a_flood_from_one_range_leaves_room_for_others():
+def test_flood_from_one_range_leaves_space_for_others():
     store = new_store(stub(0))
     for number in range(200):
         store.put(sign_record(stub(number), KEY, [at(7, number)], now_unix_s=NOW_S), now_unix_s=NOW_S)
@@ -144,7 +144,7 @@ def test_a_flood_from_one_range_leaves_room_for_others():
     assert len(store.of(KEY, now_unix_s=NOW_S)) == DHT_RECORDS_TOLD_MAX
 
 
-def test_who_holds_a_key_does_not_learn_the_run():
+def test_run_key_does_not_reveal_the_run_id():
     run = blake3(b"spec").digest()
     assert run_key(run) != run
     assert run_key(run) == run_key(bytes(run))

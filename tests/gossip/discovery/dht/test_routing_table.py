@@ -1,4 +1,4 @@
-"""The routing table: bounded whatever happens, right about distances, and not to be taken over from one range."""
+"""The routing table is bounded, orders peers by distance, and cannot be taken over from one address range."""
 
 import random
 
@@ -39,7 +39,7 @@ def table_of(records):
 
 @settings(max_examples=25, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["answered", "failed"]), numbers, blocks), max_size=300))
-def test_buckets_are_bounded_and_hold_who_answered(events):
+def test_buckets_are_bounded_and_hold_only_peers_that_answered(events):
     table = RoutingTable(LOCAL)
     answered = set()
     for event, number, block in events:
@@ -56,7 +56,7 @@ def test_buckets_are_bounded_and_hold_who_answered(events):
 
 @settings(max_examples=25, deadline=None)
 @given(st.sets(numbers, max_size=40), st.binary(min_size=32, max_size=32))
-def test_the_closest_are_the_closest(chosen, key):
+def test_closest_orders_by_xor_distance(chosen, key):
     records = [record(number) for number in sorted(chosen)]
     ordered = sorted(records, key=lambda each: distance(peer_key(each.peer), key))
     assert closest(records, key) == ordered[:BUCKET_MAX]
@@ -64,18 +64,18 @@ def test_the_closest_are_the_closest(chosen, key):
 
 @settings(max_examples=25, deadline=None)
 @given(st.sets(numbers, min_size=30, max_size=60), st.binary(min_size=32, max_size=32))
-def test_half_of_the_closest_are_of_other_ranges_where_there_are_any(chosen, key):
+def test_half_of_the_closest_come_from_other_ranges_if_there_are_any(chosen, key):
     ordered = sorted(
         (record(number, 1) for number in chosen), key=lambda each: distance(peer_key(each.peer), key)
     )
-    # All but the farthest eight are of one range.
-    spread = [PeerRecord(each.peer, (at(2 + i, i),)) for i, each in enumerate(ordered[-8:])]
-    found = closest([*ordered[:-8], *spread], key)
+    # All but the farthest eight are in one range.
+    diverse = [PeerRecord(each.peer, (at(2 + i, i),)) for i, each in enumerate(ordered[-8:])]
+    found = closest([*ordered[:-8], *diverse], key)
     assert len(found) == BUCKET_MAX
-    assert sum(each in spread for each in found) == BUCKET_MAX // 2
+    assert sum(each in diverse for each in found) == BUCKET_MAX // 2
 
 
-def test_a_full_bucket_keeps_whom_it_has_and_gives_way_to_rare_ranges_only():
+def test_full_bucket_evicts_only_for_a_less_crowded_range():
     far = [number for number in range(1, 400) if distance(peer_key(PEERS[number]), peer_key(LOCAL)) >> 255]
     table = table_of(record(number) for number in far[:BUCKET_MAX])
     assert not table.has_room_for(record(far[8]))
@@ -84,11 +84,11 @@ def test_a_full_bucket_keeps_whom_it_has_and_gives_way_to_rare_ranges_only():
     assert table.has_room_for(record(far[9], block=2))
     table.answered(record(far[9], block=2), 1.0)
     assert PEERS[far[9]] in table
-    assert PEERS[far[7]] not in table  # The youngest of the crowded range.
+    assert PEERS[far[7]] not in table  # The newest contact of the crowded range.
     assert all(PEERS[number] in table for number in far[:7])
 
 
-def test_who_fails_twice_in_a_row_is_dropped():
+def test_contact_is_dropped_after_two_consecutive_failures():
     table = table_of([record(1), record(2)])
     table.failed(PEERS[1])
     table.answered(record(1), 2.0)
@@ -98,7 +98,7 @@ def test_who_fails_twice_in_a_row_is_dropped():
     assert PEERS[1] not in table
 
 
-def test_the_stalest_is_asked_for_a_point_in_its_bucket():
+def test_stalest_contact_and_refresh_key_in_its_bucket():
     table = table_of([record(number) for number in range(1, 60)])
     table.answered(record(1), 5.0)
     assert table.stalest(before_s=0.0) is None

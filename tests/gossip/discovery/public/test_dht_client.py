@@ -1,4 +1,4 @@
-"""The public hash table as a client: what is provided is found, and what strangers say costs little and is a hint."""
+"""The public DHT client finds providers, and validates and bounds what other nodes return."""
 
 from __future__ import annotations
 
@@ -32,39 +32,42 @@ RSA_PEER = PeerId("QmaCpDMGvV2BGHeYERUEnRQAwe3N8SzbUtfsmvsqQLuvuJ")
 PLACE = "/ip4/127.0.0.1/tcp/4100"
 
 
-async def test_who_provides_is_found_through_any_node_when_a_third_is_gone(
+async def test_provider_is_found_through_any_node_after_a_third_have_died(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(kad_messages, "CALL_TIMEOUT_S", 2.0)
     async with open_nodes(9) as table:
-        provider, strangers = Identity.generate(), list[PeerRecord]()
-        async with open_abroad(provider) as abroad:
+        provider, non_dht_peers = Identity.generate(), list[PeerRecord]()
+        async with open_abroad(provider) as public_transport:
             first = await look_up_entrances([table[0].address])
-            public = PublicTable(strangers.append)
-            holders = await public.find(abroad, first, KEY, strangers.append)
+            public = PublicTable(non_dht_peers.append)
+            holders = await public.find(public_transport, first, KEY, non_dht_peers.append)
             assert len(holders) == 9
-            assert await public.provide(abroad, KEY, holders, [PLACE]) == 9
+            assert await public.provide(public_transport, KEY, holders, [PLACE]) == 9
         await die(table[:3])
-        async with open_abroad(Identity.generate()) as abroad:
+        async with open_abroad(Identity.generate()) as public_transport:
             found: list[PeerRecord] = []
             known = await look_up_entrances([table[0].address, table[8].address])
-            assert len(await PublicTable(strangers.append).find(abroad, known, KEY, found.append)) == 6
+            assert (
+                len(await PublicTable(non_dht_peers.append).find(public_transport, known, KEY, found.append))
+                == 6
+            )
         assert found == [PeerRecord(provider.peer, (PLACE,))]
-        assert strangers == []
+        assert non_dht_peers == []
 
 
-async def test_an_entrance_that_is_no_node_of_the_table_may_be_one_of_ours() -> None:
+async def test_bootstrap_peer_without_the_dht_protocol_is_reported() -> None:
     async with (
         open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as ours,
-        open_abroad(Identity.generate()) as abroad,
+        open_abroad(Identity.generate()) as public_transport,
     ):
         heard: list[PeerRecord] = []
-        assert await PublicTable(heard.append).find(abroad, [ours.local], KEY, heard.append) == []
+        assert await PublicTable(heard.append).find(public_transport, [ours.local], KEY, heard.append) == []
         assert heard == [ours.local]
 
 
-async def test_what_nodes_answer_is_checked_before_it_is_used() -> None:
-    """No answer of a stranger comes out as anything but whom it names, or an error of ours."""
+async def test_replies_are_validated() -> None:
+    """Any reply yields either peer records or a GossamerError."""
     honest = Message(type=Message.GET_PROVIDERS, key=KEY)
     honest.providerPeers.add(id=kad_messages.id_bytes(RSA_PEER), addrs=[kad_messages.packed(PLACE), b"\xff"])
     honest.closerPeers.add(id=b"nobody", addrs=[b""])
@@ -74,38 +77,40 @@ async def test_what_nodes_answer_is_checked_before_it_is_used() -> None:
     answers = [data, *(mangled(data, rng) for _ in range(150))]
     async with (
         open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as liar,
-        open_abroad(Identity.generate()) as abroad,
+        open_abroad(Identity.generate()) as public_transport,
     ):
 
         async def answer(peer: PeerId, stream: FlowStream) -> None:
-            said = answers.pop(0)
-            await stream.send_all(varint(len(said)) + said)
+            reply = answers.pop(0)
+            await stream.send_all(varint(len(reply)) + reply)
 
         liar.serve(KAD_PROTOCOL, answer)
-        await abroad.connect(liar.local)
-        named = await ask_providers(abroad, liar.local.peer, KEY)
+        await public_transport.connect(liar.local)
+        named = await ask_providers(public_transport, liar.local.peer, KEY)
         assert named.providers == [PeerRecord(RSA_PEER, (PLACE,))]
         assert named.closer == [PeerRecord(RSA_PEER, ())] * 19
         while answers:
             try:
-                await ask_providers(abroad, liar.local.peer, KEY)
+                await ask_providers(public_transport, liar.local.peer, KEY)
             except GossamerError:
                 continue
 
 
-async def test_a_node_that_hangs_up_was_told_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_provide_fails_if_the_node_resets_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hangs_up(stream: FlowStream) -> None:
         await trio.lowlevel.checkpoint()
         raise trio.BrokenResourceError("the peer reset the stream")
 
     monkeypatch.setattr(kad_messages, "_end", hangs_up)
-    async with open_nodes(1) as (node,), open_abroad(Identity.generate()) as abroad:
-        await abroad.connect(node.transport.local)
-        with pytest.raises(StreamBroken, match="has hung up"):
-            await kad_messages.tell_provider(abroad, node.transport.local.peer, KEY, abroad.local)
+    async with open_nodes(1) as (node,), open_abroad(Identity.generate()) as public_transport:
+        await public_transport.connect(node.transport.local)
+        with pytest.raises(StreamBroken, match="reset the stream"):
+            await kad_messages.tell_provider(
+                public_transport, node.transport.local.peer, KEY, public_transport.local
+            )
 
 
-def test_whoever_is_on_the_internet_sends_nobody_into_local_networks() -> None:
+def test_public_node_cannot_refer_us_to_local_addresses() -> None:
     ours, addresses = (
         Identity.generate().peer,
         (
@@ -124,11 +129,11 @@ def test_whoever_is_on_the_internet_sends_nobody_into_local_networks() -> None:
         PeerRecord(RSA_PEER, (addresses[1], addresses[1])),
     ]
     assert nodes(named[:1], routed=False) == [PeerRecord(ours, addresses[:2])]
-    # A member may have announced a name, and has a key of our kind.
+    # A member may announce a DNS name, and must have an Ed25519 key.
     assert members(named, routed=True) == [PeerRecord(ours, (addresses[1], addresses[3]))]
 
 
-def test_an_address_on_the_internet_is_told_from_one_near_by() -> None:
+def test_global_addresses_are_distinguished_from_local_ones() -> None:
     relay = f"p2p/{Identity.generate().peer}/p2p-circuit"
     assert [
         leads_there(address)
@@ -143,12 +148,12 @@ def test_an_address_on_the_internet_is_told_from_one_near_by() -> None:
     ] == [True, True, True, False, False, False]
 
 
-def test_entrances_are_those_of_libp2p_unless_others_are_named() -> None:
+def test_bootstrap_peers_default_to_those_of_libp2p() -> None:
     assert entrances([]) == LIBP2P_BOOTSTRAP
     assert [check_entrance(each) for each in LIBP2P_BOOTSTRAP] == list(LIBP2P_BOOTSTRAP)
     given = f"/ip4/45.1.2.3/tcp/4001/p2p/{RSA_PEER}"
     assert entrances([given]) == (given,)
-    # The same id in its newer spelling.
+    # A peer id in the newer CID encoding.
     assert entrances(
         ["/ip4/45.1.2.3/tcp/4001/p2p/bafzbeifsiduvfmh4a5xxxt3rr5aekxp3ssxwoyqakiyizzrbmv6lwmj5tu"]
     )
@@ -159,11 +164,11 @@ def test_entrances_are_those_of_libp2p_unless_others_are_named() -> None:
         "/ip4/45.1.2.3/tcp/1",
         "/dnsaddr/a/p2p/b",
     ):
-        with pytest.raises(AddressError, match="names no node of the public hash table"):
+        with pytest.raises(AddressError, match="public DHT"):
             entrances([wrong])
 
 
-async def test_names_stand_for_the_addresses_of_their_peers() -> None:
+async def test_dnsaddr_names_resolve_to_the_addresses_of_their_peers() -> None:
     records = {
         "_dnsaddr.a.example": [
             f"dnsaddr=/dnsaddr/b.example/p2p/{RSA_PEER}",
@@ -176,13 +181,13 @@ async def test_names_stand_for_the_addresses_of_their_peers() -> None:
             f"dnsaddr=/dnsaddr/a.example/p2p/{RSA_PEER}",
         ],
     }
-    asked = []
+    lookups = []
 
     async def look_up(name: str) -> list[str]:
-        asked.append(name)
+        lookups.append(name)
         await trio.lowlevel.checkpoint()
         return records[name]
 
     found = await look_up_entrances([f"/dnsaddr/a.example/p2p/{RSA_PEER}"], look_up)
     assert found == [PeerRecord(RSA_PEER, ("/ip4/45.1.2.3/tcp/4001",))]
-    assert asked == list(records)
+    assert lookups == list(records)

@@ -36,7 +36,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def open_network(count: int, *, rsa_key: bool = False) -> AsyncIterator[tuple[str, list[PublicRelay]]]:
-    """The address of a DHT node that does not relay, and ``count`` others that do."""
+    """Yield the address of a DHT node that does not relay, and ``count`` nodes that do."""
     async with open_nodes(1) as (bootstrap,), contextlib.AsyncExitStack() as stack:
         relays = [await stack.enter_async_context(open_public_relay(rsa_key=rsa_key)) for _ in range(count)]
         for relay in relays:
@@ -112,7 +112,7 @@ async def test_slots_are_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         assert home.circuits == {relay.circuit}
 
 
-async def test_a_relay_that_declines_is_passed_over(tmp_path: Path) -> None:
+async def test_relay_that_declines_is_skipped(tmp_path: Path) -> None:
     async with open_network(4) as (bootstrap, relays):
         for relay in relays[:2]:
             relay.transport.offer_relay(False)
@@ -120,7 +120,7 @@ async def test_a_relay_that_declines_is_passed_over(tmp_path: Path) -> None:
             await eventually(lambda: home.circuits == {relay.circuit for relay in relays[2:]})
 
 
-async def test_a_restart_returns_to_the_same_relays_only_in_the_same_network(tmp_path: Path) -> None:
+async def test_restart_reuses_the_same_relays_only_in_the_same_network(tmp_path: Path) -> None:
     async with open_network(4) as (bootstrap, relays), open_network(2) as (elsewhere, others):
         async with open_home(tmp_path, bootstrap) as home:
             await eventually(lambda: len(home.circuits) == 2)
@@ -139,7 +139,7 @@ async def test_a_restart_returns_to_the_same_relays_only_in_the_same_network(tmp
 @pytest.mark.parametrize(
     "saved", [b"", b"[1]", b'{"run": "cnVu", "bootstrap": ["%s"], "circuits": ["/ip4/x/p2p/y/p2p-circuit"]}']
 )
-async def test_a_damaged_file_of_relays_is_ignored(tmp_path: Path, saved: bytes) -> None:
+async def test_damaged_relay_file_is_ignored(tmp_path: Path, saved: bytes) -> None:
     async with open_network(1) as (bootstrap, (relay,)):
         (tmp_path / PATH).write_bytes(saved.replace(b"%s", bootstrap.encode()))
         async with open_home(tmp_path, bootstrap) as home:
@@ -165,7 +165,7 @@ async def test_two_friends_with_the_same_invite_reach_each_other_without_the_dht
             await restarted.transport.connect(founder.transport.local)
 
 
-async def test_nothing_is_contacted_without_the_request(
+async def test_no_public_node_is_contacted_without_opt_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_network(2) as (bootstrap, relays):
@@ -183,7 +183,7 @@ async def test_nothing_is_contacted_without_the_request(
             assert (dialled, home.addresses.pending, home.relays.problem()) == ([], set(), "")
 
 
-async def test_slots_are_given_up_while_they_are_not_needed(tmp_path: Path) -> None:
+async def test_slots_are_released_while_they_are_not_needed(tmp_path: Path) -> None:
     async with open_network(2) as (bootstrap, _), open_home(tmp_path, bootstrap) as home:
         await eventually(lambda: len(home.circuits) == 2)
         home.relays.needed = lambda: False
@@ -192,16 +192,14 @@ async def test_slots_are_given_up_while_they_are_not_needed(tmp_path: Path) -> N
         await eventually(lambda: len(home.circuits) == 2)
 
 
-async def test_without_any_relay_the_node_says_so_and_invite_stops_waiting(
-    tmp_path: Path, told: Entries
-) -> None:
+async def test_missing_relays_are_reported_and_invite_stops_waiting(tmp_path: Path, told: Entries) -> None:
     async with open_network(0) as (bootstrap, _), open_home(tmp_path, bootstrap) as home:
         await eventually(lambda: not home.addresses.pending)
         assert "forward a TCP port" in home.relays.problem()
     assert [entry["log_level"] for entry in told if "no public relay" in entry["event"]] == ["warning"]
 
 
-async def test_a_gossamer_node_among_the_bootstrap_nodes_is_handed_on(tmp_path: Path) -> None:
+async def test_gossamer_node_among_the_bootstrap_peers_is_reported(tmp_path: Path) -> None:
     async with open_host() as member:
         async with open_home(tmp_path, f"{member.local.addresses[0]}/p2p/{member.local.peer}") as home:
             await eventually(lambda: not home.addresses.pending)
@@ -210,7 +208,7 @@ async def test_a_gossamer_node_among_the_bootstrap_nodes_is_handed_on(tmp_path: 
         assert met[0] == member.local
 
 
-def test_a_peer_that_stays_behind_a_limited_relay_is_reported_once_within_a_minute(told: Entries) -> None:
+def test_peer_that_stays_behind_a_limited_relay_is_reported_once_within_a_minute(told: Entries) -> None:
     watch, stuck, lucky = RelayWatch(), PeerId("stuck"), PeerId("lucky")
     watch.update([stuck, lucky], [stuck, lucky], 0.0)
     watch.update([lucky], [], 15.0)  # A reconnect does not restart the wait.

@@ -1,4 +1,4 @@
-"""Looking for public runs: who is up is found, what is over is not, and liars cost a search no more than a while."""
+"""Searching for public runs finds live runs, leaves out finished ones, and ends in bounded time."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def advert(signer: Identity, name: str, address: str, run: str = RUN.hex()) -> A
     return sign_advert(signer, claim)
 
 
-def tell(transport: Transport, lines: Sequence[bytes]) -> None:
+def serve_adverts(transport: Transport, lines: Sequence[bytes]) -> None:
     async def answer(peer: PeerId, request: WantAdverts) -> Adverts:
         await trio.lowlevel.checkpoint()
         return Adverts(adverts=list(lines))
@@ -43,21 +43,25 @@ def tell(transport: Transport, lines: Sequence[bytes]) -> None:
 
 
 @contextlib.asynccontextmanager
-async def member(entrance: str, others: Sequence[Advert] = (), name: str = "ours") -> AsyncIterator[Identity]:
-    """Somebody who has made ``RUN`` public, and tells of it and of ``others``."""
+async def member(
+    bootstrap: str, others: Sequence[Advert] = (), name: str = "ours"
+) -> AsyncIterator[Identity]:
+    """Run a member that publishes ``RUN`` and serves its own advert and ``others``."""
     identity = Identity.generate()
     async with open_libp2p(identity, listen=["/ip4/127.0.0.1/tcp/0"]) as transport:
         address = f"{transport.local.addresses[0]}/p2p/{identity.peer}"
-        tell(transport, [each.line().encode() for each in (advert(identity, name, address), *others)])
-        async with open_abroad(identity) as abroad:
-            table, known = PublicTable(print), await look_up_entrances([entrance])
+        serve_adverts(
+            transport, [each.line().encode() for each in (advert(identity, name, address), *others)]
+        )
+        async with open_abroad(identity) as public_transport:
+            table, known = PublicTable(print), await look_up_entrances([bootstrap])
             for key in (PUBLIC_RUNS, key_of_run(RUN)):
-                holders = await table.find(abroad, known, key, lambda record: None)
-                assert await table.provide(abroad, key, holders, transport.local.addresses)
+                holders = await table.find(public_transport, known, key, lambda record: None)
+                assert await table.provide(public_transport, key, holders, transport.local.addresses)
         yield identity
 
 
-async def test_runs_that_are_up_are_found_and_those_that_are_over_are_not() -> None:
+async def test_live_runs_are_found_and_finished_runs_are_not() -> None:
     ghost, living = Identity.generate(), Identity.generate()
     async with (
         open_nodes(3) as nodes,
@@ -67,29 +71,29 @@ async def test_runs_that_are_up_are_found_and_those_that_are_over_are_not() -> N
             advert(ghost, "over", f"/ip4/127.0.0.1/tcp/9/p2p/{ghost.peer}", "0" * 64),
             advert(living, "theirs", f"{there.local.addresses[0]}/p2p/{living.peer}", "1" * 64),
         ]
-        entrance = nodes[0].address
-        async with member(entrance) as gone:
+        bootstrap = nodes[0].address
+        async with member(bootstrap) as gone:
             pass
-        async with member(entrance, others) as identity:
-            found = await find_adverts([entrance], now_unix_s=NOW)
+        async with member(bootstrap, others) as identity:
+            found = await find_adverts([bootstrap], now_unix_s=NOW)
             assert {(each.claim.name, each.peer) for each in found} == {
                 ("ours", identity.peer),
                 ("theirs", living.peer),
             }
-            addresses = await find_members([entrance], RUN, 16)
+            addresses = await find_members([bootstrap], RUN, 16)
             assert {each.rpartition("/")[2] for each in addresses} == {identity.peer, gone.peer}
-        assert await find_adverts([entrance], now_unix_s=NOW) == []
+        assert await find_adverts([bootstrap], now_unix_s=NOW) == []
 
 
-async def test_a_node_of_ours_among_the_entrances_is_asked_as_well(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gossamer_node_among_the_bootstrap_peers_is_also_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     identity = Identity.generate()
     async with open_libp2p(identity, listen=["/ip4/127.0.0.1/tcp/0"]) as transport:
         address = f"{transport.local.addresses[0]}/p2p/{identity.peer}"
-        tell(transport, [advert(identity, "ours", address).line().encode(), b"{}"])
+        serve_adverts(transport, [advert(identity, "ours", address).line().encode(), b"{}"])
         (found,) = await find_adverts([address], now_unix_s=NOW)
         assert found.peer == identity.peer
         assert await find_members([address], RUN, 16) == [address]
     for search in (find_adverts([address], now_unix_s=NOW), find_members([address], RUN, 16)):
-        with pytest.raises(PeerUnreachable, match="no node of the public hash table answers"):
+        with pytest.raises(PeerUnreachable, match="public DHT"):
             await search
     assert runs.SEARCH_S <= 40
