@@ -1,1 +1,1 @@
-"""What Gossamer costs, as ratios against a baseline measured in the same run on the same machine."""
+"""Benchmarks of Gossamer's costs, as ratios against a baseline measured in the same run on the same machine."""

@@ -1,4 +1,4 @@
-"""``make bench``: every figure the project promises, measured one after the other; exit 1 when a bar is missed."""
+"""``make bench``: run the performance benchmarks in sequence, and exit with code 1 if any misses its target."""
 
 from __future__ import annotations
 
@@ -31,17 +31,16 @@ BENCHMARKS: dict[str, Callable[[], Awaitable[list[Figure]]]] = {
 
 
 def main(names: list[str]) -> int:
-    """Run the named benchmarks, or all; returns the exit code."""
     unknown = set(names) - set(BENCHMARKS)
     if unknown:
-        print(f"no benchmark named {', '.join(sorted(unknown))}; there are {', '.join(BENCHMARKS)}")
+        print(f"no benchmark named {', '.join(sorted(unknown))}; choose from {', '.join(BENCHMARKS)}")
         return 2
-    print(f"{'figure':<58} {'median':>10} {'unit':<8} {'least .. most':>18}   bar")
+    print(f"{'figure':<58} {'median':>10} {'unit':<8} {'min .. max':>18}   target")
     met = True
     for name in names or BENCHMARKS:
         try:
             figures = trio.run(BENCHMARKS[name])
-        except (Exception, SystemExit) as error:  # The others are worth their figures all the same.
+        except (Exception, SystemExit) as error:  # One failure must not stop the other benchmarks.
             print(f"{name} could not be measured: {error or type(error).__name__}", flush=True)
             met = False
             continue

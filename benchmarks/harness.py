@@ -1,7 +1,8 @@
-"""Shared by all benchmarks: interleaved repeats, medians with their spread, one line per figure.
+"""Shared reporting for benchmarks: medians with their range, targets, and one output line per figure.
 
-On a shared machine the same code can be twice as slow a minute later, so a benchmark runs its subject and its
-baseline in turn and reports the median of the ratios pair by pair, never a ratio of two separate runs.
+On a shared machine, the same code can be twice as slow a minute later. A benchmark therefore alternates
+between its subject and its baseline and reports the median of the pairwise ratios, never the ratio of two
+separate runs.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One measured figure: ``values`` of all repeats, and the bar it should meet."""
+    """A measured figure: the ``values`` of all repeats, and an optional target."""
 
     name: str
     unit: str
@@ -23,12 +24,11 @@ class Figure:
 
     @property
     def median(self) -> float:
-        """The figure to quote."""
         return statistics.median(self.values)
 
     @property
     def met(self) -> bool | None:
-        """Whether the median meets its bar; None when there is none."""
+        """Whether the median meets the target, or None if there is no target."""
         if self.at_least is not None:
             return self.median >= self.at_least
         if self.at_most is not None:
@@ -36,22 +36,21 @@ class Figure:
         return None
 
     def line(self) -> str:
-        """The figure, its spread and its bar, for people."""
-        bar = ""
+        target = ""
         if self.at_least is not None:
-            bar = f"at least {self.at_least:g}"
+            target = f"at least {self.at_least:g}"
         elif self.at_most is not None:
-            bar = f"at most {self.at_most:g}"
+            target = f"at most {self.at_most:g}"
         verdict = {True: "met", False: "MISSED", None: ""}[self.met]
         spread = f"{min(self.values):.3g} .. {max(self.values):.3g}"
-        return f"{self.name:<58} {self.median:>10.4g} {self.unit:<8} {spread:>18}   {bar:<14} {verdict}"
+        return f"{self.name:<58} {self.median:>10.4g} {self.unit:<8} {spread:>18}   {target:<14} {verdict}"
 
 
 def ratios(subject: Sequence[float], baseline: Sequence[float]) -> tuple[float, ...]:
-    """Subject over baseline, pair by pair."""
+    """Return the pairwise ratios of subject to baseline."""
     return tuple(mine / theirs for mine, theirs in zip(subject, baseline, strict=True))
 
 
 def lost(subject: Sequence[float], baseline: Sequence[float]) -> tuple[float, ...]:
-    """By how many percent the subject is below the baseline, pair by pair."""
+    """Return the pairwise percentages by which the subject falls below the baseline."""
     return tuple(100 * (1 - ratio) for ratio in ratios(subject, baseline))

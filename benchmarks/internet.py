@@ -1,8 +1,9 @@
-"""A small internet in network namespaces: public hosts, and homes behind NAT routers, on rate-limited lines.
+"""A small internet in network namespaces: public hosts, and homes behind NAT routers, on rate-limited links.
 
-The namespaces are connected only to each other, so no packet can leave this machine. They are removed at the end of the
-block, together with any process still running in them. Needs root on Linux, iproute2 and nftables; routers with UPnP
-also need miniupnpd (Debian: miniupnpd-nftables), and delayed lines vde-switch and vde-wirefilter.
+The namespaces are connected only to each other, so no packet can leave this machine. They are removed at the
+end of the block, together with any process still running in them. Needs root on Linux, iproute2 and nftables.
+Routers with UPnP also need miniupnpd (Debian: miniupnpd-nftables), and delayed links need vde-switch and
+vde-wirefilter.
 
     backbone -- public host
              -- home router -- host
@@ -26,7 +27,7 @@ from pathlib import Path
 HOME_ROUTER, HOME_HOST = "192.168.1.1", "192.168.1.2"
 """Every home uses the same private addresses, as real ones often do."""
 CARRIER_ROUTER, CARRIER_CUSTOMER = "100.64.0.1", "100.64.0.2"
-"""Between a carrier-grade NAT and the home router behind it (RFC 6598)."""
+"""The addresses between a carrier-grade NAT and the home router behind it (RFC 6598)."""
 COMMAND_TIMEOUT_S = 30
 START_POLLS, POLL_S = 400, 0.05
 
@@ -87,7 +88,7 @@ class Place:
     subnet: int
     mbit_per_s: float
     hidden: bool = False
-    """Behind a NAT router of its own. The next four options configure that router."""
+    """True if the host is behind its own NAT router. The next four options configure that router."""
     random_ports: bool = False
     """Every connection gets a random external port (symmetric NAT), which defeats hole punching."""
     upnp: bool = False
@@ -100,7 +101,7 @@ class Place:
     miniupnpd notices this: it reports an empty external address and refuses to map ports.
     """
     delay_ms: float = 0
-    """Added to every packet on the line, in each direction. Delayed packets pass through user space, at a CPU cost."""
+    """Added to every packet in each direction. Delayed packets pass through user space, which costs CPU time."""
 
     def __post_init__(self) -> None:
         if not self.hidden and (self.random_ports or self.upnp or self.forwarded or self.second_nat):
@@ -109,8 +110,6 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A machine on the small internet."""
-
     namespace: str
     address: str
     """The address of its network interface, eth0."""
@@ -120,13 +119,14 @@ class Host:
     """The namespace of its home router, whose interfaces are eth0 (outside) and lan."""
 
     def command(self, *arguments: str | Path) -> list[str]:
-        """The command line that runs ``arguments`` on this host, keeping the process id."""
+        """Return the command line that runs ``arguments`` on this host under the same process id."""
         return ["ip", "netns", "exec", self.namespace, *map(str, arguments)]
 
 
 @contextlib.contextmanager
 def internet(places: Sequence[Place]) -> Iterator[list[Host]]:
-    """One host for each place, in order. The k-th, from 1, has the public address 45.<10 * subnet>.0.<10 + k>.
+    """Yield one host per place, in order. Host k, counted from 1, has the public address 45.<10 *
+    subnet>.0.<10 + k>.
 
     Raises Unavailable without root or the required programs.
     """
@@ -182,7 +182,7 @@ class _Network:
         return name
 
     def _connect(self, namespace: str, number: int, place: Place, address: str) -> None:
-        """Connect ``namespace`` to the backbone by a rate-limited line."""
+        """Connect ``namespace`` to the backbone by a rate-limited link."""
         port = f"port{number}"
         _ip(self._backbone, "link", "add", port, "type", "veth", "peer", "eth0", "netns", namespace)
         end = self._delayed(port, place.delay_ms) if place.delay_ms else port
@@ -193,7 +193,7 @@ class _Network:
             _run("tc", "-n", side, "qdisc", "add", "dev", interface, "root", *limit)
 
     def _delayed(self, port: str, delay_ms: float) -> str:
-        """Extend the backbone's interface ``port`` by a delay; returns the interface at the other end.
+        """Add a delay behind the backbone's interface ``port``, and return the interface at the other end.
 
         wirefilter does this between two tap devices, because not every kernel has netem.
         """
@@ -266,7 +266,7 @@ def _add_nat(
 
 
 def _public_address(subnet: int, number: int) -> str:
-    """Gossamer and libp2p treat the ranges reserved for tests as unreachable, so this is an ordinary range."""
+    """Return an address in an ordinary range, because Gossamer and libp2p treat the test ranges as unreachable."""
     return f"45.{10 * subnet}.0.{number}"
 
 
@@ -282,7 +282,7 @@ def _enable_forwarding(namespace: str) -> None:
 
 
 def _remove(namespace: str) -> None:
-    """A namespace outlives its name for as long as a process runs in it."""
+    """Delete a namespace after killing its processes, which would otherwise keep it alive."""
     for pid in _run("ip", "netns", "pids", namespace).split():
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(pid), signal.SIGKILL)

@@ -1,6 +1,6 @@
-"""Machines with a home line each, on this one: network namespaces on one switch, every line shaped both ways.
+"""Run daemons in network namespaces on one switch, each behind a link that is rate-limited in both directions.
 
-Owns the namespaces, which are gone after the block, and the daemons in them. It needs root on Linux, with iproute2.
+The namespaces are removed at the end of the block. Needs root on Linux and iproute2.
 """
 
 from __future__ import annotations
@@ -33,69 +33,71 @@ MERGE_S_MAX = 120.0
 
 
 class NeedsRoot(GossamerError):
-    """Network namespaces could not be made."""
+    """The network namespaces could not be created."""
 
 
 @contextlib.contextmanager
 def home_lines(mbit_per_s: Sequence[float]) -> Iterator[list[Line]]:
-    """A machine for each of ``mbit_per_s``, what its line carries each way; 0: as much as it can. Raises NeedsRoot."""
-    lines = [Line(f"gossamer-{number}", f"10.78.0.{number}") for number in range(1, len(mbit_per_s) + 1)]
-    spaces = [SWITCH, *(line.space for line in lines)]
-    _unmake(spaces)
+    """Yield one host per link rate in ``mbit_per_s``. A rate of 0 is unlimited. Raises NeedsRoot."""
+    hosts = [Line(f"gossamer-{number}", f"10.78.0.{number}") for number in range(1, len(mbit_per_s) + 1)]
+    namespaces = [SWITCH, *(host.space for host in hosts)]
+    _delete_namespaces(namespaces)
     try:
-        for space in spaces:
-            _run("ip", "netns", "add", space)
+        for namespace in namespaces:
+            _run("ip", "netns", "add", namespace)
         _run("ip", "-n", SWITCH, "link", "add", "switch", "type", "bridge")
         _run("ip", "-n", SWITCH, "link", "set", "switch", "up")
-        for number, (line, rate) in enumerate(zip(lines, mbit_per_s, strict=True), start=1):
-            ends = ((SWITCH, f"port{number}"), (line.space, "eth0"))
-            (_, port), (space, card) = ends
-            _run("ip", "-n", SWITCH, "link", "add", port, "type", "veth", "peer", card, "netns", space)
+        for number, (host, rate) in enumerate(zip(hosts, mbit_per_s, strict=True), start=1):
+            ends = ((SWITCH, f"port{number}"), (host.space, "eth0"))
+            (_, port), (namespace, interface) = ends
+            _run(
+                "ip", "-n", SWITCH, "link", "add", port, "type", "veth", "peer", interface, "netns", namespace
+            )
             _run("ip", "-n", SWITCH, "link", "set", port, "master", "switch", "up")
-            _run("ip", "-n", space, "addr", "add", f"{line.address}/24", "dev", card)
-            _run("ip", "-n", space, "link", "set", "lo", "up")
-            _run("ip", "-n", space, "link", "set", card, "up")
+            _run("ip", "-n", namespace, "addr", "add", f"{host.address}/24", "dev", interface)
+            _run("ip", "-n", namespace, "link", "set", "lo", "up")
+            _run("ip", "-n", namespace, "link", "set", interface, "up")
             for where, device in ends if rate else ():
                 shape = ["rate", f"{rate:g}mbit", "burst", "64kb", "latency", "200ms"]
                 _run("tc", "-n", where, "qdisc", "add", "dev", device, "root", "tbf", *shape)
-        yield lines
+        yield hosts
     finally:
-        _unmake(spaces)
+        _delete_namespaces(namespaces)
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """Where a machine is: its namespace and its address there."""
+    """A simulated machine: its network namespace and its IP address."""
 
-    space: str
+    namespace: str
     address: str
 
 
 class Daemon:
-    """``gossamer run`` on a line, in a home below ``folder``; killed at the end of the block.
+    """``gossamer run`` on a host, with its home under ``folder``. It is killed at the end of the block.
 
-    ``program``: what Python runs; another one than the product may be hostile.
+    ``program`` is what Python runs. A benchmark can substitute a hostile implementation.
     """
 
     def __init__(
         self,
-        line: Line,
+        host: Line,
         folder: Path,
         arguments: Sequence[str | Path],
         *,
         core: int | None = None,
         program: Sequence[str] = ("-m", "gossamer"),
     ) -> None:
-        self._line = line
-        self._home = Home.at(folder / line.space)
-        self._log = folder / f"{line.space}.log"
+        self._host = host
+        self._home = Home.at(folder / host.space)
+        self._log = folder / f"{host.space}.log"
         self.peer = prepare_home(self._home)[0]
         pinned = [] if core is None else ["taskset", "-c", str(core)]
         self._command = [
             "ip",
             "netns",
             "exec",
-            line.space,
+            host.space,
             *pinned,
             sys.executable,
             "-P",
@@ -103,14 +105,13 @@ class Daemon:
             "run",
         ]
         self._command += ["--home", str(self._home.data_folder), "--threads", "1"]
-        self._command += ["--listen", f"/ip4/{line.address}/tcp/{PORT}", "--parent", str(os.getpid())]
+        self._command += ["--listen", f"/ip4/{host.address}/tcp/{PORT}", "--parent", str(os.getpid())]
         self._command += map(str, arguments)
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def address(self) -> str:
-        """Where others reach it."""
-        return f"/ip4/{self._line.address}/tcp/{PORT}/p2p/{self.peer}"
+        return f"/ip4/{self._host.address}/tcp/{PORT}/p2p/{self.peer}"
 
     def __enter__(self) -> Daemon:
         with self._log.open("wb") as log:
@@ -127,26 +128,26 @@ class Daemon:
         self.kill()
 
     def kill(self) -> None:
-        """As a power cut would."""
         assert self._process is not None
         self._process.kill()
         self._process.wait(STOP_S_MAX)
 
     def training_s(self) -> float:
-        """Processor time of the thread that trains, which is the busiest beside the first."""
+        """Return the CPU time of the training thread, taken to be the busiest thread other than the main one."""
         assert self._process is not None
         process = psutil.Process(self._process.pid)
-        return max(one.user_time + one.system_time for one in process.threads() if one.id != process.pid)
+        return max(
+            thread.user_time + thread.system_time for thread in process.threads() if thread.id != process.pid
+        )
 
     async def status(self) -> NodeStatus | None:
-        """What it says of itself; None while it does not answer."""
+        """Return the daemon's status, or None if it does not answer."""
         try:
             return await ask(self._home.control_socket, "status", result_type=NodeStatus, timeout_s=10)
         except GossamerError:
             return None
 
     async def until(self, condition: Callable[[NodeStatus], bool]) -> NodeStatus:
-        """Its status, as soon as ``condition`` holds for it."""
         while True:
             status = await self.status()
             if status is not None and condition(status):
@@ -154,26 +155,25 @@ class Daemon:
             await trio.sleep(LOOK_S)
 
     async def merge_now(self) -> None:
-        """Ask it for a global merge. Raises GossamerError."""
+        """Request a global merge. Raises GossamerError."""
         await ask(self._home.control_socket, "merge_now", MergeNow(), timeout_s=MERGE_S_MAX)
 
     def told_s(self, event: str) -> float | None:
-        """When its log first told of ``event``, in Unix time; None: it has not."""
+        """Return the Unix time at which ``event`` was first logged, or None if it has not been."""
         for line in self._log.read_text(errors="replace").splitlines():
             with contextlib.suppress(msgspec.MsgspecError):
-                told = msgspec.json.decode(line, type=dict[str, Any])
-                if told.get("event") == event:
-                    return datetime.fromisoformat(told["ts"]).timestamp()
+                entry = msgspec.json.decode(line, type=dict[str, Any])
+                if entry.get("event") == event:
+                    return datetime.fromisoformat(entry["ts"]).timestamp()
         return None
 
     def last_words(self) -> str:
-        """The end of its log."""
         return self._log.read_text(errors="replace")[-600:]
 
 
-def _unmake(spaces: Sequence[str]) -> None:
-    for space in spaces:
-        subprocess.run(["ip", "netns", "del", space], capture_output=True, check=False)
+def _delete_namespaces(namespaces: Sequence[str]) -> None:
+    for namespace in namespaces:
+        subprocess.run(["ip", "netns", "del", namespace], capture_output=True, check=False)
 
 
 def _run(*command: str) -> None:
@@ -181,6 +181,6 @@ def _run(*command: str) -> None:
     if done.returncode:
         raise NeedsRoot(
             f"{' '.join(command)}: {done.stderr.strip()}",
-            why="the lines between the daemons are those between network namespaces",
+            why="the benchmark runs each daemon in its own network namespace",
             fix="run it as root, with iproute2 installed",
         )

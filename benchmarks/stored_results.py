@@ -1,11 +1,11 @@
 """Stored results of long benchmarks, so that an interrupted one resumes and an unchanged one is not run again.
 
-A result is one JSON line, found by its key. A benchmark builds the key from the spec, the seed and ``probe_digest``:
-the outcome of a probe, a short deterministic run through the same code. A comment or a rename leaves that outcome
-unchanged, while a change of behaviour alters it. A change that shows only in a full-length run goes unnoticed; pass
-``--kept`` a new file to measure everything again.
+A result is one JSON line with a key. A benchmark builds the key from the spec, the seed and ``probe_digest``,
+which hashes the outcome of a probe: a short deterministic run through the same code. A comment or a rename
+leaves that outcome unchanged, while a change of behaviour alters it. A change that shows only in a
+full-length run goes unnoticed; pass a new file to ``--kept`` to measure everything again.
 
-Rows are only ever appended. Those of earlier behaviour stay in the file, with the commit that produced them.
+Rows are only ever appended. Outdated ones stay in the file, with the commit that produced them.
 """
 
 from __future__ import annotations
@@ -39,26 +39,24 @@ PORTABLE_ARITHMETIC = {
 }
 """Makes the numeric libraries use the kernels that every x86-64 CPU has, so that probes round identically.
 
-Comparing with a tolerance would not do: in a simulated swarm one different bit changes hashes, thereby the order of
-events, and after 40 steps the loss by 2 %. Where a probe still rounds differently, as on ARM, results are measured
-again.
+Comparing with a tolerance would not work: in a simulated swarm, one different bit changes hashes and thus the
+order of events, and after 40 steps the loss differs by 2 %. If a probe still rounds differently, as on ARM,
+the results are measured again.
 """
 
 
 class KeptRow(msgspec.Struct, frozen=True, kw_only=True):
-    """Base of all rows."""
-
     key: str
-    """Equal for rows that must come to the same."""
+    """Equal for runs that must produce the same result."""
     commit: str = ""
-    """Whose code made it; empty outside of a clone."""
+    """The commit that produced the row. Empty outside a git checkout."""
 
 
 R = TypeVar("R", bound=KeptRow)
 
 
 class KeptRows(Generic[R]):
-    """The rows of one kind in one file."""
+    """An append-only JSON Lines file of rows of one type, indexed by key."""
 
     def __init__(self, file: Path, row_type: type[R]) -> None:
         self._file = file
@@ -68,15 +66,14 @@ class KeptRows(Generic[R]):
             try:
                 row = msgspec.json.decode(line, type=row_type)
             except msgspec.MsgspecError:
-                continue  # Half a line, of a run that was killed, or one of another version of this file.
+                continue  # A line truncated by a killed run, or a row in an older format.
             self._by_key[row.key] = row
 
     def get(self, key: str) -> R | None:
-        """The row with this key, if it is there."""
         return self._by_key.get(key)
 
     def add(self, row: R) -> R:
-        """Keep a row, with the present commit: it is there after whatever happens next."""
+        """Append a row, stamped with the current commit, and sync it to disk."""
         row = msgspec.structs.replace(row, commit=_commit())
         with self._file.open("ab") as out:
             if out.tell() and self._file.read_bytes()[-1:] != b"\n":
@@ -89,7 +86,7 @@ class KeptRows(Generic[R]):
 
 
 def made_by(rows: Iterable[KeptRow]) -> str:
-    """A sentence that says whose code made ``rows``."""
+    """Return a sentence naming the commits that produced ``rows``."""
     commits = sorted({row.commit for row in rows if row.commit})
     named = " and ".join(filter(None, [", ".join(commits[:-1]), *commits[-1:]]))
     return f"Measured with the code of {named}." if commits else ""
@@ -99,9 +96,9 @@ def made_by(rows: Iterable[KeptRow]) -> str:
 def _commit() -> str:
     root = Path(gossamer.__file__).parents[1]
 
-    def git(*words: str) -> str:
+    def git(*arguments: str) -> str:
         return subprocess.run(
-            ["git", *words], cwd=root, capture_output=True, text=True, check=True
+            ["git", *arguments], cwd=root, capture_output=True, text=True, check=True
         ).stdout.strip()
 
     try:
@@ -113,9 +110,9 @@ def _commit() -> str:
 
 @cache
 def probe_digest(probe: Callable[..., object], *arguments: Hashable) -> bytes:
-    """The hash of what ``probe(*arguments)`` returns in a process with portable arithmetic.
+    """Return the hash of the result of ``probe(*arguments)``, run in a process with portable arithmetic.
 
-    ``probe`` is a module-level function. It should return plain values, so that no name enters the hash.
+    ``probe`` must be a module-level function. It should return plain values, so that no name enters the hash.
     """
     # The first submission starts the process, and the libraries read these variables when they are loaded.
     with mock.patch.dict(os.environ, PORTABLE_ARITHMETIC):

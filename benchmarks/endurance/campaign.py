@@ -1,15 +1,15 @@
-"""Hundreds of hours in the life of small swarms in which anything may go wrong: does every one of them come through?
+"""Simulate hundreds of hours of small swarms under random faults, and check that every swarm recovers.
 
     python -m benchmarks.endurance.campaign [--seeds A:B] [-j N] [--kept FILE]
 
-Each seed of the scenario ``swarm-test`` draws its faults for eight nodes and an hour, in virtual time; all checkers
-look on, and in the end a healthy core must agree. A seed takes a core from half a minute to two, so all 500 take hours.
-Outcomes are stored in docs/campaign/outcomes.jsonl, keyed by the scenario, the seed and the outcome of ``probe``, so an
-interrupted campaign resumes and a change of the protocol starts it again. A seed whose process was killed, perhaps for
-lack of memory, is run again the next time. Exit code 1 where a seed failed or is missing; the command that replays it
-is printed.
+Each seed of the scenario ``swarm-test`` draws faults for eight nodes over one hour of virtual time. All
+checkers run, and at the end the healthy nodes must agree. A seed takes 0.5 to 2 minutes on one core, so all
+500 take hours.
 
-Relies on: ``netsim.run.campaign`` for the processes, ``benchmarks.stored_results`` for the rows.
+Outcomes are stored in docs/campaign/outcomes.jsonl, keyed by the scenario, the seed and the outcome of
+``probe``. An interrupted campaign therefore resumes, and a protocol change restarts it. A seed whose process
+was killed, perhaps for lack of memory, is run again the next time. The exit code is 1 if a seed failed or is
+missing. For each failed seed, the command to replay it is printed.
 """
 
 from __future__ import annotations
@@ -76,32 +76,31 @@ PROBE_FAULTS = (
 
 
 class Outcome(KeptRow, frozen=True, kw_only=True):
-    """How a seed ended."""
+    """The stored result of one seed."""
 
     seed: int
     verdict: Literal["passed", "failed"]
     failures: list[str]
     trace: str
-    """The hash of all that happened, hex: equal wherever the same code runs this seed."""
+    """The hex hash of the event trace. It is identical on every machine for the same code and seed."""
     wall_s: float
 
 
 class Keeper:
-    """Keeps every seed as soon as it has ended, and says so on stderr. Implements netsim.campaign.View."""
+    """A campaign view that stores each seed's outcome as soon as it finishes, and reports it on stderr."""
 
-    def __init__(self, kept: KeptRows[Outcome], keys: dict[int, str]) -> None:
-        self._kept = kept
+    def __init__(self, stored: KeptRows[Outcome], keys: dict[int, str]) -> None:
+        self._stored = stored
         self._keys = keys
         self._left = len(keys)
 
     def progress(self, job: Job, virtual_s: float) -> None:
-        """Too small a step to tell of."""
+        """Ignore progress within a seed."""
 
     def finished(self, result: SeedResult) -> None:
-        """A seed has ended."""
         failures = [f"{failure.checker}: {failure.what}" for failure in result.failures]
         if all(failure.checker != "process" for failure in result.failures):
-            self._kept.add(
+            self._stored.add(
                 Outcome(
                     key=self._keys[result.seed],
                     seed=result.seed,
@@ -112,12 +111,12 @@ class Keeper:
                 )
             )
         self._left -= 1
-        told = f"seed {result.seed} {result.verdict} in {result.wall_s:.0f} s, {self._left} to go"
-        print(" | ".join([told, *failures]), file=sys.stderr, flush=True)
+        summary = f"seed {result.seed} {result.verdict} in {result.wall_s:.0f} s, {self._left} to go"
+        print(" | ".join([summary, *failures]), file=sys.stderr, flush=True)
 
 
 def probe(scenario: Scenario) -> list[object]:
-    """What happens, and when, in a small swarm with PROBE_FAULTS, once for each outer step of ``scenario``."""
+    """Return the event history of a small swarm under PROBE_FAULTS, for each outer optimizer of ``scenario``."""
     from gossamer.netsim.run.runner import run_seed  # It imports torch, which the parent process never needs.
 
     small = replace(
@@ -147,33 +146,33 @@ def probe(scenario: Scenario) -> list[object]:
 
 
 def keys_of(scenario: Scenario, seeds: Iterable[int]) -> dict[int, str]:
-    """The keys under which the outcomes of ``seeds`` are stored."""
     scenario = replace(scenario, about="")
     world = blake3(probe_digest(probe, scenario) + scenario_as_toml(scenario).encode()).hexdigest()
     return {seed: f"{world}/{seed}" for seed in seeds}
 
 
 def seed_range(text: str) -> range:
-    """``A:B`` as on the command line. Raises ValueError."""
+    """Parse ``A:B``. Raises ValueError."""
     first, end = map(int, text.split(":"))
     return range(first, end)
 
 
 def main() -> int:
-    """Run the seeds that are missing and sum all of them up."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--seeds", type=seed_range, default=SEEDS, metavar="A:B", help="from A up to B, without B"
+        "--seeds", type=seed_range, default=SEEDS, metavar="A:B", help="seeds A to B, excluding B"
     )
-    parser.add_argument("-j", "--jobs", type=int, default=os.cpu_count() or 1, help="seeds at a time")
+    parser.add_argument(
+        "-j", "--jobs", type=int, default=os.cpu_count() or 1, help="seeds to run in parallel"
+    )
     parser.add_argument("--kept", type=Path, default=KEPT)
     arguments = parser.parse_args()
     scenario = load_scenario(SCENARIO)
     keys = keys_of(scenario, arguments.seeds)
-    kept = KeptRows(arguments.kept, Outcome)
-    missing = {seed: key for seed, key in keys.items() if kept.get(key) is None}
+    stored = KeptRows(arguments.kept, Outcome)
+    missing = {seed: key for seed, key in keys.items() if stored.get(key) is None}
     if missing:
         with tempfile.TemporaryDirectory() as folder:
             run_campaign(
@@ -181,9 +180,9 @@ def main() -> int:
                 processes=arguments.jobs,
                 header=header_for(scenario_as_toml(scenario)),
                 out=Path(folder) / "results.jsonl",
-                view=Keeper(kept, missing),
+                view=Keeper(stored, missing),
             )
-    outcomes = [outcome for key in keys.values() if (outcome := kept.get(key)) is not None]
+    outcomes = [outcome for key in keys.values() if (outcome := stored.get(key)) is not None]
     failed = [outcome for outcome in outcomes if outcome.verdict == "failed"]
     hours = scenario.duration_s * len(outcomes) / 3600
     print(
@@ -192,7 +191,7 @@ def main() -> int:
     for outcome in failed:
         print(f"gossamer sim replay {outcome.seed} {SCENARIO}    {'; '.join(outcome.failures)}")
     if lost := len(keys) - len(outcomes):
-        print(f"{lost} ended with their process: the same command runs them again")
+        print(f"{lost} interrupted by a killed process: repeat the command to run them again")
     return 1 if failed or lost else 0
 
 

@@ -1,11 +1,14 @@
-"""Five real nodes merge nearly all the time, while one after the other is killed or stopped, and started again.
+"""Kill, stop and restart five real nodes in turn while they merge almost continuously.
 
-    python -m benchmarks.endurance.merge_kills [--kills N] [--stops] [--small] [--seed N] [--earlier COMMIT|CHECKOUT]
+    python -m benchmarks.endurance.merge_kills [--kills N] [--stops] [--small] [--seed N] [--earlier
+    COMMIT|CHECKOUT]
 
-The model has ten million values, so that most results of merges are not on disk and have to be recomputed.
-``--earlier``: two of the five nodes run that version, such as the release 5a3c07a or f45b162. ``--stops``: after the
-kills, nodes of each version stop cleanly, alone and in groups, and return once the rest have merged without them. Exit
-code 1 when a bar is missed; a node that does not come back into a merge ends the run with an error.
+The model has ten million parameters, so most merge results are not on disk and must be recomputed. With
+``--earlier``, two of the five nodes run that version, such as the release 5a3c07a or f45b162. With
+``--stops``, nodes of each version also stop cleanly after the kills, alone and in groups, and return once the
+rest have merged without them.
+
+The exit code is 1 if a target is missed. A node that does not rejoin the merges ends the run with an error.
 """
 
 from __future__ import annotations
@@ -27,12 +30,12 @@ from benchmarks.harness import Figure
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 
 NODES, EARLIER = 5, 2
-LOOK_S = 0.5
+POLL_S = 0.5
 KILLED_WITHIN_S = 5.0
-BACK_S_MAX = 180.0
+RECOVERY_S_MAX = 180.0
 GAP_S_MAX = 60.0
 STOPPED_TOGETHER = ((0,), (4,), (1, 2), (3, 4), (0, 3), (0, 1, 2))
-"""Indices of nodes, of which the last EARLIER may be of the earlier version. The last group is a majority."""
+"""Groups of node indices. The last EARLIER nodes may run the earlier version. The last group is a majority."""
 VIOLATIONS = ("malformed", "signature", "hash", "equivocation", "shape", "oversized", "version")
 """Reasons for refusing a peer's message that must never occur between honest nodes, whatever their versions."""
 MAJORITY_AWAY_S = 15.0
@@ -57,41 +60,40 @@ exchange = { every_steps = 30 }
 """
 
 
-class Member(NodeProcess):
-    """A node that may be of another version."""
+class VersionedNode(NodeProcess):
+    """A node that may run another version of Gossamer."""
 
     checkout: Path | None = None
 
     def command(self, bootstrap: Sequence[str]) -> list[str]:
-        """The command line, with the code in ``checkout`` if there is one."""
-        words = super().command(bootstrap)
+        arguments = super().command(bootstrap)
         if self.checkout is None:
-            return words
+            return arguments
         if not (self.checkout / "gossamer").exists():  # Before 5a3c07a the command's package was called cli.
-            words[words.index("gossamer")] = "cli"
+            arguments[arguments.index("gossamer")] = "cli"
         # f45b162 does not have this setting.
-        return ["env", "-u", "GOSSAMER_MEASURE", f"PYTHONPATH={self.checkout}", *words]
+        return ["env", "-u", "GOSSAMER_MEASURE", f"PYTHONPATH={self.checkout}", *arguments]
 
 
-class Seen:
-    """What the nodes have said of their merges."""
+class MergeObserver:
+    """Polls the nodes and records the merges that they report."""
 
-    def __init__(self, nodes: Sequence[Member]) -> None:
+    def __init__(self, nodes: Sequence[VersionedNode]) -> None:
         self._nodes = nodes
         self._hashes: dict[str, set[str]] = defaultdict(set)
         self._records: dict[int, set[str]] = defaultdict(set)
         self._first_seen_s: dict[int, float] = {}
-        self._of_all: set[str] = set()
+        self._full_merges: set[str] = set()
         self._refusals: dict[tuple[str, int], dict[str, int]] = {}
-        """By node and process."""
-        self.away: Sequence[Member] = ()
+        """Keyed by (node name, process id)."""
+        self.away: Sequence[VersionedNode] = ()
         """The nodes that were stopped on purpose."""
 
-    async def wait_merged(self, *nodes: Member) -> None:
-        """Until each of ``nodes`` has contributed to a merge that had not begun yet."""
+    async def wait_merged(self, *nodes: VersionedNode) -> None:
+        """Wait until each of ``nodes`` has contributed to a merge that starts after this call."""
         known = max(self._records, default=0)
 
-        def has_merged(node: Member) -> bool:
+        def has_merged(node: VersionedNode) -> bool:
             last = node.status and node.status.last_merge
             return bool(last and last.contributed and last.height > known + 1)
 
@@ -100,23 +102,21 @@ class Seen:
         )
 
     async def until(self, what: str, condition: Callable[[], bool]) -> None:
-        """Watch all nodes until ``condition`` holds."""
-        with trio.move_on_after(BACK_S_MAX):
+        with trio.move_on_after(RECOVERY_S_MAX):
             while not condition():
-                await self._look()
+                await self._poll()
             return
         problems = [
             f"{node.name}: {node.state} {node.status and node.status.problem}" for node in self._nodes
         ]
-        raise SystemExit("\n".join([f"waited {BACK_S_MAX:g} s in vain for {what}", *problems]))
+        raise SystemExit("\n".join([f"timed out after {RECOVERY_S_MAX:g} s waiting for {what}", *problems]))
 
     async def watch(self, seconds: float) -> None:
-        """Watch all nodes for that long."""
         end_s = trio.current_time() + seconds
         await self.until("time to pass", lambda: trio.current_time() >= end_s)
 
-    async def _look(self) -> None:
-        await trio.sleep(LOOK_S)
+    async def _poll(self) -> None:
+        await trio.sleep(POLL_S)
         for node in self._nodes:
             if not node.up and node not in self.away:
                 raise SystemExit(f"{node.name} has died: {node.last_words()}")
@@ -128,19 +128,20 @@ class Seen:
                 self._records[last.height].add(last.record)
                 self._first_seen_s.setdefault(last.height, trio.current_time())
                 if len(last.contributors) == NODES:
-                    self._of_all.add(last.record)
+                    self._full_merges.add(last.record)
 
     def figures(self) -> list[Figure]:
-        """All that there are."""
         gap_s = max(later - earlier for earlier, later in pairwise(self._first_seen_s.values()))
-        unequal, forks = (sum(len(of) > 1 for of in by.values()) for by in (self._hashes, self._records))
+        unequal, forks = (
+            sum(len(values) > 1 for values in table.values()) for table in (self._hashes, self._records)
+        )
         refused = sum(map(Counter, self._refusals.values()), Counter())
         violations = {reason: refused[reason] for reason in VIOLATIONS if refused[reason]}
         return [
             Figure("merges", "", (len(self._hashes),)),
-            Figure("  that all five were in", "", (len(self._of_all),), at_least=1),
+            Figure("  with all five members", "", (len(self._full_merges),), at_least=1),
             Figure("  with unequal weights", "", (unequal,), at_most=0),
-            Figure("  with a second record at their height", "", (forks,), at_most=0),
+            Figure("  with conflicting records", "", (forks,), at_most=0),
             Figure("longest time without a merge", "s", (gap_s,), at_most=GAP_S_MAX),
             Figure(
                 f"messages refused as invalid {violations or ''}", "", (sum(violations.values()),), at_most=0
@@ -148,61 +149,67 @@ class Seen:
         ]
 
 
-async def measured(nodes: Sequence[Member], kills: int, rng: random.Random, *, stops: bool) -> list[Figure]:
+async def measure(
+    nodes: Sequence[VersionedNode], kills: int, rng: random.Random, *, stops: bool
+) -> list[Figure]:
     """Start the swarm, disturb it, and return the figures."""
-    seen = Seen(nodes)
+    observer = MergeObserver(nodes)
     for node in nodes:
         node.start([other.address for other in nodes if other is not node])
     for node in nodes:
-        await seen.wait_merged(node)
-    lost = await kill_in_turn(nodes, seen, kills, rng)
+        await observer.wait_merged(node)
+    lost = await kill_in_turn(nodes, observer, kills, rng)
     for group in STOPPED_TOGETHER if stops else ():
-        await seen.watch(rng.uniform(0, KILLED_WITHIN_S))
-        await stop_and_resume(nodes, seen, [nodes[index] for index in group])
+        await observer.watch(rng.uniform(0, KILLED_WITHIN_S))
+        await stop_and_resume(nodes, observer, [nodes[index] for index in group])
     return [
-        *seen.figures(),
-        Figure(f"of {kills} killed, back behind their checkpoint", "", (lost,), at_most=0),
+        *observer.figures(),
+        Figure(f"of {kills} killed, restarted behind their checkpoint", "", (lost,), at_most=0),
     ]
 
 
-async def stop_and_resume(nodes: Sequence[Member], seen: Seen, group: Sequence[Member]) -> None:
+async def stop_and_resume(
+    nodes: Sequence[VersionedNode], observer: MergeObserver, group: Sequence[VersionedNode]
+) -> None:
     """Stop ``group`` cleanly, let the others merge, and bring it back."""
     names = ", ".join(node.name + " (earlier version)" * (node.checkout is not None) for node in group)
-    seen.away = group
+    observer.away = group
     for node in group:
         node.terminate()
-    await seen.until(f"the exit of {names}", lambda: not any(node.up for node in group))
+    await observer.until(f"the exit of {names}", lambda: not any(node.up for node in group))
     for node in group:
         if node.state != "died (0)":
             raise SystemExit(f"{node.name} did not stop cleanly: {node.last_words()}")
     if 2 * len(group) > len(nodes):
-        await seen.watch(MAJORITY_AWAY_S)
+        await observer.watch(MAJORITY_AWAY_S)
     else:
-        await seen.wait_merged(*(node for node in nodes if node not in group))
+        await observer.wait_merged(*(node for node in nodes if node not in group))
     for node in group:
         node.start([])
-    seen.away = ()
-    await seen.wait_merged(*nodes)
+    observer.away = ()
+    await observer.wait_merged(*nodes)
     print(f"stopped cleanly and back: {names}", file=sys.stderr, flush=True)
 
 
-async def kill_in_turn(nodes: Sequence[Member], seen: Seen, kills: int, rng: random.Random) -> int:
-    """Kill and restart each node in turn, at a random moment; returns how many came back behind their checkpoint."""
+async def kill_in_turn(
+    nodes: Sequence[VersionedNode], observer: MergeObserver, kills: int, rng: random.Random
+) -> int:
+    """Kill and restart each node in turn at a random moment. Return how many restarted behind their checkpoint."""
     lost = 0
     for number in range(kills):
         await trio.sleep(rng.uniform(0, KILLED_WITHIN_S))
         node = nodes[number % NODES]
-        kept_step = node.status.checkpoint_step
+        checkpoint_step = node.status.checkpoint_step
         node.kill()
         node.start([])
-        await seen.wait_merged(node)
-        lost += node.status.step < kept_step
+        await observer.wait_merged(node)
+        lost += node.status.step < checkpoint_step
         print(f"{number + 1} of {kills}: {node.name} is back", file=sys.stderr, flush=True)
     return lost
 
 
 def checkout_of(version: str, folder: Path) -> Path:
-    """``version`` if it is a folder; otherwise that commit of this repository, unpacked into ``folder``."""
+    """Return ``version`` if it is a folder. Otherwise unpack that commit of this repository into ``folder``."""
     if Path(version).is_dir():
         return Path(version).resolve()
     archive = subprocess.run(["git", "archive", version], cwd=Path(__file__).parents[2], capture_output=True)
@@ -214,7 +221,6 @@ def checkout_of(version: str, folder: Path) -> Path:
 
 
 def main() -> int:
-    """Run, print the figures, and say whether all bars are met."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -228,7 +234,7 @@ def main() -> int:
         spec_file = Path(folder) / "run.toml"
         spec_file.write_text(SPEC + (SMALL if arguments.small else LARGE))
         nodes = [
-            Member(
+            VersionedNode(
                 Path(folder),
                 f"n{number}",
                 port=port,
@@ -243,9 +249,7 @@ def main() -> int:
             node.checkout = checkout
         try:
             figures = trio.run(
-                partial(
-                    measured, nodes, arguments.kills, random.Random(arguments.seed), stops=arguments.stops
-                )
+                partial(measure, nodes, arguments.kills, random.Random(arguments.seed), stops=arguments.stops)
             )
         finally:
             for node in nodes:

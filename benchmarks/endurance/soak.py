@@ -1,12 +1,14 @@
-"""A swarm that is not left alone, for as long as it takes: what it does to two members that are.
+"""Soak test: run a swarm under continuous faults, and watch two undisturbed members for leaks.
 
     python -m benchmarks.endurance.soak [--minutes N] [--seed N] [--folder DIR]
 
-Eight real processes on loopback train and merge every ten seconds or so. Every 20 to 40 s one of six is killed, stopped
-in order, paused for a while, or started again; at least five of eight are always up, so a quorum lives all the time.
-Two observers are never touched. Measured are the gaps between merges, whether two members ever hold different weights
-for one merge, and of the observers memory, open files and tasks, after a warm-up of a fifth of the time. What was seen
-is in ``FOLDER/soak.jsonl``, a line for every look. Exit code 1 when a bar is missed.
+Eight real processes on loopback train and merge about every ten seconds. Every 20 to 40 s, one of six is
+killed, stopped cleanly or paused, and later resumed. At least five are always up, so there is always a
+quorum. The other two are observers and are never disturbed.
+
+The test measures the gaps between merges and whether two members ever hold different weights for one merge.
+After a warm-up of a fifth of the time, it also measures the observers' memory, open files and tasks. Each
+sample is a line in ``FOLDER/soak.jsonl``. The exit code is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -35,13 +37,13 @@ NODES, OBSERVERS, UP_MIN = 8, 2, 5
 PAUSE_S = (20.0, 40.0)
 DOWN_S = (5.0, 60.0)
 FROZEN_S = (5.0, 30.0)
-LOOK_S = 5.0
+SAMPLE_S = 5.0
 START_S_MAX = 180.0
 WARM_UP_SHARE = 0.2
 GAP_S_MAX = 60.0
 SLOPE_MB_PER_H_MAX = 5.0
 GROWTH_MAX = 10
-"""Of open files and tasks, between the first and the last quarter after the warm-up, by their medians."""
+"""The allowed growth in open files and in tasks, between the medians of the first and last quarter after warm-up."""
 
 SPEC = """
 name = "soak"
@@ -65,8 +67,8 @@ wait_s_max = 10
 """
 
 
-class Look(msgspec.Struct, frozen=True):
-    """An observer at one moment."""
+class ObserverSample(msgspec.Struct, frozen=True):
+    """An observer's resource use and merge height at one moment."""
 
     at_s: float
     name: str
@@ -76,18 +78,17 @@ class Look(msgspec.Struct, frozen=True):
     height: int
 
 
-class Watch:
-    """What the looks come to."""
+class SoakMonitor:
+    """Collects samples and computes the figures from them."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self.looks: list[Look] = []
+        self.samples: list[ObserverSample] = []
         self.hashes: dict[str, dict[str, str]] = {}
-        """By record and member, the hash of the weights it stands for."""
+        """The weights hash by merge record and member."""
         self.merged_s: list[float] = []
 
-    async def look(self, nodes: Sequence[NodeProcess], ports: Sequence[int], began_s: float) -> None:
-        """Ask everybody who is up."""
+    async def poll(self, nodes: Sequence[NodeProcess], ports: Sequence[int], began_s: float) -> None:
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(node.look)
@@ -97,75 +98,78 @@ class Watch:
             if merge is not None:
                 self.hashes.setdefault(merge.record, {})[node.name] = merge.weights_hash
         for node, port in zip(nodes[:OBSERVERS], ports, strict=True):
-            look = await self._look_at(node, port, at_s)
-            if node is nodes[0] and look.height > max((each.height for each in self.looks), default=0):
+            sample = await self._sample_observer(node, port, at_s)
+            if node is nodes[0] and sample.height > max((each.height for each in self.samples), default=0):
                 self.merged_s.append(at_s)
-            self.looks.append(look)
+            self.samples.append(sample)
             with self._file.open("ab") as out:
-                out.write(msgspec.json.encode(look) + b"\n")
+                out.write(msgspec.json.encode(sample) + b"\n")
 
-    async def _look_at(self, node: NodeProcess, port: int, at_s: float) -> Look:
+    async def _sample_observer(self, node: NodeProcess, port: int, at_s: float) -> ObserverSample:
         def scrape() -> str:
             with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
                 text: str = answer.read().decode()
                 return text
 
-        told = {
+        metrics = {
             sample.name: sample.value
             for family in text_string_to_metric_families(await trio.to_thread.run_sync(scrape))
             for sample in family.samples
         }
         process = psutil.Process(node.row().pid)
-        return Look(
+        return ObserverSample(
             at_s,
             node.name,
             process.memory_info().rss,
             process.num_fds(),
-            int(told["gossamer_trio_tasks"]),
-            int(told.get("gossamer_merge_height", 0)),
+            int(metrics["gossamer_trio_tasks"]),
+            int(metrics.get("gossamer_merge_height", 0)),
         )
 
     @property
     def unequal(self) -> int:
-        """Merges for which two members hold different weights."""
-        return sum(len(set(of.values())) > 1 for of in self.hashes.values())
+        """The number of merges for which two members hold different weights."""
+        return sum(len(set(hashes.values())) > 1 for hashes in self.hashes.values())
 
     def gap_s(self, until_s: float) -> float:
-        """The longest time without a merge, the one that still goes on included."""
+        """Return the longest time without a merge, including the current gap."""
         moments = [0.0, *self.merged_s, until_s]
         gaps = (later - earlier for earlier, later in itertools.pairwise(moments))
         return max(gaps)
 
     def figures(self, until_s: float) -> list[Figure]:
-        """All that has a bar, and some that have none."""
-        found = [
+        figures = [
             Figure("merges", "", (float(len(self.hashes)),)),
             Figure("longest time without a merge", "s", (self.gap_s(until_s),), at_most=GAP_S_MAX),
             Figure("merges with unequal weights", "", (float(self.unequal),), at_most=0),
         ]
-        for name in sorted({look.name for look in self.looks}):
-            of = [look for look in self.looks if look.name == name and look.at_s >= WARM_UP_SHARE * until_s]
-            slope = statistics.linear_regression(
-                [look.at_s / 3600 for look in of], [look.memory_bytes / 1e6 for look in of]
-            ).slope
-            memory = tuple(look.memory_bytes / 1e6 for look in of)
-            found += [
-                Figure(f"{name}: memory", "MB", memory),
-                Figure(f"{name}: memory grows by", "MB/h", (slope,), at_most=SLOPE_MB_PER_H_MAX),
-                _growth(f"{name}: open files", [look.files for look in of]),
-                _growth(f"{name}: tasks", [look.tasks for look in of]),
+        for name in sorted({sample.name for sample in self.samples}):
+            warm = [
+                sample
+                for sample in self.samples
+                if sample.name == name and sample.at_s >= WARM_UP_SHARE * until_s
             ]
-        return found
+            slope = statistics.linear_regression(
+                [sample.at_s / 3600 for sample in warm], [sample.memory_bytes / 1e6 for sample in warm]
+            ).slope
+            memory = tuple(sample.memory_bytes / 1e6 for sample in warm)
+            figures += [
+                Figure(f"{name}: memory", "MB", memory),
+                Figure(f"{name}: memory growth", "MB/h", (slope,), at_most=SLOPE_MB_PER_H_MAX),
+                _growth(f"{name}: open files", [sample.files for sample in warm]),
+                _growth(f"{name}: tasks", [sample.tasks for sample in warm]),
+            ]
+        return figures
 
 
 def _growth(name: str, counts: Sequence[int]) -> Figure:
     quarter = max(1, len(counts) // 4)
     before, after = statistics.median(counts[:quarter]), statistics.median(counts[-quarter:])
-    return Figure(f"{name}, {before:g} at first: grow by", "", (after - before,), at_most=GROWTH_MAX)
+    return Figure(f"{name}, growth from {before:g}", "", (after - before,), at_most=GROWTH_MAX)
 
 
-class Trouble:
-    """Makes it: one of the touched members after another is killed, stopped, paused or started again."""
+class FaultInjector:
+    """Kills, stops or pauses random members other than the observers, and later brings them back."""
 
     def __init__(self, nodes: Sequence[NodeProcess], rng: random.Random) -> None:
         self._nodes = nodes
@@ -174,19 +178,18 @@ class Trouble:
         self.count = 0
 
     async def run(self) -> None:
-        """Until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(self._rng.uniform(*PAUSE_S))
-                fit = [node for node in self._nodes[OBSERVERS:] if node.name not in self._away]
-                if len(self._nodes) - len(self._away) <= UP_MIN or not fit:
+                candidates = [node for node in self._nodes[OBSERVERS:] if node.name not in self._away]
+                if len(self._nodes) - len(self._away) <= UP_MIN or not candidates:
                     continue
-                victim = self._rng.choice(fit)
+                victim = self._rng.choice(candidates)
                 self._away.add(victim.name)
                 self.count += 1
-                nursery.start_soon(self._trouble, victim, self._rng.choice(["kill", "stop", "pause"]))
+                nursery.start_soon(self._inject, victim, self._rng.choice(["kill", "stop", "pause"]))
 
-    async def _trouble(self, node: NodeProcess, kind: str) -> None:
+    async def _inject(self, node: NodeProcess, kind: str) -> None:
         pid = node.row().pid
         if kind == "pause" and pid is not None:
             os.kill(pid, signal.SIGSTOP)
@@ -195,13 +198,12 @@ class Trouble:
         else:
             await trio.to_thread.run_sync(node.kill if kind == "kill" else node.terminate)
             await trio.sleep(self._rng.uniform(*DOWN_S))
-            await trio.to_thread.run_sync(node.kill)  # If it has not stopped in order by now.
+            await trio.to_thread.run_sync(node.kill)  # In case the clean stop has not finished.
             node.start([other.address for other in self._nodes if other is not node and other.up])
         self._away.discard(node.name)
 
 
 async def soak(seconds: float, seed: int, folder: Path) -> list[Figure]:
-    """A swarm in ``folder`` for so long."""
     spec_file = folder / "run.toml"
     phases = ", ".join(f"{{ until = {share / 8}, merges = 8000 }}" for share in range(1, 9))
     spec_file.write_text(SPEC.format(phases=phases))
@@ -215,7 +217,7 @@ async def soak(seconds: float, seed: int, folder: Path) -> list[Figure]:
     for node, port in zip(nodes, (first, second), strict=False):
         node.home.create()
         node.home.config_file.write_text(f'metrics_listen = "127.0.0.1:{port}"\n')
-    watch, trouble = Watch(folder / "soak.jsonl"), Trouble(nodes, random.Random(seed))
+    monitor, injector = SoakMonitor(folder / "soak.jsonl"), FaultInjector(nodes, random.Random(seed))
     try:
         for node in nodes:
             node.start([nodes[0].address] if node is not nodes[0] else [])
@@ -226,21 +228,21 @@ async def soak(seconds: float, seed: int, folder: Path) -> list[Figure]:
                 await trio.sleep(1.0)
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(trouble.run)
-            told_s = 0.0
+            nursery.start_soon(injector.run)
+            report_at_s = 0.0
             while (now_s := trio.current_time() - began_s) < seconds:
-                await watch.look(nodes, (first, second), began_s)
-                if now_s >= told_s:
+                await monitor.poll(nodes, (first, second), began_s)
+                if now_s >= report_at_s:
                     up = sum(node.up for node in nodes)
                     print(
-                        f"{now_s / 60:5.1f} min: {len(watch.hashes)} merges, {trouble.count} troubles, {up} up,"
-                        f" longest gap {watch.gap_s(now_s):.0f} s, unequal {watch.unequal}",
+                        f"{now_s / 60:5.1f} min: {len(monitor.hashes)} merges, {injector.count} faults, {up} up,"
+                        f" longest gap {monitor.gap_s(now_s):.0f} s, unequal {monitor.unequal}",
                         flush=True,
                     )
-                    told_s += 60.0
-                await trio.sleep(LOOK_S)
+                    report_at_s += 60.0
+                await trio.sleep(SAMPLE_S)
             nursery.cancel_scope.cancel()
-        return [Figure("troubles", "", (float(trouble.count),)), *watch.figures(seconds)]
+        return [Figure("faults", "", (float(injector.count),)), *monitor.figures(seconds)]
     finally:
         for node in nodes:
             pid = node.row().pid
@@ -250,7 +252,6 @@ async def soak(seconds: float, seed: int, folder: Path) -> list[Figure]:
 
 
 def main() -> int:
-    """Run, print the figures, and say whether all bars are met."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,5 +1,4 @@
-"""One person's machine in ``benchmarks.homes.walkthrough``: a host of the small internet, a home directory, and
-its terminals."""
+"""One user's machine in ``benchmarks.homes.walkthrough``: a host, a home directory and its terminals."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ POLL_S = 0.5
 
 
 class Failed(Exception):
-    """The scenario cannot go on. The message says where it stopped."""
+    """The scenario cannot continue. The message says where it stopped."""
 
 
 class Merge(NamedTuple):
@@ -80,7 +79,7 @@ class Machine:
         raise Failed(f"{self.name}: `{' '.join(command[:2])}` did not end within {COMMAND_S_MAX:g} s")
 
     def start(self, command: Command) -> None:
-        """Start the node in a terminal of its own."""
+        """Start the node in the background."""
         self._node = self._launch(command)
 
     async def stop(self) -> None:
@@ -96,7 +95,6 @@ class Machine:
             raise Failed(f"{self.name}: after Ctrl-C the node exited with code {code}")
 
     def kill(self) -> None:
-        """Send SIGKILL to the node, if it runs."""
         if self._node is not None:
             node = self._detach()
             node.kill()

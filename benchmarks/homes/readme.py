@@ -15,7 +15,7 @@ Command = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Instructions:
-    """How to fine-tune a model on several machines."""
+    """The README's commands for fine-tuning a model on several machines."""
 
     new_run: Command
     init: Command
@@ -29,12 +29,12 @@ class Instructions:
 
 
 def instructions(readme: str) -> Instructions:
-    """Raises ValueError unless the section on several machines has exactly the commands that the benchmark plays."""
+    """Parse the README. Raises ValueError unless its commands are exactly those that the benchmark runs."""
     several = commands(readme, SEVERAL_MACHINES)
     expected = [f"gossamer {verb}" for verb in ("init", "run", "invite", "join", "run", "export")]
     if (found := [" ".join(command[:2]) for command in several]) != expected:
         raise ValueError(
-            f"the README's section {SEVERAL_MACHINES!r} has {found}, but the benchmark plays {expected}"
+            f"the README's section {SEVERAL_MACHINES!r} has {found}, but the benchmark runs {expected}"
         )
     (new_run,) = (command for command in commands(readme, ONE_MACHINE) if command[1:3] == ("train", "new"))
     (use_model,) = code_blocks(readme, ONE_MACHINE, "python")
@@ -42,13 +42,13 @@ def instructions(readme: str) -> Instructions:
 
 
 def commands(readme: str, heading: str) -> list[Command]:
-    """The shell commands of a section, without comments."""
+    """Return the shell commands of a section, without comments."""
     lines = "".join(code_blocks(readme, heading, "sh")).splitlines()
     return [tuple(words) for line in lines if (words := shlex.split(line, comments=True))]
 
 
 def code_blocks(readme: str, heading: str, language: str) -> list[str]:
-    """The fenced blocks of a section. Raises ValueError if there is no such section."""
+    """Return the fenced code blocks of a section. Raises ValueError if there is no such section."""
     _, found, rest = readme.partition(f"\n## {heading}\n")
     if not found:
         raise ValueError(f"the README has no section {heading!r}")
@@ -56,11 +56,9 @@ def code_blocks(readme: str, heading: str, language: str) -> list[str]:
 
 
 def option(command: Command, name: str) -> str:
-    """The value of the option ``name``."""
     return command[command.index(name) + 1]
 
 
 def with_option(command: Command, name: str, value: str) -> Command:
-    """``command`` with another value for the option ``name``."""
     at = command.index(name) + 1
     return (*command[:at], value, *command[at + 1 :])

@@ -1,17 +1,17 @@
-"""Three people in three homes follow the README's "Train on several machines", from the first command to the export.
+"""Three users in three homes follow the README's "Train on several machines", from the first command to the export.
 
     python -m benchmarks.homes.walkthrough [--runs N] [--lose-quorum] [--steps N] [--out FOLDER]
 
-Each home is behind its own NAT router on a line of 20 Mbit/s, and only the founder's router forwards ports (miniupnpd).
-They fine-tune a small Hugging Face model with LoRA, each on its own conversations. Only the founder has the model.
-One friend joins at once and one late. The first stops cleanly and returns. Then the founder is killed, so the friends
-depend on the hole that they have punched. The founder is restarted, and all must end with equal exports that
-transformers loads.
+Each home is behind its own NAT router on a 20 Mbit/s link, and only the founder's router forwards ports
+(miniupnpd). The users fine-tune a small Hugging Face model with LoRA, each on their own conversations. Only
+the founder has the model. One friend joins at once and one late. The first stops cleanly and returns. Then
+the founder is killed, so the friends depend on their hole-punched connection. The founder is restarted, and
+all must end with identical exports that transformers can load.
 
-With --lose-quorum the founder is killed while the first friend is away, which leaves one member of two.
+With --lose-quorum, the founder is killed while the first friend is away, which leaves one member of two.
 
-Needs root, iproute2, nftables and miniupnpd, and the Hugging Face hub the first time. Exit code 1 unless every run
-meets the bars. The logs of a failed run are kept.
+Needs root, iproute2, nftables and miniupnpd, and the Hugging Face hub the first time. The exit code is 1
+unless every run meets the targets. The logs of a failed run are kept.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from benchmarks.quality import python_questions
 
 MODEL = "EleutherAI/pythia-14m"
 CONTEXT, STEPS, STEPS_WITH_LOST_QUORUM = 128, 800, 1500
-"""Replace what ``train new`` writes: cheap steps, since three nodes share one machine, and enough for all events."""
+"""Overrides for the output of ``train new``: cheap steps, as three nodes share a machine, and enough for all events."""
 PLACES = (Place(1, 20, hidden=True, upnp=True), Place(2, 20, hidden=True), Place(3, 20, hidden=True))
 NAMES = ("founder", "friend", "latecomer")
 GAP_AFTER_STOP_S_MAX, GAP_AFTER_KILL_S_MAX = 30.0, 150.0
@@ -52,7 +52,7 @@ STAGE_S_MAX, FINISH_S_MAX = 300.0, 900.0
 
 @dataclass(frozen=True, slots=True)
 class Gaps:
-    """The longest times between two merges, at the members that kept running."""
+    """The longest intervals between two merges, seen by the members that kept running."""
 
     before_s: float
     after_stop_s: float
@@ -60,27 +60,24 @@ class Gaps:
 
     @property
     def met(self) -> bool:
-        """Whether both bars are met."""
         return self.after_stop_s <= GAP_AFTER_STOP_S_MAX and self.after_kill_s <= GAP_AFTER_KILL_S_MAX
 
 
 def longest_gap(histories: Iterable[Sequence[Merge]], from_s: float, until_s: float) -> float:
-    """The longest wait for a merge that arrived in that period, counted from the merge before it."""
+    """Return the longest interval between consecutive merges that ended in the given period."""
     pairs = (pair for merges in histories for pair in pairwise(merge.at_s for merge in merges))
     return max(later - earlier for earlier, later in pairs if from_s < later <= until_s)
 
 
 def conflicting_heights(merges: Iterable[Merge]) -> list[int]:
-    """The heights for which nodes reported different records or different weights."""
+    """Return the heights for which nodes reported different records or different weights."""
     seen = defaultdict(set)
     for _, report in merges:
         seen[report.height].add((report.record, report.weights_hash))
     return sorted(height for height, results in seen.items() if len(results) > 1)
 
 
-class Scenario:
-    """One run."""
-
+class Walkthrough:
     def __init__(self, machines: Sequence[Machine], readme: Instructions, rng: random.Random) -> None:
         self._all = machines
         self._founder, self._friend, self._latecomer = machines
@@ -89,10 +86,10 @@ class Scenario:
         self._began_s = trio.current_time()
 
     async def play(self, model: Path, *, steps: int, lose_quorum: bool) -> Gaps:
-        """Raises Failed."""
+        """Run the scenario and return the gaps between merges. Raises Failed."""
         founder, friend, latecomer = self._all
         await self._prepare(model, steps)
-        await self._gather()
+        await self._start_swarm()
         stopped_s = await self._stop_friend()
         if not lose_quorum:
             await self._resume(friend)
@@ -110,19 +107,19 @@ class Scenario:
         )
 
     async def _prepare(self, model: Path, steps: int) -> None:
-        """Each machine has data; the founder also has the model, and writes the run file."""
+        """Give each machine its data. The founder also gets the model and writes the run file."""
         conversations = python_questions.conversations()
         for number, machine in enumerate(self._all):
             own = conversations[number :: len(self._all)]
-            records = "".join(json.dumps({"messages": messages}) + "\n" for messages in own)
-            (machine.folder / self._data_file(machine)).write_text(records)
+            examples = "".join(json.dumps({"messages": messages}) + "\n" for messages in own)
+            (machine.folder / self._data_file(machine)).write_text(examples)
         shutil.copytree(model, self._founder.folder / ".cache/huggingface/hub" / model.name)
         await self._founder.run(with_option(self._readme.new_run, "--model", MODEL))
         run_file = self._founder.folder / option(self._readme.start, "--run")
         for key, value in {"context": CONTEXT, "steps": steps}.items():
             run_file.write_text(re.sub(rf"(?m)^{key} = \d+", f"{key} = {value}", run_file.read_text()))
 
-    async def _gather(self) -> None:
+    async def _start_swarm(self) -> None:
         founder, friend, latecomer = self._all
         await founder.run(self._readme.init)
         founder.start(self._readme.start)
@@ -132,16 +129,16 @@ class Scenario:
         )
         invite = (await founder.run(self._readme.invite)).strip()
         join = tuple(invite if word.startswith("gossamer:join/") else word for word in self._readme.join)
-        self._say("friend joins")
+        self._report("friend joins")
         friend.start(join)
         await self._merged_by([founder, friend])
-        self._say("latecomer joins")
+        self._report("latecomer joins")
         latecomer.start(join)
         await self._merged_by(self._all)
 
     async def _stop_friend(self) -> float:
         await self._random_moment()
-        self._say("friend presses Ctrl-C")
+        self._report("friend presses Ctrl-C")
         stopped_s = trio.current_time()
         await self._friend.stop()
         await self._merged_by([self._founder, self._latecomer])
@@ -149,7 +146,7 @@ class Scenario:
 
     async def _kill_founder(self, survivors: Sequence[Machine]) -> float:
         await self._random_moment()
-        self._say("founder is killed")
+        self._report("founder is killed")
         killed_s = trio.current_time()
         self._founder.kill()
         await self._merged_by(survivors)
@@ -157,7 +154,7 @@ class Scenario:
 
     async def _resume(self, machine: Machine) -> None:
         present = [each for each in self._all if each.status is not None or each is machine]
-        self._say(f"{machine.name} starts again")
+        self._report(f"{machine.name} starts again")
         machine.start(with_option(self._readme.resume, "--data", self._data_file(machine)))
         await self._merged_by(present)
 
@@ -169,10 +166,10 @@ class Scenario:
         if len(set(hashes.values())) > 1:
             raise Failed(f"the members end with different weights: {hashes}")
         last = self._latecomer.merges[-1].report
-        self._say(f"all have the weights {last.weights_hash[:16]} after {last.height} merges")
+        self._report(f"all have the weights {last.weights_hash[:16]} after {last.height} merges")
 
     async def _export(self) -> None:
-        """All members export, and the latecomer, which cannot reach the hub, uses the model."""
+        """Export on all members, then load the model on the latecomer, which cannot reach the hub."""
         async with trio.open_nursery() as nursery:
             for machine in self._all:
                 nursery.start_soon(machine.run, self._readme.export)
@@ -180,13 +177,13 @@ class Scenario:
         if len({_weights_digest(machine.folder / folder) for machine in self._all}) > 1:
             raise Failed("the exported weights differ")
         answer = await self._latecomer.run(("python", "-c", self._readme.use_model))
-        self._say(f"the exports are equal; loaded by transformers, the model says {answer.strip()[:50]!r}")
+        self._report(f"the exports are equal; loaded by transformers, the model says {answer.strip()[:50]!r}")
         async with trio.open_nursery() as nursery:
             for machine in self._all:
                 nursery.start_soon(machine.stop)
 
     async def _merged_by(self, members: Sequence[Machine]) -> None:
-        """Wait until all ``members`` have a new merge to which exactly they have contributed."""
+        """Wait until all ``members`` report a new merge whose contributors are exactly these members."""
         known = max((each.merges[-1].report.height for each in self._all if each.merges), default=0)
         names = ", ".join(each.name for each in members)
 
@@ -201,7 +198,7 @@ class Scenario:
         )
         if not all(map(has_merged, members)):
             raise Failed(f"the run finished before a merge of {names}; a fast machine needs more --steps")
-        self._say(f"merge {members[0].merges[-1].report.height}: {names}")
+        self._report(f"merge {members[0].merges[-1].report.height}: {names}")
 
     async def _random_moment(self) -> None:
         """Wait for up to one interval between merges, so that some faults hit a merge in progress."""
@@ -213,12 +210,14 @@ class Scenario:
             while not condition():  # noqa: ASYNC110 - it depends on other processes
                 await trio.sleep(POLL_S)
             return
-        raise Failed("\n".join([f"waited {seconds:g} s in vain for this: {what}", *map(_state, self._all)]))
+        raise Failed(
+            "\n".join([f"timed out after {seconds:g} s waiting for: {what}", *map(_state, self._all)])
+        )
 
     def _data_file(self, machine: Machine) -> str:
         return option(self._readme.start if machine is self._founder else self._readme.join, "--data")
 
-    def _say(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         print(f"{trio.current_time() - self._began_s:6.0f} s  {text}", flush=True)
 
 
@@ -239,7 +238,7 @@ def _weights_digest(folder: Path) -> str:
 
 
 async def play(folder: Path, model: Path, seed: int, *, steps: int, lose_quorum: bool) -> Gaps | None:
-    """One run, with its homes and logs in ``folder``; None if it failed."""
+    """Do one run with its homes and logs in ``folder``. Return None if it fails."""
     readme, gaps = instructions(README.read_text(encoding="utf-8")), None
     with internet(PLACES) as hosts:
         machines = [Machine(name, host, folder) for name, host in zip(NAMES, hosts, strict=True)]
@@ -247,7 +246,7 @@ async def play(folder: Path, model: Path, seed: int, *, steps: int, lose_quorum:
             async with trio.open_nursery() as nursery:
                 for machine in machines:
                     nursery.start_soon(machine.watch)
-                gaps = await Scenario(machines, readme, random.Random(seed)).play(
+                gaps = await Walkthrough(machines, readme, random.Random(seed)).play(
                     model, steps=steps, lose_quorum=lose_quorum
                 )
                 nursery.cancel_scope.cancel()
@@ -263,15 +262,14 @@ async def play(folder: Path, model: Path, seed: int, *, steps: int, lose_quorum:
 
 
 def downloaded_model() -> Path:
-    """The folder of MODEL in this user's Hugging Face cache. Nothing can be downloaded from inside the homes."""
+    """Download MODEL and return its folder in the Hugging Face cache. The homes have no internet access."""
     huggingface_hub.utils.disable_progress_bars()
-    return Path(huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"])).parents[
-        1
-    ]
+    snapshot = huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"])
+    return Path(snapshot).parents[1]
 
 
 def summary(results: Sequence[Gaps | None]) -> list[str]:
-    """The longest gaps of the runs that reached the end, and how many runs met the bars."""
+    """Summarize the longest gaps of the completed runs, and how many runs met the targets."""
     ended = [gaps for gaps in results if gaps is not None]
     rows = [
         ("before any fault", [gaps.before_s for gaps in ended], None),
@@ -280,23 +278,22 @@ def summary(results: Sequence[Gaps | None]) -> list[str]:
     ]
     lines = [
         f"longest gap between merges {when}: {max(values):.1f} s"
-        + ("" if bar is None else f", at most {bar:g}: {'met' if max(values) <= bar else 'MISSED'}")
+        + ("" if target is None else f", at most {target:g}: {'met' if max(values) <= target else 'MISSED'}")
         + (f" (by run: {', '.join(f'{value:.1f}' for value in values)})" if len(values) > 1 else "")
-        for when, values, bar in rows
+        for when, values, target in rows
         if values
     ]
     return [*lines, f"{sum(gaps.met for gaps in ended)} of {len(results)} runs passed"]
 
 
 def main() -> int:
-    """Play the runs and print the figures; returns the exit code."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--lose-quorum", action="store_true", help="kill the founder while a friend is away")
     parser.add_argument(
-        "--steps", type=int, help=f"of the run: {STEPS}, or {STEPS_WITH_LOST_QUORUM} with --lose-quorum"
+        "--steps", type=int, help=f"default: {STEPS}, or {STEPS_WITH_LOST_QUORUM} with --lose-quorum"
     )
     parser.add_argument("--out", type=Path, metavar="FOLDER", help="keep the homes and logs of all runs here")
     arguments = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Probes take seconds and a process of their own, so only ``test_probes`` runs them."""
+"""Probes take seconds and need their own process, so only ``test_probes`` runs them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks import stored_results
 
 @pytest.fixture(autouse=True)
 def probes_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the benchmarks, the digest of a probe is that of its name."""
+    """Replace the digest of each benchmark's probe with a hash of the probe's name."""
     for name, module in [*sys.modules.items()]:
         if (
             name.startswith("benchmarks.")

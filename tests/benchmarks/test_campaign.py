@@ -1,4 +1,4 @@
-"""A campaign that was stopped goes on where it was, and a seed that failed is told with what to type."""
+"""An interrupted campaign resumes, and a failed seed is reported with its replay command."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossamer.netsim.run.campaign import Job
 SPLIT = Failure(checker="agree", what="two heads", at_s=3600.0, machine=None)
 
 
-def ended(seed: int, *failures: Failure) -> SeedResult:
+def seed_result(seed: int, *failures: Failure) -> SeedResult:
     return SeedResult(
         seed=seed,
         verdict="failed" if failures else "passed",
@@ -29,7 +29,7 @@ def ended(seed: int, *failures: Failure) -> SeedResult:
     )
 
 
-def test_only_seeds_that_are_missing_are_run_and_all_are_summed_up(
+def test_only_missing_seeds_are_run_and_all_are_summarized(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run: list[int] = []
@@ -37,34 +37,34 @@ def test_only_seeds_that_are_missing_are_run_and_all_are_summed_up(
     def run_campaign(jobs: list[Job], *, view: campaign.Keeper, **_: object) -> None:
         for job in jobs:
             run.append(job.seed)
-            view.finished(ended(job.seed, *[SPLIT] * (job.seed == 3)))
+            view.finished(seed_result(job.seed, *[SPLIT] * (job.seed == 3)))
 
     file = tmp_path / "outcomes.jsonl"
-    kept = KeptRows(file, campaign.Outcome)
+    stored = KeptRows(file, campaign.Outcome)
     keys = campaign.keys_of(load_scenario(campaign.SCENARIO), range(2))
     for seed in keys:
-        campaign.Keeper(kept, keys).finished(ended(seed))
+        campaign.Keeper(stored, keys).finished(seed_result(seed))
     monkeypatch.setattr(campaign, "run_campaign", run_campaign)
     monkeypatch.setattr("sys.argv", ["campaign", "--seeds", "0:5", "--kept", str(file)])
     assert campaign.main() == 1
     assert run == [2, 3, 4]
-    told = capsys.readouterr().out
-    assert "4 of 5 seeds passed" in told
-    assert "gossamer sim replay 3 swarm-test    agree: two heads" in told
+    output = capsys.readouterr().out
+    assert "4 of 5 seeds passed" in output
+    assert "gossamer sim replay 3 swarm-test    agree: two heads" in output
     campaign.main()
     assert run == [2, 3, 4], "nothing is run twice"
 
 
-def test_a_seed_whose_process_was_killed_is_run_again(
+def test_seed_whose_process_was_killed_is_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     killed = Failure(checker="process", what="the process was ended by SIGKILL", at_s=0.0, machine=None)
-    ends = [ended(0, killed), ended(0)]
+    ends = [seed_result(0, killed), seed_result(0)]
     monkeypatch.setattr(campaign, "run_campaign", lambda _, *, view, **__: view.finished(ends.pop(0)))
     monkeypatch.setattr(
         "sys.argv", ["campaign", "--seeds", "0:1", "--kept", str(tmp_path / "outcomes.jsonl")]
     )
     assert campaign.main() == 1
-    assert "1 ended with their process" in capsys.readouterr().out
+    assert "1 interrupted" in capsys.readouterr().out
     assert campaign.main() == 0
     assert ends == []

@@ -1,4 +1,4 @@
-"""The benchmark of three homes plays what the README says, and judges what it has seen."""
+"""The three-homes benchmark runs the README's commands and evaluates its observations correctly."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def merge(at_s, height, weights="aa"):
     return Merge(at_s, report)
 
 
-def test_the_readme_has_the_commands_that_are_played():
+def test_readme_has_the_commands_that_the_benchmark_runs():
     readme = instructions(README.read_text(encoding="utf-8"))
     assert option(readme.start, "--run") in readme.new_run
     assert option(readme.start, "--data") == option(readme.new_run, "--data")
@@ -37,24 +37,24 @@ def test_the_readme_has_the_commands_that_are_played():
     assert f'"{option(readme.export, "--out")}"' in readme.use_model
 
 
-def test_a_command_that_is_added_to_the_readme_is_not_skipped():
+def test_new_readme_command_is_not_skipped():
     text = README.read_text(encoding="utf-8").replace("\ngossamer init ", "\ngossamer doctor\ngossamer init ")
     with pytest.raises(ValueError, match="gossamer doctor"):
         instructions(text)
 
 
-def test_a_gap_counts_from_the_merge_before_the_fault_at_the_slowest_member():
-    quick = [merge(0, 1), merge(10, 2), merge(35, 3), merge(45, 4), merge(145, 5)]
+def test_gap_is_measured_from_the_previous_merge_at_the_slowest_member():
+    fast = [merge(0, 1), merge(10, 2), merge(35, 3), merge(45, 4), merge(145, 5)]
     slow = [merge(0, 1), merge(10, 2), merge(38, 3), merge(45, 4)]
-    assert longest_gap([quick, slow], 15, 50) == 28
-    assert longest_gap([quick], 50, inf) == 100
+    assert longest_gap([fast, slow], 15, 50) == 28
+    assert longest_gap([fast], 50, inf) == 100
 
 
-def test_different_weights_at_one_height_are_noticed():
+def test_different_weights_at_one_height_are_detected():
     assert conflicting_heights([merge(0, 1), merge(1, 1), merge(9, 2), merge(9, 2, "bb")]) == [2]
 
 
-def test_a_run_fails_by_a_missed_bar_or_by_not_reaching_its_end():
+def test_run_fails_if_it_misses_a_target_or_does_not_finish():
     lines = summary([Gaps(5, 30, 150), Gaps(5, 30.5, 20), Gaps(5, 10, 151), None])
     assert lines[-1] == "1 of 4 runs passed"
     assert all("MISSED" in line for line in lines[1:3])

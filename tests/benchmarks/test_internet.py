@@ -89,7 +89,7 @@ def test_routers_translate_addresses_and_admit_only_forwarded_ports():
 
 
 @pytest.mark.process
-def test_a_router_with_upnp_forwards_a_port_on_request():
+def test_upnp_router_forwards_a_port_on_request():
     with (
         internet_hosts([Place(1, 100), Place(2, 20, hidden=True, upnp=True)]) as (public, home),
         serving(home),
@@ -100,7 +100,7 @@ def test_a_router_with_upnp_forwards_a_port_on_request():
 
 
 @pytest.mark.process
-def test_a_delayed_line_delays_both_directions():
+def test_delayed_link_delays_both_directions():
     with (
         internet_hosts([Place(1, 100), Place(2, 20, hidden=True, delay_ms=50)]) as (public, home),
         serving(public),

@@ -1,4 +1,4 @@
-"""The comparison of one-byte mode with MeZO in fp32: end to end on a model that learns next to nothing, and judged."""
+"""The comparison of one-byte mode with fp32 MeZO: an end-to-end run on a tiny model, and the evaluation logic."""
 
 from __future__ import annotations
 
@@ -18,10 +18,8 @@ from tests.netsim.world.test_world import small_corpus
 START = 3.0
 
 
-def test_a_small_comparison_from_the_base_to_the_picture(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """All of it: a gossip swarm trains the base, bytes and floats lower the loss of a text that the base never saw."""
+def test_small_comparison_runs_end_to_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A gossip swarm trains the base model, then both methods lower the loss on a text that it has never seen."""
     monkeypatch.setattr(one_byte_runs, "library_sources", small_corpus)
     monkeypatch.setattr(learning, "character_names", lambda: small_corpus(letters=b"STUVWXYZ\n"))
     rows = measure(SMALL, tmp_path)
@@ -39,24 +37,24 @@ def test_a_small_comparison_from_the_base_to_the_picture(
     draw(outcome, tmp_path / "picture.png")
     assert (tmp_path / "picture.png").stat().st_size > 10_000
 
-    # Killed within its last line, it has only that one to do again.
+    # After a kill during the last line, only that trial is repeated.
     file = tmp_path / "rows.jsonl"
     file.write_bytes(file.read_bytes()[:-20])
-    again: list[Trial] = []
+    repeated: list[Trial] = []
 
-    def noted(_: object, trial: Trial) -> Course:
-        again.append(trial)
+    def record_trial(_: object, trial: Trial) -> Course:
+        repeated.append(trial)
         return rows[-1].course
 
-    monkeypatch.setattr(learning, "run_trial", noted)
+    monkeypatch.setattr(learning, "run_trial", record_trial)
     assert [row.course for row in measure(SMALL, tmp_path)] == [row.course for row in rows]
-    assert again == [rows[-1].trial]
+    assert repeated == [rows[-1].trial]
     measure(SMALL, tmp_path)
-    assert len(again) == 1
+    assert len(repeated) == 1
 
 
-def test_every_seed_has_directions_of_its_own() -> None:
-    """Once they had not, and five seeds agreed with each other far better than chance would have it."""
+def test_every_seed_has_its_own_directions() -> None:
+    """Shared directions would make the seeds agree far better than chance."""
     trials = [trial for trial in SMALL.trials() if trial.method == "floats"]
     drawn = {(trial.seed, tuple(torch.randn(4, generator=normals(trial)).tolist())) for trial in trials}
     assert len(drawn) == len({first for _, first in drawn}) == len(SMALL.seeds)
@@ -66,7 +64,7 @@ def test_every_seed_has_directions_of_its_own() -> None:
 
 
 def arm(method: Method, nodes: int, step_size: float, ends: list[float]) -> list[tuple[Trial, Course]]:
-    """Straight lines from START to ``ends``, one for each seed, over 100 steps of one node or 30 of several."""
+    """Return one linear loss curve per seed from START to ``ends``: 100 steps for one node, 30 for several."""
     steps = 100 if nodes == 1 else 30
     return [
         (
@@ -82,7 +80,7 @@ BYTES = arm("bytes", 1, 1e-4, [2.0, 2.1, 1.9])
 SWARM = arm("bytes", 4, 1e-4, [2.0, 2.0, 2.0])
 
 
-def test_equal_courses_are_as_good_and_ratios_are_of_steps_to_the_goal() -> None:
+def test_equal_curves_are_as_good_and_ratio_compares_steps_to_the_goal() -> None:
     outcome = Outcome.of([*FLOATS, *BYTES, *SWARM])
     assert outcome.goal == pytest.approx(2.1)
     assert outcome.one.steps_to(outcome.goal) == pytest.approx([90, 100, 90 / 1.1])
@@ -98,17 +96,17 @@ def test_equal_courses_are_as_good_and_ratios_are_of_steps_to_the_goal() -> None
         ([0.09, 0.09, 0.09], True),  # less than a tenth of the drop of 1.0
         ([0.11, 0.11, 0.11], False),
         ([0.4, 0.2, -0.1], True),  # less than two standard errors
-        ([-0.5, -0.5, -0.5], True),  # and better is good, too
+        ([-0.5, -0.5, -0.5], True),  # better than floats
     ],
 )
-def test_bytes_may_be_so_far_behind(behind: list[float], as_good: bool) -> None:
+def test_tolerance_for_bytes_behind_floats(behind: list[float], as_good: bool) -> None:
     ends = [course.losses[-1] + more for (_, course), more in zip(FLOATS, behind, strict=True)]
     outcome = Outcome.of([*FLOATS, *arm("bytes", 1, 1e-4, ends), *SWARM])
     assert outcome.behind == pytest.approx(behind)
     assert outcome.as_good == as_good
 
 
-def test_each_is_taken_at_its_best_step_size() -> None:
+def test_each_method_uses_its_best_step_size() -> None:
     worse = [2.5, 2.5, 2.5]
     rows = [*FLOATS, *arm("floats", 1, 2e-4, worse), *arm("bytes", 1, 5e-5, worse), *BYTES]
     outcome = Outcome.of([*rows, *SWARM, *arm("bytes", 4, 2e-4, [1.0, 1.0, 1.0])])
@@ -116,9 +114,7 @@ def test_each_is_taken_at_its_best_step_size() -> None:
     assert outcome.swarm.step_size == 2e-4
 
 
-def test_a_swarm_that_never_comes_to_the_goal_is_not_fast_and_a_node_that_never_does_took_all_its_steps() -> (
-    None
-):
+def test_missed_goal_fails_a_swarm_and_counts_all_steps_for_one_node() -> None:
     outcome = Outcome.of(
         [*FLOATS, *arm("bytes", 1, 1e-4, [2.0, 2.3, 1.7]), *arm("bytes", 4, 1e-4, [2.0, 2.0, 2.5])]
     )

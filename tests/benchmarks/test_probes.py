@@ -60,7 +60,7 @@ def substitute(file, pattern, replacement):
 
 
 @pytest.mark.process
-def test_a_digest_depends_on_behaviour_and_arguments_but_not_on_the_source_text(tmp_path):
+def test_digest_depends_on_behaviour_and_arguments_but_not_on_source_text(tmp_path):
     def digest(source, argument=3):
         (tmp_path / "subject.py").write_text(source)
         imports = "import subject; from benchmarks.stored_results import probe_digest"
@@ -72,12 +72,12 @@ def test_a_digest_depends_on_behaviour_and_arguments_but_not_on_the_source_text(
     assert digest(SUBJECT, 4) != original
 
 
-def test_the_campaign_probe_has_every_kind_of_fault_that_the_campaign_draws():
+def test_campaign_probe_has_every_kind_of_fault_that_the_campaign_draws():
     kinds = {fault.__struct_config__.tag for fault in campaign.PROBE_FAULTS}
     assert kinds >= set(load_scenario(campaign.SCENARIO).random_faults.kinds)
 
 
-def test_a_campaign_key_depends_on_the_scenario_but_not_on_its_description():
+def test_campaign_key_depends_on_the_scenario_but_not_on_its_description():
     scenario = load_scenario(campaign.SCENARIO)
     keys = campaign.keys_of(scenario, [0, 1])
     assert keys[0] != keys[1]
@@ -87,7 +87,7 @@ def test_a_campaign_key_depends_on_the_scenario_but_not_on_its_description():
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_real_keys_survive_a_refactoring_and_notice_changes_of_protocol_and_optimizer(tmp_path):
+def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(tmp_path):
     for package in ("gossamer", "benchmarks"):
         shutil.copytree(
             ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__", "node_modules")
@@ -116,7 +116,7 @@ def test_real_keys_survive_a_refactoring_and_notice_changes_of_protocol_and_opti
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_the_probes_of_the_other_benchmarks_are_repeatable():
+def test_probes_of_the_other_benchmarks_are_repeatable():
     keys = printed(PRINT_OTHER_KEYS, ROOT)
     assert len(set(keys)) == 4
     assert printed(PRINT_OTHER_KEYS, ROOT) == keys

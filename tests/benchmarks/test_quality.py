@@ -1,4 +1,4 @@
-"""The table of methods compares what it says: the same work, bytes where they are sent, and nothing twice."""
+"""The quality benchmark compares methods on equal work, counts their traffic, and reuses stored results."""
 
 from __future__ import annotations
 
@@ -58,28 +58,28 @@ def trial_of(name: str) -> Trial:
 @pytest.mark.parametrize(
     "method", [method for method in FROM_SCRATCH if method.how == "swarm"], ids=lambda m: m.name
 )
-def test_every_method_trains_a_swarm_to_its_end(corpus: Corpus, method: Method) -> None:
+def test_every_method_trains_a_swarm_to_completion(corpus: Corpus, method: Method) -> None:
     outcome = swarm(trial_of(method.name), corpus, seed=1)
     assert 2.0 < outcome.loss < math.log(256)
     assert 2.0 < outcome.local_loss < math.log(256)
     assert outcome.merges >= 1
-    # In the busiest second one node sends no more than its line carries, and frames' headers are not counted.
+    # Peak traffic stays within the link rate. Frame headers are not counted.
     assert 0 < outcome.peak_bytes_per_s <= 20e6 / 8
     assert outcome.time_s >= STEPS * 0.1
 
 
-def test_a_swarm_that_only_merges_at_the_end_sends_each_piece_about_twice(corpus: Corpus) -> None:
+def test_final_only_merge_sends_each_partition_about_twice(corpus: Corpus) -> None:
     outcome = swarm(trial_of("final-only"), corpus, seed=1)
     one_way = 4 * TINY.parameters * 2 / 3
     assert 2 * one_way < outcome.bytes_per_node < 2 * one_way + 60_000
 
 
-def test_the_same_trial_comes_to_the_same(corpus: Corpus) -> None:
+def test_trial_is_deterministic(corpus: Corpus) -> None:
     trial = trial_of(DEFAULT)
     assert swarm(trial, corpus, seed=1) == swarm(trial, corpus, seed=1)
 
 
-def test_data_parallel_training_is_one_model_on_all_parts_at_once(corpus: Corpus) -> None:
+def test_data_parallel_baseline_averages_the_gradients_of_all_parts(corpus: Corpus) -> None:
     trial = Trial(spec=tiny({}), nodes=3)
     outcome, model = data_parallel(trial, corpus)
     assert model.step == STEPS
@@ -98,13 +98,13 @@ def test_data_parallel_training_is_one_model_on_all_parts_at_once(corpus: Corpus
     torch.testing.assert_close(once._gradient, mean, rtol=1e-4, atol=1e-6)
 
 
-def test_local_training_sends_nothing_and_is_worse_than_together(corpus: Corpus) -> None:
+def test_local_training_sends_nothing_and_learns(corpus: Corpus) -> None:
     outcome = alone(Trial(spec=tiny({}), nodes=3), corpus)
     assert outcome.bytes_per_node == 0
     assert 2.0 < outcome.loss < math.log(256)
 
 
-def test_a_swarm_can_begin_where_data_parallel_training_has_come(corpus: Corpus) -> None:
+def test_swarm_can_start_from_a_data_parallel_checkpoint(corpus: Corpus) -> None:
     trial = msgspec.structs.replace(trial_of("early-dense"), start_step=20)
     _, model = data_parallel(trial, corpus, until=20)
     state = started_at(trial, corpus, model)
@@ -119,29 +119,29 @@ def test_a_swarm_can_begin_where_data_parallel_training_has_come(corpus: Corpus)
     assert outcome.loss < data_parallel(trial, corpus)[0].loss
 
 
-def test_what_is_done_is_kept_and_not_done_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stored_outcomes_are_not_recomputed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table = next(table for table in TABLES if table.name == "common-start")
-    asked: list[int] = []
+    start_steps: list[int] = []
 
     def train(trial: Trial, *_: object, **__: object) -> Outcome:
-        asked.append(trial.start_step)
-        return some(2.0, 100e6)
+        start_steps.append(trial.start_step)
+        return outcome_with(2.0, 100e6)
 
     monkeypatch.setattr(quality, "trained", train)
     monkeypatch.setattr(quality, "_text", small_corpus)
     file = tmp_path / "quality" / "outcomes.jsonl"
     for _ in range(2):
-        kept = KeptRows(file, quality.Done)
-        for key, trial in quality.missing([(table, method, 1) for method in table.methods], kept).items():
-            kept.add(quality.done(key, *trial))
-        exact, chosen = (quality.measured(table, method, seed=1, kept=kept) for method in table.methods)
-        # Data-parallel training has all of its steps behind it and is compared in the second half.
+        stored = KeptRows(file, quality.Done)
+        for key, trial in quality.missing([(table, method, 1) for method in table.methods], stored).items():
+            stored.add(quality.done(key, *trial))
+        exact, chosen = (quality.measured(table, method, seed=1, kept=stored) for method in table.methods)
+        # The data-parallel run covers all steps, but only its second half is compared.
         assert (exact.loss, exact.bytes_per_node) == (2.0, 50e6)
         assert chosen.bytes_per_node == 100e6
-    assert asked == [0, 1000]
+    assert start_steps == [0, 1000]
 
 
-def test_a_kept_outcome_is_keyed_by_its_trial() -> None:
+def test_stored_outcome_is_keyed_by_its_trial() -> None:
     trial = trial_of(DEFAULT)
     digests = {
         digest(trial, "swarm"),
@@ -154,7 +154,7 @@ def test_a_kept_outcome_is_keyed_by_its_trial() -> None:
     assert digest(trial, "swarm") in digests
 
 
-def some(loss: float, sent: float) -> Outcome:
+def outcome_with(loss: float, sent: float) -> Outcome:
     return Outcome(
         loss=loss,
         bytes_per_node=sent,
@@ -165,9 +165,12 @@ def some(loss: float, sent: float) -> Outcome:
     )
 
 
-def test_the_table_compares_with_data_parallel_training(tmp_path: Path) -> None:
+def test_table_compares_with_data_parallel_training(tmp_path: Path) -> None:
     methods = [Method("data-parallel"), Method("ours")]
-    outcomes = {"data-parallel": [some(2.0, 100e6)] * 2, "ours": [some(2.1, 1e6), some(2.3, 1e6)]}
+    outcomes = {
+        "data-parallel": [outcome_with(2.0, 100e6)] * 2,
+        "ours": [outcome_with(2.1, 1e6), outcome_with(2.3, 1e6)],
+    }
     head, first, second = rows(methods, outcomes)
     assert first[:6] == ["data-parallel", "2.0000 ± 0.0000", "+0.0", "3.0000", "100.0", "1 ×"]
     assert second[:6] == ["ours", "2.2000 ± 0.1000", "+10.0", "3.0000", "1.0", "100 ×"]
@@ -179,15 +182,19 @@ def test_the_table_compares_with_data_parallel_training(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("loss", "sent", "met"), [(1.9, 1e6, True), (1.9, 2e6, False), (2.0, 1e6, False), (1.5, 1e6, True)]
 )
-def test_the_default_is_held_to_its_bar(loss: float, sent: float, met: bool) -> None:
+def test_default_method_is_checked_against_its_target(loss: float, sent: float, met: bool) -> None:
     table = next(table for table in TABLES if table.name == "four-nodes")
-    outcomes = {"data-parallel": [some(2.0, 100e6)], MUON: [some(1.8, 100e6)], DEFAULT: [some(loss, sent)]}
-    told, sentence = verdict(table, outcomes)
-    assert told is met
+    outcomes = {
+        "data-parallel": [outcome_with(2.0, 100e6)],
+        MUON: [outcome_with(1.8, 100e6)],
+        DEFAULT: [outcome_with(loss, sent)],
+    }
+    result, sentence = verdict(table, outcomes)
+    assert result is met
     assert sentence.startswith("**Shown:**" if met else "**Not shown:**")
 
 
-def test_what_is_called_the_default_merges_as_new_runs_do() -> None:
+def test_default_method_matches_the_default_run() -> None:
     chosen = default_run("chosen")
     spec = base_spec(STEPS, 1, by_default())
     assert (spec.schedule, spec.exchange, spec.outer) == (chosen.schedule, chosen.exchange, chosen.outer)

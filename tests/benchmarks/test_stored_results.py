@@ -11,11 +11,11 @@ class Figure(KeptRow, frozen=True, kw_only=True):
     value: float
 
 
-def test_a_run_that_was_killed_in_the_middle_of_a_line_loses_that_line(tmp_path: Path) -> None:
+def test_truncated_last_line_is_skipped(tmp_path: Path) -> None:
     file = tmp_path / "made" / "rows.jsonl"
     first = KeptRows(file, Figure).add(Figure(key="a", value=1.0))
-    whole = file.read_bytes()
-    file.write_bytes(whole + whole[:7])
+    content = file.read_bytes()
+    file.write_bytes(content + content[:7])
     rows = KeptRows(file, Figure)
     assert rows.get("a") == first
     second = rows.add(Figure(key="b", value=2.0))
@@ -23,7 +23,7 @@ def test_a_run_that_was_killed_in_the_middle_of_a_line_loses_that_line(tmp_path:
     assert [again.get(key) for key in "abc"] == [first, second, None]
 
 
-def test_a_table_names_the_commits_whose_code_made_it() -> None:
+def test_table_names_the_commits_that_produced_it() -> None:
     rows = [
         Figure(key=key, value=1.0, commit=commit) for key, commit in [("a", "12ab"), ("b", ""), ("c", "0f1e")]
     ]
