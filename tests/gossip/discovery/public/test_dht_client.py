@@ -101,7 +101,7 @@ async def test_provide_fails_if_the_node_resets_the_stream(monkeypatch: pytest.M
         await trio.lowlevel.checkpoint()
         raise trio.BrokenResourceError("the peer reset the stream")
 
-    monkeypatch.setattr(kad_messages, "_end", hangs_up)
+    monkeypatch.setattr(kad_messages, "_wait_closed", hangs_up)
     async with open_nodes(1) as (node,), open_abroad(Identity.generate()) as public_transport:
         await public_transport.connect(node.transport.local)
         with pytest.raises(StreamBroken, match="reset the stream"):
