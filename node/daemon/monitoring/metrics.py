@@ -34,7 +34,7 @@ GAUGES: tuple[tuple[str, str, Read], ...] = (
     ("gossamer_tokens", "Tokens, bytes or examples trained on since the run began.", lambda s: s.tokens),
     ("gossamer_tokens_per_second", "Smoothed training throughput.", lambda s: s.tokens_per_s),
     ("gossamer_loss", "Smoothed training loss per token, byte or example.", lambda s: s.loss),
-    ("gossamer_problem", "1 while gossamer status reports a problem.", lambda s: bool(s.problem)),
+    ("gossamer_problem", "1 while the node has a problem; its status says which.", lambda s: bool(s.problem)),
     ("gossamer_connections", "Connected members.", lambda s: sum(peer.connected for peer in s.peers)),
     (
         "gossamer_relayed_connections",

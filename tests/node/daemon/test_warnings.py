@@ -258,7 +258,7 @@ SITUATIONS = [
         "gossamer invite",
         virtual=False,
     ),
-    Situation(the_peer_is_in_another_run, "takes part in another one", "gossamer invite"),
+    Situation(the_peer_is_in_another_run, "is in another run", "gossamer invite"),
     Situation(
         the_swarm_is_private,
         "may be in a private swarm",
@@ -268,9 +268,7 @@ SITUATIONS = [
     Situation(no_member_can_be_reached, "connected with none of them", "gossamer doctor"),
     Situation(its_home_was_copied, "key is in use twice", "gossamer keys renew"),
     Situation(the_disk_is_full, "checkpoint failed", "free disk space"),
-    Situation(
-        merges_leave_it_out, "merges were made without what this node has learned", 'outliers = "keep"'
-    ),
+    Situation(merges_leave_it_out, "did not include this node's training", 'outliers = "keep"'),
 ]
 
 

@@ -206,7 +206,7 @@ async def test_context_longer_than_the_model_supports_is_rejected(tmp_path: Path
     save_model(tmp_path)
     spec = spec_of()
     longer = msgspec.structs.replace(spec, model=msgspec.structs.replace(spec.model, context=POSITIONS + 1))
-    with pytest.raises(PretrainedError, match="at once"):
+    with pytest.raises(PretrainedError, match=f"{POSITIONS} tokens"):
         await spec_based_on(longer, tmp_path)
 
 

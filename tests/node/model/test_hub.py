@@ -119,7 +119,7 @@ async def test_missing_library_error_shows_the_install_command(monkeypatch: pyte
             use()
         assert re.match(rf"pip install .*{missing}", refused.value.fix)
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
-    with pytest.raises(GossamerError, match="held in 4 bits") as refused:
+    with pytest.raises(GossamerError, match="4-bit quantization") as refused:
         huggingface.four_bits(torch.bfloat16)
     assert refused.value.fix == "pip install bitsandbytes"
 
@@ -152,10 +152,10 @@ async def test_offline_mode_is_respected_and_reported(
 @pytest.mark.parametrize(
     ("changes", "what"),
     [
-        ({"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "code of its own"),
+        ({"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "custom code"),
         ({"quantization_config": {"bits": 4}}, "quantised"),
-        ({"architectures": ["GPT2ForSequenceClassification"]}, "no causal language model"),
-        ({"n_positions": 8}, "8 tokens at once"),
+        ({"architectures": ["GPT2ForSequenceClassification"]}, "a causal language model"),
+        ({"n_positions": 8}, "at most 8 tokens"),
         ({"n_embd": 32768, "vocab_size": 50000}, "too large"),
     ],
 )

@@ -33,7 +33,7 @@ async def test_repository_without_weights_or_config_is_rejected(
     assert isinstance(named.model, HuggingFaceSpec)
     with open_hub(tmp_path / "model", tmp_path / "cache", monkeypatch) as served:
         (served.folder / INDEX).write_text("{}")
-        with pytest.raises(PretrainedError, match="maps no weights") as refused:
+        with pytest.raises(PretrainedError, match="weight_map") as refused:
             await spec_based_on(named, None)
         assert "another revision" in refused.value.fix
         (served.folder / "config.json").unlink()

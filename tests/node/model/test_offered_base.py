@@ -251,7 +251,7 @@ async def test_local_file_is_accepted(autojump_clock: object, tmp_path: Path) ->
         (lambda w: w | {"b.bias": w["b.bias"].half()}, r"b\.bias is torch\.float16"),
         (lambda w: w | {"b.bias": w["b.bias"].double()}, r"b\.bias is torch\.float64"),
         (lambda w: w | {"b.bias": torch.full((3,), torch.inf)}, "not finite"),
-        (lambda w: w | {"c": torch.zeros(1)}, "has a tensor c"),
+        (lambda w: w | {"c": torch.zeros(1)}, "tensor c"),
         (lambda w: {"large": w["large"]}, r"lacks a\.weight"),
     ],
 )
@@ -284,7 +284,7 @@ async def test_unreadable_file_is_rejected(autojump_clock: object, tmp_path: Pat
 
 @pytest.mark.parametrize("size", [0, 4, len(DATA) - 4, len(DATA) - 1, len(DATA) + 4])
 def test_bytes_of_the_wrong_size_are_rejected(size: int) -> None:
-    with pytest.raises(BaseError, match="the model takes"):
+    with pytest.raises(BaseError, match=f"{len(DATA):,}"):
         base_from_bytes((DATA + DATA)[:size], SHAPES)
 
 
