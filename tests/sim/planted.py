@@ -87,7 +87,7 @@ def old_notices_accepted() -> contextlib.AbstractContextManager[object]:
         verdict = original(table, packed, now_s)
         notice = decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX)
         if verdict is Verdict.KNOWN and notice.author != table._signer.peer:
-            del table._registers[register_key(PeerId(notice.author), notice.kind)]
+            del table._entries[register_key(PeerId(notice.author), notice.kind)]
             return original(table, packed, now_s)
         return verdict
 
@@ -158,13 +158,13 @@ def merge_set_unsorted() -> Iterator[None]:
 
 def task_leaked() -> contextlib.AbstractContextManager[object]:
     """An anti-entropy task keeps running after its reconciliation has finished."""
-    original = AntiEntropy._meet
+    original = AntiEntropy._sync
 
-    async def meet(sync: AntiEntropy, peer: PeerId) -> None:
+    async def sync_forever(sync: AntiEntropy, peer: PeerId) -> None:
         await original(sync, peer)
         await trio.sleep_forever()
 
-    return patch.object(AntiEntropy, "_meet", meet)
+    return patch.object(AntiEntropy, "_sync", sync_forever)
 
 
 def closed_stream_kept() -> contextlib.AbstractContextManager[object]:

@@ -47,7 +47,7 @@ def test_preview_reports_loss_of_the_average_and_mean_local_loss() -> None:
 def test_preview_without_peers_is_an_error() -> None:
     async def script(world: World) -> None:
         (node,) = await start_and_train(world)
-        with pytest.raises(GossamerError, match="nobody"):
+        with pytest.raises(GossamerError, match="no other member"):
             await node.foretell(1 << 16)
 
     run_checked(script, machines=1)
