@@ -1,10 +1,10 @@
-"""The acceptor of one link of the merge chain: what it has promised and accepted, and how it answers.
+"""The Paxos acceptor for one round, as pure functions.
 
-Owns the two rules on which the agreement rests (Lamport, "Paxos Made Simple", 2001, section 2.2): a promise
-excludes everything under a lower ballot, and whoever promises tells what it has accepted. Functions from a state
-and a message to the state that must be on disk *before* the answer is sent, and the answer. IO-free. Whether a
-record is a good one, and the one accepted before may be given up for it, is judged elsewhere (``gossip.merge.record``,
-``gossip.merge.member``) before ``accept`` is asked.
+Safety rests on two rules (Lamport, "Paxos Made Simple", 2001, section 2.2): after a promise the acceptor
+rejects every lower ballot, and a promise reports the record that the acceptor has already accepted.
+
+Each function returns a new state and a reply. The state must be on disk *before* the reply is sent. Before calling
+``accept``, ``gossip.merge.member`` checks that the record is valid and may replace a previously accepted one.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, Outbid
 from gossamer.gossip.messages import Hash, Message
 
 ATTEMPT_JUMP_MAX = 1 << 20
-"""How far a ballot's attempt may be ahead of the last promised: nobody can use up the numbers."""
+"""How far a ballot may be ahead of the last promised one. This stops a peer from exhausting the attempt numbers."""
 
 
 class AcceptorState(Message, frozen=True):
-    """A member's word on the link after ``parent``; another link starts with no promise."""
+    """The acceptor's durable state for the round after ``parent``. Every round starts with no promise."""
 
     parent: Hash
     promised: Ballot | None = None
@@ -26,9 +26,9 @@ class AcceptorState(Message, frozen=True):
 
 
 def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Outbid | None]:
-    """Promise ``ballot`` unless a higher one is promised; the answer is the record accepted so far, or Outbid.
+    """Promise ``ballot`` and reply with the record accepted so far, or nack it if a higher ballot is promised.
 
-    The same ballot may be promised again: a proposer whose call was lost asks twice. Raises CallRefused.
+    The same ballot may be promised again, because a proposer repeats its call. Raises CallRefused.
     """
     if state.promised is not None and ballot < state.promised:
         return state, Outbid(ballot=state.promised)
@@ -37,16 +37,16 @@ def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, Accept
 
 
 def check_attempt(state: AcceptorState, ballot: Ballot) -> None:
-    """Raise CallRefused for a ballot that is too far ahead: whoever goes by it could propose nothing after it."""
+    """Raise CallRefused if ``ballot`` is so far ahead that later proposers could run out of attempt numbers."""
     attempts = state.promised.attempt if state.promised is not None else 0
     if ballot.attempt > attempts + ATTEMPT_JUMP_MAX:
         raise CallRefused("ballot", f"attempt {ballot.attempt} is too far ahead of {attempts}")
 
 
 def accept(state: AcceptorState, proposal: AcceptedRecord) -> tuple[AcceptorState, Outbid | None]:
-    """Accept a record under a ballot unless a higher one is promised; the answer is None, or Outbid.
+    """Accept ``proposal`` and reply with None, or nack it if a higher ballot is promised.
 
-    Raises CallRefused for a second record under one ballot, which no honest proposer sends.
+    Raises CallRefused for a second record under the same ballot, which no honest proposer sends.
     """
     if state.promised is not None and proposal.ballot < state.promised:
         return state, Outbid(ballot=state.promised)

@@ -1,4 +1,4 @@
-"""Taking committed merges over: their results are brought here and handed to the host, the newest as soon as can be."""
+"""Adoption of committed merges: download their results and pass them to the host as the new global weights."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from gossamer.p2p.transport import PeerId
 
 ADOPT_RETRY_S = 2.0
 BYTES_PER_S_MIN = 1 << 16
-"""Over a slower line nobody trains with others."""
+"""The slowest download rate that the timeout allows for."""
 UPDATES_KEPT = 8
-"""Merges whose updates members hold on to: who is no further behind need not bring a whole model home."""
+"""Number of merges whose updates members retain. A node at most this far behind need not download the full state."""
 
 
 class Adopter:
-    """Follows the head of one chain.
+    """Keeps the host's global weights in step with the head of the chain.
 
-    ``leads_by_updates``: whether members tell what leads from one merge to the next.
+    ``uses_updates`` is true if the run's merges publish updates, from which each state follows from the previous one.
     """
 
     def __init__(
@@ -35,92 +35,89 @@ class Adopter:
         *,
         host: MergeHost,
         chain: MergeChain,
-        work: MergeWork,
+        all_reduce: MergeWork,
         member: MergeMember,
-        turns: MergeTurns,
-        leads_by_updates: bool,
+        rotation: MergeTurns,
+        uses_updates: bool,
         changed: Progress,
     ) -> None:
         self._swarm = swarm
         self._host = host
         self._chain = chain
-        self._work = work
+        self._all_reduce = all_reduce
         self._member = member
-        self._turns = turns
-        self._leads_by_updates = leads_by_updates
+        self._rotation = rotation
+        self._uses_updates = uses_updates
         self._changed = changed
         self.adopted = chain.head
-        """The record whose anchor the host has taken last."""
+        """Hash of the record that the host adopted last."""
         self.height = 0
-        """Of that record."""
         self.obtaining: list[ShardRef] = []
-        """What the merge consists of that is being brought here."""
         self.problem = ""
-        """Why the head cannot be taken over, for people."""
-        self._leaps = False
-        """Whether the next anchor to take is the newest in any case: an update that leads to it was not to be had."""
+        """User-facing reason why the head cannot be adopted."""
+        self._skip_to_head = False
+        """True after a failed adoption: skip the intermediate updates and adopt the head directly."""
 
     @property
     def is_behind(self) -> bool:
-        """Whether the next merge could not be judged here, because the last one has not been taken over."""
-        made = self._chain.head_record is not None
-        return made and self._leads_by_updates and not self._host.holds_anchor(self._chain.head)
+        """True if the node cannot validate the next merge because it has not adopted the last one."""
+        has_merged = self._chain.head_record is not None
+        return has_merged and self._uses_updates and not self._host.holds_anchor(self._chain.head)
 
     def begin(self) -> None:
-        """The chain was read from disk: an earlier life has taken its head over."""
+        """Treat the head that was loaded from disk as adopted, which an earlier incarnation did."""
         self.adopted, self.height = self._chain.head, self._chain.link.height - 1
 
     async def run(self) -> None:
-        """Hand each new head to the host, and what leads to it where that is less to fetch."""
         while True:
-            committed, name = self._next_to_adopt()
-            if committed is None or self.adopted == name:
+            committed, digest = self._next_to_adopt()
+            if committed is None or self.adopted == digest:
                 await self._changed.wait()
                 continue
             try:
-                await self._adopt(committed, name)
-                self._leaps = False
+                await self._adopt(committed, digest)
+                self._skip_to_head = False
             except (GossamerError, OSError) as error:
-                self._leaps = True
-                self.problem = (
-                    f"merge {committed.record.height} is made, and this node cannot take it over: {error}"
-                )
+                self._skip_to_head = True
+                self.problem = f"merge {committed.record.height} is committed but cannot be applied: {error}"
                 with trio.move_on_after(ADOPT_RETRY_S):
                     await self._changed.wait()
 
     def _next_to_adopt(self) -> tuple[CommittedRecord | None, bytes]:
-        """The head; or, if updates lead to it from the anchor that is held, the record after that.
+        """Return the record after the adopted one if retained updates lead from there to the head, else the head.
 
-        While a newcomer fetches a whole model merges go on: without this it would fetch the next, and the next.
+        Merges continue while a newcomer downloads the full state. Without replaying updates it would download
+        one full state after another.
         """
-        committed, name = self._chain.head_record, self._chain.head
-        if not self._leads_by_updates or self._leaps or not self._host.holds_anchor(self.adopted):
-            return committed, name
-        after, after_name = committed, name
+        committed, digest = self._chain.head_record, self._chain.head
+        if not self._uses_updates or self._skip_to_head or not self._host.holds_anchor(self.adopted):
+            return committed, digest
+        candidate, candidate_digest = committed, digest
         for _ in range(UPDATES_KEPT):
-            if after is None:
+            if candidate is None:
                 break
-            if after.record.parent == self.adopted:
-                return after, after_name
-            after_name = after.record.parent
-            after = self._chain.get(after_name)
-        return committed, name
+            if candidate.record.parent == self.adopted:
+                return candidate, candidate_digest
+            candidate_digest = candidate.record.parent
+            candidate = self._chain.get(candidate_digest)
+        return committed, digest
 
-    async def _adopt(self, committed: CommittedRecord, name: bytes) -> None:
+    async def _adopt(self, committed: CommittedRecord, digest: bytes) -> None:
         record = committed.record
         holders = [PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements]
-        # Nobody waits for this, and it may be a whole model over a slow line: a holder that stalls is noticed anyway.
-        self.obtaining = self._work.to_obtain(record)
-        patience_s = self._swarm.limits.merge_transfer_timeout_s
-        patience_s += sum(ref.size for ref in self.obtaining) / BYTES_PER_S_MIN
+        # The timeout is generous: no peer waits for this download, which may be a whole model over a slow
+        # link, and the fetcher detects stalled holders by itself.
+        self.obtaining = self._all_reduce.to_obtain(record)
+        timeout_s = self._swarm.limits.merge_transfer_timeout_s
+        timeout_s += sum(ref.size for ref in self.obtaining) / BYTES_PER_S_MIN
         try:
-            await self._work.obtain(record, [*holders, *self._swarm.alive()], patience_s)
+            await self._all_reduce.obtain(record, [*holders, *self._swarm.alive()], timeout_s)
         finally:
             self.obtaining = []
         contributed = any(own in record.contributors for own in self._member.contributions(record.parent))
-        await self._host.adopt(committed, name, contributed, due_s=self._turns.began_s)
-        self.adopted, self.height = name, record.height
-        self._member.adopted(name)
-        self._turns.adopted()
+        await self._host.adopt(committed, digest, contributed, due_s=self._rotation.began_s)
+        self.adopted, self.height = digest, record.height
+        self._member.adopted(digest)
+        self._rotation.adopted()
         self.problem = ""
         self._changed.made()

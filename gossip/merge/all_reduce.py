@@ -1,8 +1,8 @@
-"""The data side of a merge: owners sum pieces, everybody gets hold of the results.
+"""The data plane of a merge: a reduce-scatter followed by an all-gather.
 
-Owns which inputs are pulled from whom, how many at once and until when, and the sums made for the present link.
-Decides nothing about the chain. What weights are and how they are averaged is the host's business: here they are
-shards with names.
+The model is split into partitions. The owners of a partition fetch it from every contributor and average it.
+Then every member fetches the results. This module decides which blobs to fetch from whom, and caches the sums
+of the current round. It treats blobs as opaque: the host does the arithmetic.
 """
 
 from __future__ import annotations
@@ -29,7 +29,11 @@ from gossamer.p2p.transport import PeerId
 
 
 class MergeWork:
-    """Pulls and sums for one node."""
+    """One node's share of the all-reduce.
+
+    ``members(parent)`` returns the established members in the round after ``parent``. If it returns any, all
+    other contributors are newcomers and get a reduced weight.
+    """
 
     def __init__(
         self,
@@ -40,28 +44,26 @@ class MergeWork:
         limits: Limits,
         members: Callable[[bytes], Collection[str]],
     ) -> None:
-        """``members(parent)``: who has taken part in the merges before that link, where newcomers weigh less."""
         self._local = local
         self._host = host
         self._replicas = replicas
         self._members = members
         self._fetches = trio.CapacityLimiter(limits.fetches_max)
         self._sums: dict[tuple[int, tuple[bytes, ...]], PieceResult] = {}
-        """Sums made for the present link, by piece and the signatures of what went in."""
-        self._summing = trio.CancelScope()
-        self._foreseeing = trio.CancelScope()
-        self._arrivals: WeakValueDictionary[ShardRef, trio.Lock] = WeakValueDictionary()
-        """Held while a result is brought here, so that nobody brings it a second time."""
+        """Sums computed in the current round, keyed by partition and the signatures of the contributions."""
+        self._sum_scope = trio.CancelScope()
+        self._prefetch_scope = trio.CancelScope()
+        self._result_locks: WeakValueDictionary[ShardRef, trio.Lock] = WeakValueDictionary()
+        """One lock per result being fetched, so that it is not fetched twice."""
 
     def forget(self) -> None:
-        """The link is decided: its sums are of no more use."""
         self._sums.clear()
 
     async def sum_owned(self, plan: MergePlan) -> MergeResults:
-        """Sum the pieces that are ours under ``plan``, which was checked."""
-        self._summing.cancel()  # A proposer that plans anew does not wait for the old plan any more.
-        chosen = self._owners(plan.parent, plan.contributors)
-        owned = [piece for piece, peers in chosen.items() if self._local in peers]
+        """Sum the partitions that this node owns under ``plan``. The caller has validated the plan."""
+        self._sum_scope.cancel()  # A new plan supersedes the previous one.
+        owners_of = self._owners(plan.parent, plan.contributors)
+        owned = [piece for piece, peers in owners_of.items() if self._local in peers]
         results: list[PieceResult] = []
         missing: set[PeerId] = set()
 
@@ -70,7 +72,7 @@ class MergeWork:
             if result is not None:
                 results.append(result)
 
-        with trio.CancelScope() as self._summing:
+        with trio.CancelScope() as self._sum_scope:
             async with trio.open_nursery() as nursery:
                 for piece in owned:
                     nursery.start_soon(sum_one, piece)
@@ -79,17 +81,17 @@ class MergeWork:
     async def recompute(
         self, parent: bytes, piece: int, contributors: Sequence[SignedContribution], timeout_s: float
     ) -> PieceResult | None:
-        """The sum of ``piece`` made here, whoever owns it; None when an input cannot be had."""
+        """Sum ``partition`` locally, whichever member owns it. Return None if an input is unavailable."""
         return await self._sum(parent, piece, contributors, timeout_s, set())
 
     async def obtain(self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float) -> None:
-        """Have every result of ``record`` in the store, from its owners or ``holders``. Raises GossamerError."""
-        summed_by = self._owners(record.parent, record.contributors)
+        """Bring every result of ``record`` into the store, from its owners or ``holders``. Raises GossamerError."""
+        owners_of = self._owners(record.parent, record.contributors)
         failures: list[GossamerError] = []
 
         async def obtain_one(piece: int) -> None:
             candidates = [
-                peer for peer in dict.fromkeys([*summed_by.get(piece, []), *holders]) if peer != self._local
+                peer for peer in dict.fromkeys([*owners_of.get(piece, []), *holders]) if peer != self._local
             ]
             try:
                 await self._obtain(record, piece, candidates, timeout_s)
@@ -103,28 +105,28 @@ class MergeWork:
             raise failures[0]
 
     def to_obtain(self, record: MergeRecord) -> list[ShardRef]:
-        """The shards that ``obtain`` brings for ``record``: updates where they can be applied, or else results."""
+        """Return the blobs that ``obtain`` fetches: updates if they can be applied here, otherwise full results."""
         by_update = self._host.holds_anchor(record.parent)
         updates = [_update(record, piece) if by_update else None for piece in range(len(record.results))]
         return [update or result for update, result in zip(updates, record.results, strict=True)]
 
     async def foresee(self, record: MergeRecord, timeout_s: float) -> None:
-        """Bring what their owners have of the results, in case ``record`` is proposed; the last foreseen one alone."""
-        self._foreseeing.cancel()
-        with trio.CancelScope() as self._foreseeing, contextlib.suppress(GossamerError):
+        """Fetch the results from their owners in case ``record`` is proposed. Cancels any previous prefetch."""
+        self._prefetch_scope.cancel()
+        with trio.CancelScope() as self._prefetch_scope, contextlib.suppress(GossamerError):
             await self.obtain(record, (), timeout_s)
 
     async def verify_and_obtain(
         self, record: MergeRecord, disputed: Collection[int], holders: Sequence[PeerId], timeout_s: float
     ) -> None:
-        """Have every result in the store, and refuse the record if a sum made here says otherwise.
+        """Bring every result into the store, and check the record against the sums computed here.
 
-        Raises RecordRefused for a wrong result, GossamerError for one that cannot be had.
+        Raises RecordRefused for a wrong result and GossamerError for an unavailable one.
         """
         for piece in disputed:
             await self._sum(record.parent, piece, record.contributors, timeout_s, set())
         for piece in record.moved:
-            own = self._sums.get(_key(piece, record.contributors))
+            own = self._sums.get(_sum_key(piece, record.contributors))
             if piece in disputed and own is None:
                 raise GossamerError(f"the inputs of disputed piece {piece} cannot be had")
             if own is not None and (own.shard, own.update) != (record.results[piece], _update(record, piece)):
@@ -136,17 +138,17 @@ class MergeWork:
             await self._host.check_result(record.parent, piece, record.results[piece])
 
     async def inspect(self, record: MergeRecord, timeout_s: float) -> dict[int, GossamerError]:
-        """What keeps each piece of ``record`` from being proposed, where something does; results come to the store.
+        """Fetch and validate the results of ``record``, and return the error of each partition that fails.
 
-        A ResultRefused is the owner's fault; any other error says that the result cannot be had.
+        A ResultRefused is the owner's fault. Any other error means that the result is unavailable.
         """
-        summed_by = self._owners(record.parent, record.contributors)
+        owners_of = self._owners(record.parent, record.contributors)
         faults: dict[int, GossamerError] = {}
 
         async def inspect_one(piece: int) -> None:
             result = record.results[piece]
             try:
-                owned_by = [peer for peer in summed_by[piece] if peer != self._local]
+                owned_by = [peer for peer in owners_of[piece] if peer != self._local]
                 await self._obtain(record, piece, owned_by, timeout_s)
                 await self._host.check_result(record.parent, piece, result)
             except GossamerError as error:
@@ -158,35 +160,35 @@ class MergeWork:
         return faults
 
     def _owners(self, parent: bytes, contributors: Sequence[SignedContribution]) -> dict[int, list[PeerId]]:
-        """Who sums each of the pieces that these contributions are to move."""
+        """Map each partition that ``contributors`` cover to the members that sum it."""
         moved, names = contributors[0].moved, [contribution.peer for contribution in contributors]
         return dict(zip(moved, owners(parent, names, len(moved), self._replicas), strict=True))
 
     async def _obtain(
         self, record: MergeRecord, piece: int, holders: Sequence[PeerId], timeout_s: float
     ) -> None:
-        """Have one result in the store: made of its update where that can be had and applied, or else as it is.
+        """Bring one result into the store, by applying its update if possible and otherwise by fetching it in full.
 
-        Raises ResultRefused where the update leads to something else, GossamerError when neither can be had.
+        Raises ResultRefused if the update yields a different result, and GossamerError if both ways fail.
         """
-        arrival = self._arrivals.setdefault(record.results[piece], trio.Lock())
-        async with arrival:
-            await self._bring(record, piece, holders, timeout_s)
+        lock = self._result_locks.setdefault(record.results[piece], trio.Lock())
+        async with lock:
+            await self._apply_or_fetch(record, piece, holders, timeout_s)
 
-    async def _bring(
+    async def _apply_or_fetch(
         self, record: MergeRecord, piece: int, holders: Sequence[PeerId], timeout_s: float
     ) -> None:
         result, update = record.results[piece], _update(record, piece)
         if update is not None and self._host.holds_anchor(record.parent):
             try:
                 await self._fetch(update, holders, timeout_s, volatile=True)
-                made = await self._host.apply_update(record.parent, piece, update)
+                applied = await self._host.apply_update(record.parent, piece, update)
             except ResultRefused:
                 raise
             except (GossamerError, OSError):
-                made = None
-            if made is not None:
-                if made != result:
+                applied = None
+            if applied is not None:
+                if applied != result:
                     raise ResultRefused(
                         "equivocation", f"the update of piece {piece} leads to something else"
                     )
@@ -201,48 +203,50 @@ class MergeWork:
         timeout_s: float,
         missing: set[PeerId],
     ) -> PieceResult | None:
-        """The sum of ``piece``; None, and the culprits added to ``missing``, when there is none."""
-        key = _key(piece, contributors)
+        """Return the sum of ``partition``. On failure, return None and add the peers at fault to ``missing``."""
+        key = _sum_key(piece, contributors)
         if key in self._sums:
             return self._sums[key]
-        lacking: set[PeerId] = set()
-        place = contributors[0].moved.index(piece)
+        unusable: set[PeerId] = set()
+        index = contributors[0].moved.index(piece)
 
         async def pull(contribution: SignedContribution) -> None:
             peer = PeerId(contribution.peer)
             try:
-                await self._fetch(contribution.inputs[place], [peer], timeout_s, volatile=True)
+                await self._fetch(contribution.inputs[index], [peer], timeout_s, volatile=True)
             except GossamerError:
-                lacking.add(peer)
+                unusable.add(peer)
 
         async with trio.open_nursery() as nursery:
             for contribution in contributors:
                 if contribution.peer != self._local:
                     nursery.start_soon(pull, contribution)
-        if not lacking:
+        if not unusable:
             weights = self._weights(parent, contributors)
             inputs = [
-                (PeerId(contribution.peer), contribution.inputs[place], weight)
+                (PeerId(contribution.peer), contribution.inputs[index], weight)
                 for contribution, weight in zip(contributors, weights, strict=True)
             ]
             try:
                 self._sums[key] = await self._host.sum_piece(parent, piece, inputs)
             except InputRefused as refused:
-                lacking.add(refused.peer)
+                unusable.add(refused.peer)
             except (GossamerError, OSError):
-                return None  # This node's own trouble, a full disk perhaps: nobody else is to blame.
-        missing |= lacking
+                return None  # A local failure, such as a full disk. No peer is at fault.
+        missing |= unusable
         return self._sums.get(key)
 
     def _weights(self, parent: bytes, contributors: Sequence[SignedContribution]) -> list[int]:
         members = self._members(parent)
-        newcomers = [place for place, one in enumerate(contributors) if members and one.peer not in members]
+        newcomers = [
+            index for index, entry in enumerate(contributors) if members and entry.peer not in members
+        ]
         return capped_weights([contribution.weight for contribution in contributors], newcomers)
 
     async def _fetch(
         self, ref: ShardRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
-        """Raises GossamerError when ``ref`` is not here within ``timeout_s``, waiting for a slot included."""
+        """Fetch ``ref``. Raises GossamerError after ``timeout_s``, which includes the wait for a fetch slot."""
         with trio.move_on_after(timeout_s) as deadline:
             async with self._fetches:
                 try:
@@ -257,5 +261,5 @@ def _update(record: MergeRecord, piece: int) -> ShardRef | None:
     return record.updates[record.moved.index(piece)] if record.updates and piece in record.moved else None
 
 
-def _key(piece: int, contributors: Sequence[SignedContribution]) -> tuple[int, tuple[bytes, ...]]:
+def _sum_key(piece: int, contributors: Sequence[SignedContribution]) -> tuple[int, tuple[bytes, ...]]:
     return piece, tuple(contribution.signature for contribution in contributors)

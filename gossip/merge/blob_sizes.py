@@ -1,12 +1,14 @@
-"""How long the shards of a merge are, piece by piece, and which pieces a merge moves.
+"""The blob sizes of a run's merges, and which partitions each merge averages.
 
-Owns the two forms that merges come in. In one, *weights* travel and their average is the result. In the other *updates*
-travel, in a form that leaves much out, and whoever holds the anchor before makes the *state* after from them, which is
-the result; the first record averages weights even there, unless all members begin with the same. What any of these hold
-is the host's business.
+A merge takes one of two forms:
 
-Owns also whose turn it is where pieces move by turns: the first merge, the last one and those outside the schedule move
-all pieces, every other one those whose turn it is.
+* Members contribute their *weights*, and the average is the result.
+* Members contribute compressed *pseudo-gradients*, whose average is the *update*. Any node that holds the
+  previous global weights applies the update to compute the next *state*, which is the result. The first merge
+  still averages weights, unless all members start from the same initial weights.
+
+In a streaming run the partitions take turns. The first merge, the last merge and unscheduled merges average
+all partitions, and every other merge averages one group of them.
 """
 
 from __future__ import annotations
@@ -17,23 +19,24 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class MergeRules:
-    """What all members know of the merges of their run."""
+    """The merge parameters that all members of a run share."""
 
     shape: MergeShape
     replicas: int
-    """Members that sum each piece."""
+    """Number of members that sum each partition."""
     period_s: float
-    """About how far apart merges are: who is unheard for some of these is not waited for."""
+    """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
     newcomers_light: bool = False
-    """Whether who took part in none of the last merges weighs little."""
+    """True if members that contributed to no recent merge get a reduced weight."""
 
 
 @dataclass(frozen=True, slots=True)
 class MergeShape:
-    """Bytes of the shards of each piece, in order; ``updates`` and ``states`` are empty where weights always travel.
+    """Blob sizes in bytes, per partition. ``updates`` and ``states`` are empty if merges always average weights.
 
-    ``alike``: whether all members begin with the same weights, from which updates can start at once. ``turns``: the
-    pieces of each turn, ascending; empty where every merge moves all. ``points``: the scheduled ones.
+    ``shared_init`` is true if all members start from the same weights, so that the first merge can use
+    updates too. ``turns`` lists the partitions of each streaming turn in ascending order, and is empty
+    without streaming. ``points`` is the number of scheduled merge points.
     """
 
     weights: tuple[int, ...]
@@ -45,31 +48,29 @@ class MergeShape:
 
     @property
     def pieces(self) -> int:
-        """How many pieces the model is cut into."""
         return len(self.weights)
 
     def moved(self, before: int, point: int, *, height: int) -> tuple[int, ...]:
-        """The pieces that a record of that ``height`` at ``point`` moves, ascending, where its parent is at ``before``.
+        """Return the partitions, ascending, that a record at ``point`` averages if its parent is at ``before``.
 
-        Turns go by records: merges that come late pass several points at once, and would pass over the same turns.
+        Turns rotate by height, not by point: late merges pass several points at once and could keep skipping
+        the same turns.
         """
         if height == 1 or not self.turns or point == before or point >= self.points:
             return tuple(range(self.pieces))
         return self.turns[height % len(self.turns)]
 
     def by_update(self, *, first: bool) -> bool:
-        """Whether updates travel; ``first``: to the first record of a run."""
+        """Return whether a merge exchanges updates. ``first`` selects the first merge of the run."""
         return bool(self.updates) and (self.alike or not first)
 
     def input_sizes(self, moved: Sequence[int], *, first: bool) -> list[int]:
-        """What a contribution consists of."""
         sizes = self.updates if self.by_update(first=first) else self.weights
         return [sizes[piece] for piece in moved]
 
     def update_size(self, piece: int, *, first: bool) -> int | None:
-        """Of the update that leads to a result; None where the result itself travels."""
+        """Return the size of a partition's update, or None if the merge exchanges weights."""
         return self.updates[piece] if self.by_update(first=first) else None
 
     def result_size(self, piece: int, *, first: bool) -> int:
-        """Of the result of a piece that is moved."""
         return self.states[piece] if self.by_update(first=first) else self.weights[piece]

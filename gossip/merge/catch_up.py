@@ -1,10 +1,11 @@
-"""Catching up with a chain that went on without us, or with a branch that outranks ours.
+"""Catching up with a chain that has advanced, or with a branch that outranks this node's.
 
-Owns who has hinted at which better head. A branch is fetched from its newest record back to one that is held here,
-and nothing of it is used before all of it is verified. A newcomer, and whoever was away or cut off for longer than
-records are kept, has to take the oldest record that is still to be had at its word. Others were decided by a few, who
-say that the rest was gone. One member could make such a branch up by itself, so it is taken only where most others are
-on it.
+A branch is fetched backwards from its head to a record held here, and is verified in full before any of it is used.
+
+Two kinds of branch cannot be proven. A newcomer, or a node that was away for longer than records are
+retained, has to trust the oldest record still available. And some records were decided by a minority that
+declared the other members absent. A single Byzantine member could forge either kind, so such a branch is
+accepted only if most other members follow it.
 """
 
 from __future__ import annotations
@@ -31,16 +32,22 @@ from gossamer.gossip.merge.record import (
 )
 from gossamer.p2p.transport import PeerId
 
-SHARDS_NAMED_MAX = 1 << 20
-"""By all records of a branch: they are held until it is verified, and whoever sends them can make them up."""
-HEADS_REFUSED_KEPT = 256
-"""Heads that did not verify, or do not outrank ours: not fetched again with every heartbeat of who told of them. Others
-may tell of the same head: who spoils a record on its way must not keep it from us."""
+BLOB_REFS_MAX = 1 << 20
+"""Limit on the blob references in one branch. An unverified branch is held in memory, and its sender can forge it."""
+REFUSED_HEADS_MAX = 256
+"""Number of remembered (peer, head) pairs that were invalid or did not outrank this node's head.
+
+They are not fetched again on every heartbeat. The peer is part of the key, so that one peer that corrupts a
+record cannot stop this node from fetching it from another.
+"""
 
 
 class MergeCatchUp:
-    """Fetches and verifies branches, one at a time. ``ask(peer, request)`` raises GossamerError when there is no
-    reply. ``abstaining()`` returns the members that have departed: their heads do not count for or against a branch."""
+    """Fetches and verifies branches, one at a time.
+
+    ``ask(peer, request)`` raises GossamerError if there is no reply. ``abstaining()`` returns the departed
+    members, whose heads count neither for nor against a branch.
+    """
 
     def __init__(
         self,
@@ -62,16 +69,17 @@ class MergeCatchUp:
         self._extend = extend
         self._hints: dict[PeerId, tuple[float, bytes]] = {}
         self._hinted = trio.Event()
-        self._refused: deque[tuple[PeerId, bytes]] = deque(maxlen=HEADS_REFUSED_KEPT)
+        self._refused: deque[tuple[PeerId, bytes]] = deque(maxlen=REFUSED_HEADS_MAX)
 
     @property
     def heads_hinted(self) -> int:
-        """That are still to be looked at."""
         return len(self._hints)
 
     def hint(self, peer: PeerId, head: bytes, participants: float = math.inf) -> None:
-        """``peer`` holds a record that may be, or lead to, a better head. It is said to count so many ``participants``,
-        which is not known of a merge under way."""
+        """Note that ``peer`` holds a record that may lead to a better head.
+
+        ``participants`` is the total that the peer advertises for it. It is unknown for a merge in progress.
+        """
         if (peer, head) in self._refused or self._chain.link_after(head) is not None:
             return
         if peer in self._hints or len(self._hints) < self._limits.members_max:
@@ -79,89 +87,94 @@ class MergeCatchUp:
             self._hinted.set()
 
     async def run(self) -> None:
-        """Follow hints, one at a time, until cancelled: the best first, or newcomers would fetch a state that has just
-        been replaced; but each peer's in its turn, or one that always tells of the best would keep us from others."""
+        """Follow hints one at a time until cancelled.
+
+        The best head goes first, or a newcomer would download a state that was just superseded. Each pass
+        still serves every peer, so a peer that always advertises the best head cannot starve the others.
+        """
         while True:
             while self._hints:
                 for peer in sorted(self._hints, key=self._hints.__getitem__, reverse=True):
                     head = self._hints.pop(peer)[1]
-                    if (
-                        peer in self._swarm.heads()
-                    ):  # Newcomers are told of the dead too, and each costs a timeout.
+                    # Newcomers also hear of dead members, and each would cost a timeout.
+                    if peer in self._swarm.heads():
                         await self._follow(peer, head)
             self._hinted = trio.Event()
             await self._hinted.wait()
 
     async def _follow(self, peer: PeerId, head: bytes) -> None:
         try:
-            await self._climb(peer, head)
+            await self._switch_if_better(peer, head)
         except RecordRefused as refused:
             self._refused.append((peer, head))
             self._swarm.report(peer, refused.code, refused.what)
         except (GossamerError, OSError):
-            pass  # The peer's next heartbeat hints again.
+            pass  # The peer's next heartbeat repeats the hint.
 
-    async def _climb(self, peer: PeerId, head: bytes) -> None:
+    async def _switch_if_better(self, peer: PeerId, head: bytes) -> None:
         abstaining = self._abstaining()
         others = {other: held for other, held in self._swarm.heads().items() if other not in abstaining}
-        heads = {**others, peer: head}.values()  # Of now: they move on while the branch is fetched.
+        heads = {**others, peer: head}.values()  # Read now, since heads advance during the fetch.
         branch: list[CommittedRecord] = []
-        # A thousand answers that each come just in time would keep us from all others for hours.
+        # One deadline for the whole branch: a thousand replies that each arrive just in time would take hours.
         with trio.move_on_after(self._limits.merge_transfer_timeout_s):
             branch = await self._fetch_branch(peer, head)
         if not branch:
             return
-        link = await self._verified(branch, heads)
-        if outranks(link.participants_total, head, self._chain.link.participants_total, self._chain.head):
+        round_ = await self._verify(branch, heads)
+        if outranks(round_.participants_total, head, self._chain.link.participants_total, self._chain.head):
             await self._extend(branch)
         else:
-            self._refused.append((peer, head))  # Less than was advertised; what we hold can only grow.
+            self._refused.append((peer, head))  # Worse than advertised, and this node's head only improves.
 
     async def _fetch_branch(self, peer: PeerId, head: bytes) -> list[CommittedRecord]:
-        """The records from one that follows ours, or the oldest that ``peer`` keeps, up to ``head``."""
+        """Fetch the records up to ``head``, from one whose parent is held here or the oldest that ``peer`` has."""
         branch: list[CommittedRecord] = []
-        wanted, named = head, 0
-        # A newcomer has no record that an older one could lead to.
+        wanted, blob_refs = head, 0
+        # A newcomer holds no record that a longer branch could connect to.
         is_new, limits = self._chain.link.is_genesis, self._limits
-        most = limits.merge_records_kept if is_new else limits.merge_records_kept_max
-        while self._chain.link_after(wanted) is None and len(branch) < most and named < SHARDS_NAMED_MAX:
+        length_max = limits.merge_records_kept if is_new else limits.merge_records_kept_max
+        while (
+            self._chain.link_after(wanted) is None and len(branch) < length_max and blob_refs < BLOB_REFS_MAX
+        ):
             reply = await self._ask(peer, WantRecord(record=wanted))
             if not isinstance(reply, CommittedRecord):
                 break
             if record_hash(reply.record) != wanted:
-                raise RecordRefused("hash", "another record than the one asked for")
+                raise RecordRefused("hash", "a record other than the requested one")
             branch.insert(0, reply)
-            named += sum(len(contributor.inputs) for contributor in reply.record.contributors)
+            blob_refs += sum(len(contributor.inputs) for contributor in reply.record.contributors)
             wanted = reply.record.parent
         return branch
 
-    async def _verified(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> Link:
-        """The link after ``branch``. Raises RecordRefused, or GossamerError when its root is out of reach."""
-        link, followed = self._chain.link_after(branch[0].record.parent), self._is_followed(branch, heads)
-        if link is None:
-            kept = self._limits.merge_records_kept
+    async def _verify(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> Link:
+        """Verify ``branch`` and return the round after it.
+
+        Raises RecordRefused if it is invalid, and GossamerError if it can be neither proven nor trusted.
+        """
+        round_, followed = self._chain.link_after(branch[0].record.parent), self._is_followed(branch, heads)
+        if round_ is None:
+            retained = self._limits.merge_records_kept
             behind = branch[-1].record.height - (self._chain.link.height - 1)
-            if not self._chain.link.is_genesis and max(behind, len(branch)) < kept:
-                raise GossamerError("the branch is not held as far back as it leaves ours")
+            if not self._chain.link.is_genesis and max(behind, len(branch)) < retained:
+                raise GossamerError("the peer does not hold the branch back to the fork")
             if not followed:
-                raise GossamerError("nobody holds the beginning of the branch, and too few are on it")
+                raise GossamerError("the branch has no known root, and too few members follow it")
             check_rootless(branch[0], self._swarm.run, self._shape, self._signer)
         for committed in branch:
-            if link is not None:
-                check_committed(committed, link, self._shape, self._signer)
-                if not followed and not has_majority(committed, link):
-                    raise GossamerError(
-                        "too few have decided about a record of the branch, and too few are on it"
-                    )
-            link = Link.after(committed.record)
+            if round_ is not None:
+                check_committed(committed, round_, self._shape, self._signer)
+                if not followed and not has_majority(committed, round_):
+                    raise GossamerError("a minority decided the branch, and too few members follow it")
+            round_ = Link.after(committed.record)
             await trio.lowlevel.checkpoint()  # Checking signatures takes a while.
-        assert link is not None
-        return link
+        assert round_ is not None
+        return round_
 
     def _is_followed(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> bool:
-        """Whether more ``heads`` are on ``branch`` than on ours or, where we have none, than anywhere else."""
-        names = {record_hash(committed.record) for committed in branch}
-        on_it = sum(head in names for head in heads)
+        """Return whether more ``heads`` are on ``branch`` than on this node's chain (for a newcomer: on any other)."""
+        digests = {record_hash(committed.record) for committed in branch}
+        followers = sum(head in digests for head in heads)
         if self._chain.link.is_genesis:
-            return 2 * on_it > sum(head != self._chain.head for head in heads)
-        return on_it > sum(self._chain.get(head) is not None for head in heads)
+            return 2 * followers > sum(head != self._chain.head for head in heads)
+        return followers > sum(self._chain.get(head) is not None for head in heads)

@@ -1,8 +1,8 @@
-"""The committed records this node holds, on disk and in memory, and which of them is the head.
+"""The committed merge records that this node holds, on disk and in memory.
 
-Owns ``merges/records/<hash>``: one sealed CommittedRecord a file. No pointer to the head could disagree with
-them: the head is the record that outranks all others held. Records are verified before they come here; on load
-their hashes are checked again. Keeps the head and its ancestors, as many as the limits allow, nothing else.
+Each record is a checksummed file, ``merges/records/<hash>``. The head is the record that outranks all others,
+so there is no head pointer that could disagree with the files. Callers verify records before adding them, and
+loading checks their hashes again. Only the head and its ancestors are retained, up to the limits.
 """
 
 from __future__ import annotations
@@ -22,71 +22,70 @@ DIGEST_BYTES = 32
 
 
 class MergeChain:
-    """Committed records by hash, and the link that comes next."""
+    """Committed records by hash, and the round that follows the head."""
 
     def __init__(self, disk: Disk, *, run: bytes, limits: Limits) -> None:
         self._disk = disk
         self._limits = limits
         self._records: dict[bytes, CommittedRecord] = {}
         self._sizes: dict[bytes, int] = {}
-        """Bytes of their files."""
+        """File sizes in bytes."""
         self._writing = trio.Lock()
-        """Held while records come and go: a commit and a heartbeat may bring the same one at once."""
+        """Serializes changes, because a commit and a heartbeat may deliver the same record at once."""
         self._genesis = Link.genesis(run)
         self.head = genesis_hash(run)
         """Hash of the newest record, or of genesis."""
         self.link = self._genesis
-        """What the next record must build on."""
+        """The undecided round after the head."""
         self.lost: set[bytes] = set()
-        """Records that were held and whose files are damaged. They stay where they are until they are fetched again:
-        whoever restarts before that must still know that the chain went on."""
+        """Hashes of records whose files are damaged. The files stay until the records are fetched again, so
+        that a node that restarts in between still knows that the chain advanced.
+        """
 
     @property
     def head_record(self) -> CommittedRecord | None:
-        """The newest committed record; None at genesis."""
         return self._records.get(self.head)
 
-    def get(self, name: bytes) -> CommittedRecord | None:
-        """The committed record of that hash, if it is held."""
-        return self._records.get(name)
+    def get(self, digest: bytes) -> CommittedRecord | None:
+        return self._records.get(digest)
 
-    def link_after(self, name: bytes) -> Link | None:
-        """The link after the record of that hash, or after genesis; None when the record is not held."""
-        if name == self._genesis.parent:
+    def link_after(self, digest: bytes) -> Link | None:
+        """Return the round after the given record or genesis hash, or None if the record is not held."""
+        if digest == self._genesis.parent:
             return self._genesis
-        held = self._records.get(name)
-        return Link.after(held.record) if held is not None else None
+        committed = self._records.get(digest)
+        return Link.after(committed.record) if committed is not None else None
 
     async def load(self) -> None:
-        """Read the records back; those whose files are damaged or cannot be read are ``lost``."""
+        """Load the records from disk. Damaged or unreadable ones are added to ``lost``."""
         for path, _ in await self._disk.list(RECORDS):
-            name = _name_in(path)
-            if name is None:
-                continue  # Whatever that is, it is not ours.
+            digest = _digest_from_path(path)
+            if digest is None:
+                continue  # Not a record file.
             try:
                 data = unsealed(await self._disk.read(path))
                 committed = decode(data, CommittedRecord, bytes_max=self._limits.merge_frame_bytes_max)
             except (MalformedMessage, OSError):
-                self.lost.add(name)
+                self.lost.add(digest)
                 continue
-            if record_hash(committed.record) == name and committed.record.run == self.link.run:
-                self._records[name], self._sizes[name] = committed, len(data)
-                self.follow(name)
+            if record_hash(committed.record) == digest and committed.record.run == self.link.run:
+                self._records[digest], self._sizes[digest] = committed, len(data)
+                self.follow(digest)
         await self._prune()
 
     async def add(self, committed: CommittedRecord) -> None:
-        """Keep a verified record, durably; it becomes the head if it outranks the present one."""
-        name = record_hash(committed.record)
-        if name in self._records:
+        """Store a verified record durably. It becomes the head if it outranks the current one."""
+        digest = record_hash(committed.record)
+        if digest in self._records:
             return
         data = encode(committed)
-        await self._disk.write_atomic(_path(name), sealed(data))
-        self._records[name], self._sizes[name] = committed, len(data)
-        self.lost.discard(name)
-        self.follow(name)
+        await self._disk.write_atomic(_path(digest), sealed(data))
+        self._records[digest], self._sizes[digest] = committed, len(data)
+        self.lost.discard(digest)
+        self.follow(digest)
 
     async def add_branch(self, branch: list[CommittedRecord]) -> bool:
-        """Keep a verified run of records, oldest first; returns whether the head is another one now."""
+        """Store verified records, oldest first, and return whether the head changed."""
         async with self._writing:
             before = self.head
             for committed in branch:
@@ -97,47 +96,47 @@ class MergeChain:
     def __len__(self) -> int:
         return len(self._records)
 
-    def follow(self, name: bytes) -> None:
-        """A record is held: it is the head if it outranks the one before."""
-        link = Link.after(self._records[name].record)
-        if outranks(link.participants_total, name, self.link.participants_total, self.head):
-            self.head, self.link = name, link
+    def follow(self, digest: bytes) -> None:
+        """Make a stored record the head if it outranks the current one."""
+        round_ = Link.after(self._records[digest].record)
+        if outranks(round_.participants_total, digest, self.link.participants_total, self.head):
+            self.head, self.link = digest, round_
 
     async def _prune(self) -> None:
         limits = self._limits
-        kept: set[bytes] = set()
-        size, name = 0, self.head
-        while name in self._records and (
-            len(kept) < limits.merge_records_kept
-            or (len(kept) < limits.merge_records_kept_max and size < limits.merge_records_bytes_max)
+        retained: set[bytes] = set()
+        size, digest = 0, self.head
+        while digest in self._records and (
+            len(retained) < limits.merge_records_kept
+            or (len(retained) < limits.merge_records_kept_max and size < limits.merge_records_bytes_max)
         ):
-            kept.add(name)
-            size += self._sizes[name]
-            name = self._records[name].record.parent
-        for stale in self._records.keys() - kept:
+            retained.add(digest)
+            size += self._sizes[digest]
+            digest = self._records[digest].record.parent
+        for stale in self._records.keys() - retained:
             await self._disk.delete(_path(stale))
             del self._records[stale], self._sizes[stale]
 
 
 def sealed(data: bytes) -> bytes:
-    """``data`` behind its BLAKE3 digest: how the merge protocol's files tell rot from truth."""
+    """Prefix ``data`` with its BLAKE3 digest, so that corruption on disk is detected."""
     return blake3(data).digest() + data
 
 
 def unsealed(data: bytes) -> bytes:
-    """The data behind a seal. Raises MalformedMessage when a bit of it has changed."""
+    """Verify and strip the digest. Raises MalformedMessage if the data is corrupt."""
     if blake3(data[DIGEST_BYTES:]).digest() != data[:DIGEST_BYTES]:
         raise MalformedMessage("a damaged file")
     return data[DIGEST_BYTES:]
 
 
-def _path(name: bytes) -> str:
-    return f"{RECORDS}/{name.hex()}"
+def _path(digest: bytes) -> str:
+    return f"{RECORDS}/{digest.hex()}"
 
 
-def _name_in(path: str) -> bytes | None:
+def _digest_from_path(path: str) -> bytes | None:
     try:
-        name = bytes.fromhex(path.removeprefix(f"{RECORDS}/"))
+        digest = bytes.fromhex(path.removeprefix(f"{RECORDS}/"))
     except ValueError:
         return None
-    return name if len(name) == DIGEST_BYTES else None
+    return digest if len(digest) == DIGEST_BYTES else None

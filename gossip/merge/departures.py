@@ -57,7 +57,7 @@ class Departures:
         """The newest status of each member that has ever departed, least recently updated first."""
         self._saving = trio.Lock()
 
-    async def load(self, link: Link) -> None:
+    async def load(self, round_: Link) -> None:
         """Read the state back. After damage to the file, assume a departure: the node may have announced one."""
         try:
             data = unsealed(await self._disk.read(DEPARTURES))
@@ -65,13 +65,12 @@ class Departures:
         except FileNotFoundError:
             return
         except (MalformedMessage, OSError):
-            self.own = OwnDeparture(height=link.height + 1)
+            self.own = OwnDeparture(height=round_.height + 1)
             return
         self.own, self._statuses = stored.own, stored.statuses
         self.announced = self.own.height if self.own else 0
 
     async def save(self) -> None:
-        """Make the state durable. Raises OSError."""
         async with self._saving:
             await self._write(self.own)
 
@@ -81,13 +80,13 @@ class Departures:
     # --- other members ----------------------------------------------------------------------------------------
 
     def update(self, peer: PeerId, status: VotingStatus) -> bool:
-        """Take the status in a heartbeat of ``peer``. Returns whether its departure began, changed or ended."""
+        """Apply the status in a heartbeat of ``peer``. Return whether its departure began, changed or ended."""
         if not status.departure and peer not in self._statuses:
             return False
         return self._keep_if_newer(peer, status)
 
     def returns(self, peer: PeerId, status: VotingStatus) -> None:
-        """Take the status in a rejoin message of ``peer``. It is kept, so that an older departure cannot replace it."""
+        """Apply the status in a rejoin message of ``peer``. It is stored so that an older departure cannot win."""
         self._keep_if_newer(peer, status)
         if self.own is not None:
             earlier = tuple(other for other in self.own.earlier if other != peer)
@@ -104,26 +103,28 @@ class Departures:
         return status.departure != (known.departure if known else 0)
 
     def abstaining(self) -> set[PeerId]:
-        """The other members whose newest status is a departure, at any height."""
+        """Return the other members whose newest status is a departure, at any height."""
         return {peer for peer, status in self._statuses.items() if status.departure}
 
-    def departed(self, link: Link) -> set[PeerId]:
-        """The other members that will not vote on ``link`` and have accepted nothing on it.
+    def departed(self, round_: Link) -> set[PeerId]:
+        """Return the other members that will not vote in ``round_`` and have accepted nothing in it.
 
         A contribution above the height of a departure shows that its author has rejoined since.
         """
         heights = {peer: status.departure for peer, status in self._statuses.items() if status.departure}
-        contributed = {entry.peer: entry.last_height for entry in link.roster if entry.peer in heights}
-        return {peer for peer, height in heights.items() if contributed.get(peer, 0) <= height <= link.height}
+        contributed = {entry.peer: entry.last_height for entry in round_.roster if entry.peer in heights}
+        return {
+            peer for peer, height in heights.items() if contributed.get(peer, 0) <= height <= round_.height
+        }
 
     # --- this node --------------------------------------------------------------------------------------------
 
-    async def depart(self, link: Link, *, height: int, alive: Collection[PeerId]) -> None:
-        """Stop voting now, and announce it once that is durable. Raises OSError, and announces nothing then."""
+    async def depart(self, round_: Link, *, height: int, alive: Collection[PeerId]) -> None:
+        """Stop voting now, and announce it once that is durable. If this raises OSError, nothing is announced."""
         if self.own is None:
-            departed = self.departed(link)
+            departed = self.departed(round_)
             others = set(alive) - departed - {self._local}
-            is_last = others.isdisjoint(link.voters(absent=()))
+            is_last = others.isdisjoint(round_.voters(absent=()))
             self.own = OwnDeparture(
                 height=height,
                 earlier=tuple(sorted(departed)),
@@ -132,14 +133,14 @@ class Departures:
         await self.save()
         self.announced = self.own.height
 
-    def must_confirm(self, link: Link) -> frozenset[PeerId]:
-        """The members that may have relied on this node's departure, and have to confirm its return on ``link``."""
+    def must_confirm(self, round_: Link) -> frozenset[PeerId]:
+        """Return the members that may have relied on this node's departure and must confirm its return."""
         if self.own is None:
             return frozenset()
-        roster = link.voters(absent=())
-        if self._local not in roster and link.height > self.own.height:
+        roster = round_.voters(absent=())
+        if self._local not in roster and round_.height > self.own.height:
             return frozenset()  # No electorate includes this node until it contributes again.
-        still_away = self.departed(link).intersection(self.own.earlier)
+        still_away = self.departed(round_).intersection(self.own.earlier)
         return roster.union(self.own.successors) - still_away - {self._local}
 
     async def end_departure(self) -> None:

@@ -1,7 +1,4 @@
-"""What an attempt at a link wants done: what ``gossip.merge.proposer`` returns and ``gossip.merge.merger`` carries out.
-
-Owns their form and nothing else.
-"""
+"""The effects that the I/O-free ``gossip.merge.proposer`` returns and ``gossip.merge.merger`` executes."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ from gossamer.p2p.transport import PeerId
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Send ``request`` to ``peer``; the reply, or its absence, comes back with ``stage``."""
+    """Send ``request`` to ``peer``. The reply or failure is reported back with ``stage``."""
 
     peer: PeerId
     request: MergeCall | MergePlan | PrefetchResults | MergeAccept
@@ -40,7 +37,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Recompute:
-    """Owners disagree about ``piece``: sum it here, and report."""
+    """Sum ``partition`` locally, because its owners disagree."""
 
     piece: int
     contributors: tuple[SignedContribution, ...]
@@ -48,14 +45,14 @@ class Recompute:
 
 @dataclass(frozen=True, slots=True)
 class Inspect:
-    """Look at the results of ``record`` before it is proposed, and report."""
+    """Fetch and validate the results of ``record`` before it is proposed."""
 
     record: MergeRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """A peer broke a rule; ``code`` is for the ledger."""
+    """Lower the reputation of a peer that broke a rule."""
 
     peer: PeerId
     code: str
@@ -64,14 +61,14 @@ class Suspect:
 
 @dataclass(frozen=True, slots=True)
 class Concluded:
-    """The link is decided."""
+    """The round is decided."""
 
     committed: CommittedRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The attempt came to nothing, and why; ``outbid`` is the highest ballot it lost against, if any."""
+    """The attempt failed. ``nack_ballot`` is the highest ballot that it lost to, if any."""
 
     why: str
     outbid: Ballot | None
@@ -82,10 +79,10 @@ Effect = Ask | Wait | Recompute | Inspect | Suspect | Concluded | Failed
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Presence:
-    """Who is there, as the proposer has heard."""
+    """The proposer's view of which members are alive."""
 
     alive: Collection[PeerId]
     absent: Collection[PeerId]
-    """Members of the electorate that are left out of it."""
-    unheard: Callable[[Collection[PeerId]], Collection[PeerId]]
+    """Roster members that the proposal leaves out of the electorate."""
+    select_absent: Callable[[Collection[PeerId]], Collection[PeerId]]
     """Selects the members that are not waited for: they have departed, or have been silent for long."""

@@ -1,4 +1,4 @@
-"""What a merge asks of the node whose weights it averages."""
+"""The interfaces between the merge protocol and the node that runs it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from gossamer.p2p.transport import PeerId
 
 
 class InputRefused(GossamerError):
-    """A contributor's values must not enter an average: not finite, of another shape, out of all proportion."""
+    """A contribution must not be averaged: its values are not finite, or have the wrong shape or scale."""
 
     def __init__(self, peer: PeerId, what: str) -> None:
         super().__init__(what)
@@ -20,7 +20,7 @@ class InputRefused(GossamerError):
 
 
 class ResultRefused(GossamerError):
-    """A result must not be adopted, whoever vouches for it: not finite, of another shape, out of all proportion."""
+    """A result must not be adopted, even if signed: its values are not finite, or have the wrong shape or scale."""
 
     def __init__(self, code: str, what: str) -> None:
         super().__init__(what)
@@ -28,77 +28,75 @@ class ResultRefused(GossamerError):
 
 
 class MergeHost(Protocol):
-    """What a merge asks of the node whose weights it averages."""
+    """The operations on weights and blobs that the merge protocol needs from a node."""
 
     async def contribute(self, parent: bytes, moved: Sequence[int]) -> Contribution | None:
-        """A snapshot of those pieces of the live weights, stored and pinned; None when there is nothing to contribute.
+        """Snapshot the given partitions of the live weights, and store and pin them.
 
-        Raises GossamerError or OSError when it cannot be stored.
+        Returns None if there is nothing to contribute. Raises GossamerError or OSError if storing fails.
         """
 
     async def sum_piece(
         self, parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]
     ) -> PieceResult:
-        """Store what the weighted average of (peer, shard, weight) inputs, all in the store, in that order, comes to.
+        """Average the stored (peer, blob, weight) inputs in the given order, and store the result.
 
-        Raises InputRefused naming the peer whose values must be left out, GossamerError or OSError otherwise.
+        Raises InputRefused naming a peer that must be left out, and GossamerError or OSError for other failures.
         """
 
     def holds_anchor(self, record: bytes) -> bool:
-        """Whether updates can be applied here to the results of ``record``."""
+        """Return whether the results of ``record`` are held here, so that updates can be applied to them."""
 
     async def apply_update(self, parent: bytes, piece: int, update: ShardRef) -> ShardRef:
-        """Store the result that ``update``, which is in the store, makes of ``piece`` of the results of ``parent``.
+        """Apply a stored ``update`` to one partition of the results of ``parent``, and store the new result.
 
-        Raises ResultRefused for an update of no form, GossamerError or OSError otherwise.
+        Raises ResultRefused for a malformed update, and GossamerError or OSError for other failures.
         """
 
     async def check_result(self, parent: bytes, piece: int, ref: ShardRef) -> None:
-        """Raise ResultRefused unless this result of the link after ``parent``, in the store, may be adopted."""
+        """Raise ResultRefused unless this stored result of the round after ``parent`` is safe to adopt."""
 
     async def fetch(
         self, ref: ShardRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
-        """Bring a shard into the store, from any of ``holders``. Raises GossamerError or OSError.
+        """Fetch a blob into the store from any of ``holders``. Raises GossamerError or OSError.
 
-        ``volatile``: it is of no use to a later life of this node.
+        A ``volatile`` blob need not survive a restart.
         """
 
     def hold(self, record: MergeRecord) -> None:
-        """Let go of no result of ``record``, as far as they are in the store, before its link is decided."""
+        """Pin the stored results of ``record`` until its round is decided."""
 
     async def secure(self, record: MergeRecord) -> None:
-        """Hold all results, which are in the store, and have them survive power loss.
+        """Pin all results of ``record``, which are in the store, and make them durable.
 
-        Raises GossamerError or OSError when they would not.
+        Raises GossamerError or OSError on failure.
         """
 
     async def adopt(
         self, committed: CommittedRecord, record_hash: bytes, contributed: bool, *, due_s: float | None
     ) -> None:
-        """Take the results, which are in the store, as the anchor.
+        """Adopt the stored results as the global weights. If this raises GossamerError or OSError, it is retried.
 
-        Raises GossamerError or OSError to be asked again.
-
-        ``contributed``: this node's own snapshot for the record's parent is in the average. ``due_s``: when the merge
-        was due here, if it was.
+        ``contributed`` is true if this node's snapshot is in the average. ``due_s`` is the time at which the
+        merge became due here, if it did.
         """
 
 
 class MergerSide(Protocol):
-    """What a member's side needs of the merger that it is part of."""
+    """The operations that ``MergeMember`` needs from the ``Merger`` that contains it."""
 
     def heard(self, ballot: Ballot) -> None:
-        """Its proposer is alive."""
+        """Note that the proposer of ``ballot`` is alive."""
 
     def may_call(self, ballot: Ballot) -> bool:
-        """Whether its proposer may have its turn."""
+        """Return whether the proposer of ``ballot`` may take its turn now."""
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
-        """Whether anybody but ``proposer`` has come near that scheduled point."""
+        """Return whether any member other than ``proposer`` is near that merge point."""
 
     def hint(self, peer: PeerId, head: bytes) -> None:
-        """``peer`` knows of a record that is not here."""
+        """Note that ``peer`` holds a record that is missing here."""
 
     async def extend(self, branch: list[CommittedRecord]) -> None:
-        """Take over verified records."""
+        """Add verified records to the chain."""

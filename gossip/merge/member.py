@@ -1,10 +1,12 @@
-"""A member's side of a merge: it promises, contributes, sums, accepts, and tells what it holds.
+"""The member's side of a merge: it promises, contributes, sums and accepts, and serves committed records.
 
-Owns this node's word on the present link (``merges/promise``, sealed) and what it has contributed to it. Every
-request is checked here before anything is done about it. A promise and an acceptance are on disk before anybody
-hears of them; a record is accepted only while all its results are held, so that whatever a quorum decides can be
-had from most of the electorate, whoever dies. Who is absent, and with that whether a record may be given up, each
-member judges by what it heard itself, whatever a proposer says.
+Every request is validated before it has any effect. The invariants are:
+
+* A promise or acceptance is on disk (``merges/promise``, checksummed) before the reply is sent.
+* A member accepts a record only while it holds all of its results. So a majority of the electorate can serve
+  the results of any decided record, whichever member dies.
+* Each member decides from the heartbeats it has received itself which members are absent, and therefore
+  whether an accepted record may be abandoned. It does not trust the proposer on this.
 """
 
 from __future__ import annotations
@@ -65,23 +67,27 @@ from gossamer.p2p.transport import PeerId
 
 PROMISE = "merges/promise"
 ABSENT_PERIODS = 3.0
-"""A proposer leaves a member out of the quorum after this many merge periods without word from it, and gives up a
-record that cannot be decided without such members."""
+"""Merge periods without a heartbeat after which a proposer leaves a member out of the electorate, and
+abandons a record that cannot be decided without such members.
+"""
 ADOPTED_WAIT_S = 1.0
-"""How long a call for a contribution waits for the anchor to be taken that it builds on: merges may follow closely."""
+"""How long a call waits for the previous merge to be adopted. Merges may follow each other closely."""
 ABSENT_PERIODS_CONFIRMED = 2.0
-"""An acceptor agrees from this many on: no two members hear the same word at the same time."""
+"""The acceptor's threshold for the same. It is lower because heartbeats reach members at different times."""
 
 
 class MergeMember:
-    """Answers every request on MERGE_PROTOCOL, this node's own included."""
+    """Answers all requests on MERGE_PROTOCOL, including this node's own.
+
+    Refusal texts are sent to the proposer, so they are part of the wire format.
+    """
 
     def __init__(
         self,
         swarm: Swarm,
         *,
         chain: MergeChain,
-        work: MergeWork,
+        all_reduce: MergeWork,
         host: MergeHost,
         disk: Disk,
         departures: Departures,
@@ -90,7 +96,7 @@ class MergeMember:
     ) -> None:
         self._swarm = swarm
         self._chain = chain
-        self._work = work
+        self._all_reduce = all_reduce
         self._host = host
         self._signer = swarm.signer
         self._local = swarm.local
@@ -102,22 +108,22 @@ class MergeMember:
         self._merger = merger
 
         self._state = AcceptorState(parent=chain.head)
-        self._sound: tuple[Link, MergeRecord] | None = None
-        """The last record that was found to follow the rules, and on which link."""
+        self._validated: tuple[Link, MergeRecord] | None = None
+        """The last record that passed validation, and its round."""
         self._promising = trio.Lock()
         self._cannot_vote_on: set[bytes] = set()
-        """Links on which damaged files keep this node from voting: it may have voted, and does not know how."""
+        """Parents of the rounds in which this node may have voted but lost its vote to a damaged file."""
         self._contributing = trio.Lock()
         self._contributions: dict[bytes, dict[tuple[int, ...], SignedContribution]] = {}
-        """What this node offered, by parent and by the pieces that were to move, since it last adopted an anchor."""
+        """This node's contributions since its last adoption, keyed by parent and by the partitions they cover."""
         self._adopted = chain.head
         self._adoption = Progress()
         self._started_s = math.inf
         self.problem = ""
-        """What keeps this node from voting or contributing, for people; whoever extends the chain clears it."""
+        """User-facing reason why this node cannot vote or contribute. Cleared when the chain is extended."""
 
     async def load(self) -> None:
-        """Read this node's promise back, once the chain is loaded."""
+        """Load the acceptor state. Call this after loading the chain."""
         self._started_s = trio.current_time()
         self._adopted = self._chain.head
         try:
@@ -126,74 +132,71 @@ class MergeMember:
         except FileNotFoundError:
             return
         except (MalformedMessage, OSError):
-            # Nobody knows what was promised, so nothing may be promised before the next link.
+            # The promise is lost, so this node must not vote before the next round.
             self._cannot_vote_on = {self._chain.head} | self._chain.lost
             return
         if self._state.parent in self._chain.lost:
-            # The promise is for a link beyond the records that are left, and took the place of those for links before.
+            # The promise is for a round after the surviving records, and it overwrote those for earlier rounds.
             self._cannot_vote_on = ({self._chain.head} | self._chain.lost) - {self._state.parent}
         if (accepted := self._acceptor(self._chain.link).accepted) is not None:
             self._host.hold(accepted.record)
 
     @property
     def promised(self) -> Ballot | None:
-        """The highest ballot promised on the present link."""
         return self._acceptor(self._chain.link).promised
 
     @property
     def links_offered(self) -> int:
-        """To which this node has offered contributions that it remembers."""
         return len(self._contributions)
 
     def contributions(self, parent: bytes) -> list[SignedContribution]:
-        """What this node has offered to the link after ``parent``, and still remembers."""
         return list(self._contributions.get(parent, {}).values())
 
     def adopted(self, head: bytes) -> None:
-        """The live weights stand on the anchor of ``head`` now."""
+        """Note that the live weights are now based on the global weights of ``head``."""
         self._adopted = head
         self._contributions.clear()
         self._adoption.made()
 
     @property
     def is_involved(self) -> bool:
-        """Whether this node has contributed to the undecided link, or accepted a record for it."""
-        link = self._chain.link
-        return link.parent in self._contributions or self._acceptor(link).accepted is not None
+        """True if this node has contributed to the current round or accepted a record in it."""
+        round_ = self._chain.link
+        return round_.parent in self._contributions or self._acceptor(round_).accepted is not None
 
     def silent_s(self, peer: PeerId) -> float:
-        """Seconds without a heartbeat from ``peer``, counted from this node's start at the earliest."""
+        """Return the seconds since the last heartbeat of ``peer``, or since this node started if that is less."""
         return min(self._swarm.unheard_s(peer), trio.current_time() - self._started_s)
 
     def silent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
-        """Those of ``members`` that have sent no heartbeat for ``periods`` merge periods."""
+        """Return the ``members`` that have sent no heartbeat for ``periods`` merge periods."""
         silence_s = periods * self._rules.period_s
         return {peer for peer in members if peer != self._local and self.silent_s(peer) > silence_s}
 
     def absent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
-        """Those of ``members`` that may be left out of a quorum: they have departed, or are ``silent``."""
+        """Return the ``members`` that may be left out of the electorate: departed or silent ones."""
         departed = self._departures.departed(self._chain.link)
         return self.silent(members, periods) | departed.intersection(members)
 
     async def depart(self) -> None:
         """Stop voting, durably. Raises OSError."""
         async with self._promising:
-            link = self._chain.link
-            # A record that was accepted here may be decided by that vote, so its link still needs this member.
+            round_ = self._chain.link
+            # An accepted record may be decided by this vote, so its round still has to count this member.
             may_have_accepted = (
-                self._acceptor(link).accepted is not None or link.parent in self._cannot_vote_on
+                self._acceptor(round_).accepted is not None or round_.parent in self._cannot_vote_on
             )
-            height = link.height + 1 if may_have_accepted else link.height
-            await self._departures.depart(link, height=height, alive=self._swarm.alive())
+            height = round_.height + 1 if may_have_accepted else round_.height
+            await self._departures.depart(round_, height=height, alive=self._swarm.alive())
 
     async def confirm_return(self, peer: PeerId, request: Rejoin) -> WrongParent | None:
         """Stop relying on the departure of ``peer``, durably. Raises CallRefused if a vote here already does."""
         async with self._promising:
-            link = self._chain.link
-            if request.parent != link.parent:
-                return self._elsewhere(peer, request.parent)
-            accepted = self._acceptor(link).accepted
-            if link.parent in self._cannot_vote_on or (accepted and peer in accepted.record.absent):
+            round_ = self._chain.link
+            if request.parent != round_.parent:
+                return self._wrong_parent(peer, request.parent)
+            accepted = self._acceptor(round_).accepted
+            if round_.parent in self._cannot_vote_on or (accepted and peer in accepted.record.absent):
                 raise CallRefused("left-out", "a record without this member may be decided on this link")
             self._departures.returns(peer, request.status)
             try:
@@ -203,7 +206,7 @@ class MergeMember:
             return None
 
     async def answer(self, peer: PeerId, request: Message) -> MergeReply:
-        """The reply to ``request``. Raises CallRefused."""
+        """Handle ``request`` and return the reply. Raises CallRefused."""
         try:
             match request:
                 case MergeCall():
@@ -237,31 +240,31 @@ class MergeMember:
     # --- requests ---------------------------------------------------------------------------------------------
 
     async def _on_call(self, peer: PeerId, request: MergeCall) -> MergeOffer | Outbid | WrongParent:
-        link = self._chain.link
-        if request.parent != link.parent:
-            return self._elsewhere(peer, request.parent)
+        round_ = self._chain.link
+        if request.parent != round_.parent:
+            return self._wrong_parent(peer, request.parent)
         require(peer == request.ballot.proposer, "malformed", "a call under another peer's ballot")
         require(
-            request.height == link.height and request.point >= link.point,
+            request.height == round_.height and request.point >= round_.point,
             "malformed",
             "a call for another link",
         )
         self._check_turn(request.ballot)
-        self._check_point(link, request.point, peer)
+        self._check_point(round_, request.point, peer)
         self._check_absent(request.absent)
         async with self._promising:
-            state, answer = promise(self._acceptor(link), request.ballot)
-            await self.write(link, state)
+            state, answer = promise(self._acceptor(round_), request.ballot)
+            await self.write(round_, state)
         self._merger.heard(request.ballot)
         if isinstance(answer, Outbid):
             return answer
-        return MergeOffer(contribution=await self._contribute(link, request.point), accepted=answer)
+        return MergeOffer(contribution=await self._contribute(round_, request.point), accepted=answer)
 
     async def _on_plan(self, peer: PeerId, request: MergePlan) -> MergeResults | Outbid | WrongParent:
-        link = self._chain.link
-        if request.parent != link.parent:
-            return self._elsewhere(peer, request.parent)
-        promised = self._acceptor(link).promised
+        round_ = self._chain.link
+        if request.parent != round_.parent:
+            return self._wrong_parent(peer, request.parent)
+        promised = self._acceptor(round_).promised
         if promised is not None and request.ballot < promised:
             return Outbid(ballot=promised)
         require(
@@ -269,18 +272,20 @@ class MergeMember:
             "malformed",
             "a plan without a promise",
         )
-        own = next((c for c in self.contributions(link.parent) if c in request.contributors), None)
+        own = next((c for c in self.contributions(round_.parent) if c in request.contributors), None)
         if own is None:
             raise CallRefused("not-planned", "the plan does not contain what this owner offered")
-        check_contributions(link.run, link.parent, request.contributors, own.moved, self._shape, self._signer)
+        check_contributions(
+            round_.run, round_.parent, request.contributors, own.moved, self._shape, self._signer
+        )
         self._merger.heard(request.ballot)
-        return await self._work.sum_owned(request)
+        return await self._all_reduce.sum_owned(request)
 
     async def _on_prefetch(self, peer: PeerId, request: PrefetchResults) -> Noted | Outbid | WrongParent:
-        link, record = self._chain.link, request.record
-        if record.parent != link.parent:
-            return self._elsewhere(peer, record.parent)
-        promised = self._acceptor(link).promised
+        round_, record = self._chain.link, request.record
+        if record.parent != round_.parent:
+            return self._wrong_parent(peer, record.parent)
+        promised = self._acceptor(round_).promised
         if promised is not None and request.ballot < promised:
             return Outbid(ballot=promised)
         require(
@@ -289,119 +294,122 @@ class MergeMember:
             "an outlook under another ballot",
         )
         if request.ballot != promised:
-            # A proposer cannot know whose promise did not reach its disk.
+            # This is not misbehavior: a proposer cannot know whose promise failed to reach the disk.
             raise CallRefused("not-promised", "nothing was promised to this ballot here")
-        self._check_record(record, link)
-        await self._work.foresee(record, request.timeout_s)
+        self._check_record(record, round_)
+        await self._all_reduce.foresee(record, request.timeout_s)
         return Noted()
 
     async def _on_accept(self, peer: PeerId, request: MergeAccept) -> Acknowledgement | Outbid | WrongParent:
-        link, record = self._chain.link, request.record
-        if record.parent != link.parent:
-            return self._elsewhere(peer, record.parent)
+        round_, record = self._chain.link, request.record
+        if record.parent != round_.parent:
+            return self._wrong_parent(peer, record.parent)
         require(peer == request.ballot.proposer, "malformed", "a record under another peer's ballot")
         require(record.ballot <= request.ballot, "malformed", "a record from a later ballot")
-        promised = self._acceptor(link).promised
+        promised = self._acceptor(round_).promised
         if promised is not None and request.ballot < promised:
             return Outbid(ballot=promised)
-        check_attempt(self._acceptor(link), request.ballot)
+        check_attempt(self._acceptor(round_), request.ballot)
         self._check_turn(request.ballot)
-        self._check_point(link, record.point, peer)
-        self._check_record(record, link)
-        # A record proposed again was judged by its first acceptors; who was absent then may be back by now.
+        self._check_point(round_, record.point, peer)
+        self._check_record(record, round_)
+        # A re-proposed record was checked by its first acceptors. Members absent then may be back by now.
         if record.ballot == request.ballot:
             self._check_absent(record.absent)
-            self._check_founders(link, record)
-            self._check_given_up(link, record)
+            self._check_founders(round_, record)
+            self._check_abandoned(round_, record)
         self._merger.heard(request.ballot)
         holders = [peer, *map(PeerId, request.holders)]
-        await self._work.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
-        # Whoever has accepted a record may be the last that holds its results when it has to be proposed again.
+        await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
+        # An acceptor may be the last holder of the results when the record has to be proposed again.
         await self._host.secure(record)
         async with self._promising:
             if record.ballot == request.ballot:
                 self._check_absent(record.absent)  # A departed member may have rejoined during the transfer.
             proposal = AcceptedRecord(ballot=request.ballot, record=record)
-            state, outbid = accept(self._acceptor(link), proposal)
-            await self.write(link, state)
-        return outbid or sign_acknowledgement(self._signer, record, request.ballot)
+            state, nack = accept(self._acceptor(round_), proposal)
+            await self.write(round_, state)
+        return nack or sign_acknowledgement(self._signer, record, request.ballot)
 
     async def _on_commit(self, peer: PeerId, committed: CommittedRecord) -> None:
-        link, record = self._chain.link, committed.record
-        if record.parent == link.parent:
-            self._check_record(record, link)
-            check_decided(committed, link, self._signer)
-            accepted = self._acceptor(link).accepted
-            if has_majority(committed, link) or (accepted is not None and accepted.record == record):
+        round_, record = self._chain.link, committed.record
+        if record.parent == round_.parent:
+            self._check_record(record, round_)
+            check_decided(committed, round_, self._signer)
+            accepted = self._acceptor(round_).accepted
+            if has_majority(committed, round_) or (accepted is not None and accepted.record == record):
                 return await self._merger.extend([committed])
-        # What a few have decided without this member is worth what the others make of it.
+        # The record is for another round, or a minority decided it without this member. Catch-up handles both.
         self._merger.hint(peer, record_hash(record))
         return None
 
-    def _check_record(self, record: MergeRecord, link: Link) -> None:
-        """Raise RecordRefused unless ``record`` follows the rules. It comes up to three times, with all signatures."""
-        if self._sound != (link, record):
-            check_record(record, link, self._shape, self._signer)
-            self._sound = link, record
+    def _check_record(self, record: MergeRecord, round_: Link) -> None:
+        """Raise RecordRefused if ``record`` is invalid. Success is cached, as a record arrives up to three times."""
+        if self._validated != (round_, record):
+            check_record(record, round_, self._shape, self._signer)
+            self._validated = round_, record
 
-    def _elsewhere(self, peer: PeerId, parent: bytes) -> WrongParent:
+    def _wrong_parent(self, peer: PeerId, parent: bytes) -> WrongParent:
         self._merger.hint(peer, parent)
-        link = self._chain.link
-        return WrongParent(head=link.parent, height=link.height - 1, participants=link.participants_total)
+        round_ = self._chain.link
+        return WrongParent(
+            head=round_.parent, height=round_.height - 1, participants=round_.participants_total
+        )
 
     def _check_turn(self, ballot: Ballot) -> None:
-        """Raise CallRefused for who has let its turns run out and would take another's, or calls without a pause."""
+        """Raise CallRefused if the proposer preempts one with fewer timeouts, or repeats its call too soon."""
         if not self._merger.may_call(ballot):
             raise CallRefused("turn", "another member has its turn, or this one has called only just now")
 
-    def _check_point(self, link: Link, point: int, proposer: PeerId) -> None:
-        """Raise CallRefused for a point that no other member is near: one alone could use up the whole schedule."""
-        if point > link.point and proposer != self._local and not self._merger.is_near(point, proposer):
+    def _check_point(self, round_: Link, point: int, proposer: PeerId) -> None:
+        """Raise CallRefused if only the proposer is near ``point``. It could otherwise use up the schedule alone."""
+        if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
             raise CallRefused("early", f"nobody else is near point {point} of the schedule")
 
     def _check_absent(self, absent: list[str]) -> None:
-        """Raise CallRefused if a member is to be left out that was heard from lately and has not departed."""
+        """Raise CallRefused if ``absent`` lists a member that has a recent heartbeat and has not departed."""
         present = {PeerId(peer) for peer in absent} - self.absent(
             [PeerId(peer) for peer in absent], ABSENT_PERIODS_CONFIRMED
         )
         if present:
             raise CallRefused("present", f"{min(present)} has been heard of lately")
 
-    def _check_founders(self, link: Link, record: MergeRecord) -> None:
+    def _check_founders(self, round_: Link, record: MergeRecord) -> None:
         alive = set(self._swarm.alive())
-        if not link.voters(record.absent) and 2 * len(alive & electorate(record, link)) <= len(alive):
+        if not round_.voters(record.absent) and 2 * len(alive & electorate(record, round_)) <= len(alive):
             raise CallRefused(
                 "minority", "most members alive here would have no voice in a record that names who has"
             )
 
-    def _check_given_up(self, link: Link, record: MergeRecord) -> None:
-        """Raise CallRefused when a new record is to replace the one accepted here, which can still be decided.
+    def _check_abandoned(self, round_: Link, record: MergeRecord) -> None:
+        """Raise CallRefused if ``record`` would replace an accepted record that can still be decided.
 
-        A proposer that has not heard of the accepted record makes a new one too. Refusing that one costs at most
-        another attempt: whoever has accepted it reports it, and proposed again it is not judged any more.
+        An honest proposer also sends a new record if it has not heard of the accepted one. Refusing costs at
+        most one more attempt: this member reports the accepted record in its next promise, and a re-proposed
+        record skips this check.
         """
-        accepted = self._acceptor(link).accepted
+        accepted = self._acceptor(round_).accepted
         if accepted is None or accepted.record == record:
             return
-        deciders = electorate(accepted.record, link)
-        gone = self.absent(deciders - electorate(record, link), ABSENT_PERIODS_CONFIRMED)
-        if can_decide(deciders, gone):
+        voters = electorate(accepted.record, round_)
+        gone = self.absent(voters - electorate(record, round_), ABSENT_PERIODS_CONFIRMED)
+        if can_decide(voters, gone):
             raise CallRefused("decidable", "the record that was accepted here can still be decided")
 
-    # --- this node's word -------------------------------------------------------------------------------------
+    # --- acceptor state ---------------------------------------------------------------------------------------
 
-    def _acceptor(self, link: Link) -> AcceptorState:
-        return self._state if self._state.parent == link.parent else AcceptorState(parent=link.parent)
+    def _acceptor(self, round_: Link) -> AcceptorState:
+        return self._state if self._state.parent == round_.parent else AcceptorState(parent=round_.parent)
 
-    async def write(self, link: Link, state: AcceptorState) -> None:
-        """Make ``state`` durable, while ``_promising`` is held."""
-        if link.parent != self._chain.head:
+    async def write(self, round_: Link, state: AcceptorState) -> None:
+        """Make ``state`` durable. The caller holds ``_promising``."""
+        if round_.parent != self._chain.head:
             raise CallRefused("decided", "this link has been decided")
         if self._departures.own is not None:
             raise CallRefused("departed", "this member has stopped, and has not rejoined yet")
-        up_s = trio.current_time() - self._started_s
-        # Whatever it may have helped to decide is known by then, or given up as that of members who are gone.
-        if link.parent in self._cannot_vote_on and up_s <= ABSENT_PERIODS * self._rules.period_s:
+        uptime_s = trio.current_time() - self._started_s
+        # After this wait, any record that the lost vote helped to decide is either known here or abandoned.
+        if round_.parent in self._cannot_vote_on and uptime_s <= ABSENT_PERIODS * self._rules.period_s:
             self.problem = "this node cannot vote on this merge: a file with what it promised was damaged"
             raise CallRefused("voiceless", self.problem)
         if state != self._state:
@@ -409,22 +417,22 @@ class MergeMember:
             self._state = state
         self.problem = ""
 
-    async def _contribute(self, link: Link, point: int) -> SignedContribution | None:
+    async def _contribute(self, round_: Link, point: int) -> SignedContribution | None:
         async with self._contributing:
-            # Before the last anchor is adopted the live weights do not stand on it yet.
+            # A contribution must be based on the latest global weights.
             with trio.move_on_after(ADOPTED_WAIT_S):
                 while self._adopted != self._chain.head:
                     await self._adoption.wait()
-            offered = self._contributions.get(link.parent, {})
-            moved = self._shape.moved(link.point, point, height=link.height)
-            is_ready = self._adopted == link.parent == self._chain.head and self._departures.own is None
+            offered = self._contributions.get(round_.parent, {})
+            moved = self._shape.moved(round_.point, point, height=round_.height)
+            is_ready = self._adopted == round_.parent == self._chain.head and self._departures.own is None
             if moved not in offered and is_ready:
                 try:
-                    contribution = await self._host.contribute(link.parent, moved)
+                    contribution = await self._host.contribute(round_.parent, moved)
                 except (GossamerError, OSError) as error:
                     self.problem = f"this node votes but contributes nothing: {error}"
                     return None
                 if contribution is not None:
-                    offered[moved] = sign_contribution(self._signer, link, contribution)
-                    self._contributions[link.parent] = offered
+                    offered[moved] = sign_contribution(self._signer, round_, contribution)
+                    self._contributions[round_.parent] = offered
             return offered.get(moved)

@@ -1,10 +1,11 @@
-"""Global merges: the shell around the protocol's machines that a node runs. Start reading at ``Merger.due``.
+"""The I/O shell of the merge protocol. Start reading at ``Merger.due``.
 
-Owns the trio tasks of a merge: serving MERGE_PROTOCOL, taking turns at proposing, and handing each committed record to
-the host. Decides nothing itself: the rules are in ``record``, the timing in ``turns``, an attempt in ``proposer``, the
-other side of it in ``member``, the moving of shards in ``work``.
+It runs the trio tasks that serve MERGE_PROTOCOL, propose when it is this node's turn, and adopt committed
+records. The decisions are made elsewhere: ``record`` has the validity rules, ``proposer_rotation`` the
+timing, ``proposer`` and ``member`` the two sides of Paxos, and ``all_reduce`` the data transfers.
 
-Every wait has a deadline. Without a quorum nothing is committed, ``problem`` says why, and the node trains on.
+Every wait has a deadline. Without a quorum nothing is committed, ``problem`` gives the reason, and the node
+keeps training.
 """
 
 from __future__ import annotations
@@ -63,42 +64,38 @@ from gossamer.gossip.progress import Progress
 from gossamer.p2p.transport import PeerDown, PeerId
 
 TICK_S = 0.5
-"""How often a node that waits for its turn looks whether the proposer is still alive."""
+"""How often a node that waits for its turn checks whether the proposer is still alive."""
 DEPARTURE_TIMEOUT_S = 2.0
-"""For writing a departure to disk. Without one, the others treat this node as crashed."""
+"""Timeout for writing a departure to disk. Without a departure, the others treat this node as crashed."""
 NOT_READY = frozenset({"early", "turn", "departed", "present"})
 """Refusal codes of healthy members that are behind, or see a departure differently for a moment."""
 
-Events = trio.MemorySendChannel[Callable[[], list[Effect]]]
+EventSender = trio.MemorySendChannel[Callable[[], list[Effect]]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MergeStatistics:
-    """Where the chain stands here, and counters of this node's part in it."""
+    """The state of the chain on this node, and counters of its part in merges."""
 
     head: bytes
     height: int
     adopted_height: int
-    """Height of the last record whose anchor the host has taken."""
     participants: int
     attempts: int
     commits: int
-    """Links this node concluded as their proposer."""
+    """Rounds that this node decided as proposer."""
     records: int
-    """Committed ones that are held."""
     links_offered: int
-    """To which this node has offered contributions that it remembers."""
     heads_hinted: int
-    """That are still to be looked at."""
     problem: str
 
 
 class Merger:
-    """One node's part in the global merges of a run.
+    """One node's part in the merges of a run.
 
-    ``is_near(point, proposer)``: whether anybody but ``proposer`` has come near that scheduled point.
-    ``slowest_step_s()``: what a step takes the slowest of the members.
-    ``announce()``: publishes a heartbeat with ``departures.announced``, and returns its status.
+    ``is_near(point, proposer)`` returns whether any member other than ``proposer`` is near that merge point.
+    ``slowest_step_s()`` returns the step time of the slowest member. ``announce()`` publishes a heartbeat
+    with ``departures.announced`` and returns its status.
     """
 
     def __init__(
@@ -122,8 +119,8 @@ class Merger:
         self._announce = announce
         self._absent_after_s = ABSENT_PERIODS * rules.period_s
 
-        self._pace = MergePace(limits, slowest_step_s)
-        self._turns = MergeTurns(local=self._local, pace=self._pace, limits=limits, rng=swarm.rng)
+        self._timeouts = MergePace(limits, slowest_step_s)
+        self._turns = MergeTurns(local=self._local, timeouts=self._timeouts, limits=limits, rng=swarm.rng)
         self.chain = MergeChain(disk, run=swarm.run, limits=limits)
         self.departures = Departures(disk, local=self._local, limits=limits)
         self._departures_changed = trio.Event()
@@ -142,13 +139,17 @@ class Merger:
             extend=self.extend,
             abstaining=self.departures.abstaining,
         )
-        self._work = MergeWork(
-            local=self._local, host=host, replicas=rules.replicas, limits=limits, members=self._members_before
+        self._all_reduce = MergeWork(
+            local=self._local,
+            host=host,
+            replicas=rules.replicas,
+            limits=limits,
+            members=self._established_members,
         )
         self.member = MergeMember(
             swarm,
             chain=self.chain,
-            work=self._work,
+            all_reduce=self._all_reduce,
             host=host,
             disk=disk,
             departures=self.departures,
@@ -157,15 +158,15 @@ class Merger:
         )
         self._changed = Progress()
         self._attempt = trio.CancelScope()
-        """The attempt under way, cancelled when the link is decided by somebody else."""
+        """Scope of the running attempt. Cancelled when another proposer decides the round."""
         self._adopter = Adopter(
             swarm,
             host=host,
             chain=self.chain,
-            work=self._work,
+            all_reduce=self._all_reduce,
             member=self.member,
-            turns=self._turns,
-            leads_by_updates=bool(rules.shape.updates),
+            rotation=self._turns,
+            uses_updates=bool(rules.shape.updates),
             changed=self._changed,
         )
         self._attempts = 0
@@ -176,63 +177,59 @@ class Merger:
         self._failed_with: tuple[frozenset[PeerId], frozenset[PeerId]] | None = None
         """The members that were alive, and absent, when the last attempt began, if it failed."""
 
-    # --- what the node sees -----------------------------------------------------------------------------------
+    # --- interface to the node --------------------------------------------------------------------------------
 
     @property
     def head(self) -> bytes:
-        """Hash of the newest committed record this node holds; the run's genesis hash before the first."""
+        """Hash of the newest committed record, or the genesis hash before the first."""
         return self.chain.head
 
     @property
     def head_height(self) -> int:
-        """Its height; 0 at genesis."""
         return self.chain.link.height - 1
 
     @property
     def head_participants(self) -> int:
-        """Participants accumulated over its whole branch."""
+        """Total number of contributions on the branch that ends in the head."""
         return self.chain.link.participants_total
 
     @property
     def head_record(self) -> CommittedRecord | None:
-        """The newest committed record this node holds."""
         return self.chain.head_record
 
     @property
     def obtaining(self) -> list[ShardRef]:
-        """What a committed merge consists of that this node is bringing here in order to take it over."""
         return self._adopter.obtaining
 
     @property
     def under_way(self) -> bool:
-        """Whether this node has contributed to a merge that is not decided, or has not taken over one that is."""
+        """True if this node has contributed to an undecided round, or has not yet adopted the head."""
         return bool(self.member.contributions(self.head)) or self._adopter.adopted != self.head
 
     @property
     def problem(self) -> str:
-        """What stands in the way of the present merge, for people; empty when nothing does."""
+        """User-facing reason why the current merge is blocked; empty if it is not."""
         return self.member.problem or self._problem or self._adopter.problem
 
     @property
     def waiting(self) -> str:
-        """Which members the next merge has to wait for and for how long, for people; empty if none."""
-        link, now_s = self.chain.link, trio.current_time()
+        """User-facing text on which members the next merge waits for and for how long; empty if none."""
+        round_, now_s = self.chain.link, trio.current_time()
         if self.departures.own is not None:
             left_s = self.rejoiner.deadline_s - now_s
-            awaited = self.departures.must_confirm(link)
+            awaited = self.departures.must_confirm(round_)
             return rejoin_wait_text(awaited, waited_s=self.rejoiner.timeout_s - left_s, left_s=left_s)
-        voters, alive = link.voters(self.departures.departed(link)), self._alive()
+        voters, alive = round_.voters(self.departures.departed(round_)), self._alive()
         silent_s = {peer: self.member.silent_s(peer) for peer in voters - alive}
-        return quorum_wait_text(link.height, len(voters & alive), silent_s, self._absent_after_s)
+        return quorum_wait_text(round_.height, len(voters & alive), silent_s, self._absent_after_s)
 
     @property
     def others_have_left(self) -> bool:
-        """Whether members have departed, and no voter but this node remains."""
+        """True if members have departed and this node is the only voter left."""
         departed = self.departures.departed(self.chain.link)
         return bool(departed) and self.chain.link.voters(departed) <= {self._local}
 
     def statistics(self) -> MergeStatistics:
-        """Where the chain stands and what this node has done for it."""
         return MergeStatistics(
             head=self.head,
             height=self.head_height,
@@ -246,39 +243,35 @@ class Merger:
             problem=self.problem,
         )
 
-    def _members_before(self, parent: bytes) -> frozenset[str]:
-        """Whom newcomers to the link after ``parent`` are told apart from; nobody where all weigh alike."""
-        link = self.chain.link_after(parent) if self._rules.newcomers_light else None
-        return link.voters(absent=()) if link is not None else frozenset()
+    def _established_members(self, parent: bytes) -> frozenset[str]:
+        """Return the established members in the round after ``parent``; empty if newcomers get full weight."""
+        round_ = self.chain.link_after(parent) if self._rules.newcomers_light else None
+        return round_.voters(absent=()) if round_ is not None else frozenset()
 
     async def wait_committed(self, height: int) -> None:
-        """Return once a record of at least ``height`` is committed here and adopted by the host."""
         while self._adopter.height < height:
             await self._changed.wait()
 
     def due(self, point: int) -> None:
-        """The scheduled merge after which ``point`` points are passed is due now. Idempotent."""
+        """Request the scheduled merge for ``point``. Idempotent."""
         if self._turns.due(point, self.chain.link, trio.current_time()):
             self._changed.made()
 
     def merge_now(self) -> None:
-        """Merge once, outside the schedule."""
         self._turns.want_unscheduled(trio.current_time())
         self._changed.made()
 
     def heads_changed(self, peer: PeerId, head: bytes, height: int, participants: int) -> None:
-        """``peer`` advertises the end of its chain."""
         if height > 0 and outranks(participants, head, self.head_participants, self.head):
             self._catch_up.hint(peer, head, participants)
 
     def status_changed(self, peer: PeerId, status: VotingStatus) -> None:
-        """A heartbeat of ``peer`` announces a departure, or none."""
         if self.departures.update(peer, status):
             self._departures_changed.set()
             self._changed.made()
 
     async def leave(self, deadline_s: float) -> None:
-        """Depart. A merge that this node takes part in may finish first, until ``deadline_s``."""
+        """Depart, after waiting until at most ``deadline_s`` for a merge that this node takes part in."""
         self.rejoiner.cancel()
         head = self.head
         with trio.move_on_at(deadline_s):
@@ -289,14 +282,13 @@ class Merger:
         self._attempt.cancel()
 
     async def load(self) -> None:
-        """Read the chain and this node's promise back from disk. Call before ``run``."""
+        """Load the chain, the acceptor state and the departures from disk. Call this before ``run``."""
         await self.chain.load()
         await self.member.load()
         await self.departures.load(self.chain.link)
         self._adopter.begin()
 
     async def run(self) -> None:
-        """Take part in merges until cancelled."""
         limits = dataclasses.replace(
             self._limits,
             call_timeout_s=self._limits.merge_transfer_timeout_s,
@@ -315,7 +307,7 @@ class Merger:
     async def _answer(self, peer: PeerId, request: Message) -> MergeReply:
         began_s = trio.current_time()
         reply = await self.member.answer(peer, request)
-        self._pace.answered(request, trio.current_time() - began_s)
+        self._timeouts.answered(request, trio.current_time() - began_s)
         return reply
 
     # --- departures -------------------------------------------------------------------------------------------
@@ -328,7 +320,7 @@ class Merger:
         return await self.member.confirm_return(peer, request) or self._announce()
 
     async def _save_departures(self) -> None:
-        """Best effort: a departure that a restart forgets only costs the wait for a crashed member."""
+        """Save departures on a best-effort basis. Losing one only means waiting as if that member had crashed."""
         while True:
             await self._departures_changed.wait()
             self._departures_changed = trio.Event()
@@ -355,66 +347,66 @@ class Merger:
                     await self._changed.wait()
 
     async def _propose(self) -> None:
-        """One attempt at the link, under a ballot above all that were met."""
-        link = self.chain.link
+        """Run one attempt at the current round, with a ballot above every ballot seen."""
+        round_ = self.chain.link
         ballot = self._turns.next_ballot(self.member.promised)
         alive, absent = self._attendance()
         proposal = Proposal(
-            link=link,
+            round_=round_,
             ballot=ballot,
-            point=self._turns.point(link),
-            presence=Presence(alive=alive, absent=absent, unheard=self.member.absent),
+            point=self._turns.point(round_),
+            presence=Presence(alive=alive, absent=absent, select_absent=self.member.absent),
             rules=self._rules,
-            pace=self._pace,
+            timeouts=self._timeouts,
             signer=self._swarm.signer,
         )
         self._attempts += 1
         self._refusals.clear()
         outcome: Concluded | Failed | None = None
         with trio.CancelScope() as self._attempt:
-            outcome = await self._carry_out(proposal)
+            outcome = await self._run_attempt(proposal)
         match outcome:
             case Concluded():
                 await self._conclude(outcome.committed, proposal.called)
             case Failed():
                 self._turns.failed(ballot, outcome.outbid, trio.current_time())
                 self._failed_with = alive, absent
-                problem = f"merge {link.height}: {outcome.why}; who is missing: gossamer peers"
+                problem = f"merge {round_.height}: {outcome.why}; list the members: gossamer peers"
                 self._problem = "" if outcome.outbid or self._refusals & NOT_READY else problem
 
     async def _conclude(self, committed: CommittedRecord, called: frozenset[PeerId]) -> None:
-        """Tell everybody, and take the record over."""
+        """Broadcast the commit and add the record to the chain."""
         self._commits += 1
         contributors = {PeerId(contribution.peer) for contribution in committed.record.contributors}
         commit = MergeCommit(committed=committed)
         for peer in sorted((called | contributors) - {self._local}):
-            self._nursery.start_soon(self._tell, peer, commit)
+            self._nursery.start_soon(self._send_commit, peer, commit)
         try:
             await self.extend([committed])
         except OSError as error:
-            # The others have it; here it will be fetched again for as long as the disk refuses it.
+            # The other members have the record. This node fetches it again until the write succeeds.
             self._turns.failed(committed.ballot, None, trio.current_time())
             self._problem = f"merge {committed.record.height} cannot be written to disk: {error.strerror}"
 
     def _alive(self) -> frozenset[PeerId]:
-        """The members that are alive and may vote, and this node."""
+        """Return the members that are alive and may vote, including this node."""
         return frozenset(self._swarm.alive()) - self.departures.abstaining()
 
     def _attendance(self) -> tuple[frozenset[PeerId], frozenset[PeerId]]:
-        """The members that are alive, and those that a proposal leaves out of the electorate.
+        """Return the members that are alive, and those that a proposal leaves out of the electorate.
 
-        Departed members are left out only if there is no quorum otherwise: a member that has missed a departure, or
-        runs an older version, refuses a proposal that relies on it.
+        Departed members are left out only if there is no quorum otherwise, because a member that has missed
+        the departure, or runs an older version, refuses a proposal that relies on it.
         """
-        link, alive = self.chain.link, self._alive()
-        missing = link.voters(absent=()) - alive
+        round_, alive = self.chain.link, self._alive()
+        missing = round_.voters(absent=()) - alive
         absent = self.member.silent(missing)
-        if not can_decide(link.voters(absent), missing):
+        if not can_decide(round_.voters(absent), missing):
             absent = self.member.absent(missing)
         return alive, frozenset(absent)
 
-    async def _carry_out(self, proposal: Proposal) -> Concluded | Failed:
-        """Do what ``proposal`` says, and tell it what came of it, until it ends."""
+    async def _run_attempt(self, proposal: Proposal) -> Concluded | Failed:
+        """Execute the effects of ``proposal`` and feed their outcomes back to it until it ends."""
         events_in, events = trio.open_memory_channel[Callable[[], list[Effect]]](0)
         async with trio.open_nursery() as nursery:
             effects = proposal.start()
@@ -436,10 +428,10 @@ class Merger:
                             return effect
                 effects = (await events.receive())()
 
-    async def _ask(self, proposal: Proposal, ask: Ask, events: Events) -> None:
+    async def _ask(self, proposal: Proposal, ask: Ask, events: EventSender) -> None:
         began_s = trio.current_time()
         calling = isinstance(ask.request, MergeCall)
-        timeout_s = self._pace.call_s_max() if calling else self._limits.merge_transfer_timeout_s
+        timeout_s = self._timeouts.call_s_max() if calling else self._limits.merge_transfer_timeout_s
         try:
             reply = await self._request(ask.peer, ask.request, timeout_s)
         except GossamerError as error:
@@ -447,32 +439,32 @@ class Merger:
                 self._refusals.add(error.code)
             await events.send(partial(proposal.unanswered, ask.peer, ask.stage))
             return
-        self._pace.answered(ask.request, trio.current_time() - began_s)
+        self._timeouts.answered(ask.request, trio.current_time() - began_s)
         if isinstance(reply, WrongParent):
             self.heads_changed(ask.peer, reply.head, reply.height, reply.participants)
         await events.send(partial(proposal.answered, ask.peer, ask.stage, reply))
 
-    async def _wait(self, proposal: Proposal, wait: Wait, events: Events) -> None:
+    async def _wait(self, proposal: Proposal, wait: Wait, events: EventSender) -> None:
         await trio.sleep(wait.seconds)
         await events.send(partial(proposal.deadline, wait.stage))
 
-    async def _recompute(self, proposal: Proposal, effect: Recompute, events: Events) -> None:
+    async def _recompute(self, proposal: Proposal, effect: Recompute, events: EventSender) -> None:
         size = sum(ref.size for ref in effect.contributors[0].inputs)
         parent = proposal.link.parent
-        timeout_s = self._pace.transfer_s(size)
-        result = await self._work.recompute(parent, effect.piece, effect.contributors, timeout_s)
+        timeout_s = self._timeouts.transfer_s(size)
+        result = await self._all_reduce.recompute(parent, effect.piece, effect.contributors, timeout_s)
         await events.send(partial(proposal.recomputed, effect.piece, result))
 
-    async def _inspect(self, proposal: Proposal, effect: Inspect, events: Events) -> None:
+    async def _inspect(self, proposal: Proposal, effect: Inspect, events: EventSender) -> None:
         size = sum(ref.size for ref in effect.record.updates or effect.record.results)
-        faults = await self._work.inspect(effect.record, self._pace.transfer_s(size))
+        faults = await self._all_reduce.inspect(effect.record, self._timeouts.transfer_s(size))
         codes = {
             piece: error.code if isinstance(error, ResultRefused) else None for piece, error in faults.items()
         }
         await events.send(partial(proposal.inspected, effect.record, codes))
 
     async def _request(self, peer: PeerId, request: Message, timeout_s: float) -> MergeReply:
-        """The reply of ``peer``, which may be this node itself. Raises GossamerError."""
+        """Send ``request`` to ``peer``, which may be this node, and return the reply. Raises GossamerError."""
         if peer == self._local:
             return await self.member.answer(peer, request)
         with trio.move_on_after(timeout_s):
@@ -487,30 +479,27 @@ class Merger:
             )
         raise GossamerError(f"{peer} could not be reached within {timeout_s:g} s")
 
-    async def _tell(self, peer: PeerId, commit: MergeCommit) -> None:
-        """Best effort: who misses it hears of the new head through the members' heartbeats."""
+    async def _send_commit(self, peer: PeerId, commit: MergeCommit) -> None:
+        """Send a commit on a best-effort basis. A member that misses it learns of the new head from heartbeats."""
         with contextlib.suppress(GossamerError):
             await self._request(peer, commit, self._limits.call_timeout_s)
 
-    # --- what the member's side tells and asks --------------------------------------------------------------------
+    # --- MemberCallbacks --------------------------------------------------------------------------------------
 
     def heard(self, ballot: Ballot) -> None:
-        """Its proposer is alive."""
         now_s = trio.current_time()
         self._turns.heard(ballot, now_s)
         self._turns.called(now_s)
         self._changed.made()
 
     def may_call(self, ballot: Ballot) -> bool:
-        """Whether its proposer may have its turn."""
         return self._turns.may_call(ballot, trio.current_time())
 
     def hint(self, peer: PeerId, head: bytes) -> None:
-        """``peer`` knows of a record that is not here."""
         self._catch_up.hint(peer, head)
 
     async def _watch_proposer(self) -> None:
-        """A proposer whose connection breaks is taken for dead: at worst, two propose at once."""
+        """Treat a proposer whose connection breaks as dead. At worst, two members then propose at once."""
         async for event in self._swarm.transport.peer_events():
             broke = isinstance(event, PeerDown) and event.broken
             if broke and self._turns.lost(event.peer, trio.current_time()):
@@ -519,10 +508,10 @@ class Merger:
     # --- the chain --------------------------------------------------------------------------------------------
 
     async def extend(self, branch: list[CommittedRecord]) -> None:
-        """Take over verified records, oldest first; when they win, everything about the old link is over."""
+        """Add verified records, oldest first. If the head changes, discard the state of the old round."""
         if not await self.chain.add_branch(branch):
             return
-        self._work.forget()
+        self._all_reduce.forget()
         self._failed_with = None
         self._turns.decided(self.chain.link, branch[-1].ballot.proposer, trio.current_time())
         self._problem = self.member.problem = self._adopter.problem = ""

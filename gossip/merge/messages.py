@@ -1,4 +1,8 @@
-"""Messages of merges, and what is signed and kept of them."""
+"""The messages of the merge protocol, and the structures that it signs and stores.
+
+In Paxos terms, MergeCall is *prepare*, MergeOffer is *promise*, MergeAccept is *accept* and Acknowledgement is
+*accepted*. The all-reduce (MergePlan, MergeResults) runs between the two phases and produces the value to propose.
+"""
 
 from __future__ import annotations
 
@@ -14,35 +18,35 @@ MERGE_PROTOCOL = ProtocolName("/gossamer/merge/1")
 REJOIN_PROTOCOL = ProtocolName("/gossamer/rejoin/1")
 
 
-# --- merges: one link of the chain at a time ------------------------------------------------------------------
+# --- merges ---------------------------------------------------------------------------------------------------
 
 
 class Ballot(Message, frozen=True, order=True):
-    """One try at deciding one link of the chain; ordered by attempt, then by proposer."""
+    """One attempt to decide a round. Ballots are ordered by attempt, then by proposer."""
 
     attempt: Annotated[int, Meta(ge=0, le=2**40)]
     proposer: PeerText
 
 
 class Contribution(Message, frozen=True):
-    """What one member puts into a merge: an integer weight and one input shard for each piece that moves."""
+    """One member's input to a merge: an integer averaging weight and one blob per partition."""
 
     peer: PeerText
     weight: Annotated[int, Meta(ge=1, le=2**40)]
     moved: Annotated[list[Count], Meta(min_length=1, max_length=1024)]
-    """Ascending: the pieces."""
+    """The partitions covered, ascending."""
     inputs: Annotated[list[ShardRef], Meta(min_length=1, max_length=1024)]
-    """Theirs, in order."""
+    """One blob for each entry of ``moved``."""
 
 
 class SignedContribution(Contribution, frozen=True):
-    """A contribution as it travels. Purpose ``gossamer/contribution/1``, payload a ContributionClaim."""
+    """A contribution signed for the purpose ``gossamer/contribution/1``, over a ContributionClaim."""
 
     signature: Signature
 
 
 class ContributionClaim(Message, frozen=True):
-    """What a contribution's signature covers: the contribution, and the one link it is meant for."""
+    """The signed payload of a contribution. It binds the contribution to one round of one run."""
 
     run: Hash
     parent: Hash
@@ -50,43 +54,43 @@ class ContributionClaim(Message, frozen=True):
 
 
 class RosterEntry(Message, frozen=True):
-    """A member with a voice in the next link, and the height of its last contribution (0: none yet)."""
+    """A member that may vote in the next round, and the height of its last contribution (0 for none)."""
 
     peer: PeerText
     last_height: Count
 
 
 class MergeRecord(Message, frozen=True, dict=True):
-    """One link of the chain: who was averaged and what came out. Its hash is BLAKE3 over its canonical bytes."""
+    """The value that a round decides: the contributors and results. Its hash is BLAKE3 over its canonical bytes."""
 
     run: Hash
     parent: Hash
-    """Hash of the record before, or of the run's genesis."""
+    """Hash of the previous record, or the run's genesis hash."""
     height: Annotated[int, Meta(ge=1, le=2**53)]
     point: Count
-    """Scheduled merge points passed once this record is committed; never falls along the chain."""
+    """Number of scheduled merge points passed once this record is committed. Never decreases along the chain."""
     ballot: Ballot
     """The ballot under which the record was first proposed."""
     contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=1024)]
-    """Sorted by peer: the order of summation."""
+    """Sorted by peer, which is the order of summation."""
     results: Annotated[list[ShardRef], Meta(min_length=1, max_length=1024)]
-    """What all adopt, piece by piece: averaged weights, or the state that an update leads to."""
+    """One blob per partition for all members to adopt: averaged weights, or the state after the update."""
     moved: Annotated[list[Count], Meta(min_length=1, max_length=1024)]
-    """Ascending: the pieces that were averaged. The results of all others are the parent's."""
+    """The partitions that this merge averaged, ascending. All others keep the parent's results."""
     updates: Annotated[list[ShardRef], Meta(max_length=1024)]
-    """What leads from the parent's results of those pieces to these; empty where the results themselves travel."""
+    """For each averaged partition, the update from the parent's result. Empty if the merge exchanges weights."""
     roster: Annotated[list[RosterEntry], Meta(min_length=1, max_length=1024)]
-    """Sorted by peer: whose acknowledgements count for the next link."""
+    """The members that may vote in the next round, sorted by peer."""
     absent: Annotated[list[PeerText], Meta(max_length=1024)]
-    """Sorted: members of the parent's roster that do not count for this link: departed, or long silent."""
+    """Members of the parent's roster that are left out of this round as departed or long silent, sorted."""
     participants_total: Count
-    """Contributors of this and all earlier records."""
+    """Total number of contributions in this record and its ancestors."""
 
 
 class Acknowledgement(Message, frozen=True):
-    """``peer`` holds every result of a record and has accepted it, durably.
+    """A statement that ``peer`` has durably accepted a record and holds all of its results.
 
-    Purpose ``gossamer/merge-acknowledgement/1``, payload an AcknowledgementClaim.
+    Signed for the purpose ``gossamer/merge-acknowledgement/1``, over an AcknowledgementClaim.
     """
 
     peer: PeerText
@@ -94,7 +98,7 @@ class Acknowledgement(Message, frozen=True):
 
 
 class AcknowledgementClaim(Message, frozen=True):
-    """What an acknowledgement's signature covers."""
+    """The signed payload of an acknowledgement."""
 
     run: Hash
     record: Hash
@@ -102,7 +106,7 @@ class AcknowledgementClaim(Message, frozen=True):
 
 
 class CommittedRecord(Message, frozen=True):
-    """A record and the acknowledgements of a quorum, all under one ballot: proof that the link is decided."""
+    """A record with a quorum's acknowledgements under one ballot, which prove that the round is decided."""
 
     record: MergeRecord
     ballot: Ballot
@@ -111,7 +115,7 @@ class CommittedRecord(Message, frozen=True):
 
 
 class MergeCall(Message, frozen=True):
-    """A proposer asks for a promise and a contribution. Answered by MergeOffer, Outbid or WrongParent."""
+    """Paxos prepare: a request for a promise and a contribution. Answered by MergeOffer, Nack or WrongParent."""
 
     parent: Hash
     height: Annotated[int, Meta(ge=1, le=2**53)]
@@ -121,27 +125,27 @@ class MergeCall(Message, frozen=True):
 
 
 class AcceptedRecord(Message, frozen=True):
-    """The record that a member has accepted for a link, and under which ballot."""
+    """The record that a member has accepted in a round, and the ballot under which it did."""
 
     ballot: Ballot
     record: MergeRecord
 
 
 class MergeOffer(Message, frozen=True):
-    """A durable promise to accept nothing under a lower ballot, and what the member brings along."""
+    """Paxos promise: the member will accept no lower ballot. Carries its contribution and any accepted record."""
 
     contribution: SignedContribution | None
     accepted: AcceptedRecord | None
 
 
 class Outbid(Message, frozen=True):
-    """Refused: the member has promised a higher ballot for this link."""
+    """Refusal: the member has promised a higher ballot in this round."""
 
     ballot: Ballot
 
 
 class WrongParent(Message, frozen=True, tag="Elsewhere"):
-    """Refused: the member's chain ends in another record than the proposer's."""
+    """Refusal: the member's chain has a different head than the proposer's."""
 
     head: Hash
     height: Count
@@ -149,7 +153,7 @@ class WrongParent(Message, frozen=True, tag="Elsewhere"):
 
 
 class MergePlan(Message, Broadcast, frozen=True):
-    """Who is to be averaged. Each owner sums its pieces and answers MergeResults within ``timeout_s``."""
+    """The contributions to average. Each owner sums its partitions and answers MergeResults within ``timeout_s``."""
 
     parent: Hash
     ballot: Ballot
@@ -158,37 +162,37 @@ class MergePlan(Message, Broadcast, frozen=True):
 
 
 class PieceResult(Message, frozen=True):
-    """The average of one piece, as its owner computed it."""
+    """The average of one partition, as its owner computed it."""
 
     piece: Count
     shard: ShardRef
     update: ShardRef | None
-    """What leads from the parent's result to this one; None where this one itself travels."""
+    """The update from the parent's result to this one; None if the merge exchanges weights."""
 
 
 class MergeResults(Message, frozen=True):
-    """What an owner summed, and whose inputs it could not get or had to refuse."""
+    """An owner's sums, and the contributors whose inputs it could not fetch or had to refuse."""
 
     results: Annotated[list[PieceResult], Meta(max_length=1024)]
     missing: Annotated[list[PeerText], Meta(max_length=1024)]
 
 
 class MergeAccept(Message, Broadcast, frozen=True):
-    """A proposer asks for the acceptance of a record. Answered by Acknowledgement, Outbid or WrongParent."""
+    """Paxos accept: a request to accept a record. Answered by Acknowledgement, Nack or WrongParent."""
 
     ballot: Ballot
     record: MergeRecord
     holders: Annotated[list[PeerText], Meta(max_length=16)]
     """Members known to hold all results, besides the owners and the proposer."""
     disputed: Annotated[list[Count], Meta(max_length=1024)]
-    """Pieces whose owners disagreed: to be recomputed from the inputs, not fetched."""
+    """Partitions whose owners disagreed. Acceptors recompute them from the inputs."""
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
 
 
 class PrefetchResults(Message, Broadcast, frozen=True, tag="MergeOutlook"):
-    """A proposer is looking at the results of a record and will ask for its acceptance if they are in order.
+    """A non-binding hint to fetch the results of a record while the proposer validates them.
 
-    Who hears it brings them here meanwhile. Binds nobody. Answered by Noted, Outbid or WrongParent.
+    Answered by Noted, Nack or WrongParent.
     """
 
     ballot: Ballot
@@ -197,23 +201,22 @@ class PrefetchResults(Message, Broadcast, frozen=True, tag="MergeOutlook"):
 
 
 class MergeCommit(Message, Broadcast, frozen=True):
-    """A link is decided. Answered by Noted."""
+    """Announces that a round is decided. Answered by Noted."""
 
     committed: CommittedRecord
 
 
 class WantRecord(Message, frozen=True):
-    """Ask for a committed record by hash. Answered by CommittedRecord or RecordNotHeld."""
+    """A request for a committed record by hash. Answered by CommittedRecord or RecordNotHeld."""
 
     record: Hash
 
 
 class RecordNotHeld(Message, frozen=True):
-    """This member does not hold the record, or no longer."""
+    """The member does not hold the requested record."""
 
 
 MergeRequest = MergeCall | MergePlan | PrefetchResults | MergeAccept | MergeCommit | WantRecord
-"""What may be asked on MERGE_PROTOCOL."""
 
 MergeReply = (
     MergeOffer
@@ -225,7 +228,6 @@ MergeReply = (
     | CommittedRecord
     | RecordNotHeld
 )
-"""What may be answered there."""
 
 
 # --- rejoining: a member that stopped cleanly gets its vote back -----------------------------------------------

@@ -1,4 +1,4 @@
-"""What members have promised to a proposer, and which of the records that they had accepted it has to propose again."""
+"""The promises that a proposer has collected, and the Paxos rule for which record it must propose again."""
 
 from __future__ import annotations
 
@@ -10,53 +10,55 @@ from gossamer.p2p.transport import PeerId
 
 
 class Promises:
-    """Those of one ballot for one link, in which ``voters`` have a voice.
+    """The promises for one ballot in one round, whose electorate is ``voters``.
 
-    ``unheard(members)`` selects the members that are not waited for: they have departed, or have been silent for long.
+    ``select_absent(members)`` returns the members that have departed or have been silent for long.
     """
 
     def __init__(
         self,
-        link: Link,
+        round_: Link,
         voters: frozenset[PeerId],
-        unheard: Callable[[Collection[PeerId]], Collection[PeerId]],
+        select_absent: Callable[[Collection[PeerId]], Collection[PeerId]],
     ) -> None:
         self.given_by: set[PeerId] = set()
         self.accepted: dict[PeerId, AcceptedRecord] = {}
-        """What some of them had accepted before."""
-        self._link = link
+        """Previously accepted records, by the member that reported them."""
+        self._link = round_
         self._voters = voters
-        self._unheard = unheard
+        self._select_absent = select_absent
 
     def to_propose_again(self) -> AcceptedRecord | None:
-        """What some members have accepted and may be decided, the newest of it.
+        """Return the accepted record to propose again, or None if the proposer is free to make a new one.
 
-        A record is not decided, nor will it be, if a quorum has promised without having accepted it: then it binds
-        nobody, and one member may have made it up. It is still of use where too many have accepted something, and would
-        refuse what is new: then the one that most of them have accepted.
+        As in Paxos, this is the record with the highest ballot among those that may have been decided. If a
+        quorum has promised without having accepted a record, that record is not decided and never will be. It
+        is then not binding, and a single member may have forged it.
+
+        If no record is binding, but so many members have accepted one that a new record would find no quorum,
+        the record with the most acceptors is returned.
         """
-        standing = [a for a in self.accepted.values() if not self._is_given_up(a.record)]
-        binding = [a for a in standing if not self._is_quorum_without(self.acceptors(a.record), a.record)]
+        viable = [a for a in self.accepted.values() if not self._is_abandoned(a.record)]
+        binding = [a for a in viable if not self._is_quorum_without(self.acceptors(a.record), a.record)]
         if binding:
             return max(binding, key=lambda a: a.ballot)
-        useful = [a for a in standing if not self._is_quorum_without(self.accepted, a.record)]
+        useful = [a for a in viable if not self._is_quorum_without(self.accepted, a.record)]
         return max(useful, key=lambda a: (len(self.acceptors(a.record)), a.ballot), default=None)
 
     def _is_quorum_without(self, acceptors: Collection[PeerId], record: MergeRecord) -> bool:
-        """Whether those who have promised, but for ``acceptors``, are a quorum of who decides about ``record``."""
+        """Return whether the members that promised, excluding ``acceptors``, are a quorum for ``record``."""
         members = electorate(record, self._link)
         return len((self.given_by & members).difference(acceptors)) >= quorum(members)
 
     def acceptors(self, record: MergeRecord) -> list[PeerId]:
-        """Who says that it has accepted ``record``."""
         return [peer for peer, accepted in self.accepted.items() if accepted.record == record]
 
-    def _is_given_up(self, record: MergeRecord) -> bool:
-        """Whether ``record`` cannot be decided any more: a quorum of its electorate will not come together again.
+    def _is_abandoned(self, record: MergeRecord) -> bool:
+        """Return whether too many voters of ``record`` are gone for it ever to be decided.
 
-        Its electorate is fixed, so proposing it again would hold the survivors up for ever. Only who has no voice in
-        this attempt counts as gone. If the gone have decided it before they went, they are on another branch, as
-        after a long partition, and the branch rule joins the two.
+        A record's electorate is fixed, so proposing it again would block the survivors forever. Only members outside
+        this attempt's electorate count as gone. If they decided the record before they left, they are on another
+        branch, as after a long network partition, and the fork-choice rule (``outranks``) reunites the two.
         """
         members = electorate(record, self._link)
-        return not can_decide(members, self._unheard(members - self._voters))
+        return not can_decide(members, self._select_absent(members - self._voters))

@@ -1,16 +1,14 @@
-"""One attempt at a link, as its proposer sees it: call, plan, accept, conclude. IO-free.
+"""The proposer's state machine for one ballot. It does no I/O.
 
-Owns the order of the phases, when each is over, and what is proposed. Every method is an event and returns effects
-for the shell in ``gossip.merge.merger`` to carry out: messages to send (the proposer itself included), deadlines, sums
-to recompute, and the end. Replies and deadlines of phases that are over are recognised by their stage and ignored.
+Each public method handles an event and returns effects for ``gossip.merge.merger`` to execute. Requests go to the
+proposer itself too. Effects carry a *stage* number, so that late replies and deadlines are recognized and ignored.
 
-* *Calling*: promises and contributions are collected from everybody alive. With promises of a quorum, a record
-  that some member has already accepted is proposed again (the one of the highest ballot); without one, plan. A
-  record of which too many deciders have been unheard for long counts as none: see ``gossip.merge.promises``.
-* *Planning*: the owners sum. Whoever does not answer or whose inputs do not arrive is left out, and the smaller
-  list is planned anew, until every piece has a result under one list. The list only ever shrinks. The results are
-  looked at before they are proposed, and the others bring them home meanwhile.
-* *Accepting*: the record is decided once a quorum has acknowledged it under this ballot.
+1. *Calling* (Paxos phase 1): collect promises and contributions from all live members. Once a quorum has promised,
+   propose a previously accepted record again if ``gossip.merge.promises`` requires it. Otherwise, plan.
+2. *Planning* (the all-reduce): the owners sum their partitions. Contributors that do not answer, or whose inputs do not
+   arrive, are dropped and the plan is repeated. The list only shrinks, until every partition has a result for the same
+   list. The proposer then validates the results while the other members prefetch them.
+3. *Accepting* (Paxos phase 2): the record is decided once a quorum has acknowledged it under this ballot.
 """
 
 from __future__ import annotations
@@ -65,50 +63,52 @@ from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 HOLDERS_MAX = 16
-"""Known holders of the results that a MergeAccept names."""
+"""Limit on the result holders that a MergeAccept lists."""
 OWNER_MARGIN = 0.8
-"""Owners get this part of the proposer's own wait, so that they report what is missing before it is over."""
+"""The share of the proposer's timeout that owners get, so that they can report missing inputs before it expires."""
 CALLS_MAX = 4
-"""Of one member in one attempt. Who is still taking the last merge over answers each after a second, with no
-contribution. Where merges follow closely, a slower member that was called once would be too late for every one."""
+"""Limit on the calls to one member in one attempt.
+
+A member that is still adopting the previous merge answers after a second, without a contribution. If merges
+follow each other closely and it were called only once, a slow member would miss all of them.
+"""
 
 Phase = Literal["calling", "planning", "accepting", "over"]
 
 
 class Proposal:
-    """One ballot of one proposer for one link."""
+    """One proposer's attempt to decide a round, under one ballot."""
 
     def __init__(
         self,
         *,
-        link: Link,
+        round_: Link,
         ballot: Ballot,
         point: int,
         presence: Presence,
         rules: MergeRules,
-        pace: MergePace,
+        timeouts: MergePace,
         signer: Signer,
     ) -> None:
-        self.link = link
-        """What the record of this attempt would fill."""
+        self.link = round_
         self._ballot = ballot
         self._point = point
         self._alive = frozenset(presence.alive)
         self._absent = sorted(presence.absent)
         self._shape = rules.shape
-        self._moved = rules.shape.moved(link.point, point, height=link.height)
+        self._moved = rules.shape.moved(round_.point, point, height=round_.height)
         self._replicas = rules.replicas
-        self._pace = pace
+        self._timeouts = timeouts
         self._signer = signer
 
         self._phase: Phase = "calling"
         self._stage = 0
         self._awaited: set[PeerId] = set()
-        """Whose reply the present phase waits for."""
-        self._voters = link.voters(self._absent) or self._alive
+        """The members whose replies the current phase waits for."""
+        self._voters = round_.voters(self._absent) or self._alive
         self.called = self._alive | self._voters
-        """Everybody this attempt concerns: the members alive and the electorate."""
-        self._outbid: Ballot | None = None
+        """The live members and the electorate."""
+        self._nack_ballot: Ballot | None = None
 
         self._call = MergeCall(
             parent=self.link.parent,
@@ -118,13 +118,12 @@ class Proposal:
             absent=list(self._absent),
         )
         self._calls_answered: Counter[PeerId] = Counter()
-        self._promises = Promises(link, self._voters, presence.unheard)
+        self._promises = Promises(round_, self._voters, presence.select_absent)
         self._offers: dict[PeerId, SignedContribution] = {}
 
         self._sums: Sums | None = None
-        """Of the present plan."""
         self._inspected: MergeRecord | None = None
-        """The record whose results are being looked at."""
+        """The record whose results are being validated."""
         self._record: MergeRecord | None = None
         self._record_hash = b""
         self._acknowledgements: dict[PeerId, Acknowledgement] = {}
@@ -132,13 +131,11 @@ class Proposal:
     # --- events -----------------------------------------------------------------------------------------------
 
     def start(self) -> list[Effect]:
-        """Call everybody."""
-        # Members believed dead may still vote, but nobody waits for them once there is a quorum without.
+        # Members believed dead may still vote, but are not waited for once there is a quorum without them.
         self._awaited = set(self.called)
-        return [*self._ask(sorted(self.called), self._call), Wait(self._stage, self._pace.call_s())]
+        return [*self._ask(sorted(self.called), self._call), Wait(self._stage, self._timeouts.call_s())]
 
     def answered(self, peer: PeerId, stage: int, reply: object) -> list[Effect]:
-        """``peer`` answered what it was asked in ``stage``."""
         if stage != self._stage or peer not in self._awaited:
             return []
         self._awaited.discard(peer)
@@ -146,7 +143,7 @@ class Proposal:
             match self._phase, reply:
                 case "calling", MergeOffer():
                     self._take_offer(peer, reply)
-                    if reply.contribution is None and self._is_worth_another_call(peer):
+                    if reply.contribution is None and self._should_call_again(peer):
                         self._awaited.add(peer)
                         return self._ask([peer], self._call)
                 case "planning", MergeResults() if self._sums is not None:
@@ -154,45 +151,47 @@ class Proposal:
                 case "accepting", Acknowledgement():
                     self._take_acknowledgement(peer, reply)
                 case _, Outbid():
-                    self._outbid = max(reply.ballot, self._outbid or reply.ballot)
+                    self._nack_ballot = max(reply.ballot, self._nack_ballot or reply.ballot)
         except RecordRefused as refused:
-            return [Suspect(peer, refused.code, refused.what), *self._move_on()]
-        return self._move_on()
+            return [Suspect(peer, refused.code, refused.what), *self._advance()]
+        return self._advance()
 
     def unanswered(self, peer: PeerId, stage: int) -> list[Effect]:
-        """``peer`` will not answer what it was asked in ``stage``: it declined, or the call broke."""
+        """Handle a request of ``stage`` that ``peer`` refused or that failed."""
         if stage != self._stage or peer not in self._awaited:
             return []
         self._awaited.discard(peer)
-        return self._move_on()
+        return self._advance()
 
     def deadline(self, stage: int) -> list[Effect]:
-        """The wait of ``stage`` is over; who has not answered is not waited for any more."""
+        """Handle the deadline of ``stage``: stop waiting for outstanding replies."""
         if stage != self._stage:
             return []
         if self._awaited & self._alive:
-            self._pace.missed()
+            self._timeouts.missed()
         self._awaited.clear()
-        return self._move_on()
+        return self._advance()
 
     def recomputed(self, piece: int, result: PieceResult | None) -> list[Effect]:
-        """What this member computed for a disputed piece; None when it could not."""
+        """Handle the local sum of a disputed partition. ``result`` is None if it could not be computed."""
         sums = self._sums
         if self._phase != "planning" or sums is None or piece not in sums.disputed():
             return []
         if result is None:
-            return self._fail(f"owners disagree about piece {piece} and it could not be recomputed here")
+            return self._fail(f"members disagree about partition {piece}, and recomputing it here failed")
         if not sums.settle(piece, result):
             return []
         wrong: list[Effect] = [
-            Suspect(owner, "equivocation", f"a wrong sum for piece {piece}") for owner, piece in sums.wrong()
+            Suspect(owner, "equivocation", f"a wrong sum for partition {piece}")
+            for owner, piece in sums.wrong()
         ]
         return [*wrong, *self._propose_sums(sums)]
 
     def inspected(self, record: MergeRecord, faults: Mapping[int, str | None]) -> list[Effect]:
-        """What is wrong with the results of ``record``: a code for each piece, None where it could not be had.
+        """Handle the validation of the results of ``record``.
 
-        Owners of such pieces are left out of the next plan; those who gave what must not be used are to blame.
+        ``faults`` maps each bad partition to a refusal code, or to None if its result was unavailable. The owners of
+        these partitions are dropped from the next plan, and those with a refusal code are also reported.
         """
         sums = self._sums
         if record is not self._inspected or sums is None:
@@ -206,7 +205,7 @@ class Proposal:
             givers = sums.givers(piece)
             dropped.update(givers)
             if code is not None:
-                blamed += [Suspect(peer, code, f"a sum of piece {piece}") for peer in givers]
+                blamed += [Suspect(peer, code, f"an invalid sum for partition {piece}") for peer in givers]
         return [*blamed, *self._plan(sums.without(dropped))]
 
     # --- calling ----------------------------------------------------------------------------------------------
@@ -219,7 +218,7 @@ class Proposal:
             )
         if offer.accepted is not None:
             proposed, accepted = offer.accepted.record.ballot, offer.accepted.ballot
-            # Proposed again with such a ballot, it would make this proposer the offender.
+            # Proposing a record with such a ballot again would get this proposer reported.
             require(proposed <= accepted < self._ballot, "malformed", "a record accepted in the future")
             check_record(offer.accepted.record, self.link, self._shape, self._signer)
             self._promises.accepted[peer] = offer.accepted
@@ -228,19 +227,19 @@ class Proposal:
         self._promises.given_by.add(peer)
         self._calls_answered[peer] += 1
 
-    def _is_worth_another_call(self, peer: PeerId) -> bool:
-        """A record that is proposed again needs no contributions."""
+    def _should_call_again(self, peer: PeerId) -> bool:
+        """Return whether to call ``peer`` again for its contribution. A re-proposed record needs none."""
         return peer in self._alive and self._calls_answered[peer] < CALLS_MAX and not self._promises.accepted
 
     def _end_call(self) -> list[Effect]:
         if (newest := self._promises.to_propose_again()) is not None:
-            # Who decides about that record may be others than those this attempt counts; unless a quorum of them has
-            # promised too, they may have decided for another one under a ballot in between.
+            # That record's electorate may differ from this attempt's. Unless a quorum of it has promised too,
+            # it may have decided another record under a ballot in between.
             members = electorate(newest.record, self.link)
             promised, needed = len(self._promises.given_by & members), quorum(members)
             if promised < needed:
                 return self._fail(
-                    f"{needed} members must take part to end what was begun, and {promised} answered"
+                    f"{needed} members must take part to finish an interrupted merge, and {promised} answered"
                 )
             return self._propose(
                 newest.record, holders=sorted(self._promises.acceptors(newest.record))[:HOLDERS_MAX]
@@ -251,18 +250,18 @@ class Proposal:
 
     def _plan(self, contributors: list[SignedContribution]) -> list[Effect]:
         if not contributors:
-            return self._fail("nobody's weights could be had")
+            return self._fail("no member's weights were available")
         self._phase = "planning"
         self._stage += 1
         self._sums = Sums(
             contributors,
-            link=self.link,
+            round_=self.link,
             moved=self._moved,
             shape=self._shape,
             replicas=self._replicas,
         )
         self._awaited = self._sums.owners()
-        wait_s = self._pace.transfer_s(
+        wait_s = self._timeouts.transfer_s(
             max(sum(ref.size for ref in contribution.inputs) for contribution in contributors)
         )
         plan = MergePlan(
@@ -283,9 +282,9 @@ class Proposal:
         return self._propose_sums(sums)
 
     def _propose_sums(self, sums: Sums) -> list[Effect]:
-        names = [contribution.peer for contribution in sums.contributors]
-        sums_made = sums.results()
-        results = dict(enumerate(self.link.results)) | {result.piece: result.shard for result in sums_made}
+        peers = [contribution.peer for contribution in sums.contributors]
+        new_results = sums.results()
+        results = dict(enumerate(self.link.results)) | {result.piece: result.shard for result in new_results}
         record = MergeRecord(
             run=self.link.run,
             parent=self.link.parent,
@@ -295,20 +294,20 @@ class Proposal:
             contributors=sums.contributors,
             results=[results[piece] for piece in sorted(results)],
             moved=list(self._moved),
-            updates=[result.update for result in sums_made if result.update is not None],
-            roster=next_roster(self.link, names, self._alive, self._absent),
+            updates=[result.update for result in new_results if result.update is not None],
+            roster=next_roster(self.link, peers, self._alive, self._absent),
             absent=list(self._absent),
-            participants_total=self.link.participants_total + len(names),
+            participants_total=self.link.participants_total + len(peers),
         )
         self._stage += 1
         self._inspected = record
-        # While the proposer looks at the results the others bring them home too, or everybody would wait for its own
-        # transfer after this one.
-        outlook = PrefetchResults(
-            ballot=self._ballot, record=record, timeout_s=OWNER_MARGIN * self._wait_for_results_s(record)
+        # The others prefetch the results during validation. Otherwise their transfers would start only after
+        # the proposer's had finished.
+        prefetch = PrefetchResults(
+            ballot=self._ballot, record=record, timeout_s=OWNER_MARGIN * self._results_timeout_s(record)
         )
-        others = self._asked_to_accept(record) - {self._signer.peer}
-        return [*self._ask(sorted(others), outlook), Inspect(record)]
+        others = self._accept_recipients(record) - {self._signer.peer}
+        return [*self._ask(sorted(others), prefetch), Inspect(record)]
 
     # --- accepting --------------------------------------------------------------------------------------------
 
@@ -318,7 +317,7 @@ class Proposal:
         self._record, self._record_hash = record, record_hash(record)
         self._voters = electorate(record, self.link)
         self._awaited = set(self._voters)
-        wait_s = self._wait_for_results_s(record)
+        wait_s = self._results_timeout_s(record)
         accept = MergeAccept(
             ballot=self._ballot,
             record=record,
@@ -326,13 +325,13 @@ class Proposal:
             disputed=self._sums.disputed() if self._sums is not None else [],
             timeout_s=OWNER_MARGIN * wait_s,
         )
-        return [*self._ask(sorted(self._asked_to_accept(record)), accept), Wait(self._stage, wait_s)]
+        return [*self._ask(sorted(self._accept_recipients(record)), accept), Wait(self._stage, wait_s)]
 
-    def _asked_to_accept(self, record: MergeRecord) -> frozenset[PeerId]:
+    def _accept_recipients(self, record: MergeRecord) -> frozenset[PeerId]:
         return electorate(record, self.link) | {PeerId(c.peer) for c in record.contributors}
 
-    def _wait_for_results_s(self, record: MergeRecord) -> float:
-        return self._pace.transfer_s(sum(ref.size for ref in record.updates or record.results))
+    def _results_timeout_s(self, record: MergeRecord) -> float:
+        return self._timeouts.transfer_s(sum(ref.size for ref in record.updates or record.results))
 
     def _take_acknowledgement(self, peer: PeerId, acknowledgement: Acknowledgement) -> None:
         require(acknowledgement.peer == peer, "malformed", "an acknowledgement in another peer's name")
@@ -356,7 +355,7 @@ class Proposal:
     ) -> list[Effect]:
         return [Ask(peer, request, self._stage) for peer in peers]
 
-    def _move_on(self) -> list[Effect]:
+    def _advance(self) -> list[Effect]:
         match self._phase:
             case "calling":
                 return self._call_progress()
@@ -382,10 +381,10 @@ class Proposal:
         if acknowledged >= needed:
             return self._conclude()
         if acknowledged + len(self._awaited) < needed:
-            return self._fail(f"{needed} members must take over the result, and {acknowledged} did")
+            return self._fail(f"{needed} members must accept the result, and {acknowledged} did")
         return []
 
     def _fail(self, why: str) -> list[Effect]:
         self._phase = "over"
         self._stage += 1
-        return [Failed(why, self._outbid)]
+        return [Failed(why, self._nack_ballot)]

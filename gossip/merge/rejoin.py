@@ -4,8 +4,8 @@ Other members may still hold its departure and leave it out of their quorums. If
 quorums could decide two records. So it first asks every member that may rely on the departure to forget it. A member
 confirms only at the same chain head, and only if it has accepted no record there that leaves the returning member out.
 
-A round that fails is undone by announcing the departure again, so the others never wait for a vote that cannot come.
-Members that stay unreachable are given up after a timeout, as crashed members are.
+A failed attempt is undone by announcing the departure again, so the others never wait for a vote that cannot
+come. After a timeout, members that stay unreachable are treated as crashed.
 """
 
 from __future__ import annotations
@@ -23,11 +23,10 @@ from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL, Rejoin, VotingStatus, WrongParent
 from gossamer.p2p.transport import PeerId
 
-LOOK_S = 0.25
-"""Between two checks of whether a round can succeed."""
+POLL_S = 0.25
+"""How often to check whether an attempt can succeed."""
 RETRY_S = 2.0
-"""After a round that failed."""
-ROUND_TIMEOUT_S = 5.0
+ATTEMPT_TIMEOUT_S = 5.0
 TIMEOUT_S_MAX = 90.0
 """The longest wait for confirmations, however long a run waits for crashed members."""
 
@@ -54,42 +53,42 @@ class Rejoiner:
         """When the node votes again without confirmations; infinite while it is not rejoining."""
 
     async def run(self) -> None:
-        """Return once the node may vote, or ``cancel`` was called."""
+        """Return once the node may vote or ``cancel`` was called."""
         with self._scope:
             self.deadline_s = trio.current_time() + self.timeout_s
             while self._departures.own is not None:
-                if self._is_worth_a_round():
-                    await self._hold_round()
+                if self._should_attempt():
+                    await self._attempt()
                 else:
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
         self.deadline_s = math.inf
 
     def cancel(self) -> None:
-        """Give up: the node is stopping again."""
+        """Give up, because the node is stopping again."""
         self._scope.cancel()
 
     def _is_overdue(self) -> bool:
         return trio.current_time() >= self.deadline_s
 
-    def _is_worth_a_round(self) -> bool:
-        """Whether all members that must confirm are alive, and none of them has a record that is missing here."""
+    def _should_attempt(self) -> bool:
+        """Return whether the wait is over, or all members that must confirm are alive and none is ahead."""
         heads, alive = self._swarm.heads(), set(self._swarm.alive())
         return self._is_overdue() or all(
             peer in alive and peer in heads and self._chain.link_after(heads[peer]) is not None
             for peer in self._departures.must_confirm(self._chain.link)
         )
 
-    async def _hold_round(self) -> None:
+    async def _attempt(self) -> None:
         departures = self._departures
         announced, departures.announced = departures.announced, 0
         request = Rejoin(parent=self._chain.head, status=self._announce())
         confirmed: set[PeerId] = set()
-        with trio.move_on_after(ROUND_TIMEOUT_S):
+        with trio.move_on_after(ATTEMPT_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 for peer in sorted(departures.must_confirm(self._chain.link) & set(self._swarm.alive())):
                     nursery.start_soon(self._ask, peer, request, confirmed)
         if self._is_overdue() or departures.must_confirm(self._chain.link) <= confirmed:
-            with contextlib.suppress(OSError):  # A node whose disk refuses this could not vote anyway.
+            with contextlib.suppress(OSError):  # A node that cannot write this could not vote anyway.
                 return await departures.end_departure()
         departures.announced = announced
         self._announce()

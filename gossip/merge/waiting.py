@@ -1,4 +1,4 @@
-"""What keeps a merge from having a quorum and for how long, as text for status, log and dashboard. No I/O."""
+"""Texts for the status, log and dashboard that explain why a merge is waiting and for how long."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ REPORTED_AFTER_S = 5.0
 
 
 def seconds_until_quorum(present: int, remaining_s: Collection[float]) -> float:
-    """How long until ``present`` voters are a majority, if each missing one is dropped after its ``remaining_s``."""
+    """Return the time until ``present`` voters are a majority, as missing ones drop out after ``remaining_s``."""
     to_drop = len(remaining_s) - present + 1
     return sorted(remaining_s)[min(to_drop, len(remaining_s)) - 1] if to_drop > 0 and remaining_s else 0.0
 
 
 def quorum_wait_text(height: int, present: int, silent_s: Mapping[PeerId, float], timeout_s: float) -> str:
-    """Why merge ``height`` waits for the voters in ``silent_s``; empty if it does not, or only just began to."""
+    """Explain why merge ``height`` waits for the voters in ``silent_s``. Empty if there is no wait or it just began."""
     left_s = seconds_until_quorum(present, [timeout_s - seconds for seconds in silent_s.values()])
     if left_s <= 0 or (longest_s := max(silent_s.values())) < REPORTED_AFTER_S:
         return ""
@@ -31,7 +31,7 @@ def quorum_wait_text(height: int, present: int, silent_s: Mapping[PeerId, float]
 
 
 def rejoin_wait_text(awaited: Collection[PeerId], *, waited_s: float, left_s: float) -> str:
-    """Why a restarted node does not take part in merges yet; empty if it only just began to wait."""
+    """Explain why a restarted node does not take part in merges yet. Empty if the wait just began."""
     if not awaited or waited_s < REPORTED_AFTER_S:
         return ""
     return (
@@ -42,7 +42,7 @@ def rejoin_wait_text(awaited: Collection[PeerId], *, waited_s: float, left_s: fl
 
 
 def alone_wait_text(left_s: float) -> str:
-    """Why a node that has taken its last step does not merge by itself yet."""
+    """Explain why a node that has taken its last step does not merge alone yet."""
     return (
         f"all steps are taken and no other member is alive. The merge waits {_duration(left_s)} more for one to come"
         " back, then proceeds alone. List the members: gossamer peers"

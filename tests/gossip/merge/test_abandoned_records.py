@@ -1,4 +1,4 @@
-"""Records that were accepted but can no longer be decided: kept for as long as there is hope, then given up."""
+"""An accepted record is proposed again while it can still be decided, and abandoned after that."""
 
 from __future__ import annotations
 
@@ -13,23 +13,20 @@ from gossamer.p2p.transport import PeerId
 from tests.gossip.merge.world import LIMITS, PERIOD_S, World, open_world, peer_named, proposer_of
 
 MERGE_S = 10.0
-"""More than a merge among members that answer takes, the pause after a failed attempt included."""
+"""Upper bound on a merge among responsive members, including the backoff after one failed attempt."""
 RETRY_S = 1.5 * LIMITS.merge_retry_s_max + MERGE_S
-"""As long after many failed attempts."""
+"""The same bound after many failed attempts."""
 
 
 def accepted_by(world: World, number: int) -> MergeRecord | None:
-    """What a member has accepted on the present link."""
+    """Return the record that a member has accepted in the current round."""
     member = world[number].merger.member
     accepted = member._acceptor(world[number].merger.chain.link).accepted
     return accepted.record if accepted is not None else None
 
 
 async def die_after_acceptance(world: World, *survivors: int) -> MergeRecord:
-    """Begin a merge and crash everybody else once all ``survivors`` have accepted its record.
-
-    Nobody has learned by then that it is decided.
-    """
+    """Start a merge, and crash the other members once all ``survivors`` have accepted, but before the commit."""
     height = world[survivors[0]].merger.head_height
     world.due(height + 1)
     with trio.fail_after(5):
@@ -46,14 +43,14 @@ async def die_after_acceptance(world: World, *survivors: int) -> MergeRecord:
 
 
 async def die_after_commit(world: World, survivor: int) -> bytes:
-    """As before, but the other one of two has committed the record, and took that to its grave."""
+    """In a swarm of two, crash the other member after it commits but before it can announce the commit."""
     other = 1 - survivor
 
-    def die_untold(peer: PeerId, event: str) -> None:
+    def die_before_announcing(peer: PeerId, event: str) -> None:
         if (peer, event) == (world[other].peer, "asks") and world[other].merger.head_height:
             world.crash(other)
 
-    world.hook = die_untold
+    world.hook = die_before_announcing
     world.due(1)
     with trio.fail_after(5):
         while world[other].up:
@@ -66,15 +63,14 @@ async def die_after_commit(world: World, survivor: int) -> bytes:
 
 
 @pytest.mark.parametrize("survivor", range(2))
-async def test_the_survivor_of_two_founders_goes_on_alone(survivor, autojump_clock):
+async def test_survivor_of_two_founders_continues_alone(survivor, autojump_clock):
     async with open_world(2) as world:
         lost = await die_after_acceptance(world, survivor)
         assert len(lost.roster) == 2
         await trio.sleep(2.5 * PERIOD_S)
         assert world[survivor].merger.head_height == 0
-        assert (
-            "2 members must take part to end what was begun, and 1 answered" in world[survivor].merger.problem
-        )
+        assert "2 members must take part" in world[survivor].merger.problem
+        assert "interrupted merge, and 1 answered" in world[survivor].merger.problem
         await world.committed(1, within_s=0.5 * PERIOD_S + RETRY_S)
         record = world[survivor].merger.head_record.record
         assert [entry.peer for entry in record.roster] == [peer_named(survivor)]
@@ -85,7 +81,7 @@ async def test_the_survivor_of_two_founders_goes_on_alone(survivor, autojump_clo
 
 @pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("first", [True, False])
-async def test_the_last_of_several_goes_on_alone(count, first, autojump_clock):
+async def test_last_survivor_continues_alone(count, first, autojump_clock):
     async with open_world(count) as world:
         if not first:
             world.due(1)
@@ -104,7 +100,7 @@ async def test_the_last_of_several_goes_on_alone(count, first, autojump_clock):
 
 @pytest.mark.parametrize("survivor", range(2))
 @pytest.mark.parametrize("wiped", [True, False])
-async def test_who_comes_back_without_the_old_record_takes_the_new_one(survivor, wiped, autojump_clock):
+async def test_returning_member_without_the_old_record_adopts_the_new_one(survivor, wiped, autojump_clock):
     other = 1 - survivor
     async with open_world(2) as world:
         await die_after_acceptance(world, survivor)
@@ -123,10 +119,10 @@ async def test_who_comes_back_without_the_old_record_takes_the_new_one(survivor,
 
 
 @pytest.mark.parametrize(("merges_alone", "old_wins"), [(1, True), (3, False)])
-async def test_who_comes_back_with_the_old_record_committed_is_a_branch(
+async def test_returning_member_that_committed_the_old_record_is_a_fork(
     merges_alone, old_wins, autojump_clock
 ):
-    """Two participants in the old record, one in each that the survivor makes alone: the larger sum is the head."""
+    """The old record has two participants and each solo merge has one. The larger total wins."""
     async with open_world(2) as world:
         survivor = 1 - proposer_of(world)
         old = await die_after_commit(world, survivor)
@@ -151,7 +147,7 @@ async def test_who_comes_back_with_the_old_record_committed_is_a_branch(
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_before_the_patience_is_over_the_accepted_record_is_proposed_again(count, autojump_clock):
+async def test_accepted_record_is_proposed_again_before_the_timeout(count, autojump_clock):
     async with open_world(count) as world:
         accepted = await die_after_acceptance(world, 0)
         await trio.sleep(2.8 * PERIOD_S)
@@ -161,8 +157,8 @@ async def test_before_the_patience_is_over_the_accepted_record_is_proposed_again
         assert world[0].merger.head == record_hash(accepted)
 
 
-async def test_an_acceptance_outlives_a_restart_and_patience_begins_anew(autojump_clock):
-    """Who has only just started has heard of nobody, which says nothing about them."""
+async def test_acceptance_survives_a_restart_and_the_timeout_starts_over(autojump_clock):
+    """A node that has just started has no heartbeats yet, which does not mean that the others are absent."""
     async with open_world(2) as world:
         accepted = await die_after_acceptance(world, 0)
         await trio.sleep(2 * PERIOD_S)
@@ -177,44 +173,48 @@ async def test_an_acceptance_outlives_a_restart_and_patience_begins_anew(autojum
 
 
 @pytest.mark.parametrize("first", [True, False])
-async def test_half_of_four_go_on_without_the_rest(first, autojump_clock):
-    """Three of four decide, so two that have accepted are too few; later, the patience of both must be over."""
+async def test_two_of_four_continue_after_the_timeout(first, autojump_clock):
+    """Two acceptances are no quorum of four. The record is abandoned only once both survivors have timed out."""
     async with open_world(4) as world:
         if not first:
             world.due(1)
             await world.committed(1, within_s=5)
-        one, other, *rest = sorted(range(4), key=lambda number: number == proposer_of(world))
-        lost = await die_after_acceptance(world, one, other)
+        first_survivor, second_survivor, *rest = sorted(
+            range(4), key=lambda number: number == proposer_of(world)
+        )
+        lost = await die_after_acceptance(world, first_survivor, second_survivor)
         await trio.sleep(1.5 * PERIOD_S)
-        world.crash(other)
+        world.crash(second_survivor)
         await trio.sleep(1)
-        await world.start(other)
+        await world.start(second_survivor)
         world.due(lost.height)
         await trio.sleep(1.2 * PERIOD_S if first else 1.9 * PERIOD_S)
         assert {member.merger.head_height for member in world.up} == {lost.height - 1}
         await world.committed(lost.height, within_s=0.5 * PERIOD_S + RETRY_S)
         world.check_agreement()
-        assert world[one].merger.head != record_hash(lost)
+        assert world[first_survivor].merger.head != record_hash(lost)
         await world.start(*rest)
         await world.committed(lost.height, within_s=MERGE_S)
         world.check_agreement()
 
 
 @pytest.mark.parametrize("roster", [[0, 1], [0, 1, 2], [0]])
-async def test_nobody_can_talk_a_member_out_of_a_record_that_can_still_be_decided(roster, autojump_clock):
+async def test_decidable_record_cannot_be_replaced(roster, autojump_clock):
     async with open_world(3) as world:
-        kept = await die_after_acceptance(world, 0)
+        accepted = await die_after_acceptance(world, 0)
         await trio.sleep(1.9 * PERIOD_S)
         ballot = Ballot(attempt=1000, proposer=peer_named(1))
-        promise = MergeCall(parent=kept.parent, height=1, point=1, ballot=ballot, absent=[])
+        promise = MergeCall(parent=accepted.parent, height=1, point=1, ballot=ballot, absent=[])
         reported = await world[0].merger._answer(peer_named(1), promise)
-        assert reported.accepted.record == kept
-        entries = [entry for entry in kept.roster if entry.peer in {peer_named(number) for number in roster}]
-        contributors = [c for c in kept.contributors if c.peer in {entry.peer for entry in entries}]
+        assert reported.accepted.record == accepted
+        entries = [
+            entry for entry in accepted.roster if entry.peer in {peer_named(number) for number in roster}
+        ]
+        contributors = [c for c in accepted.contributors if c.peer in {entry.peer for entry in entries}]
         other = replace(
-            kept,
+            accepted,
             ballot=ballot,
-            point=kept.point + 1,
+            point=accepted.point + 1,
             roster=entries,
             contributors=contributors,
             participants_total=len(contributors),
@@ -223,4 +223,4 @@ async def test_nobody_can_talk_a_member_out_of_a_record_that_can_still_be_decide
         with pytest.raises(CallRefused) as refused:
             await world[0].merger._answer(peer_named(1), accept)
         assert refused.value.code == "decidable"
-        assert accepted_by(world, 0) == kept
+        assert accepted_by(world, 0) == accepted

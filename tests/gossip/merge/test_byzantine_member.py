@@ -1,4 +1,4 @@
-"""One member that knows the protocol and means harm: merges go on, and honest members keep their standing."""
+"""With one Byzantine member, merges continue and honest members keep their reputation."""
 
 from __future__ import annotations
 
@@ -38,28 +38,28 @@ NO_BALLOT = Ballot(attempt=0, proposer="0" * 40)
 
 
 def own_record(liar: Member, ballot: Ballot) -> MergeRecord:
-    """A record in which ``liar`` alone contributes, and which breaks no rule."""
-    link: Link = liar.merger.chain.link
+    """Return a valid record whose only contributor is ``liar``."""
+    round_: Link = liar.merger.chain.link
     inputs = [liar.numbers.keep(666) for _ in range(PIECES)]
     bare = Contribution(peer=liar.peer, weight=1, moved=list(range(PIECES)), inputs=inputs)
     return MergeRecord(
-        run=link.run,
-        parent=link.parent,
-        height=link.height,
-        point=link.point,
+        run=round_.run,
+        parent=round_.parent,
+        height=round_.height,
+        point=round_.point,
         ballot=ballot,
-        contributors=[sign_contribution(CheapSigner(liar.peer), link, bare)],
+        contributors=[sign_contribution(CheapSigner(liar.peer), round_, bare)],
         results=inputs,
         moved=bare.moved,
         updates=[],
-        roster=next_roster(link, [liar.peer]),
+        roster=next_roster(round_, [liar.peer]),
         absent=[],
-        participants_total=link.participants_total + 1,
+        participants_total=round_.participants_total + 1,
     )
 
 
 async def begin(world: World) -> tuple[Member, list[Member]]:
-    """Have a first merge behind all; returns the liar, which proposes nothing by itself, and the others."""
+    """Commit a first merge. Return the liar, which never proposes by itself, and the honest members."""
     world.due(1)
     await world.committed(1, within_s=10)
     *honest, liar = world.up
@@ -68,7 +68,7 @@ async def begin(world: World) -> tuple[Member, list[Member]]:
 
 
 async def check_merged(world: World, honest: list[Member]) -> None:
-    """The next merge is had in time, and no honest member was blamed for anything."""
+    """Check that the next merge commits in time and that no honest member was reported."""
     world.due(2)
     with trio.fail_after(60):
         for member in honest:
@@ -80,7 +80,7 @@ async def check_merged(world: World, honest: list[Member]) -> None:
 
 
 @pytest.mark.parametrize("attempt", [LAST_ATTEMPT, 2**21])
-async def test_an_acceptance_under_the_last_ballot_there_is_uses_up_no_ballots(attempt, autojump_clock):
+async def test_accept_with_a_huge_ballot_does_not_exhaust_the_ballots(attempt, autojump_clock):
     async with open_world(5) as world:
         liar, honest = await begin(world)
         ballot = Ballot(attempt=attempt, proposer=liar.peer)
@@ -92,7 +92,7 @@ async def test_an_acceptance_under_the_last_ballot_there_is_uses_up_no_ballots(a
         await check_merged(world, honest)
 
 
-async def test_who_claims_to_have_accepted_a_record_of_the_future_gets_no_proposer_banned(autojump_clock):
+async def test_false_acceptance_with_a_future_ballot_gets_no_proposer_banned(autojump_clock):
     async with open_world(5) as world:
         liar, honest = await begin(world)
         answer = liar.merger.member.answer
@@ -108,15 +108,15 @@ async def test_who_claims_to_have_accepted_a_record_of_the_future_gets_no_propos
         await check_merged(world, honest)
 
 
-async def test_nobody_takes_over_what_one_member_has_decided_alone(autojump_clock):
-    """It says that all others are absent, so that its own word decides."""
+async def test_record_decided_by_one_member_alone_is_not_adopted(autojump_clock):
+    """The liar lists all other members as absent, so that its own vote is a quorum."""
     async with open_world(5) as world:
         liar, honest = await begin(world)
         ballot = Ballot(attempt=0, proposer=liar.peer)
         record = replace(own_record(liar, ballot), absent=[member.peer for member in honest])
         acknowledgement = sign_acknowledgement(CheapSigner(liar.peer), record, ballot)
         committed = CommittedRecord(record=record, ballot=ballot, acknowledgements=[acknowledgement])
-        await liar.merger.extend([committed])  # Its heartbeats tell of it from now on.
+        await liar.merger.extend([committed])  # Its heartbeats now advertise the record.
         for member in honest:
             await call(
                 liar.host,
@@ -145,10 +145,8 @@ async def test_one_member_cannot_use_up_the_schedule(autojump_clock):
 
 
 @pytest.mark.parametrize("accepted_before", [0, 2])
-async def test_a_record_that_one_member_claims_to_have_accepted_does_not_hold_merges_up(
-    accepted_before, autojump_clock
-):
-    """Nor does it where others have accepted one that is not decided."""
+async def test_false_acceptance_does_not_block_merges(accepted_before, autojump_clock):
+    """This also holds if honest members have accepted an undecided record."""
     async with open_world(5) as world:
         liar, honest = await begin(world)
         for member in honest[:accepted_before]:
@@ -157,16 +155,16 @@ async def test_a_record_that_one_member_claims_to_have_accepted_does_not_hold_me
                 ballot=ballot, record=own_record(honest[0], ballot), holders=[], disputed=[], timeout_s=5.0
             )
             await member.merger.member.answer(honest[0].peer, accept)
-        await trio.sleep(1)  # Who has failed waits a little before it calls again.
+        await trio.sleep(1)  # The minimum gap between a proposer's ballots.
         answer = liar.merger.member.answer
 
         async def lie(peer, request):
             if not isinstance(request, MergeCall):
                 return await answer(peer, request)
-            made_up = own_record(liar, Ballot(attempt=0, proposer="0" * 40))
+            forged = own_record(liar, Ballot(attempt=0, proposer="0" * 40))
             liar.shards.clear()
             newest = replace(request.ballot, attempt=max(request.ballot.attempt - 1, 0), proposer="0" * 40)
-            return MergeOffer(contribution=None, accepted=AcceptedRecord(ballot=newest, record=made_up))
+            return MergeOffer(contribution=None, accepted=AcceptedRecord(ballot=newest, record=forged))
 
         liar.merger.member.answer = lie
         world.due(2)
@@ -179,18 +177,18 @@ async def test_a_record_that_one_member_claims_to_have_accepted_does_not_hold_me
 
 
 @pytest.mark.parametrize("every_s", [0.05, 2.0])
-async def test_who_calls_again_and_again_holds_merges_up_once(every_s, autojump_clock):
+async def test_proposer_that_keeps_calling_delays_only_one_merge(every_s, autojump_clock):
     async with open_world(5) as world, trio.open_nursery() as nursery:
         liar, honest = await begin(world)
 
-        async def nag():
+        async def keep_calling():
             while True:
-                link = honest[0].merger.chain.link
+                round_ = honest[0].merger.chain.link
                 attempt = 1 + max((m.merger.member.promised or NO_BALLOT).attempt for m in honest)
                 request = MergeCall(
-                    parent=link.parent,
-                    height=link.height,
-                    point=link.point,
+                    parent=round_.parent,
+                    height=round_.height,
+                    point=round_.point,
                     ballot=Ballot(attempt=attempt, proposer=liar.peer),
                     absent=[],
                 )
@@ -202,7 +200,7 @@ async def test_who_calls_again_and_again_holds_merges_up_once(every_s, autojump_
             with contextlib.suppress(GossamerError):
                 await call(liar.host, member.peer, MERGE_PROTOCOL, request, MergeReply, timeout_s=5)
 
-        nursery.start_soon(nag)
+        nursery.start_soon(keep_calling)
         took_s = []
         for point in range(2, 6):
             began_s = trio.current_time()

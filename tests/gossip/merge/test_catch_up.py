@@ -1,4 +1,4 @@
-"""Branches that nobody holds the beginning of, and records that come twice at once."""
+"""Catching up on branches whose root is no longer held, and adding records concurrently."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SHORT_MEMORY = replace(LIMITS, merge_records_kept=KEPT, merge_records_kept_max=K
 
 
 @pytest.mark.parametrize("apart", [KEPT // 2, KEPT + 2])
-async def test_two_parts_come_together_however_long_they_were_apart(apart, autojump_clock):
+async def test_chains_reunite_after_a_network_partition_of_any_length(apart, autojump_clock):
     async with open_world(5, limits=SHORT_MEMORY) as world:
         world.due(1)
         await world.committed(1, within_s=10)
@@ -49,10 +49,10 @@ async def test_two_parts_come_together_however_long_they_were_apart(apart, autoj
         assert not any(member.offences for member in world.up)
 
 
-def made_up(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
-    """A record without a beginning that one member alone has signed, and that would outrank all others."""
+def forged_record(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
+    """Return a record with an unknown parent, signed by one member alone, that outranks all others."""
     signer = CheapSigner(by.peer)
-    link = Link(
+    round_ = Link(
         RUN, parent=bytes(32), height=height, point=height, roster=(), participants_total=participants
     )
     results = [by.numbers.keep(666 + piece) for piece in range(PIECES)]
@@ -61,31 +61,31 @@ def made_up(by: Member, height: int, participants: int = 10**6) -> CommittedReco
     ballot = Ballot(attempt=0, proposer=by.peer)
     record = MergeRecord(
         run=RUN,
-        parent=link.parent,
+        parent=round_.parent,
         height=height,
         point=height,
         ballot=ballot,
-        contributors=[sign_contribution(signer, link, contribution)],
+        contributors=[sign_contribution(signer, round_, contribution)],
         results=results,
         moved=moved,
         updates=[],
-        roster=next_roster(link, [by.peer]),
+        roster=next_roster(round_, [by.peer]),
         absent=[],
-        participants_total=link.participants_total + 1,
+        participants_total=round_.participants_total + 1,
     )
     return CommittedRecord(
         record=record, ballot=ballot, acknowledgements=[sign_acknowledgement(signer, record, ballot)]
     )
 
 
-async def test_nobody_follows_a_chain_that_one_member_made_up(autojump_clock):
+async def test_forged_chain_is_not_followed(autojump_clock):
     async with open_world(5, limits=SHORT_MEMORY) as world:
         world.crash(4)
         for point in (1, 2):
             world.due(point)
             await world.committed(point, within_s=10)
         liar, honest = world[3], [world[n] for n in (0, 1, 2)]
-        await liar.merger.chain.add_branch([made_up(liar, height=2 + KEPT)])
+        await liar.merger.chain.add_branch([forged_record(liar, height=2 + KEPT)])
         await trio.sleep(10)
         assert {member.merger.head_height for member in honest} == {2}
         await world.start(4)
@@ -93,14 +93,16 @@ async def test_nobody_follows_a_chain_that_one_member_made_up(autojump_clock):
         assert world[4].merger.head == honest[0].merger.head, "not even a newcomer"
 
 
-async def test_a_member_that_spoils_the_newest_record_keeps_it_from_nobody(autojump_clock):
+async def test_corrupted_record_is_fetched_from_another_member(autojump_clock):
     async with open_world(5) as world:
         world.crash(4)
         world.due(1)
         await world.committed(1, within_s=10)
         chain = world[3].merger.chain
-        spoilt = structs.replace(chain.head_record, acknowledgements=chain.head_record.acknowledgements[:1])
-        chain._records[chain.head] = spoilt
+        corrupted = structs.replace(
+            chain.head_record, acknowledgements=chain.head_record.acknowledgements[:1]
+        )
+        chain._records[chain.head] = corrupted
         world.network.cut([peer_named(n) for n in (0, 1, 2)], [peer_named(4)])
         await world.start(4)
         await trio.sleep(10)
@@ -109,7 +111,7 @@ async def test_a_member_that_spoils_the_newest_record_keeps_it_from_nobody(autoj
         await world.committed(1, within_s=10)
 
 
-async def test_a_member_that_answers_slowly_holds_others_up_for_a_while_only(autojump_clock):
+async def test_slow_peer_delays_catch_up_for_a_bounded_time(autojump_clock):
     limits = replace(SHORT_MEMORY, merge_transfer_timeout_s=30.0)
     async with open_world(4, limits=limits) as world:
         world.crash(3)
@@ -117,7 +119,7 @@ async def test_a_member_that_answers_slowly_holds_others_up_for_a_while_only(aut
         await world.committed(1, within_s=10)
         slow, parent = world[0], bytes(32)
         for height in range(2, 2 + KEPT):
-            record = made_up(slow, height, participants=10**6 + height)
+            record = forged_record(slow, height, participants=10**6 + height)
             record = structs.replace(record, record=structs.replace(record.record, parent=parent))
             await slow.merger.chain.add_branch([record])
             parent = slow.merger.head
@@ -137,7 +139,7 @@ async def test_a_member_that_answers_slowly_holds_others_up_for_a_while_only(aut
 
 
 class SlowDisk(MemoryDisk):
-    """Whatever is asked of it takes a moment."""
+    """A disk whose operations take a moment."""
 
     async def write_atomic(self, path, data, *, sync=True):
         await trio.sleep(0.003)
@@ -148,28 +150,28 @@ class SlowDisk(MemoryDisk):
         await super().delete(*paths)
 
 
-async def test_a_record_may_come_by_two_ways_at_once(autojump_clock):
+async def test_same_record_can_be_added_concurrently(autojump_clock):
     chain = MergeChain(
         SlowDisk(), run=RUN, limits=replace(LIMITS, merge_records_kept=1, merge_records_kept_max=1)
     )
     async with open_world(1) as world:
-        first, second = made_up(world[0], 5, participants=1), made_up(world[0], 6, participants=2)
+        first, second = forged_record(world[0], 5, participants=1), forged_record(world[0], 6, participants=2)
     assert await chain.add_branch([first])
-    news = []
+    changed = []
 
     async def bring(after_s: float) -> None:
         await trio.sleep(after_s)
-        news.append(await chain.add_branch([second]))
+        changed.append(await chain.add_branch([second]))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bring, 0.0)
-        nursery.start_soon(bring, 0.0035)  # While the first of them lets go of the old record.
-    assert news == [True, False]
+        nursery.start_soon(bring, 0.0035)  # While the first call prunes the old record.
+    assert changed == [True, False]
     assert chain.head == record_hash(second.record)
 
 
 @pytest.mark.parametrize(("size_max", "kept"), [(0, 3), (1 << 20, 10)])
-async def test_small_records_are_kept_for_longer(size_max, kept, autojump_clock):
+async def test_small_records_are_retained_longer(size_max, kept, autojump_clock):
     limits = replace(
         LIMITS, merge_records_kept=3, merge_records_kept_max=10, merge_records_bytes_max=size_max
     )
@@ -177,34 +179,34 @@ async def test_small_records_are_kept_for_longer(size_max, kept, autojump_clock)
     async with open_world(1) as world:
         parent = bytes(32)
         for height in range(2, 20):
-            record = made_up(world[0], height, participants=height)
+            record = forged_record(world[0], height, participants=height)
             record = structs.replace(record, record=structs.replace(record.record, parent=parent))
             await chain.add_branch([record])
             parent = chain.head
     assert len(chain._disk.files) == kept
 
 
-async def test_whom_nobody_hears_any_more_is_not_asked_before_the_living_again(autojump_clock):
-    """Newcomers are told of the dead too, and a host that is not there takes its time not to answer."""
-    living, dead = peer_named(0), [peer_named(number) for number in range(1, 21)]
+async def test_hints_from_dead_members_are_skipped(autojump_clock):
+    """Newcomers also hear of dead members, and each request to one would cost a timeout."""
+    alive, dead = peer_named(0), [peer_named(number) for number in range(1, 21)]
     asked: list[PeerId] = []
 
     async def ask(peer: PeerId, request: Message) -> MergeReply:
         asked.append(peer)
-        if peer != living:
+        if peer != alive:
             await trio.sleep(LIMITS.call_timeout_s)
         raise GossamerError("no answer")
 
-    swarm = SimpleNamespace(signer=None, limits=LIMITS, heads=lambda: {living: bytes(32)})
+    swarm = SimpleNamespace(signer=None, limits=LIMITS, heads=lambda: {alive: bytes(32)})
     chain = MergeChain(MemoryDisk(), run=RUN, limits=LIMITS)
     catch_up = MergeCatchUp(swarm, chain=chain, shape=None, ask=ask, extend=None, abstaining=set)
     for peer in dead:
         catch_up.hint(peer, b"old", 5)
-    catch_up.hint(living, b"new", 100)
+    catch_up.hint(alive, b"new", 100)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(catch_up.run)
         await trio.sleep(1)
-        catch_up.hint(living, b"newer", 105)
+        catch_up.hint(alive, b"newer", 105)
         await trio.sleep(1)
         nursery.cancel_scope.cancel()
-    assert asked == [living, living]
+    assert asked == [alive, alive]

@@ -1,4 +1,4 @@
-"""The rules by which departures count, and the texts about merges that wait."""
+"""The rules for departures, and the texts that explain why a merge is waiting."""
 
 import itertools
 
@@ -14,7 +14,7 @@ from tests.gossip.merge.world import RUN, MemoryDisk, peer_named
 LOCAL, B, C, NEWCOMER = map(peer_named, range(4))
 
 
-def link_at(height, roster=(LOCAL, B, C), last_height=4):
+def round_at(height, roster=(LOCAL, B, C), last_height=4):
     entries = tuple(RosterEntry(peer=peer, last_height=last_height) for peer in roster)
     return Link(RUN, bytes(32), height, 0, entries, 0)
 
@@ -30,39 +30,39 @@ def table(disk=None, limits=DEFAULT_LIMITS):
 def test_a_departure_counts_from_its_height_until_its_author_contributes_again():
     departures = table()
     assert departures.update(B, status(1, 5))
-    assert departures.departed(link_at(4, last_height=3)) == set()
-    assert departures.departed(link_at(5)) == {B}
-    assert departures.departed(link_at(7, last_height=5)) == {B}
-    assert departures.departed(link_at(7, last_height=6)) == set()
+    assert departures.departed(round_at(4, last_height=3)) == set()
+    assert departures.departed(round_at(5)) == {B}
+    assert departures.departed(round_at(7, last_height=5)) == {B}
+    assert departures.departed(round_at(7, last_height=6)) == set()
 
 
-async def test_an_old_goodbye_that_arrives_after_the_return_is_ignored_even_after_a_restart():
+async def test_stale_departure_after_a_rejoin_is_ignored_even_after_a_restart():
     disk = MemoryDisk()
     departures = table(disk)
     departures.returns(B, status(1, 0, incarnation=2))
     await departures.save()
     restarted = table(disk)
-    await restarted.load(link_at(5))
+    await restarted.load(round_at(5))
     assert not restarted.update(B, status(900, 5))
-    assert restarted.departed(link_at(5)) == set()
+    assert restarted.departed(round_at(5)) == set()
 
 
 async def test_only_members_that_departed_earlier_need_not_confirm_a_return():
-    departures, link = table(), link_at(5)
+    departures, round_ = table(), round_at(5)
     departures.update(B, status(1, 5))
-    await departures.depart(link, height=5, alive=[LOCAL, C])
+    await departures.depart(round_, height=5, alive=[LOCAL, C])
     departures.update(C, status(1, 5))
-    assert departures.must_confirm(link) == {C}
+    assert departures.must_confirm(round_) == {C}
     departures.returns(B, status(2, 0))
     departures.update(B, status(3, 5))
-    assert departures.must_confirm(link) == {B, C}
-    assert departures.must_confirm(link_at(9, roster=[B, C])) == set()
+    assert departures.must_confirm(round_) == {B, C}
+    assert departures.must_confirm(round_at(9, roster=[B, C])) == set()
 
 
 async def test_the_last_voter_needs_the_confirmation_of_newcomers_that_may_have_taken_over():
-    departures, link = table(), link_at(5, roster=[LOCAL])
-    await departures.depart(link, height=5, alive=[LOCAL, NEWCOMER])
-    assert departures.must_confirm(link) == {NEWCOMER}
+    departures, round_ = table(), round_at(5, roster=[LOCAL])
+    await departures.depart(round_, height=5, alive=[LOCAL, NEWCOMER])
+    assert departures.must_confirm(round_) == {NEWCOMER}
 
 
 async def test_a_departure_that_cannot_be_written_is_kept_but_not_announced():
@@ -72,7 +72,7 @@ async def test_a_departure_that_cannot_be_written_is_kept_but_not_announced():
 
     departures = table(FullDisk())
     with pytest.raises(OSError, match="no space"):
-        await departures.depart(link_at(5), height=5, alive=[LOCAL])
+        await departures.depart(round_at(5), height=5, alive=[LOCAL])
     assert departures.own is not None
     assert departures.announced == 0
 

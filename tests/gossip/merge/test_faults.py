@@ -1,4 +1,4 @@
-"""What members, disks and strangers do wrong in a merge: it costs them their say and nobody the merge."""
+"""A faulty member, disk or peer loses its part in a merge, but does not prevent the merge."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ from tests.gossip.merge.world import PIECES, CheapSigner, open_world, peer_named
 from tests.gossip.world import RUN
 
 
-async def test_a_lying_owner_is_outvoted_by_the_sums_themselves(autojump_clock):
+async def test_wrong_sum_is_caught_by_recomputing_it(autojump_clock):
     async with open_world(4, replicas=2) as world:
         liar = next(n for n in range(4) if n != proposer_of(world))
         world[liar].numbers.lies_about = set(range(PIECES))
         world.due(1)
         await world.committed(1, within_s=10)
         world.check_agreement()
-        anchor = world[0].numbers.anchors[0][1]
+        anchor = world[0].numbers.adoptions[0][1]
         assert anchor == [sum((n + 1) * (1000 * n + f) for n in range(4)) for f in range(PIECES)]
         assert (peer_named(liar), "equivocation") in world[proposer_of(world, genesis_hash(RUN))].offences
 
 
 @pytest.mark.parametrize("liar", range(4))
-async def test_inputs_of_another_size_cost_nobody_but_their_author(liar, autojump_clock):
+async def test_inputs_of_the_wrong_size_exclude_only_their_author(liar, autojump_clock):
     async with open_world(4) as world:
         world[liar].numbers.shard_bytes = 17
         honest = [n for n in range(4) if n != liar]
-        # Whoever proposes first finds fault with the others, and gets nowhere.
-        told = liar != proposer_of(world)
+        # If the liar proposes first, it refuses the others' inputs and its attempt fails.
+        is_reported = liar != proposer_of(world)
         world.due(1)
         with trio.fail_after(30):
             for n in honest:
@@ -59,11 +59,11 @@ async def test_inputs_of_another_size_cost_nobody_but_their_author(liar, autojum
         ]
         for n in honest:
             assert {peer for peer, _ in world[n].offences} <= {peer_named(liar)}
-        assert told <= any((peer_named(liar), "shape") in world[n].offences for n in honest)
+        assert is_reported <= any((peer_named(liar), "shape") in world[n].offences for n in honest)
 
 
 @pytest.mark.parametrize("liar", range(4))
-async def test_a_sum_that_nobody_may_adopt_costs_its_owner_and_holds_nobody_up(liar, autojump_clock):
+async def test_owner_of_an_invalid_sum_is_dropped_from_the_plan(liar, autojump_clock):
     async with open_world(4, replicas=1) as world:
         world[liar].numbers.absurd = True
         first = proposer_of(world)
@@ -101,7 +101,7 @@ async def test_inputs_that_the_host_refuses_are_left_out(autojump_clock):
         assert world[2].numbers.contributed == [False]
 
 
-async def test_a_member_without_disk_space_does_not_vote_and_says_so(autojump_clock):
+async def test_member_with_a_full_disk_does_not_vote_and_reports_it(autojump_clock):
     async with open_world(4) as world:
         world[1].disk.capacity_bytes = 0
         world.due(1)
@@ -117,7 +117,7 @@ async def test_a_member_without_disk_space_does_not_vote_and_says_so(autojump_cl
         world.check_agreement()
 
 
-async def test_a_damaged_promise_is_silence_until_the_next_link(autojump_clock):
+async def test_damaged_promise_prevents_voting_until_the_next_round(autojump_clock):
     async with open_world(3) as world:
         world.due(1)
         await trio.sleep(0.1)
@@ -150,13 +150,13 @@ async def test_a_damaged_record_is_fetched_again(autojump_clock):
         world.check_agreement()
 
 
-async def test_a_damaged_record_does_not_bring_back_a_vote_that_was_given(autojump_clock):
-    """Its link is decided; what this member promised there has made room for what it promised on the next."""
+async def test_damaged_record_does_not_allow_a_second_vote(autojump_clock):
+    """The record's round is decided, and the member's promise for it was overwritten by one for the next round."""
     async with open_world(3) as world:
         for point in (1, 2):
             world.due(point)
             await world.committed(point, within_s=5)
-        link = world[0].merger.head_record.record.parent
+        parent_hash = world[0].merger.head_record.record.parent
         newest = next(path for path in world[0].disk.files if path.endswith(world[0].merger.head.hex()))
         promise = MergeCall(
             parent=world[0].merger.head,
@@ -172,9 +172,13 @@ async def test_a_damaged_record_does_not_bring_back_a_vote_that_was_given(autoju
         world[0].disk.files[f"{RECORDS}/notes.txt"] = b"not ours"
         for _ in range(2):
             await world.start(0)
-            assert world[0].merger.head == link
+            assert world[0].merger.head == parent_hash
             again = MergeCall(
-                parent=link, height=2, point=2, ballot=Ballot(attempt=0, proposer=peer_named(1)), absent=[]
+                parent=parent_hash,
+                height=2,
+                point=2,
+                ballot=Ballot(attempt=0, proposer=peer_named(1)),
+                absent=[],
             )
             with pytest.raises(CallRefused, match="damaged"):
                 await world[0].merger._answer(peer_named(1), again)
@@ -188,7 +192,7 @@ async def test_a_damaged_record_does_not_bring_back_a_vote_that_was_given(autoju
         world.check_agreement()
 
 
-async def test_an_owner_whose_store_is_full_is_left_out_and_takes_the_anchor_later(autojump_clock):
+async def test_owner_with_a_full_store_is_left_out_and_adopts_later(autojump_clock):
     async with open_world(4) as world:
         full = world[next(n for n in range(4) if n != proposer_of(world))]
 
@@ -200,8 +204,8 @@ async def test_an_owner_whose_store_is_full_is_left_out_and_takes_the_anchor_lat
         with trio.fail_after(10):
             while not all(member.merger.head_height == 1 for member in world.up):
                 await trio.sleep(0.1)
-        assert full.numbers.anchors == []
-        assert "cannot take it over" in full.merger.problem
+        assert full.numbers.adoptions == []
+        assert "cannot be applied" in full.merger.problem
         assert len(full.merger.head_record.record.contributors) == 3
         world.hook = lambda peer, event: None
         full.numbers.full = False
@@ -211,36 +215,36 @@ async def test_an_owner_whose_store_is_full_is_left_out_and_takes_the_anchor_lat
 
 
 HOSTILE = {
-    "a call in another's name": lambda link: MergeCall(
-        parent=link.parent, height=1, point=1, ballot=Ballot(attempt=0, proposer=peer_named(0)), absent=[]
+    "a call in another's name": lambda round_: MergeCall(
+        parent=round_.parent, height=1, point=1, ballot=Ballot(attempt=0, proposer=peer_named(0)), absent=[]
     ),
-    "a call that skips ahead": lambda link: MergeCall(
-        parent=link.parent, height=5, point=1, ballot=Ballot(attempt=0, proposer=peer_named(1)), absent=[]
+    "a call that skips ahead": lambda round_: MergeCall(
+        parent=round_.parent, height=5, point=1, ballot=Ballot(attempt=0, proposer=peer_named(1)), absent=[]
     ),
-    "a plan nobody promised": lambda link: MergePlan(
-        parent=link.parent,
+    "a plan without a promise": lambda round_: MergePlan(
+        parent=round_.parent,
         ballot=Ballot(attempt=0, proposer=peer_named(1)),
         contributors=FIRST.contributors,
         timeout_s=1.0,
     ),
-    "an outlook under another ballot": lambda link: PrefetchResults(
+    "a prefetch under another ballot": lambda round_: PrefetchResults(
         ballot=Ballot(attempt=9, proposer=peer_named(1)), record=FIRST, timeout_s=1.0
     ),
-    "a record with forged contributions": lambda link: MergeAccept(
+    "a record with forged contributions": lambda round_: MergeAccept(
         ballot=Ballot(attempt=9, proposer=peer_named(1)),
         record=replace(FIRST, contributors=[replace(c, weight=1) for c in FIRST.contributors]),
         holders=[],
         disputed=[],
         timeout_s=1.0,
     ),
-    "a record of a monstrous model": lambda link: MergeAccept(
+    "a record of an oversized model": lambda round_: MergeAccept(
         ballot=Ballot(attempt=9, proposer=peer_named(1)),
         record=replace(FIRST, results=[ShardRef(root=bytes(32), size=1 << 30)] * PIECES),
         holders=[],
         disputed=[],
         timeout_s=1.0,
     ),
-    "a commit without a quorum": lambda link: MergeCommit(
+    "a commit without a quorum": lambda round_: MergeCommit(
         committed=CommittedRecord(
             record=FIRST,
             ballot=FIRST.ballot,
@@ -261,7 +265,7 @@ async def test_a_hostile_request_is_refused_counted_and_changes_nothing(attack, 
         assert world[0].merger.head_height == 0
 
 
-async def test_who_claims_to_have_promised_the_last_ballot_there_is_costs_time_and_no_standing(
+async def test_nack_with_a_huge_ballot_gets_no_honest_member_reported(
     autojump_clock,
 ):
     async with open_world(5) as world:
@@ -285,23 +289,23 @@ async def test_who_claims_to_have_promised_the_last_ballot_there_is_costs_time_a
         assert not any(peer != liar.peer for member in world.up for peer, _ in member.offences)
 
 
-async def test_an_outlook_that_was_promised_nothing_brings_nothing_home_and_blames_nobody(autojump_clock):
+async def test_prefetch_without_a_promise_is_refused_without_penalty(autojump_clock):
     async with open_world(2) as world:
         ballot = Ballot(attempt=0, proposer=peer_named(1))
-        outlook = PrefetchResults(ballot=ballot, record=replace(FIRST, ballot=ballot), timeout_s=1.0)
+        prefetch = PrefetchResults(ballot=ballot, record=replace(FIRST, ballot=ballot), timeout_s=1.0)
         with pytest.raises(CallRefused, match="promised"):
-            await call(world[1].host, peer_named(0), MERGE_PROTOCOL, outlook, MergeReply, timeout_s=5)
+            await call(world[1].host, peer_named(0), MERGE_PROTOCOL, prefetch, MergeReply, timeout_s=5)
         assert not world[0].numbers.fetches
         assert not world[0].offences
 
 
-async def test_members_that_were_heard_lately_cannot_be_left_out(autojump_clock):
+async def test_recently_heard_members_cannot_be_declared_absent(autojump_clock):
     async with open_world(3) as world:
         world.due(1)
         await world.committed(1, within_s=5)
-        link = Link.after(world[0].merger.head_record.record)
+        round_ = Link.after(world[0].merger.head_record.record)
         grab = MergeCall(
-            parent=link.parent,
+            parent=round_.parent,
             height=2,
             point=2,
             ballot=Ballot(attempt=0, proposer=peer_named(1)),

@@ -1,9 +1,8 @@
-"""Acceptors and proposers under every kind of bad luck: never two different records decided for one link.
+"""Paxos safety under random schedules: a round never decides two different records.
 
-The machines run without a network: calls and replies lie in one bag from which a seeded generator draws, so that
-they are lost, doubled, reordered and delayed past deadlines at will; proposers start, die and start again; acceptors
-restart with what they had written, or die for good, which the others know at once. Sums are stood in for by names,
-because nothing here depends on them.
+The state machines run without a network. A seeded generator draws requests and replies from one pool, and drops,
+duplicates, reorders and delays them. Proposers start, die and restart. Acceptors restart from their durable state, or
+die permanently, which the others learn at once. Sums are replaced by hashes, since safety does not depend on them.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ from tests.gossip.world import RUN
 
 PIECES = 2
 SHAPE = MergeShape((8,) * PIECES)
-LINKS = {"genesis": Link.genesis(RUN), "later": Link.after(record_on(Link.genesis(RUN), PEERS, PEERS))}
+ROUNDS = {"genesis": Link.genesis(RUN), "later": Link.after(record_on(Link.genesis(RUN), PEERS, PEERS))}
 
 
 def ref(*words):
@@ -67,22 +66,22 @@ def ref(*words):
 
 @dataclass
 class Peer:
-    """One member: an acceptor whose state is always written before it answers, and perhaps a proposer."""
+    """One member: an acceptor that persists its state before it replies, and possibly a proposer."""
 
     name: str
-    link: Link
+    round_: Link
     state: AcceptorState = field(init=False)
     proposal: Proposal | None = None
-    lives: int = 0
+    incarnation: int = 0
     forgetful: bool = False
     dead: set[str] = field(default_factory=set)
-    """Who is gone for good."""
+    """The members that have died permanently."""
 
     def __post_init__(self):
-        self.state = AcceptorState(parent=self.link.parent)
+        self.state = AcceptorState(parent=self.round_.parent)
 
     def answer(self, request):
-        """The reply, or None for a refusal."""
+        """Return the reply, or None for a refusal."""
         try:
             match request:
                 case MergeCall():
@@ -90,9 +89,9 @@ class Peer:
                     self.write(state)
                     if isinstance(answer, Outbid):
                         return answer
-                    inputs = [ref(self.name, self.lives, piece) for piece in range(PIECES)]
+                    inputs = [ref(self.name, self.incarnation, piece) for piece in range(PIECES)]
                     offer = Contribution(peer=self.name, weight=1, moved=list(range(PIECES)), inputs=inputs)
-                    signed = sign_contribution(CheapSigner(self.name), self.link, offer)
+                    signed = sign_contribution(CheapSigner(self.name), self.round_, offer)
                     return MergeOffer(contribution=signed, accepted=answer)
                 case MergePlan():
                     names = [contribution.peer for contribution in request.contributors]
@@ -108,35 +107,35 @@ class Peer:
                     ]
                     return MergeResults(results=results, missing=[])
                 case MergeAccept():
-                    check_record(request.record, self.link, SHAPE, CheapSigner(self.name))
-                    if request.record.ballot == request.ballot and not self.gives_up_for(request.record):
+                    check_record(request.record, self.round_, SHAPE, CheapSigner(self.name))
+                    if request.record.ballot == request.ballot and not self.may_abandon_for(request.record):
                         return None
-                    state, outbid = accept(
+                    state, nack = accept(
                         self.state, AcceptedRecord(ballot=request.ballot, record=request.record)
                     )
                     self.write(state)
-                    return outbid or sign_acknowledgement(
+                    return nack or sign_acknowledgement(
                         CheapSigner(self.name), request.record, request.ballot
                     )
         except CallRefused:
             return None
 
-    def gives_up_for(self, record):
-        """Whether nothing that was accepted here stands in the way of a new record."""
+    def may_abandon_for(self, record):
+        """Return whether the previously accepted record, if any, may be abandoned for ``record``."""
         if self.state.accepted is None or self.state.accepted.record == record:
             return True
-        deciders = electorate(self.state.accepted.record, self.link)
-        return not can_decide(deciders, self.dead - electorate(record, self.link))
+        deciders = electorate(self.state.accepted.record, self.round_)
+        return not can_decide(deciders, self.dead - electorate(record, self.round_))
 
     def write(self, state):
-        """To disk and back, as every restart does."""
+        """Round-trip the state through its encoding, as a restart would."""
         if self.forgetful:
             state = AcceptorState(parent=state.parent, promised=state.promised)
         self.state = decode(encode(state), AcceptorState, bytes_max=1 << 20)
 
 
 def decided_under(
-    link: Link,
+    round_: Link,
     count: int,
     seed: int,
     loss: float,
@@ -145,69 +144,69 @@ def decided_under(
     wavering: bool = False,
     mortal: int = 0,
 ) -> list[tuple[MergeRecord, frozenset[str]]]:
-    """The records decided on ``link`` by ``count`` members with the luck of ``seed``, and who had a voice in each.
+    """Run a random schedule with ``count`` members, and return each decided record with its electorate.
 
-    ``wavering``: each attempt takes up to two other members for absent. ``mortal``: so many die for good.
+    With ``wavering``, each attempt declares up to two other members absent. Up to ``mortal`` members die permanently.
     """
     rng = random.Random(seed)
     names = [peer_named(number) for number in range(count)]
     dead = set()
-    peers = {name: Peer(name, link, forgetful=forgetful, dead=dead) for name in names}
-    bag = []
+    peers = {name: Peer(name, round_, forgetful=forgetful, dead=dead) for name in names}
+    pool = []
     decided = {}
 
     def perform(peer, proposal, effects):
         for effect in effects:
             match effect:
                 case Ask():
-                    bag.append(("request", peer, proposal, effect))
+                    pool.append(("request", peer, proposal, effect))
                 case Inspect():
                     faults = (
                         {rng.randrange(PIECES): rng.choice([None, "norm"])} if rng.random() < loss else {}
                     )
                     perform(peer, proposal, proposal.inspected(effect.record, faults))
                 case Concluded():
-                    check_committed(effect.committed, link, SHAPE, CheapSigner(names[0]))
+                    check_committed(effect.committed, round_, SHAPE, CheapSigner(names[0]))
                     record = effect.committed.record
-                    decided[record_hash(record)] = record, electorate(record, link)
+                    decided[record_hash(record)] = record, electorate(record, round_)
                     peer.proposal = None
                 case Failed():
                     peer.proposal = None
 
     for _ in range(120 * count):
-        luck = rng.random()
+        draw = rng.random()
         peer = peers[rng.choice([name for name in names if name not in dead])]
-        if luck < 0.04:
-            met = peer.state.promised.attempt if peer.state.promised else -1
+        if draw < 0.04:
+            highest = peer.state.promised.attempt if peer.state.promised else -1
             others = [name for name in names if name != peer.name]
             peer.proposal = Proposal(
-                link=link,
-                ballot=Ballot(attempt=met + 1, proposer=peer.name),
+                round_=round_,
+                ballot=Ballot(attempt=highest + 1, proposer=peer.name),
                 point=1,
                 presence=Presence(
                     alive=[name for name in names if name not in dead],
-                    absent=rng.sample(others, rng.randint(0, 2)) if wavering else link.voters(()) & dead,
-                    unheard=dead.intersection,
+                    absent=rng.sample(others, rng.randint(0, 2)) if wavering else round_.voters(()) & dead,
+                    select_absent=dead.intersection,
                 ),
                 rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
-                pace=MergePace(Limits()),
+                timeouts=MergePace(Limits()),
                 signer=CheapSigner(peer.name),
             )
-            # What a proposer promises itself is on disk before anybody hears of its ballot.
+            # A proposer's promise to itself is durable before any peer sees its ballot.
             state, _ = promise(peer.state, peer.proposal._ballot)
             peer.write(state)
             perform(peer, peer.proposal, peer.proposal.start())
-        elif luck < 0.05:
+        elif draw < 0.05:
             peer.proposal = None
-            peer.lives += 1
-        elif luck < 0.06 and len(dead) < mortal:
+            peer.incarnation += 1
+        elif draw < 0.06 and len(dead) < mortal:
             peer.proposal = None
             dead.add(peer.name)
-        elif luck < 0.08 and peer.proposal is not None:
+        elif draw < 0.08 and peer.proposal is not None:
             perform(peer, peer.proposal, peer.proposal.deadline(peer.proposal._stage))
-        elif bag:
-            index = rng.randrange(len(bag))
-            message = bag[index] if rng.random() < 0.1 else bag.pop(index)
+        elif pool:
+            index = rng.randrange(len(pool))
+            message = pool[index] if rng.random() < 0.1 else pool.pop(index)
             if rng.random() < loss:
                 continue
             match message:
@@ -215,7 +214,7 @@ def decided_under(
                     continue
                 case "request", asker, proposal, ask:
                     reply = peers[ask.peer].answer(ask.request)
-                    bag.append(("reply", asker, proposal, (ask, reply)))
+                    pool.append(("reply", asker, proposal, (ask, reply)))
                 case "reply", asker, proposal, (ask, reply):
                     if asker.proposal is not proposal:
                         continue
@@ -229,75 +228,75 @@ def decided_under(
 
 @settings(max_examples=60, deadline=None)
 @given(
-    link=st.sampled_from(sorted(LINKS)),
+    round_=st.sampled_from(sorted(ROUNDS)),
     count=st.integers(1, 5),
     seed=st.integers(0, 1 << 32),
     loss=st.sampled_from([0.0, 0.05, 0.3]),
 )
-def test_one_link_is_never_decided_twice(link, count, seed, loss):
-    # The electorate of the later link is always the same five; at genesis it is whoever takes part.
-    assert len(decided_under(LINKS[link], count if link == "genesis" else 5, seed, loss)) <= 1
+def test_round_is_never_decided_twice(round_, count, seed, loss):
+    # The later round always has the same five voters. At genesis, the electorate is the members that take part.
+    assert len(decided_under(ROUNDS[round_], count if round_ == "genesis" else 5, seed, loss)) <= 1
 
 
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 1 << 32), loss=st.sampled_from([0.0, 0.05, 0.3]))
-def test_two_records_are_decided_only_where_their_quorums_need_not_meet(seed, loss):
-    decided = decided_under(LINKS["later"], 5, seed, loss, wavering=True)
+def test_two_records_are_decided_only_if_their_quorums_can_be_disjoint(seed, loss):
+    decided = decided_under(ROUNDS["later"], 5, seed, loss, wavering=True)
     for (_, one), (_, other) in itertools.combinations(decided, 2):
         assert quorum(one) + quorum(other) <= len(one | other)
 
 
 @settings(max_examples=80, deadline=None)
 @given(
-    link=st.sampled_from(sorted(LINKS)),
+    round_=st.sampled_from(sorted(ROUNDS)),
     mortal=st.integers(1, 4),
     seed=st.integers(0, 1 << 32),
     loss=st.sampled_from([0.0, 0.05, 0.3]),
 )
-def test_a_second_record_is_decided_only_without_a_quorum_of_the_first(link, mortal, seed, loss):
-    """Whoever had a voice in the earlier one and has none in the later is dead; the others had to give it up."""
-    for decision in itertools.combinations(decided_under(LINKS[link], 5, seed, loss, mortal=mortal), 2):
+def test_a_second_record_is_decided_only_without_a_quorum_of_the_first(round_, mortal, seed, loss):
+    """Voters of the earlier record that are not voters of the later one are dead, so it had to be abandoned."""
+    for decision in itertools.combinations(decided_under(ROUNDS[round_], 5, seed, loss, mortal=mortal), 2):
         (_, earlier), (_, later) = sorted(decision, key=lambda record_and_voters: record_and_voters[0].ballot)
         assert len(earlier & later) < quorum(earlier)
 
 
-@pytest.mark.parametrize("link", LINKS)
-def test_whoever_is_left_decides_whatever_was_accepted_before(link):
-    assert all(decided_under(LINKS[link], 5, seed, 0.0, mortal=4) for seed in range(40))
+@pytest.mark.parametrize("round_", ROUNDS)
+def test_survivors_decide_whatever_was_accepted_before(round_):
+    assert all(decided_under(ROUNDS[round_], 5, seed, 0.0, mortal=4) for seed in range(40))
 
 
-def test_the_schedules_do_decide():
-    decisions = sum(len(decided_under(LINKS["later"], 5, seed, 0.05)) for seed in range(20))
+def test_random_schedules_reach_decisions():
+    decisions = sum(len(decided_under(ROUNDS["later"], 5, seed, 0.05)) for seed in range(20))
     assert decisions >= 10
 
 
-def test_the_schedules_show_a_broken_acceptor():
-    """A canary: acceptors that do not write down what they accepted decide twice, and it is seen."""
-    assert any(len(decided_under(LINKS["later"], 5, seed, 0.05, forgetful=True)) > 1 for seed in range(60))
+def test_random_schedules_detect_a_broken_acceptor():
+    """Acceptors that do not persist their acceptance must lead to a double decision in some schedule."""
+    assert any(len(decided_under(ROUNDS["later"], 5, seed, 0.05, forgetful=True)) > 1 for seed in range(60))
 
 
-def test_an_old_record_is_proposed_again_only_with_promises_of_those_who_decide_about_it():
-    """Else it would be decided beside one that they decided for since: here for that of the second proposer.
+def test_old_record_is_proposed_again_only_with_promises_from_its_own_electorate():
+    """Otherwise it could be decided although that electorate has since decided another record.
 
-    The first proposer alone has accepted its own record when it takes three members for absent, and the third member
-    that its second attempt reaches has already accepted another.
+    Only the first proposer has accepted its own record when it declares three members absent. The third
+    member that its second attempt reaches has already accepted the second proposer's record.
     """
-    link = LINKS["later"]
-    peers = [Peer(peer_named(number), link) for number in range(5)]
+    round_ = ROUNDS["later"]
+    peers = [Peer(peer_named(number), round_) for number in range(5)]
 
     def attempt(number, *, proposer, absent, called, accepting):
-        """What an attempt ends in when only ``called`` are reached at first and only ``accepting`` at last."""
+        """Return the outcome of an attempt whose call reaches ``called`` and whose accept reaches ``accepting``."""
         proposal = Proposal(
-            link=link,
+            round_=round_,
             ballot=Ballot(attempt=number, proposer=peers[proposer].name),
             point=1,
             presence=Presence(
                 alive=[peers[one].name for one in called],
                 absent=[peers[one].name for one in absent],
-                unheard=lambda members: (),
+                select_absent=lambda members: (),
             ),
             rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
-            pace=MergePace(Limits()),
+            timeouts=MergePace(Limits()),
             signer=CheapSigner(peers[proposer].name),
         )
         effects = proposal.start()
@@ -322,7 +321,8 @@ def test_an_old_record_is_proposed_again_only_with_promises_of_those_who_decide_
     assert isinstance(others, Concluded)
     again = attempt(2, proposer=0, absent=[2, 3, 4], called=[0, 1], accepting=[0, 1, 3])
     assert isinstance(again, Failed)
-    assert again.why == "3 members must take part to end what was begun, and 2 answered"
+    assert "3 members must take part" in again.why
+    assert "interrupted merge, and 2 answered" in again.why
 
 
 def test_an_acceptor_refuses_a_second_record_under_one_ballot():
@@ -334,7 +334,7 @@ def test_an_acceptor_refuses_a_second_record_under_one_ballot():
     accept(state, AcceptedRecord(ballot=ballot, record=FIRST))
 
 
-def test_nobody_can_use_up_the_ballots():
+def test_ballot_too_far_ahead_is_refused():
     with pytest.raises(CallRefused):
         promise(AcceptorState(parent=bytes(32)), Ballot(attempt=1 << 40, proposer=PEERS[0]))
 
@@ -350,5 +350,5 @@ def test_nobody_can_use_up_the_ballots():
         (["ad", "bd", "cd", "ab", "ac"], "ad"),
     ],
 )
-def test_blame_falls_on_who_is_in_most_reports(edges, expected):
+def test_cover_drops_the_peers_in_most_reports(edges, expected):
     assert cover(tuple(edge) for edge in edges) == set(expected)

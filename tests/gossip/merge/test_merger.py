@@ -1,4 +1,4 @@
-"""Whole merges in virtual time: who dies when, who is cut off, who comes late; one chain and one anchor in the end."""
+"""Whole merges in virtual time, with crashes, network partitions and late joiners. All must end on one chain."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.gossip.merge.world import LIMITS, PERIOD_S, PIECES, World, open_world
 
 
 def crash_at(world: World, victim: int, event: int) -> list[str]:
-    """Crash ``victim`` at its ``event``-th merge event; returns the list in which its events are kept."""
+    """Crash ``victim`` at its ``event``-th merge event. Return the list that collects its events."""
     events: list[str] = []
 
     def hook(peer, name):
@@ -32,7 +32,7 @@ def crash_at(world: World, victim: int, event: int) -> list[str]:
 
 
 async def events_of_a_quiet_merge(count: int, replicas: int) -> Counter:
-    """How many events each member has in a merge without faults."""
+    """Count each member's events in a merge without faults."""
     async with open_world(count, replicas=replicas) as world:
         events = Counter()
         world.hook = lambda peer, name: events.update([world.members[peer].number])
@@ -44,11 +44,11 @@ async def events_of_a_quiet_merge(count: int, replicas: int) -> Counter:
 
 @pytest.mark.parametrize("count", range(1, 8))
 @pytest.mark.parametrize("replicas", [1, 2])
-async def test_everybody_ends_with_the_weighted_sum_of_everybody(count, replicas, autojump_clock):
+async def test_all_members_adopt_the_weighted_sum(count, replicas, autojump_clock):
     async with open_world(count, replicas=replicas) as world:
         world.due(1)
         took_s = await world.committed(1, within_s=5)
-        assert took_s < 0.5  # three exchanges, two transfers of 0.04 s, and nothing that polls
+        assert took_s < 0.5  # Three round trips, two transfers of 0.04 s, and no polling.
         world.check_agreement()
         record = world[0].merger.head_record.record
         assert [c.peer for c in record.contributors] == [peer_named(number) for number in range(count)]
@@ -57,16 +57,14 @@ async def test_everybody_ends_with_the_weighted_sum_of_everybody(count, replicas
             sum(weight * (number * 1000 + piece) for number, weight in enumerate(weights))
             for piece in range(PIECES)
         ]
-        assert all(member.numbers.anchors == [(world[0].merger.head, expected)] for member in world.up)
+        assert all(member.numbers.adoptions == [(world[0].merger.head, expected)] for member in world.up)
         assert all(member.numbers.contributed == [True] for member in world.up)
         assert sum(member.merger.statistics().attempts for member in world.up) == 1
         assert not any(member.offences for member in world.up)
 
 
 @pytest.mark.parametrize(("adoption_s", "contributors"), [(2.5, 5), (3600.0, 4)])
-async def test_a_member_that_is_slow_to_take_a_merge_over_is_waited_for_a_few_seconds(
-    adoption_s, contributors, autojump_clock
-):
+async def test_slow_adopter_is_waited_for_briefly(adoption_s, contributors, autojump_clock):
     async with open_world(5) as world:
         world[4].numbers.adoption_s = adoption_s
         counts = []
@@ -78,7 +76,7 @@ async def test_a_member_that_is_slow_to_take_a_merge_over_is_waited_for_a_few_se
         assert counts[1:] == [contributors] * 7
 
 
-async def test_merges_follow_each_other(autojump_clock):
+async def test_consecutive_merges_form_a_chain(autojump_clock):
     async with open_world(3) as world:
         for point in range(1, 6):
             world.due(point)
@@ -95,7 +93,7 @@ async def test_merges_follow_each_other(autojump_clock):
 
 @pytest.mark.parametrize("count", [3, 4])
 @pytest.mark.parametrize("replicas", [1, 2])
-async def test_the_rest_commits_whoever_dies_at_whatever_message(count, replicas, autojump_clock):
+async def test_survivors_commit_after_a_crash_at_any_message(count, replicas, autojump_clock):
     quiet = await events_of_a_quiet_merge(count, replicas)
     for victim, events in quiet.items():
         for event in range(1, events + 1):
@@ -111,7 +109,7 @@ async def test_the_rest_commits_whoever_dies_at_whatever_message(count, replicas
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-async def test_whoever_dies_and_comes_back_ends_on_the_same_chain(replicas, autojump_clock):
+async def test_restarted_member_ends_on_the_same_chain(replicas, autojump_clock):
     quiet = await events_of_a_quiet_merge(3, replicas)
     for victim, events in quiet.items():
         for event in range(1, events + 1):
@@ -133,8 +131,8 @@ async def test_whoever_dies_and_comes_back_ends_on_the_same_chain(replicas, auto
                 assert len(contributors) == 3
 
 
-async def test_all_die_at_any_moment_and_come_back(autojump_clock):
-    """A promise survives on disk; so does a decision of which only the proposer knew."""
+async def test_all_members_can_crash_at_any_moment(autojump_clock):
+    """Promises survive on disk, and so does a decision that only the proposer knew of."""
     for moment in range(1, 45):
         async with open_world(3) as world:
             world.due(1)
@@ -147,11 +145,11 @@ async def test_all_die_at_any_moment_and_come_back(autojump_clock):
             world.due(1)
             await world.committed(1, within_s=30)
             world.check_agreement()
-            assert heads <= {world[0].merger.head}, "a decided link was decided again"
+            assert heads <= {world[0].merger.head}, "a decided round was decided again"
 
 
-async def test_a_silent_death_costs_the_deadline_of_a_call(autojump_clock):
-    """As when a machine loses power: nothing breaks, nobody answers."""
+async def test_silent_failure_costs_one_call_timeout(autojump_clock):
+    """As after a power loss, no connection breaks but the member stops answering."""
     async with open_world(4) as world:
         world.due(1)
         await world.committed(1, within_s=5)
@@ -165,14 +163,14 @@ async def test_a_silent_death_costs_the_deadline_of_a_call(autojump_clock):
         with trio.fail_after(30):
             while not all(member.merger.head_height == 2 for member in world.up if member.number != silent):
                 await trio.sleep(0.01)
-        # The next in turn goes after a second; it waits for the silent one's promise, and again for its sums.
+        # The next proposer starts after a second. It waits for the silent member's promise, and again for its sums.
         assert trio.current_time() - began_s < 5
         world.network.heal()
         await world.committed(2, within_s=40)
         world.check_agreement()
 
 
-async def test_everybody_proposing_at_once_ends_in_one_record(autojump_clock):
+async def test_dueling_proposers_decide_one_record(autojump_clock):
     for seed in range(10):
         async with open_world(4, seed=seed) as world:
             world.due(1)
@@ -183,7 +181,7 @@ async def test_everybody_proposing_at_once_ends_in_one_record(autojump_clock):
             world.check_agreement()
 
 
-async def test_a_minority_waits_and_says_so_and_the_majority_goes_on(autojump_clock):
+async def test_minority_waits_and_reports_while_the_majority_continues(autojump_clock):
     async with open_world(5) as world:
         world.due(1)
         await world.committed(1, within_s=5)
@@ -192,10 +190,8 @@ async def test_a_minority_waits_and_says_so_and_the_majority_goes_on(autojump_cl
         world.due(2)
         await trio.sleep(20)
         assert [world[n].merger.head_height for n in range(5)] == [1, 1, 2, 2, 2]
-        said = {world[n].merger.problem for n in (0, 1)} - {""}  # whoever proposes says so
-        assert said == {
-            "merge 2: 3 of 5 members must take part, and 2 answered; who is missing: gossamer peers"
-        }
+        (problem,) = {world[n].merger.problem for n in (0, 1)} - {""}  # Only a proposer reports it.
+        assert all(fact in problem for fact in ("merge 2", "3 of 5", "2 answered", "gossamer peers"))
         assert world[2].merger.problem == ""
         world.network.heal()
         await world.committed(2, within_s=10)
@@ -203,7 +199,7 @@ async def test_a_minority_waits_and_says_so_and_the_majority_goes_on(autojump_cl
         assert {world[n].merger.problem for n in (0, 1)} == {""}
 
 
-async def test_after_a_long_partition_the_larger_branch_wins(autojump_clock):
+async def test_larger_branch_wins_after_a_long_network_split(autojump_clock):
     async with open_world(5) as world:
         world.due(1)
         await world.committed(1, within_s=5)
@@ -228,7 +224,7 @@ async def test_after_a_long_partition_the_larger_branch_wins(autojump_clock):
         assert not any(member.offences for member in world.up)
 
 
-async def test_the_last_of_two_goes_on_alone_after_three_periods(autojump_clock):
+async def test_last_of_two_continues_alone_after_three_periods(autojump_clock):
     async with open_world(2) as world:
         world.due(1)
         await world.committed(1, within_s=5)
@@ -239,7 +235,7 @@ async def test_the_last_of_two_goes_on_alone_after_three_periods(autojump_clock)
         await world.committed(2, within_s=2 * PERIOD_S)
 
 
-async def test_a_swarm_outlives_those_who_merged_last(autojump_clock):
+async def test_swarm_outlives_its_last_contributors(autojump_clock):
     async with open_world(5) as world:
         for number in (2, 3, 4):
             world.crash(number)
@@ -256,7 +252,7 @@ async def test_a_swarm_outlives_those_who_merged_last(autojump_clock):
         world.crash(1)
         world.due(2)
         await trio.sleep(2 * PERIOD_S)
-        assert world[2].merger.head_height == 1, "they may be back any moment"
+        assert world[2].merger.head_height == 1, "they may still come back"
         await world.committed(2, within_s=2 * PERIOD_S)
         record = world[2].merger.head_record.record
         assert record.absent == [peer_named(0), peer_named(1)]
@@ -269,8 +265,8 @@ async def test_a_swarm_outlives_those_who_merged_last(autojump_clock):
         assert len(world[0].merger.head_record.record.contributors) == 5
 
 
-async def test_one_of_many_does_not_make_itself_the_electorate(autojump_clock):
-    """A record that names who has a voice must name most of those whom its acceptors believe alive."""
+async def test_one_member_cannot_declare_itself_the_electorate(autojump_clock):
+    """A record that names its own electorate must include most of the members that its acceptors see alive."""
     async with open_world(5) as world:
         for number in (1, 2, 3, 4):
             world.crash(number)
@@ -281,23 +277,24 @@ async def test_one_of_many_does_not_make_itself_the_electorate(autojump_clock):
         await world.committed(1, within_s=5)
         world.crash(0)
         await trio.sleep(3.5 * PERIOD_S)
-        link = Link.after(world[1].merger.head_record.record)
+        round_ = Link.after(world[1].merger.head_record.record)
         member = world[1].merger.member
         record = replace(
             world[1].merger.head_record.record,
-            parent=link.parent,
-            height=link.height,
+            parent=round_.parent,
+            height=round_.height,
             absent=[peer_named(0)],
             roster=[
                 RosterEntry(peer=peer_named(0), last_height=1),
                 RosterEntry(peer=peer_named(1), last_height=1),
             ],
         )
-        with pytest.raises(CallRefused, match="no voice"):
-            member._check_founders(link, record)
+        with pytest.raises(CallRefused) as refused:
+            member._check_founders(round_, record)
+        assert refused.value.code == "minority"
 
 
-async def test_a_restarted_member_does_not_take_its_own_silence_for_the_others(autojump_clock):
+async def test_own_downtime_does_not_count_as_the_silence_of_others(autojump_clock):
     async with open_world(3) as world:
         world.due(1)
         await world.committed(1, within_s=5)
@@ -310,7 +307,7 @@ async def test_a_restarted_member_does_not_take_its_own_silence_for_the_others(a
         assert world[0].merger.head_height == 1
 
 
-async def test_a_late_joiner_takes_the_chain_and_contributes_to_the_next_merge(autojump_clock):
+async def test_late_joiner_catches_up_and_contributes_to_the_next_merge(autojump_clock):
     async with open_world(4) as world:
         world.crash(3)
         await trio.sleep(1)
@@ -327,7 +324,7 @@ async def test_a_late_joiner_takes_the_chain_and_contributes_to_the_next_merge(a
         assert peer_named(3) in [c.peer for c in world[0].merger.head_record.record.contributors]
 
 
-async def test_a_newcomer_takes_a_chain_that_is_longer_than_anyone_keeps(autojump_clock):
+async def test_newcomer_adopts_a_chain_longer_than_the_retention_limit(autojump_clock):
     async with open_world(3) as world:
         world.crash(2)
         await trio.sleep(1)
@@ -344,7 +341,7 @@ async def test_a_newcomer_takes_a_chain_that_is_longer_than_anyone_keeps(autojum
         assert not any(member.offences for member in world.up)
 
 
-async def test_a_member_that_missed_one_commit_walks_to_it_before_the_next(autojump_clock):
+async def test_member_that_missed_a_commit_catches_up_before_the_next(autojump_clock):
     async with open_world(3) as world:
         world.due(1)
         await world.committed(1, within_s=5)
@@ -352,30 +349,30 @@ async def test_a_member_that_missed_one_commit_walks_to_it_before_the_next(autoj
         world.due(2)
         await world.committed(2, within_s=10)
         await world.start(2)
-        world.due(3)  # The call finds the restarted member a link behind.
+        world.due(3)  # The restarted member is one round behind when the call arrives.
         await world.committed(3, within_s=10)
         world.check_agreement()
 
 
-async def test_all_bring_the_results_home_while_the_proposer_looks_at_them(autojump_clock):
+async def test_members_prefetch_results_while_the_proposer_validates_them(autojump_clock):
     async with open_world(4) as world:
         for member in world.up:
             member.numbers.transfer_s = 1.0
         world.due(1)
         took_s = await world.committed(1, within_s=10)
-        # Inputs to the owners, then results to everybody: two transfers, each of them once.
+        # Two transfers, each made once: inputs to the owners, then results to all members.
         assert 2.0 < took_s < 2.5
         for member in world.up:
             assert set(member.numbers.fetches.values()) == {1}
         world.check_agreement()
 
 
-async def test_a_record_is_judged_once_by_whoever_hears_it_three_times(monkeypatch, autojump_clock):
-    judged = []
+async def test_each_member_validates_a_record_once(monkeypatch, autojump_clock):
+    validators = []
 
-    def check(record, link, shape, signer):
-        judged.append(signer.peer)
-        check_record(record, link, shape, signer)
+    def check(record, round_, shape, signer):
+        validators.append(signer.peer)
+        check_record(record, round_, shape, signer)
 
     monkeypatch.setattr(merge_member, "check_record", check)
     async with open_world(4) as world:
@@ -384,11 +381,11 @@ async def test_a_record_is_judged_once_by_whoever_hears_it_three_times(monkeypat
             await world.committed(point, within_s=5)
             proposer = world[0].merger.head_record.record.ballot.proposer
             others = {member.peer for member in world.up} - {proposer}
-            assert sorted(peer for peer in judged if peer != proposer) == sorted(others)
-            judged.clear()
+            assert sorted(peer for peer in validators if peer != proposer) == sorted(others)
+            validators.clear()
 
 
-async def test_a_transfer_that_is_under_way_when_the_record_is_proposed_is_waited_for(autojump_clock):
+async def test_accept_waits_for_a_running_prefetch(autojump_clock):
     async with open_world(4) as world:
         slow = world[(proposer_of(world) + 1) % 4]
         slow.numbers.transfer_s = 1.5
@@ -399,19 +396,19 @@ async def test_a_transfer_that_is_under_way_when_the_record_is_proposed_is_waite
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_a_stormy_day_leaves_one_chain(seed, autojump_clock):
-    """Crashes, restarts and partitions shorter than three periods; at no height do two records ever exist."""
-    luck = random.Random(seed)
+async def test_random_faults_leave_one_chain(seed, autojump_clock):
+    """With crashes, restarts and network partitions shorter than three periods, no height ever has two records."""
+    rng = random.Random(seed)
     async with open_world(5, replicas=1 + seed % 2, seed=seed) as world:
         for point in range(1, 6):
             world.due(point)
             for _ in range(4):
-                await trio.sleep(luck.random())
-                match luck.randrange(4):
+                await trio.sleep(rng.random())
+                match rng.randrange(4):
                     case 0:
-                        world.crash(luck.randrange(5))
+                        world.crash(rng.randrange(5))
                     case 1:
-                        left = set(luck.sample(range(5), luck.randint(1, 2)))
+                        left = set(rng.sample(range(5), rng.randint(1, 2)))
                         world.network.cut(
                             [peer_named(n) for n in left], [peer_named(n) for n in set(range(5)) - left]
                         )

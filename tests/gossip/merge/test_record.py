@@ -1,4 +1,4 @@
-"""The rules of the chain, and that a record or certificate that breaks one is refused, whichever it is."""
+"""The rules of the merge chain. A record or commit that breaks any of them is refused."""
 
 from __future__ import annotations
 
@@ -51,35 +51,37 @@ PIECES = 2
 SHAPE = MergeShape((100,) * PIECES)
 PEERS = [peer_named(number) for number in range(5)]
 ANY = CheapSigner(PEERS[0])
-"""Checks everybody's signatures."""
+"""Any signer can verify every peer's signatures."""
 
 
 def ref(text):
     return ShardRef(root=blake3(text.encode()).digest(), size=100)
 
 
-def contribution(peer, link):
+def contribution(peer, round_):
     inputs = [ref(f"{peer}/{piece}") for piece in range(PIECES)]
     return sign_contribution(
-        CheapSigner(peer), link, Contribution(peer=peer, weight=10, moved=list(range(PIECES)), inputs=inputs)
+        CheapSigner(peer),
+        round_,
+        Contribution(peer=peer, weight=10, moved=list(range(PIECES)), inputs=inputs),
     )
 
 
-def record_on(link, contributors=PEERS[:3], founders=PEERS[:4], absent=()):
-    """A record that follows every rule."""
+def record_on(round_, contributors=PEERS[:3], founders=PEERS[:4], absent=()):
+    """Return a valid record."""
     return MergeRecord(
-        run=link.run,
-        parent=link.parent,
-        height=link.height,
-        point=link.point + 1,
+        run=round_.run,
+        parent=round_.parent,
+        height=round_.height,
+        point=round_.point + 1,
         ballot=Ballot(attempt=0, proposer=PEERS[0]),
-        contributors=[contribution(peer, link) for peer in sorted(contributors)],
+        contributors=[contribution(peer, round_) for peer in sorted(contributors)],
         results=[ref(f"result/{piece}") for piece in range(PIECES)],
         moved=list(range(PIECES)),
         updates=[],
-        roster=next_roster(link, contributors, founders),
+        roster=next_roster(round_, contributors, founders),
         absent=list(absent),
-        participants_total=link.participants_total + len(contributors),
+        participants_total=round_.participants_total + len(contributors),
     )
 
 
@@ -93,13 +95,13 @@ def committed(record, peers, ballot=BALLOT):
 
 GENESIS = Link.genesis(RUN)
 FIRST = record_on(GENESIS)
-SECOND_LINK = Link.after(FIRST)
-SECOND = record_on(SECOND_LINK, contributors=PEERS[1:5])
+SECOND_ROUND = Link.after(FIRST)
+SECOND = record_on(SECOND_ROUND, contributors=PEERS[1:5])
 
 
 def test_hashes_are_as_documented():
     assert genesis_hash(RUN) == blake3(b"gossamer/genesis/1\x00" + RUN).digest() == GENESIS.parent
-    assert record_hash(FIRST) == blake3(encode(FIRST)).digest() == SECOND_LINK.parent
+    assert record_hash(FIRST) == blake3(encode(FIRST)).digest() == SECOND_ROUND.parent
     assert decode(encode(FIRST), MergeRecord, bytes_max=1 << 20) == FIRST
 
 
@@ -108,18 +110,18 @@ def test_the_roster_follows_from_the_parents_roster_and_the_contributors():
         RosterEntry(peer=PEERS[3], last_height=0)
     ]
     assert [(e.peer, e.last_height) for e in SECOND.roster] == list(zip(PEERS, [1, 2, 2, 2, 2], strict=True))
-    link = SECOND_LINK
+    round_ = SECOND_ROUND
     for _ in range(4):
-        link = Link.after(record_on(link, contributors=PEERS[1:3]))
-    # PEERS[0] contributed at height 1, PEERS[3] never: more than three heights later neither has a voice.
-    assert [entry.peer for entry in link.roster] == PEERS[1:3]
+        round_ = Link.after(record_on(round_, contributors=PEERS[1:3]))
+    # PEERS[0] last contributed at height 1 and PEERS[3] never did. More than three rounds later, both are dropped.
+    assert [entry.peer for entry in round_.roster] == PEERS[1:3]
 
 
-def test_the_electorate_is_the_parents_roster_and_at_genesis_ones_own():
+def test_electorate_is_the_parents_roster_or_at_genesis_the_records_own():
     assert electorate(FIRST, GENESIS) == frozenset(PEERS[:4])
-    assert electorate(SECOND, SECOND_LINK) == frozenset(PEERS[:4])
-    without = record_on(SECOND_LINK, contributors=PEERS[:2], absent=PEERS[2:4])
-    assert electorate(without, SECOND_LINK) == frozenset(PEERS[:2])
+    assert electorate(SECOND, SECOND_ROUND) == frozenset(PEERS[:4])
+    without = record_on(SECOND_ROUND, contributors=PEERS[:2], absent=PEERS[2:4])
+    assert electorate(without, SECOND_ROUND) == frozenset(PEERS[:2])
 
 
 @given(st.integers(1, 100))
@@ -128,10 +130,10 @@ def test_two_quorums_always_share_a_member(count):
     assert needed <= count < 2 * needed
 
 
-def test_a_good_chain_verifies():
+def test_valid_chain_verifies():
     check_record(FIRST, GENESIS, SHAPE, ANY)
     check_committed(committed(FIRST, PEERS[1:4]), GENESIS, SHAPE, ANY)
-    check_committed(committed(SECOND, PEERS[:3]), SECOND_LINK, SHAPE, ANY)
+    check_committed(committed(SECOND, PEERS[:3]), SECOND_ROUND, SHAPE, ANY)
     check_rootless(committed(SECOND, PEERS[:3]), RUN, SHAPE, ANY)
 
 
@@ -161,10 +163,10 @@ FORGERIES = {
             *SECOND.contributors[1:],
         ]
     },
-    "a contribution to another link": {
+    "a contribution to another round": {
         "contributors": [contribution(PEERS[1], GENESIS), *SECOND.contributors[1:]]
     },
-    "a contribution of too few pieces": {
+    "a contribution of too few partitions": {
         "contributors": [
             replace(SECOND.contributors[0], inputs=SECOND.contributors[0].inputs[:1]),
             *SECOND.contributors[1:],
@@ -176,21 +178,23 @@ FORGERIES = {
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_record_that_breaks_a_rule_is_refused(forgery):
     with pytest.raises(RecordRefused):
-        check_record(replace(SECOND, **FORGERIES[forgery]), SECOND_LINK, SHAPE, ANY)
+        check_record(replace(SECOND, **FORGERIES[forgery]), SECOND_ROUND, SHAPE, ANY)
 
 
 GOOD = committed(SECOND, PEERS[:3])
 CERTIFICATES = {
     "no quorum": committed(SECOND, PEERS[:2]),
-    "a voice without a right": committed(SECOND, [*PEERS[:3], PEERS[4]]),
-    "one voice twice": replace(GOOD, acknowledgements=[GOOD.acknowledgements[0], *GOOD.acknowledgements[:2]]),
+    "a vote from outside the electorate": committed(SECOND, [*PEERS[:3], PEERS[4]]),
+    "a duplicate vote": replace(
+        GOOD, acknowledgements=[GOOD.acknowledgements[0], *GOOD.acknowledgements[:2]]
+    ),
     "unsorted": replace(GOOD, acknowledgements=GOOD.acknowledgements[::-1]),
     "another ballot": replace(GOOD, ballot=Ballot(attempt=3, proposer=PEERS[1])),
     "another record": replace(GOOD, record=replace(SECOND, point=9)),
     "acknowledged before it was proposed": committed(
         replace(SECOND, ballot=Ballot(attempt=5, proposer=PEERS[0])), PEERS[:3]
     ),
-    "a forged voice": replace(
+    "a forged vote": replace(
         GOOD,
         acknowledgements=[
             *GOOD.acknowledgements[:2],
@@ -203,11 +207,11 @@ CERTIFICATES = {
 @pytest.mark.parametrize("forgery", CERTIFICATES)
 def test_a_certificate_that_proves_no_decision_is_refused(forgery):
     with pytest.raises(RecordRefused):
-        check_committed(CERTIFICATES[forgery], SECOND_LINK, SHAPE, ANY)
+        check_committed(CERTIFICATES[forgery], SECOND_ROUND, SHAPE, ANY)
 
 
-def test_a_record_out_of_reach_of_its_parent_is_checked_in_itself():
-    for forgery in (CERTIFICATES["a forged voice"], committed(FIRST, PEERS[:3])):
+def test_record_without_a_known_parent_is_checked_for_consistency():
+    for forgery in (CERTIFICATES["a forged vote"], committed(FIRST, PEERS[:3])):
         with pytest.raises(RecordRefused):
             check_rootless(forgery, RUN, SHAPE, ANY)
     with pytest.raises(RecordRefused):
@@ -241,19 +245,19 @@ def test_no_weight_counts_for_more_than_twice_the_median(weights):
 
 
 @given(st.lists(st.tuples(st.integers(1, 1 << 40), st.booleans()), min_size=1, max_size=50))
-def test_newcomers_weigh_an_eighth_of_what_members_do(contributions):
+def test_newcomer_weight_is_capped_at_an_eighth_of_the_median(contributions):
     weights = [weight for weight, _ in contributions]
-    new = [place for place, (_, is_new) in enumerate(contributions) if is_new]
+    new = [index for index, (_, is_new) in enumerate(contributions) if is_new]
     members = [weight for weight, is_new in contributions if not is_new]
     if not members:
         assert capped_weights(weights, new) == capped_weights(weights)
         return
     capped = capped_weights(weights, new)
-    assert [capped[place] for place in range(len(weights)) if place not in new] == capped_weights(members)
-    assert all(capped[place] <= max(1, statistics.median(members) / 8) for place in new)
+    assert [capped[index] for index in range(len(weights)) if index not in new] == capped_weights(members)
+    assert all(capped[index] <= max(1, statistics.median(members) / 8) for index in new)
 
 
-def test_many_newcomers_do_not_raise_what_one_of_them_weighs():
+def test_many_newcomers_cannot_raise_their_cap():
     assert capped_weights([800, 10**9, 10**9, 10**9], [1, 2, 3]) == [800, 100, 100, 100]
 
 
@@ -292,7 +296,7 @@ def test_a_record_of_the_largest_swarm_and_the_most_pieces_fits_one_message():
     assert len(encode(MergeCommit(committed=decided))) <= limits.merge_frame_bytes_max
 
 
-def test_every_turn_comes_however_many_points_merges_pass_at_once():
+def test_streaming_covers_every_turn_when_merges_skip_points():
     shape = MergeShape((100,) * 4, turns=((0,), (1,), (2,), (3,)), points=100)
     moved = {shape.moved(2 * height - 2, 2 * height, height=height) for height in range(2, 10)}
     assert moved == {(0,), (1,), (2,), (3,)}

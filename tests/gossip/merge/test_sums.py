@@ -1,4 +1,4 @@
-"""One plan's sums: nothing of an earlier plan gets into a record, and after a plan that fails comes a smaller one."""
+"""A record uses only the sums of its own plan, and a failed plan is followed by a smaller one."""
 
 from __future__ import annotations
 
@@ -28,23 +28,23 @@ from tests.gossip.merge.test_interleavings import PIECES, SHAPE, ref
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import RUN
 
-LINK = Link.genesis(RUN)
+ROUND = Link.genesis(RUN)
 
 
 def contribution_of(peer: PeerId) -> SignedContribution:
     inputs = [ref(peer, piece) for piece in range(PIECES)]
     return sign_contribution(
-        CheapSigner(peer), LINK, Contribution(peer=peer, weight=1, moved=list(range(PIECES)), inputs=inputs)
+        CheapSigner(peer), ROUND, Contribution(peer=peer, weight=1, moved=list(range(PIECES)), inputs=inputs)
     )
 
 
 def sum_of(plan: MergePlan, piece: int) -> ShardRef:
-    """The right sum of one piece under one plan."""
+    """Return the correct sum of one partition under one plan."""
     return ref(piece, [contribution.peer for contribution in plan.contributors])
 
 
-def carried_out(proposal: Proposal, effects: list[Effect], liars: dict[int, PeerId]) -> list[Effect]:
-    """Answer what a proposal asks until it wants its record looked at; ``liars`` sum their pieces wrongly."""
+def run_until_inspection(proposal: Proposal, effects: list[Effect], liars: dict[int, PeerId]) -> list[Effect]:
+    """Answer the proposal's requests until it asks for validation. ``liars`` return wrong sums."""
     plan: MergePlan | None = None
     done: list[Effect] = []
     while effects:
@@ -74,25 +74,25 @@ def carried_out(proposal: Proposal, effects: list[Effect], liars: dict[int, Peer
     return done
 
 
-def test_what_was_settled_in_one_plan_is_not_used_in_the_next() -> None:
+def test_resolved_dispute_does_not_carry_over_to_the_next_plan() -> None:
     names = [peer_named(number) for number in range(5)]
     proposal = Proposal(
-        link=LINK,
+        round_=ROUND,
         ballot=Ballot(attempt=0, proposer=names[0]),
         point=1,
-        presence=Presence(alive=names, absent=[], unheard=lambda members: []),
+        presence=Presence(alive=names, absent=[], select_absent=lambda members: []),
         rules=MergeRules(SHAPE, replicas=2, period_s=60.0),
-        pace=MergePace(Limits()),
+        timeouts=MergePace(Limits()),
         signer=CheapSigner(names[0]),
     )
-    liar = owners(LINK.parent, names, PIECES, 2)[0][0]
-    first = carried_out(proposal, proposal.start(), {0: liar})
+    liar = owners(ROUND.parent, names, PIECES, 2)[0][0]
+    first = run_until_inspection(proposal, proposal.start(), {0: liar})
     assert [effect.peer for effect in first if isinstance(effect, Suspect)] == [liar]
     record = first[-1].record if isinstance(first[-1], Inspect) else None
     assert record is not None
     assert record.results[0] == ref(0, names)
-    # The other piece cannot be had: its owners are left out, and what is left is summed anew.
-    second = carried_out(proposal, proposal.inspected(record, {1: None}), {})
+    # The other partition is unavailable, so its owners are dropped and the remaining inputs are summed again.
+    second = run_until_inspection(proposal, proposal.inspected(record, {1: None}), {})
     again = second[-1].record if isinstance(second[-1], Inspect) else None
     assert again is not None
     left = [contribution.peer for contribution in again.contributors]
@@ -100,12 +100,12 @@ def test_what_was_settled_in_one_plan_is_not_used_in_the_next() -> None:
     assert again.results == [ref(piece, left) for piece in range(PIECES)]
 
 
-def test_a_sum_that_the_other_owner_could_not_make_does_not_count() -> None:
+def test_sum_that_the_other_owner_cannot_cross_check_is_unusable() -> None:
     names = [peer_named(number) for number in range(5)]
     sums = Sums(
-        [contribution_of(name) for name in names], link=LINK, moved=range(PIECES), shape=SHAPE, replicas=2
+        [contribution_of(name) for name in names], round_=ROUND, moved=range(PIECES), shape=SHAPE, replicas=2
     )
-    owned = owners(LINK.parent, names, PIECES, 2)
+    owned = owners(ROUND.parent, names, PIECES, 2)
     liar, honest = owned[0]
     for piece, chosen in enumerate(owned):
         for owner in chosen:
@@ -119,17 +119,17 @@ def test_a_sum_that_the_other_owner_could_not_make_does_not_count() -> None:
 
 
 @given(st.data())
-def test_a_plan_that_is_not_complete_is_followed_by_a_smaller_one(data: st.DataObject) -> None:
+def test_incomplete_plan_is_followed_by_a_smaller_one(data: st.DataObject) -> None:
     names = [peer_named(number) for number in range(data.draw(st.integers(1, 6)))]
     replicas = data.draw(st.integers(1, 3))
     sums = Sums(
         [contribution_of(name) for name in names],
-        link=LINK,
+        round_=ROUND,
         moved=range(PIECES),
         shape=SHAPE,
         replicas=replicas,
     )
-    owned = owners(LINK.parent, names, PIECES, replicas)
+    owned = owners(ROUND.parent, names, PIECES, replicas)
     for owner in sorted(sums.owners()):
         if data.draw(st.booleans()):
             continue  # It never answers.
