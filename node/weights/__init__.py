@@ -1,1 +1,1 @@
-"""A node that trains its own weights, mixes them with a few others, and merges with all."""
+"""Gossip mode: each node trains its own replica and merges it with the swarm, as in DiLoCo."""

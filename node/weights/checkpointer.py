@@ -1,4 +1,4 @@
-"""When the checkpoints of a running trainer are taken."""
+"""Periodic checkpoints of a running trainer."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from gossamer.training.outer.state import state_bytes
 
 EVERY_S_MIN = 10.0
 SHARE_MAX = 0.02
-"""Checkpoints take at most this share of the time, so they come as often as the model's size allows."""
+"""The share of time that checkpoints may take. Larger models are therefore checkpointed less often."""
 
 log = structlog.get_logger()
 
 
 class Checkpointer:
-    """Takes a running trainer's checkpoints. Failing is a problem to show, not a reason to die.
+    """Takes a running trainer's checkpoints. A failure is reported in ``problem`` and does not stop the node.
 
-    ``based_on``: asked in the ``train`` lane, which merge the weights stand on; an older one where that changes just
-    now. ``taken`` is told of it once a checkpoint of these weights is durable.
-    ``make_room`` deletes something that nobody needs from a full disk; whether there was anything.
+    ``based_on()`` runs on the training worker and returns the merge that the live weights are based on; during a
+    rebase, the older one. ``on_saved`` receives that merge once the checkpoint is durable. ``free_space()`` deletes
+    something unneeded from a full disk and returns whether there was anything to delete.
     """
 
     def __init__(
@@ -47,24 +47,24 @@ class Checkpointer:
         self._live = live
         self._trainer = live.trainer
         self._based_on = based_on
-        self._taken = taken
-        self._make_room = make_room
+        self._on_saved = taken
+        self._free_space = make_room
         self._taking = trio.Lock()
-        """Two at once could leave the older state as the newer generation, and looking for generations removes what a
-        write under way has not renamed yet."""
+        """Concurrent checkpoints could store the older state as the newer generation. Listing the generations
+        also deletes the temporary file of a write in progress.
+        """
         self._begun_s = -math.inf
-        """When the last one was."""
-        self._pause_s = EVERY_S_MIN
-        """From then to the next."""
+        self._interval_s = EVERY_S_MIN
         self.resumed: Checkpoint | None = None
-        """What the trainer went on from, but for its bytes: they are as many as the model has, and more."""
+        """The checkpoint that training resumed from, without its state, which is larger than the model."""
         self.problem = ""
-        """Why the last attempt failed, for people; empty when it did not."""
+        """User-facing reason why the last attempt failed; empty if it succeeded."""
 
     async def resume(self) -> bool:
-        """Have the trainer go on from the newest checkpoint that it can use; whether there is one.
+        """Load the newest usable checkpoint into the trainer, and return whether there was one.
 
-        Raises CheckpointError where none is of use."""
+        Raises CheckpointError if there are checkpoints but none is usable.
+        """
         refusal: CheckpointError | None = None
         checkpoint = await self._checkpoints.load()
         while checkpoint is not None:
@@ -73,7 +73,7 @@ class Checkpointer:
                 self.resumed = replace(checkpoint, state=b"")
                 return True
             except CheckpointError as error:
-                log.warning("checkpoint of no use, trying the one before", reason=error.what)
+                log.warning("checkpoint unusable, trying the previous one", reason=error.what)
                 refusal = error
             checkpoint = await self._checkpoints.load(below=checkpoint.serial)
         if refusal is not None:
@@ -81,54 +81,53 @@ class Checkpointer:
         return False
 
     async def run(self) -> None:
-        """Take one whenever there is something new, at intervals that its cost allows, until cancelled."""
+        """Take a checkpoint at each interval in which training has advanced, until cancelled."""
         while True:
-            await trio.sleep(self._pause_s)
+            await trio.sleep(self._interval_s)
             is_due = self.problem or self._trainer.step != self._checkpoints.step
             if is_due and not self._waits_for_merge():
                 await self.take()
 
     def _waits_for_merge(self) -> bool:
-        """Whether a merge of a large model comes first, after which a checkpoint is taken anyway: both at once need as
-        much memory as each of them. One that does not come is waited for only once.
+        """Return whether to defer to the checkpoint that follows the next merge of a large model.
+
+        A checkpoint during a merge would need the memory of both. It is deferred only once, in case no merge comes.
         """
         is_large = state_bytes(self._trainer.layout.total) >= LARGE_BYTES
-        return is_large and trio.current_time() < self._begun_s + 2 * self._pause_s
+        return is_large and trio.current_time() < self._begun_s + 2 * self._interval_s
 
     async def take_unless_recent(self) -> None:
-        """Write the trainer's state to disk unless that was done lately, or is being done."""
-        if not self._taking.locked() and trio.current_time() >= self._begun_s + self._pause_s:
+        if not self._taking.locked() and trio.current_time() >= self._begun_s + self._interval_s:
             await self.take()
 
     async def take(self) -> None:
-        """Write the trainer's state to disk now."""
         async with self._taking:
             self._begun_s = trio.current_time()
             let_go()
             try:
-                based_on = await self._write_making_room()
+                based_on = await self._write_freeing_space()
             except OSError as error:
-                self.problem = f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training goes on"
+                self.problem = f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training continues"
                 log.warning("problem", text=self.problem)
             else:
                 self.problem = ""
-                await self._taken(based_on)
-            self._pause_s = max(EVERY_S_MIN, (trio.current_time() - self._begun_s) / SHARE_MAX)
+                await self._on_saved(based_on)
+            self._interval_s = max(EVERY_S_MIN, (trio.current_time() - self._begun_s) / SHARE_MAX)
 
-    async def _write_making_room(self) -> bytes:
+    async def _write_freeing_space(self) -> bytes:
         while True:
             try:
                 return await self._write()
             except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not await self._make_room():
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not await self._free_space():
                     raise
 
     async def _write(self) -> bytes:
-        """Returns the merge that it stands on."""
+        """Write a checkpoint and return the merge that it is based on."""
         based_on, step, state = await self._live.between_steps(
             lambda: (self._based_on(), self._trainer.step, self._trainer.snapshot())
         )
-        # The step that ran until now is no part of what a checkpoint costs.
+        # The wait for the running step does not count toward the cost of the checkpoint.
         self._begun_s = trio.current_time()
         await self._checkpoints.save(step, state, based_on, partial(self._live.beside, cost_s=0.0))
         return based_on

@@ -1,10 +1,9 @@
-"""The background exchange: ask peers for a snapshot of one fragment, pull it, mix it with one's own of the same moment.
+"""The background exchange: pull one fragment from a few peers and mix it with a simultaneous local snapshot.
 
-Owns the order of an exchange. Never stops training: weights are changed only by a short call in the ``train`` lane, and
-the result is blended with the progress made meanwhile, ``live <- live + (mixed - own snapshot)``. Nothing of a failed
-exchange is applied.
+Training never pauses. The weights change in one short call on the training worker, which preserves the
+progress made in the meantime: ``live <- live + (mixed - own snapshot)``. A failed exchange changes nothing.
 
-Relies on: ``node.weights.snapshots`` for values that may be mixed, ``training.outer.outliers`` for which of them are.
+``node.weights.snapshots`` validates the pulled values, and ``training.outer.outliers`` selects those to mix.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-BEGINNER_MIXES = 10
-"""After so many mixes our own weights are a measure for everybody's, whatever they say of themselves."""
+WARM_UP_MIXES = 10
+"""After this many mixes, a node checks all peers' weights against its own, however far ahead they claim to be."""
 
 
 class Exchanger:
-    """Carries out one exchange at a time for ``node.node``."""
+    """Runs one exchange at a time."""
 
     def __init__(
         self,
@@ -58,27 +57,27 @@ class Exchanger:
         self._puller = puller
         self._rng = swarm.rng
         self._partners = partners
-        self._is_elder = is_elder
+        self._is_far_ahead = is_elder
         self._distances: dict[int, Distances] = {}
         """By fragment."""
         self._weights_epoch = 0
         self.mixes = 0
         self.mixes_failed = 0
         self.one_sided = 0
-        """Pulls have one side."""
+        """Always 0. Only pair exchanges can end one-sided."""
         self.last_mix: MixReport | None = None
 
     def void_mixes(self) -> None:
-        """Have a mix under way come to nothing: the weights it began with were contributed to a merge, or re-based.
+        """Invalidate any mix in progress, because its weights were contributed to a merge or rebased.
 
-        To be called in the ``train`` lane.
+        Call this on the training worker.
         """
         self._weights_epoch += 1
 
     async def exchange(self, due: Exchange) -> None:
-        """Pull the fragment from some random members and mix; failures are counted, logged, never raised.
+        """Pull the fragment from random members and mix it. Failures are counted and logged, never raised.
 
-        How many, and with what chance anything happens at all, is the schedule's.
+        The schedule sets the number of peers and the probability that the exchange happens at all.
         """
         rule, epoch = self._rule, self._weights_epoch
         phase = self._schedule.at(due.step / self._trainer.spec.train.steps)
@@ -93,20 +92,20 @@ class Exchanger:
         if not pulled:
             self.mixes_failed += 1
             return
-        beginner = any(self._is_beginner(peer) for peer, _ in pulled)
+        warming_up = any(self._is_warming_up(peer) for peer, _ in pulled)
 
         def mixed() -> tuple[Judgement, MixResult | None]:
             judgement = (
                 NO_OBJECTION
-                if beginner
+                if warming_up
                 else self._judge(due.fragment, own.values, [theirs.values for _, theirs in pulled])
             )
-            near = [theirs for number, (_, theirs) in enumerate(pulled) if number not in judgement.left_out]
-            return judgement, mix_measured(rule, own, *near) if near else None
+            inliers = [theirs for index, (_, theirs) in enumerate(pulled) if index not in judgement.left_out]
+            return judgement, mix_measured(rule, own, *inliers) if inliers else None
 
         judgement, result = await self._live.beside(mixed, cost_s=self._live.costs.mix_s)
-        for number, refused in judgement.opposed.items():
-            self._swarm.report(pulled[number][0], refused.code, refused.text)
+        for index, refused in judgement.opposed.items():
+            self._swarm.report(pulled[index][0], refused.code, refused.text)
         if result is None:
             self.mixes_failed += 1
             return
@@ -119,7 +118,7 @@ class Exchanger:
         self.last_mix = MixReport(
             rule=rule,
             fragment=due.fragment,
-            peers=[peer for number, (peer, _) in enumerate(pulled) if number not in judgement.left_out],
+            peers=[peer for index, (peer, _) in enumerate(pulled) if index not in judgement.left_out],
             step=due.step,
             variance_ratio_before=result.variance_ratio_before,
             variance_ratio_after=result.variance_ratio_after,
@@ -133,9 +132,9 @@ class Exchanger:
             variance_ratio=round(result.variance_ratio_before, 4),
         )
 
-    def _is_beginner(self, peer: PeerId) -> bool:
-        """Whether our weights are no measure for those of ``peer``."""
-        return self._is_elder(peer) and self.mixes < BEGINNER_MIXES
+    def _is_warming_up(self, peer: PeerId) -> bool:
+        """Return whether this node has trained too little to check the weights of ``peer`` against its own."""
+        return self._is_far_ahead(peer) and self.mixes < WARM_UP_MIXES
 
     def _judge(self, fragment: int, own: torch.Tensor, values: Sequence[torch.Tensor]) -> Judgement:
         if self._outliers == "keep":
@@ -143,7 +142,7 @@ class Exchanger:
         return self._distances.setdefault(fragment, Distances()).judge(own, values)
 
     def _apply(self, epoch: int, fragment: int, delta: torch.Tensor) -> bool:
-        # Runs in the train lane, where merges re-base the weights too: the epoch cannot change underneath.
+        # Merges also rebase on the training worker, so the epoch cannot change during this call.
         if epoch != self._weights_epoch:
             return False
         self._trainer.add(fragment, delta)
@@ -152,7 +151,7 @@ class Exchanger:
     async def _pull(
         self, partners: list[PeerId], fragment: int, own: Measured
     ) -> list[tuple[PeerId, Measured]]:
-        """The fragment from each of ``partners`` that serves it and passes the checks; by ascending peer."""
+        """Return the fragment of each partner that serves a valid one, sorted by peer."""
         pulled: list[tuple[PeerId, Measured]] = []
         async with trio.open_nursery() as nursery:
             for peer in partners:
@@ -163,7 +162,7 @@ class Exchanger:
         self, peer: PeerId, fragment: int, own: Measured, pulled: list[tuple[PeerId, Measured]]
     ) -> None:
         began_s = trio.current_time()
-        theirs = await self._puller.pull(peer, fragment, own, beginner=self._is_beginner(peer))
+        theirs = await self._puller.pull(peer, fragment, own, beginner=self._is_warming_up(peer))
         self._partners.pulled(peer, trio.current_time() - began_s)
         if theirs is not None:
             pulled.append((peer, theirs))

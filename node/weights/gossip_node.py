@@ -1,8 +1,8 @@
-"""The node of gossip mode: trains its own replica, mixes with a few peers at a time, merges with all on schedule.
+"""The gossip-mode node. It trains its own replica, can mix with a few peers, and merges with all on schedule.
 
-Owns the wiring of the mode: which part hears what from which other part. A reader who follows a shard goes
-``node.weights.exchange`` -> ``gossip.blobs.fetcher`` -> ``gossip.blobs.store``; who follows a merge goes
-``gossip.merge.merger`` -> ``node.weights.merge_host`` -> ``node.weights.merges``.
+This module connects the parts. To follow a blob, read ``node.weights.exchange``, ``gossip.blobs.fetcher`` and
+``gossip.blobs.store``. To follow a merge, read ``gossip.merge.merger``, ``node.weights.merge_host`` and
+``node.weights.merges``.
 """
 
 from __future__ import annotations
@@ -58,14 +58,14 @@ from gossamer.training.spec.sections import PairsSpec
 
 log = structlog.get_logger()
 
-LEFT_OUT_TOLD = 3
-"""Merges in a row without this node's contribution; one may be late now and then."""
+LEFT_OUT_WARNING = 3
+"""Warn after this many consecutive merges without this node's contribution. Missing one now and then is normal."""
 FINISH_MERGE_S = 4.0
 """How long a stopping node waits for a merge that it takes part in."""
-SOON_S = 2.0
-"""Who has taken all steps before the others waits no longer for them, and trains on."""
+IDLE_WAIT_S = 2.0
+"""A node that has taken all its steps keeps training if other members need longer than this."""
 SLICE_S = 0.1
-"""Inner steps run in slices of about this long, so that reads and writes of the weights wait no longer."""
+"""Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
 
 
 class GossipNode(Node):
@@ -82,7 +82,7 @@ class GossipNode(Node):
         eligible: Callable[[PeerId], bool] | None = None,
         shards: ShardServer | None = None,
     ) -> None:
-        """``eligible``: whom of the members this node may mix with; None is everybody."""
+        """``eligible`` restricts the members that this node may mix with. None allows all."""
         super().__init__(runtime, options, spec=spec, state=state, shards=shards)
         self.trainer = trainer
         trainer.is_wanted = partial(runtime.compute.is_wanted, "train")
@@ -137,7 +137,7 @@ class GossipNode(Node):
             fetcher=self.fetcher,
             values=values,
             void_mixes=lambda: self.exchanger.void_mixes(),
-            is_elder=self._is_elder,
+            is_elder=self._is_far_ahead,
             tokens_at_anchor=state.tokens_at_anchor,
         )
         self.merger = Merger(
@@ -180,7 +180,7 @@ class GossipNode(Node):
                 store=self.store,
                 fetcher=self.fetcher,
                 partners=partners,
-                is_elder=self._is_elder,
+                is_elder=self._is_far_ahead,
                 pacer=self._pull_pacer,
             )
         return Exchanger(
@@ -189,36 +189,33 @@ class GossipNode(Node):
             spec=spec,
             puller=self._puller,
             partners=partners,
-            is_elder=self._is_elder,
+            is_elder=self._is_far_ahead,
         )
 
     async def foretell(self, bytes_max: int) -> Foretold:
-        """What a merge would come to now; nothing is adopted. Raises GossamerError where there is nobody else."""
+        """Evaluate what a merge would yield now, without adopting it. Raises GossamerError if there is no peer."""
         return await foretell(self.swarm, self.live, self._puller, bytes_max=bytes_max)
 
     @property
     def step(self) -> int:
-        """Inner steps taken since the run began."""
         return self.trainer.step
 
     @property
     def tokens(self) -> int:
-        """What they learned from."""
         return self.trainer.tokens
 
     def facts(self) -> dict[str, int]:
-        """Mixes so far."""
         return {"mixes": self.exchanger.mixes}
 
     async def weights(self, which: Which) -> Weights:
-        """Our own weights, or the anchor's. Raises GossamerError when there is no anchor."""
+        """Return the live or the global weights. Raises GossamerError if there are no global weights yet."""
         if which == "live":
             values = await self.live.between_steps(self.trainer.read)
         elif (anchor := await self.live.beside(lambda: self.merge_host.anchor)) is None:
             raise GossamerError(
                 "there is no merged model yet",
                 why="no global merge has been committed in this run",
-                fix="start one: gossamer merge now    or take this node's own weights: --which live",
+                fix="start one: gossamer merge now    or use this node's own weights: --which live",
             )
         else:
             values = anchor
@@ -227,12 +224,11 @@ class GossipNode(Node):
         )
 
     async def wait_finished(self) -> None:
-        """Return once all inner steps are taken and all scheduled merges are committed, measured and remembered."""
+        """Wait until all inner steps are taken and all scheduled merges are committed, evaluated and saved."""
         while not isinstance(self.rounds.plan(), Finished):
             await self._progress.wait()
 
     def problems(self) -> list[str]:
-        """What stands in the way now, for people, the gravest first."""
         if self.ledger.resting:
             return super().problems()
         parts = (self.merges, self.checkpointer)
@@ -255,12 +251,12 @@ class GossipNode(Node):
 
     def _left_out_problem(self) -> str:
         count = self.merge_host.merges_without
-        if count < LEFT_OUT_TOLD:
+        if count < LEFT_OUT_WARNING:
             return ""
         return (
-            f"the last {count} merges were made without what this node has learned: it came too late, or was taken for"
-            ' an outlier. Where its data are of another kind than those of the others, set outliers = "keep" in the run'
-            " spec, and start that as a new run: gossamer run --run SPEC.toml"
+            f"the last {count} merges did not include this node's training: it was too late, or was rejected as an"
+            ' outlier. If its data differs in kind from the other members\' data, set outliers = "keep" in the run'
+            " spec and start a new run: gossamer run --run SPEC.toml"
         )
 
     # --- starting and stopping --------------------------------------------------------------------------------
@@ -268,7 +264,7 @@ class GossipNode(Node):
     async def _remember(self) -> None:
         for ref in (files_ref(self.spec), start_ref(self.spec, self.trainer.layout.total)):
             if ref is not None:
-                self.store.pin(ref, "base")  # Newcomers ask for it.
+                self.store.pin(ref, "base")  # Newcomers fetch it.
         await self.merger.load()
         if await self.checkpointer.resume():
             self.rounds.resume(self.trainer.step)
@@ -289,8 +285,11 @@ class GossipNode(Node):
         nursery.start_soon(self.checkpointer.run)
 
     async def wait_settled(self) -> None:
-        """Return when no merge is under way. Of one that this process has contributed to, the next would know no more
-        what it contributed, and could only take the average in place of its weights."""
+        """Wait until no merge is in progress.
+
+        A node that restarts during a merge forgets its contribution. It then has to replace its weights with
+        the average instead of rebasing them.
+        """
         await self.merges.wait_settled()
 
     async def _withdraw(self) -> None:
@@ -300,22 +299,22 @@ class GossipNode(Node):
             await self.merges.wait_settled()
 
     async def _make_durable(self) -> None:
-        # The step that runs cannot be cut short anyway.
+        # The running step cannot be interrupted.
         step_s = 1 / self.steps_per_s if self.steps_per_s else 0.0
         with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S):
             await self.checkpointer.take()
 
     async def _merge_settled(self) -> None:
-        """The others are told of a merge taken over here, and it becomes durable.
+        """Announce an adopted merge and checkpoint it.
 
-        Where merges follow each other within seconds most wait for the next checkpoint: a life that begins before it
-        puts its weights on the last anchor once more, and all it has lost is the steps since.
+        If merges are seconds apart, most of them wait for the next checkpoint. A node that restarts before
+        then adopts the last global weights again and loses only the steps since.
         """
         self._problem = ""
         self._publish_heartbeat()
         self._progress.made()
         if isinstance(self.rounds.plan(), Train):
-            self._tasks.start_soon(self.checkpointer.take_unless_recent)  # The next merge does not wait.
+            self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
 
@@ -332,20 +331,20 @@ class GossipNode(Node):
                 case Train(steps_max=steps_max):
                     self.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, steps_max)
-                case AwaitFinalMerge() if are_awaited(self.progress.of_alive(), longer_s=SOON_S):
-                    # Merges without what this node learns would forget its data.
+                case AwaitFinalMerge() if are_awaited(self.progress.of_alive(), longer_s=IDLE_WAIT_S):
+                    # Merges without this node's progress would forget its data.
                     self.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, slice_steps)
                 case AwaitFinalMerge():
                     self.phase = "merging"
-                    with trio.move_on_after(SOON_S):
+                    with trio.move_on_after(IDLE_WAIT_S):
                         await self._progress.wait()
                 case Finished():
                     self.phase = "finished"
                     await self._progress.wait()
 
     async def _train_slice(self, steps: int, steps_max: int) -> int:
-        """Take about ``steps`` inner steps; returns how many make the next slice about ``SLICE_S`` long."""
+        """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
         began_s, is_first = trio.current_time(), not self.steps_per_s
         is_extra = not isinstance(self.rounds.plan(), Train)
         self.trainer.stage = self.rounds.stage
@@ -359,7 +358,7 @@ class GossipNode(Node):
             self._publish_heartbeat()
             self._progress.made()
         elif is_first:
-            # Until a heartbeat tells of a speed the others take this node for standing still, and no merge is due.
+            # Until a heartbeat reports a speed, the others consider this node stalled and no merge becomes due.
             self._publish_heartbeat()
         return max(1, round(SLICE_S * report.steps / elapsed_s))
 
@@ -376,15 +375,15 @@ class GossipNode(Node):
     # --- members ------------------------------------------------------------------------------------------------------
 
     def _may_mix_with(self, peer: PeerId) -> bool:
-        """Whether ``peer`` is alive, not banned and no beginner, whose weights would undo what was learned here."""
+        """Return whether ``peer`` is alive, not blocked, and not so far behind that mixing would undo progress."""
         member = self.members.get(peer, trio.current_time())
         if member is None or member.state != "alive":
             return False
-        grown = member.heartbeat.tokens >= BEGINNER_TOKENS_SHARE * self.trainer.tokens
-        return grown and self._eligible(peer) and not self.ledger.shuns(peer)
+        warmed_up = member.heartbeat.tokens >= BEGINNER_TOKENS_SHARE * self.trainer.tokens
+        return warmed_up and self._eligible(peer) and not self.ledger.shuns(peer)
 
-    def _is_elder(self, peer: PeerId) -> bool:
-        """Whether ``peer`` says it has learned so much more that our weights are no measure for its own."""
+    def _is_far_ahead(self, peer: PeerId) -> bool:
+        """Return whether ``peer`` reports so much more training that its weights cannot be checked against ours."""
         beat = self._heartbeat_of(peer)
         return beat is not None and self.trainer.tokens < BEGINNER_TOKENS_SHARE * beat.tokens
 
@@ -413,7 +412,8 @@ class GossipNode(Node):
             head=self.merger.head,
             head_height=self.merger.head_height,
             head_participants=self.merger.head_participants,
-            # A goodbye stands: who stops has a last checkpoint to write and merges to finish, and beats meanwhile.
+            # A stopping node sends heartbeats while it finishes merges and checkpoints. They must not undo
+            # its goodbye.
             leaving=self._leaving,
             records=self.merger.departures.announced,
             vector=b"",

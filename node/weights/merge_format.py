@@ -1,4 +1,4 @@
-"""What a run's spec says of the values in its merges, and how long their shards are."""
+"""The format of a run's merges, derived from its spec."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from gossamer.training.spec.sections import Outliers
 
 @dataclass(frozen=True, slots=True)
 class MergeForm:
-    """Alike for all members."""
+    """The merge settings that all members of a run share."""
 
     updates: Updates | None
-    """None where weights themselves always travel."""
+    """None if merges always average weights."""
     alike: bool
-    """Whether all members begin with the same weights."""
+    """True if all members start from the same weights."""
     outliers: Outliers
     streaming: bool
-    """Whether merges but the first and the last of the run's ``points`` move one fragment each."""
+    """True if each merge except the first and the last averages only one fragment."""
     points: int
     owes: bool
-    """Whether sums that a node makes may include what it left out of earlier ones. Where several members make the same
-    sum they must not: they owe different things, and have to come to the same bytes."""
+    """True if an owner may add its error-feedback residual to its sums. With several owners per partition it
+    must not: their residuals differ, and their sums have to be bit-identical.
+    """
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeForm:
-        """That of ``spec``."""
         return cls(
             updates=updates_of(spec.outer),
             alike=spec.init == "shared",
@@ -47,7 +47,6 @@ class MergeForm:
         )
 
     def shape(self, pieces: Pieces) -> MergeShape:
-        """How long the shards are of a model in these pieces."""
         sizes, updates = pieces.sizes, self.updates
         weights = tuple(FP32.size_bytes(size) for size in sizes)
         if updates is None:

@@ -1,10 +1,10 @@
-"""What the shards of merges hold, and the arithmetic on them: nothing of who agrees on what, or when.
+"""The contents of merge blobs, and the arithmetic on them.
 
-Owns the bytes of contributions, sums and results, made and read beside training. Where merges move by updates it also
-owns what the sums that this node made for everybody have left out so far, a debt settled by the caller, who knows what
-has become of a sum.
+This module encodes contributions, averages them and applies the outer optimizer, all on the background
+worker. It also holds the error-feedback residual of the sums that this node computes as an owner. A sum
+enters the residual only after ``settle`` reports that it was committed.
 
-Bits: everything that must be equal on all members is computed on the CPU from shard bytes, in the order of the record.
+Everything that must be bit-identical on all members is computed on the CPU from blob bytes, in the record's order.
 """
 
 from __future__ import annotations
@@ -42,62 +42,64 @@ from gossamer.training.outer.state import (
 )
 
 Base = Callable[[int, slice], Origin]
-"""Weights from which progress is reckoned: those of a piece, a stretch at a time."""
+"""Maps a partition and a block of it to the weights that progress is measured from."""
 
 Own = Callable[[], Tensor]
-"""This node's weights in one piece, the measure for others': pledged, or for a mere checker live. Read beside
-training."""
+"""Reads this node's weights in one partition, as the reference for checking other members' values.
+
+They are its contribution if it made one, and otherwise its live weights. Called on the background worker.
+"""
 
 STATES_AT_ONCE, UPDATES_AT_ONCE = 2.25, 3
-"""The state that a merge leads to and the one before; what this node tells, what it is told, and the sums."""
-SOUND_KEPT = 256
-"""Results remembered as sound within one link: more are only seen where many proposals fail."""
-SUMS_KEPT = 4
-"""Sums of a piece of which this node knows what they leave out, the latest within one link: a plan that fails leaves
-one behind, with all that went into it."""
+"""Volatile store capacity, in models: the old and new state; the sent, received and averaged pseudo-gradients."""
+VALIDATED_MAX = 256
+"""Limit on the results cached as valid in one round. It is reached only if many proposals fail."""
+CACHED_SUMS_MAX = 4
+"""Limit on the sums per partition and round that are cached for error feedback. Each failed plan leaves one
+behind, along with all of its inputs.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Pledge:
-    """What this node has for one link: its live weights of one moment, and what was learned for them."""
+    """This node's snapshot for one round. ``weight`` is the number of tokens trained since the last merge."""
 
     read: Callable[[], Tensor]
     weight: int
     last: bool
-    """Whether this node learns no more."""
+    """True if this node has taken its last step."""
     told: dict[int, Encoded] = field(default_factory=dict)
-    """By piece that a codec has thinned out: what others are told of the way from the anchor."""
+    """The pseudo-gradient as sent, for each partition that was compressed lossily."""
 
     @property
     def values(self) -> Tensor:
-        """Those weights."""
         return self.read()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Inputs:
-    """The inputs of one sum, in the order of summation, and what is needed to judge them."""
+    """The inputs of one sum, in summation order, and the context needed to validate them."""
 
     piece: int
     shards: Sequence[tuple[PeerId, ShardRef, int]]
     own: Own
     local: PeerId
     beginner: bool
-    """Whether those may be no measure at all."""
+    """True if this node has trained too little for ``own`` to be a reliable reference."""
     elders: frozenset[PeerId]
-    """Who has learned so much more that they are none."""
+    """Contributors so far ahead that their values are not checked against ``own``."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Stored:
-    """Where an update leads to, and the same as it is stored."""
+class _Applied:
+    """The result of applying an update, and its blob."""
 
     step: Step
     shard: Shard
 
 
 class MergeValues:
-    """Makes and reads the shards of merges."""
+    """Encodes, averages and decodes the blobs of merges."""
 
     def __init__(self, live: LiveWeights, form: MergeForm, *, store: ShardStore, ledger: PeerLedger) -> None:
         self.form = form
@@ -108,113 +110,119 @@ class MergeValues:
         self._store = store
         self._ledger = ledger
         self._updates = form.updates
-        self._debts = [Debt(size) for size in self.pieces.sizes]
-        """Of this node's sums, piece by piece."""
+        self._residuals = [Debt(size) for size in self.pieces.sizes]
+        """Error-feedback residuals of this node's sums, per partition."""
         self._sums_made: dict[int, dict[ShardRef, Sum]] = {}
-        """By piece, those of this link that leave something out."""
+        """This round's lossily compressed sums, per partition."""
         self._applied: dict[tuple[int, ShardRef], ShardRef] = {}
-        """Where updates of pieces of ``_applied_to`` have led to: a merge asks for it up to three times."""
+        """Cached results of applying updates to ``_applied_to``. A merge asks for each up to three times."""
         self._applied_to: WholeState | None = None
-        self._found_sound: set[tuple[int, ShardRef]] = set()
-        """Results of this link: a merge asks for the same ones when they are made, proposed and accepted."""
+        self._validated: set[tuple[int, ShardRef]] = set()
+        """This round's validated results. Each is checked when it is computed, proposed and accepted."""
         self._states: dict[int, tuple[ShardRef, OuterState | NextState]] = {}
-        """By piece, the result that was worked out or taken last and what it holds: it need not be read again."""
+        """The latest result of each partition and its decoded state, which saves reading it again."""
         self.shape = form.shape(self.pieces)
         store.allow_volatile(
             int(STATES_AT_ONCE * sum(self.shape.states)) + UPDATES_AT_ONCE * sum(self.shape.updates)
         )
 
     async def offer(
-        self, base: WholeState | None, pledge: Pledge, moved: Sequence[int], owner: str
+        self, base: WholeState | None, pending: Pledge, moved: Sequence[int], owner: str
     ) -> list[ShardRef]:
-        """Store the ``moved`` pieces as they are, or without what they have in common with ``base``; pinned."""
+        """Store and pin the ``moved`` partitions: as pseudo-gradients from ``base`` if given, else as weights."""
         updates = self._updates
 
         def encode() -> list[Shard]:
             if updates is None or base is None:
-                return [Shard.of(FP32.encode(self.pieces.cut(pledge.values, piece))) for piece in moved]
+                return [Shard.of(FP32.encode(self.pieces.cut(pending.values, piece))) for piece in moved]
             shards = []
             for piece in moved:
-                anchor, own = base.piece(piece).anchor, self.pieces.cut(pledge.values, piece)
+                anchor, own = base.piece(piece).anchor, self.pieces.cut(pending.values, piece)
                 data = encoded_difference(updates.codec, anchor, own)
                 if not updates.codec.lossless:
-                    pledge.told[piece] = Encoded(updates.codec, data, len(own))
+                    pending.told[piece] = Encoded(updates.codec, data, len(own))
                 shards.append(Shard.of(data))
             return shards
 
         shards = await self._live.beside(encode)
         return [await self._store.put(shard, owner=owner, volatile=True) for shard in shards]
 
-    def accounted_for(self, pledge: Pledge, record: MergeRecord, before: WholeState | None) -> Base:
-        """What of the pledged weights ``record`` has, which counts them. What is beyond has yet to be told, as long as
-        another merge will follow that could tell of it. ``before``: the state that they were told from."""
-        told = {} if pledge.last and record.point >= self.form.points else pledge.told
+    def accounted_for(self, pending: Pledge, record: MergeRecord, before: WholeState | None) -> Base:
+        """Return the part of the snapshot that ``record`` includes, as the base for rebasing.
+
+        ``before`` is the state that the pseudo-gradient was computed from. The compression error is excluded,
+        so it stays in the live weights, unless no later merge could carry it.
+        """
+        sent = {} if pending.last and record.point >= self.form.points else pending.told
 
         def part(piece: int, at: slice) -> Origin:
-            if before is None or piece not in told:
-                return self.pieces.cut(pledge.values, piece)[at]
-            return Difference(before.pieces[piece].whole().anchor[at], told[piece].part(at))
+            if before is None or piece not in sent:
+                return self.pieces.cut(pending.values, piece)[at]
+            return Difference(before.pieces[piece].whole().anchor[at], sent[piece].part(at))
 
         return part
 
     async def sum(self, base: WholeState | None, inputs: Inputs) -> PieceResult:
-        """Store the weighted average, and what it leads to where it is one of updates.
+        """Store the weighted average and, if it is an update, the state that results from applying it.
 
-        Raises InputRefused naming the contributor whose values are not finite, out of all proportion, or unlike those
-        of all others.
+        Raises InputRefused naming a contributor whose values are not finite, of the wrong scale, or an outlier.
         """
         peers = [peer for peer, _, _ in inputs.shards]
-        arrived = [await self._store.view(ref) for _, ref, _ in inputs.shards]
+        payloads = [await self._store.view(ref) for _, ref, _ in inputs.shards]
         costs = self._live.costs
-        made = await self._live.beside(
-            lambda: self._made(base, inputs, arrived), cost_s=costs.mix_s + costs.copy_s
+        outcome = await self._live.beside(
+            lambda: self._made(base, inputs, payloads), cost_s=costs.mix_s + costs.copy_s
         )
-        if isinstance(made, Fault):
-            peer, refused = peers[made.number], made.refused
+        if isinstance(outcome, Fault):
+            peer, refused = peers[outcome.number], outcome.refused
             self._ledger.note(peer, refused.code, refused.text)
             raise InputRefused(peer, refused.text)
-        if isinstance(made, Shard):
-            return PieceResult(piece=inputs.piece, shard=await self._store.put(made), update=None)
+        if isinstance(outcome, Shard):
+            return PieceResult(piece=inputs.piece, shard=await self._store.put(outcome), update=None)
         assert base is not None
-        update, total, stored = made
+        update, total, stored = outcome
         ref = await self._store.put(update, volatile=True)
         if self.form.owes and not total.codec.lossless:
             self._remember_sum(inputs.piece, ref, total)
         self._start_from(base)
-        shard = await self._keep_applied(base, inputs.piece, ref, stored)
+        shard = await self._store_applied(base, inputs.piece, ref, stored)
         return PieceResult(piece=inputs.piece, shard=shard, update=ref)
 
     def _remember_sum(self, piece: int, update: ShardRef, total: Sum) -> None:
-        made = self._sums_made.setdefault(piece, {})
-        made.pop(update, None)  # So that it is the latest.
-        made[update] = total
-        if len(made) > SUMS_KEPT:
-            del made[next(iter(made))]
+        sums = self._sums_made.setdefault(piece, {})
+        sums.pop(update, None)  # Reinsert it as the newest entry.
+        sums[update] = total
+        if len(sums) > CACHED_SUMS_MAX:
+            del sums[next(iter(sums))]
 
     def _made(
-        self, base: WholeState | None, inputs: Inputs, arrived: Sequence[Data]
-    ) -> tuple[Shard, Sum, _Stored] | Shard | Fault:
-        """Everything that a sum takes, in one go: each change of threads costs training more than the arithmetic.
+        self, base: WholeState | None, inputs: Inputs, payloads: Sequence[Data]
+    ) -> tuple[Shard, Sum, _Applied] | Shard | Fault:
+        """Compute a sum in a single call, because each thread switch costs training more than the arithmetic.
 
-        An update, what it is made of, and where it leads to; or the average alone, where weights travel."""
-        summing = self._summing(base, inputs, arrived)
-        total = summing.sum(None if base is None else self._debts[inputs.piece].values())
+        Returns the update, the sum behind it and the resulting state, or just the average if the merge
+        exchanges weights.
+        """
+        summing = self._summing(base, inputs, payloads)
+        total = summing.sum(None if base is None else self._residuals[inputs.piece].values())
         if isinstance(total, Fault):
             return total
         if base is None:
             return Shard.of(total.data)
-        stored = self._follow(base.piece(inputs.piece), total.data, summing.measure, inputs.beginner)
+        stored = self._outer_step(base.piece(inputs.piece), total.data, summing.measure, inputs.beginner)
         return Shard.of(total.data), total, stored
 
-    def _follow(self, before: OuterState, update: Data, measure: Measured, beginner: bool) -> _Stored:
+    def _outer_step(
+        self, before: OuterState, update: Data, reference: Measured, warming_up: bool
+    ) -> _Applied:
         assert self._updates is not None
         outliner = Outliner(state_bytes(len(before.anchor)))
-        step = followed(self._updates, before, update, measure, beginner=beginner, show=outliner.add)
+        step = followed(self._updates, before, update, reference, beginner=warming_up, show=outliner.add)
         if isinstance(step, Refused):
             raise ResultRefused(step.code, step.text)
-        return _Stored(step, outliner.shard(lambda: encode_state(step.state.whole())))
+        return _Applied(step, outliner.shard(lambda: encode_state(step.state.whole())))
 
-    def _summing(self, base: WholeState | None, inputs: Inputs, arrived: Sequence[Data]) -> Summing:
+    def _summing(self, base: WholeState | None, inputs: Inputs, payloads: Sequence[Data]) -> Summing:
         codec: BlockCodec = FP32
         anchor: Tensor | None = None
         if base is not None and self._updates is not None:
@@ -222,7 +230,7 @@ class MergeValues:
         return Summing(
             [
                 Input(data, weight, peer in inputs.elders)
-                for data, (peer, _, weight) in zip(arrived, inputs.shards, strict=True)
+                for data, (peer, _, weight) in zip(payloads, inputs.shards, strict=True)
             ],
             codec,
             anchor,
@@ -234,40 +242,40 @@ class MergeValues:
     async def apply(
         self, base: WholeState, piece: int, update: ShardRef, own: Own, *, beginner: bool
     ) -> ShardRef:
-        """Store the state of ``piece`` that ``update``, which is in the store, leads to. Raises ResultRefused.
+        """Apply a stored ``update`` to one partition of ``base`` and store the result. Raises ResultRefused.
 
-        It is measured at once, by ``own`` weights; what ``check`` would refuse is left to be refused there.
+        The result is validated against ``own`` in the same pass. If it is invalid, ``check`` refuses it later.
         """
         self._start_from(base)
         if (known := self._applied.get((piece, update))) is not None and self._store.holds(known):
             return known
         data = await self._store.view(update)
 
-        def work_out() -> _Stored:
-            measure = Measured.of(own(), self.pieces.spans(piece))
-            return self._follow(base.piece(piece), data, measure, beginner)
+        def compute() -> _Applied:
+            reference = Measured.of(own(), self.pieces.spans(piece))
+            return self._outer_step(base.piece(piece), data, reference, beginner)
 
-        return await self._keep_applied(base, piece, update, await self._live.beside(work_out))
+        return await self._store_applied(base, piece, update, await self._live.beside(compute))
 
     def _start_from(self, base: WholeState) -> None:
         if base is not self._applied_to:
             self._applied.clear()
             self._applied_to = base
 
-    async def _keep_applied(
-        self, base: WholeState, piece: int, update: ShardRef, stored: _Stored
+    async def _store_applied(
+        self, base: WholeState, piece: int, update: ShardRef, stored: _Applied
     ) -> ShardRef:
-        led_to = await self._store.put(stored.shard, volatile=True)
+        result = await self._store.put(stored.shard, volatile=True)
         if base is self._applied_to:
-            self._applied[piece, update] = led_to
+            self._applied[piece, update] = result
         if stored.step.sound:
-            self._remember_sound(piece, led_to)
-            self._states[piece] = led_to, stored.step.state
-        return led_to
+            self._mark_valid(piece, result)
+            self._states[piece] = result, stored.step.state
+        return result
 
     async def check(self, piece: int, ref: ShardRef, own: Own, *, beginner: bool) -> None:
-        """Raise ResultRefused unless this result, in the store, is finite and in proportion to ``own`` weights."""
-        if (piece, ref) in self._found_sound:
+        """Raise ResultRefused unless this stored result is finite and of a scale similar to the ``own`` weights."""
+        if (piece, ref) in self._validated:
             return
         data = await self._store.view(ref)
 
@@ -279,15 +287,15 @@ class MergeValues:
 
         if refused := await self._live.beside(fault):
             raise ResultRefused(refused.code, refused.text)
-        self._remember_sound(piece, ref)
+        self._mark_valid(piece, ref)
 
-    def _remember_sound(self, piece: int, ref: ShardRef) -> None:
-        if len(self._found_sound) >= SOUND_KEPT:
-            self._found_sound.clear()
-        self._found_sound.add((piece, ref))
+    def _mark_valid(self, piece: int, ref: ShardRef) -> None:
+        if len(self._validated) >= VALIDATED_MAX:
+            self._validated.clear()
+        self._validated.add((piece, ref))
 
     async def assemble(self, record: MergeRecord) -> WholeState | Refused:
-        """The state that ``record`` left, whose results are in the store, or what is wrong with them."""
+        """Return the state made of the stored results of ``record``, or the reason why they are invalid."""
         known = dict(self._states)
         pieces: list[OuterState | NextState] = []
         for piece, ref in enumerate(record.results):
@@ -302,16 +310,16 @@ class MergeValues:
         return WholeState(tuple(pieces), passed=record.point / self.form.points)
 
     def settle(self, record: MergeRecord) -> None:
-        """A link is decided: which of this node's sums counted, if any."""
-        for piece, made in self._sums_made.items():
+        """End the round: add the compression error of this node's committed sums to the residuals, and clear caches."""
+        for piece, sums in self._sums_made.items():
             for update in record.updates:
-                if update in made:
-                    self._debts[piece].add(made.pop(update))
+                if update in sums:
+                    self._residuals[piece].add(sums.pop(update))
         self._sums_made.clear()
-        self._found_sound.clear()
+        self._validated.clear()
         self._applied.clear()
         self._applied_to = None
 
     async def reckon_debts(self) -> None:
-        """Work out behind a merge what its sums have left out, so that the next one need not."""
-        await self._live.beside(lambda: [debt.values() for debt in self._debts], cost_s=0.0)
+        """Compute the error-feedback residuals after a merge, so that the next merge need not."""
+        await self._live.beside(lambda: [residual.values() for residual in self._residuals], cost_s=0.0)

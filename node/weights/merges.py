@@ -1,10 +1,7 @@
-"""Merges in the life of one node: when one is asked for, and what follows once it is committed.
+"""Requests merges when they are due, and reports and saves those that this node adopts.
 
-Owns the last merge as people are told of it, and ``NodeState``, which remembers across restarts what was adopted. Never
-decides what is merged, which is agreed on in ``gossip.merge.merger``, and never touches the weights, which is
-``node.weights.merge_host``'s to do.
-
-Relies on: adoptions arrive oldest first, each once the live weights are on its anchor.
+This module maintains the report of the last merge and the ``NodeState`` that records adoptions across
+restarts. It assumes that adoptions arrive oldest first, each after the live weights were rebased.
 """
 
 from __future__ import annotations
@@ -34,17 +31,17 @@ from gossamer.training.outer.averaging import weights_hash
 
 log = structlog.get_logger()
 
-WATCHED_AT_ONCE = 64
-"""In larger swarms the members are looked at less often, as they are heard less often."""
+POLL_MEMBERS_MAX = 64
+"""Above this many members, progress is polled less often, because their heartbeats are less frequent too."""
 RECOVERY_RETRY_S = 3.0
-WAIT_LOOK_S = 5.0
+WAIT_POLL_S = 5.0
 WAIT_LOGGED_EVERY_S = 15.0
 
 
 class Merges:
-    """Asks for merges when they are due, and reports and remembers those that are committed.
+    """Connects the schedule, the merger and the host.
 
-    ``settled`` is awaited once a merge has been measured, to tell the others and to make it durable.
+    ``settled`` is awaited after a merge has been evaluated, to announce and checkpoint it.
     """
 
     def __init__(
@@ -60,7 +57,7 @@ class Merges:
         settled: Callable[[], Awaitable[None]],
     ) -> None:
         self._live = live
-        self._rounds = rounds
+        self._schedule = rounds
         self._merger = merger
         self._host = host
         self._memory = memory
@@ -70,25 +67,24 @@ class Merges:
         wait_s_max = live.trainer.spec.merge.wait_s_max
         self._watch = MergeWatch(rounds.merge_points, wait_s_max=wait_s_max)
         self.last: MergeReport | None = None
-        """The merge whose anchor this node holds; None before the first, and until found again after a restart."""
+        """The last adopted merge. None before the first, and after a restart until it is recovered."""
         self.last_s: float | None = None
-        """When it was taken, on trio's clock; None for one that was found again after a restart, too."""
+        """When it was adopted, on trio's clock. Also None for a merge that was recovered after a restart."""
         self.count = 0
-        """Anchors taken since the start, the one found again after a restart included."""
+        """Merges adopted since the start, including a recovered one."""
         self._is_saved = True
-        """Whether what is to be remembered is on disk."""
+        """False if the last save of the node state failed."""
         self.problem = ""
-        """What stands in the way, for people; empty when nothing does."""
 
     @property
     def arrival(self) -> Arrival | None:
-        """How far the weights of a committed merge have come that is to be taken over; None while there is none."""
+        """The download progress of the merge being adopted, or None if there is no download."""
         return self._host.arrival_of(self._merger.obtaining)
 
     @property
     def waiting(self) -> str:
-        """Which members the next merge has to wait for and for how long, for people; empty if none."""
-        plan = self._rounds.plan()
+        """User-facing text on which members the next merge waits for and for how long; empty if none."""
+        plan = self._schedule.plan()
         if isinstance(plan, Finished):
             return ""
         until_s = None if isinstance(plan, Train) else self._watch.alone_until_s
@@ -98,16 +94,16 @@ class Merges:
 
     @property
     def loss_at_start(self) -> float | None:
-        """Held-out loss of the weights that the run began with; None where it was not measured."""
+        """Held-out loss of the run's initial weights; None if it was not measured."""
         return self._memory.state.loss_at_start
 
     @property
     def tokens(self) -> int:
-        """Tokens of all members whose learning is in the merges that were taken here."""
+        """Tokens, summed over all members, in the merges that this node has adopted."""
         return self._memory.state.tokens_merged
 
     async def measured(self, weights_hash: str, loss: float) -> None:
-        """Somebody has worked out the held-out loss of these weights, which may be those of the last merge."""
+        """Store a held-out loss that was computed elsewhere, if it belongs to the weights of the last merge."""
         if self.last is not None and self.last.weights_hash == weights_hash and self.last.loss_merged is None:
             self.last = replace(self.last, loss_merged=loss)
             last = self._memory.state.last_merge
@@ -115,24 +111,22 @@ class Merges:
                 await self._save(last_merge=self.last)
 
     async def measure_start(self) -> None:
-        """Work that out, unless training has begun, or nobody wants to know it."""
+        """Measure the initial loss if it is wanted and training has not begun."""
         if "start" in self._live.measures and self._live.trainer.step == 0 and self.loss_at_start is None:
             await self.record_loss_at_start(await self._live.held_out_loss())
 
     async def record_loss_at_start(self, loss: float) -> None:
-        """Remember the held-out loss of the weights that the run began with."""
         await self._save(loss_at_start=loss)
 
     async def run(self) -> None:
-        """Take care of merges until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._ask_when_due)
+            nursery.start_soon(self._request_when_due)
             nursery.start_soon(self._recover_anchor)
             nursery.start_soon(self._report_adoptions)
             nursery.start_soon(self._log_waits)
 
     async def wait_settled(self) -> None:
-        """Return once no merge is under way and the last one is in a checkpoint, remembered beside it."""
+        """Wait until no merge is in progress and the head has been adopted and reported."""
         while self._merger.under_way or not self._holds_head():
             await self._progress.wait()
 
@@ -151,22 +145,22 @@ class Merges:
         raise GossamerError(
             f"no merge was committed within {timeout_s:.0f} s",
             why=self._merger.waiting or self._merger.problem or "too few members answered",
-            fix="see who is alive: gossamer peers    training goes on meanwhile",
+            fix="list the members: gossamer peers    training continues",
         )
 
     def resume(self, checkpoint: Checkpoint | None) -> None:
-        """This life goes on from ``checkpoint``, or from nothing."""
+        """Determine which merge the live weights are based on, after loading ``checkpoint`` or starting afresh."""
         last, host = self._memory.state.last_merge, self._host
-        remembered = host.genesis if last is None else bytes.fromhex(last.record)
+        saved = host.genesis if last is None else bytes.fromhex(last.record)
         if checkpoint is not None:
-            host.stands_on = checkpoint.on or (remembered if checkpoint.is_newest else host.genesis)
-        if host.stands_on != remembered:
+            host.stands_on = checkpoint.on or (saved if checkpoint.is_newest else host.genesis)
+        if host.stands_on != saved:
             host.tokens_at_anchor = self._live.trainer.tokens
 
-    async def _ask_when_due(self) -> None:
+    async def _request_when_due(self) -> None:
         started_s = trio.current_time()
         while True:
-            point = self._rounds.points_passed
+            point = self._schedule.points_passed
             members = self._swarm.of_alive()
             if self._watch.due(point, members, trio.current_time(), others_known=self._swarm.others_known()):
                 self._merger.due(self._watch.passed(point, members))
@@ -174,19 +168,19 @@ class Merges:
                 unmerged_s = trio.current_time() - (self.last_s or started_s)
                 if self._watch.extra_due(point, members, unmerged_s):
                     self._merger.merge_now()
-            pause_s = self._watch.pause_s(point, members) * max(1.0, len(members) / WATCHED_AT_ONCE)
+            pause_s = self._watch.pause_s(point, members) * max(1.0, len(members) / POLL_MEMBERS_MAX)
             with trio.move_on_after(pause_s):
-                # Once a merge is over the next may be due already.
+                # When a merge ends, the next may already be due.
                 await self._progress.wait()
 
     async def _log_waits(self) -> None:
         while True:
             if text := self.waiting:
                 log.warning("waiting", text=text)
-            await trio.sleep(WAIT_LOGGED_EVERY_S if text else WAIT_LOOK_S)
+            await trio.sleep(WAIT_LOGGED_EVERY_S if text else WAIT_POLL_S)
 
     async def _recover_anchor(self) -> None:
-        """After a restart: hold the anchor of the last commit again, and be based on it if the checkpoint is not."""
+        """Restore the last commit's global weights after a restart, and rebase if the checkpoint predates them."""
         head, committed = self._merger.head, self._merger.head_record
         while committed is not None and self._merger.head == head:
             try:
@@ -195,7 +189,7 @@ class Merges:
                 await self._host.recover(committed, head, rebase=rebase, find=known)
                 return
             except GossamerError as error:
-                self._report_problem(f"the last merge's weights are out of reach ({error}); trying again")
+                self._report_problem(f"the last merge's weights are unavailable ({error}); retrying")
                 await trio.sleep(RECOVERY_RETRY_S)
 
     async def _report_adoptions(self) -> None:
@@ -203,22 +197,21 @@ class Merges:
             await self._report_next()
 
     async def _report_next(self) -> None:
-        """Wait for an adoption and report it. It is let go of before anything is written, which takes long: it has
-        vectors as large as the model."""
-        point, is_new = await self._take_note(await self._host.adoptions.receive())
+        """Wait for an adoption and report it. Its model-sized tensors are released before the slow disk writes."""
+        point, is_new = await self._report_adoption(await self._host.adoptions.receive())
         await self._host.values.reckon_debts()
         if is_new:
             await self._settled()
         await self._write_anchor()
         self.count += 1
-        # Last of all: a node whose run is finished may be stopped that moment.
-        self._rounds.merge_committed(point)
+        # This comes last, because a node may be stopped as soon as its run is finished.
+        self._schedule.merge_committed(point)
         self._progress.made()
 
-    async def _take_note(self, adoption: Adoption) -> tuple[int, bool]:
-        """The point of the schedule that it is of, and whether it is none that an earlier life has reported."""
+    async def _report_adoption(self, adoption: Adoption) -> tuple[int, bool]:
+        """Report ``adoption``. Return its merge point and whether it is new, not reported before a restart."""
         self.problem = ""
-        if self._remembers(adoption.record_hash):
+        if self._is_saved_merge(adoption.record_hash):
             self.last = self._memory.state.last_merge
             return adoption.record.point, False
         self.last = await self._measure(adoption)
@@ -243,21 +236,21 @@ class Merges:
             self._report_problem(f"the last merge is not on disk: {error.strerror}; {remedy_for(error)}")
 
     async def remember(self, head: bytes) -> None:
-        """A checkpoint stands on the merge ``head``, and is durable: a later life need not take its anchor once more.
+        """Save that a durable checkpoint is based on the merge ``head``, so that a restart need not adopt it again.
 
-        In this order: a crash in between makes it take the anchor once more, never forget it.
+        The checkpoint comes first. A crash in between then repeats the adoption instead of skipping it.
         """
         if self.last is not None and self.last.record == head.hex():
             known = self._memory.state.tokens_at_anchor == self._host.tokens_at_anchor
-            if not (self._is_saved and known and self._remembers(head)):
-                await self._remember(self.last)
+            if not (self._is_saved and known and self._is_saved_merge(head)):
+                await self._save_merge(self.last)
 
-    def _remembers(self, record_hash: bytes) -> bool:
-        """Whether an earlier life reported this merge, and the checkpoint that this one began with builds on it."""
-        remembered = self._memory.state.last_merge
-        return remembered is not None and remembered.record == record_hash.hex()
+    def _is_saved_merge(self, record_hash: bytes) -> bool:
+        """Return whether this merge is the saved one: it was reported, and a checkpoint is based on it."""
+        saved = self._memory.state.last_merge
+        return saved is not None and saved.record == record_hash.hex()
 
-    async def _remember(self, report: MergeReport) -> None:
+    async def _save_merge(self, report: MergeReport) -> None:
         await self._save(tokens_at_anchor=self._host.tokens_at_anchor, last_merge=report)
 
     async def _save(self, **changes: Any) -> None:
@@ -269,7 +262,7 @@ class Merges:
             self._report_problem(f"node state not saved: {error.strerror}; {remedy_for(error)}")
 
     async def _measure(self, adoption: Adoption) -> MergeReport:
-        """The merge in words and figures. Losses are measured once training is over; mid-run they would hold it up."""
+        """Build the report of a merge. Losses are measured only after training ends, because that would delay it."""
         contributors = [contribution.peer for contribution in adoption.record.contributors]
         weights = await self._live.beside(lambda: weights_hash(*adoption.state.anchors()))
         return MergeReport(
@@ -283,8 +276,8 @@ class Merges:
             duration_s=adoption.duration_s,
         )
 
-    async def _final_loss(self, whose: Measured, weights: Callable[[], torch.Tensor | None]) -> float | None:
-        if whose not in self._live.measures or isinstance(self._rounds.plan(), Train):
+    async def _final_loss(self, which: Measured, weights: Callable[[], torch.Tensor | None]) -> float | None:
+        if which not in self._live.measures or isinstance(self._schedule.plan(), Train):
             return None
         values = weights()
         return None if values is None else await self._live.held_out_loss(values)

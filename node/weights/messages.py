@@ -1,4 +1,4 @@
-"""Messages by which two members exchange weights between merges."""
+"""The messages with which two members exchange weights between merges."""
 
 from __future__ import annotations
 
@@ -9,55 +9,55 @@ SNAPSHOT_PROTOCOL = ProtocolName("/gossamer/snapshot/1")
 PAIR_PROTOCOL = ProtocolName("/gossamer/pair/1")
 
 
-# --- snapshots: a fragment of somebody's live weights ---------------------------------------------------------
+# --- snapshots: one fragment of a member's live weights --------------------------------------------------------
 
 
 class WantSnapshot(Message, frozen=True):
-    """Ask a member to take a snapshot of one fragment of its live weights, or to share one it has just taken."""
+    """A request for a fresh snapshot of one fragment of a member's live weights."""
 
     fragment: Count
 
 
 class Snapshot(Message, frozen=True):
-    """A snapshot by content: its bytes are pulled as a shard, which is kept for the asker until it asks again."""
+    """A reference to a snapshot. The blob stays available to the requester until its next request."""
 
     shard: ShardRef
 
 
-# --- pairs: two members meet half-way ---------------------------------------------------------------------------
+# --- pairs: a joint outer step of two members ------------------------------------------------------------------
 
 
 class PairOffer(Message, frozen=True):
-    """Ask a member to meet. Answered by PairAccept or PairBusy."""
+    """A request to pair up. Answered by PairAccept or PairBusy."""
 
     shard: ShardRef
-    """What the asker brings: where its outer step began, and where its inner steps led."""
+    """The sender's weights at the start and at the end of its inner steps."""
 
 
 class PairAccept(Message, frozen=True):
-    """The member will meet, and brings this. It pulls the asker's shard from now on."""
+    """The member agrees, offers its own weights, and starts to fetch the requester's."""
 
     shard: ShardRef
 
 
 class PairBusy(Message, frozen=True):
-    """Not now: the member is meeting somebody, or has only just met."""
+    """The member is pairing with another peer, or has only just done so."""
 
 
 class PairClaim(Message, frozen=True):
-    """What a receipt's signature covers."""
+    """The signed payload of a receipt."""
 
     run: Hash
     brought: ShardRef
-    """By the author."""
+    """The author's blob."""
     held: ShardRef
-    """What the other brought."""
+    """The partner's blob."""
 
 
 class PairReceipt(Message, frozen=True):
-    """Its author holds what the other brought, and steps once it has the other's receipt. Answered by the other's.
+    """Confirms that the author holds the partner's blob and will step once it has the partner's receipt.
 
-    Purpose ``gossamer/pair-receipt/1``, payload a PairClaim.
+    Answered by that receipt. Signed for the purpose ``gossamer/pair-receipt/1``, over a PairClaim.
     """
 
     claim: PairClaim
@@ -65,6 +65,4 @@ class PairReceipt(Message, frozen=True):
 
 
 PairRequest = PairOffer | PairReceipt
-"""What may be asked on PAIR_PROTOCOL."""
 PairReply = PairAccept | PairBusy | PairReceipt
-"""What may be answered there."""

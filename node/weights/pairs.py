@@ -1,15 +1,14 @@
-"""Symmetric exchanges for NoLoCo: two members meet, and both step or neither does, as far as a network allows.
+"""Symmetric NoLoCo exchanges: two members meet, and both take an outer step or neither does.
 
-Owns this node's outer step of ``training.outer.optimizers.pair_step``: where it began, its momentum, and the one
-meeting that may be under way. A meeting is an offer that is accepted, the pulling of what the other brought, and a
-receipt each way; who holds both the other's bytes and the other's receipt steps. A receipt that is lost leaves one
-side without its step: that side counts it. Training goes on meanwhile, ``live <- live + (next start - own end)``.
+A *meeting* consists of an accepted offer, a download of the partner's weights, and a receipt in each
+direction. A member steps (``training.outer.optimizers.pair_step``) once it holds the partner's weights and
+receipt. A lost receipt leaves one side without its step, and that side counts it. Training continues
+throughout: ``live <- live + (next start - own end)``.
 
-When everybody's step ends at one time, all would ask and find all others asking. So a coin decides who asks and who
-waits to be asked for a while.
+If all members finished their inner steps together, all would send offers and find the others busy. So a coin
+flip decides whether a member offers at once or first waits for an offer.
 
-Relies on: ``node.weights.exchange`` for whom this node may meet; merges to call ``void_mixes`` when they move the
-weights.
+Merges must call ``cancel_mixes`` when they change the weights.
 """
 
 from __future__ import annotations
@@ -55,38 +54,35 @@ log = structlog.get_logger()
 
 PURPOSE = "gossamer/pair-receipt/1"
 MEETING_S_MAX = 30.0
-"""A meeting that is not over by then is given up."""
-ASKED_WAIT_S = 2.0
-"""How long a node that waits to be asked does so before it asks itself."""
-ASKED_MAX = 8
-"""Members asked for one meeting."""
+OFFER_WAIT_S = 2.0
+"""How long a node waits for an offer before it sends its own."""
+OFFERS_MAX = 8
+"""Limit on the members asked for one meeting."""
 RECEIPTS_MAX = 3
-"""Times that a receipt is sent which nobody answers."""
+"""Limit on how often an unanswered receipt is sent."""
 
 
 @dataclass(slots=True, eq=False)
 class _Meeting:
-    """One meeting, from the offer on."""
-
     peer: PeerId
     own: Side
     brought: ShardRef
     theirs: ShardRef
     epoch: int
     step: int
-    """At which this node brought its weights."""
+    """The step at which this node took its snapshot."""
     ended: trio.Event = field(default_factory=trio.Event)
     pulled: trio.Event = field(default_factory=trio.Event)
     side: Side | None = None
-    """What the other brought, once it is here and checked."""
+    """The partner's weights, once fetched and validated."""
     answering: trio.Lock = field(default_factory=trio.Lock)
-    """Held by the receipt that is being answered: it may be sent again before this node has pulled."""
+    """Held while a receipt is answered. The partner may resend it before the download has finished."""
     reply: PairReceipt | None = None
-    """What it was answered, once this node has stepped."""
+    """This node's receipt, once it has stepped."""
 
 
 class PairExchanger:
-    """Carries out one meeting at a time for ``node.weights.gossip_node``."""
+    """Runs one meeting at a time, and holds the start point and momentum of this node's outer step."""
 
     def __init__(
         self,
@@ -111,57 +107,57 @@ class PairExchanger:
         self._store = store
         self._fetcher = fetcher
         self._partners = partners
-        self._is_elder = is_elder
+        self._is_far_ahead = is_elder
         self._pacer = pacer
-        self._begin_anew()
+        self._reset_outer_state()
         self._epoch = 0
         self._asking = False
         self._meeting: _Meeting | None = None
         self._met = trio.Event()
         self._answered: tuple[PairClaim, PairReceipt] | None = None
-        """The last receipt given, should it have to be given again."""
+        """The last receipt sent in reply, in case the partner asks again."""
         self._serial = 0
         self.mixes = 0
         self.mixes_failed = 0
         self.one_sided = 0
-        """Meetings after which the other may have stepped and this node has not."""
+        """Meetings in which the partner may have stepped although this node did not."""
         self.last_mix: MixReport | None = None
 
     def serve(self, nursery: trio.Nursery) -> None:
-        """Start answering; to be called once, when the weights are those that this life begins with."""
+        """Start answering requests. Call this once, after the initial weights or the checkpoint are loaded."""
         self._nursery = nursery
-        self._begin_anew()
+        self._reset_outer_state()
         limits = dataclasses.replace(self._swarm.limits, call_timeout_s=MEETING_S_MAX)
         self._swarm.serve(PAIR_PROTOCOL, PairRequest, self._answer, limits=limits)
 
     def void_mixes(self) -> None:
-        """Have a meeting under way come to nothing: the weights it began with were contributed to a merge, or re-based.
+        """Invalidate any meeting in progress, because its weights were contributed to a merge or rebased.
 
-        To be called in the ``train`` lane.
+        Call this on the training worker.
         """
         self._epoch += 1
-        self._begin_anew()
+        self._reset_outer_state()
 
-    def _begin_anew(self) -> None:
+    def _reset_outer_state(self) -> None:
         self._start, self._start_step = self._trainer.read(), self._trainer.step
         self._momentum = torch.zeros_like(self._start)
 
-    # --- asking ---------------------------------------------------------------------------------------------------
+    # --- initiator ------------------------------------------------------------------------------------------------
 
     async def exchange(self, due: Exchange) -> None:
-        """Meet one member, whoever asks; failures are counted, logged, never raised."""
+        """Meet one member, as initiator or responder. Failures are counted and logged, never raised."""
         if (
             self._swarm.rng.random()
             >= self._schedule.at(due.step / self._trainer.spec.train.steps).probability
         ):
             return
         if self._meeting is None and self._swarm.rng.random() < 0.5:
-            with trio.move_on_after(ASKED_WAIT_S):
+            with trio.move_on_after(OFFER_WAIT_S):
                 await self._met.wait()
         if self._meeting is not None:
             return await self._meeting.ended.wait()
         if not self._ready():
-            return  # Somebody asked, and it is over.
+            return  # This node has just met a peer as the responder.
         self._asking = True
         try:
             if not await self._ask():
@@ -173,34 +169,34 @@ class PairExchanger:
             self._asking = False
 
     async def _ask(self) -> bool:
-        """Whether this node has stepped."""
+        """Offer a meeting to one member after another, and return whether this node stepped."""
         epoch, step = self._epoch, self._trainer.step
-        own = await self._take_side()
-        owner, brought = await self._bring(own)
+        own = await self._snapshot_side()
+        owner, offered = await self._bring(own)
         try:
-            for peer in self._partners.choose(ASKED_MAX):
-                theirs = await self._offer(peer, brought)
+            for peer in self._partners.choose(OFFERS_MAX):
+                theirs = await self._offer(peer, offered)
                 if theirs is not None:
-                    meeting = _Meeting(peer, own, brought, theirs, epoch, step)
+                    meeting = _Meeting(peer, own, offered, theirs, epoch, step)
                     with trio.move_on_after(MEETING_S_MAX):
-                        return await self._settle(meeting)
+                        return await self._complete(meeting)
                     return False
         finally:
             await self._store.release(owner)
         return False
 
-    async def _offer(self, peer: PeerId, brought: ShardRef) -> ShardRef | None:
-        """What ``peer`` brings; None when it will not meet now."""
+    async def _offer(self, peer: PeerId, offered: ShardRef) -> ShardRef | None:
+        """Return the blob that ``peer`` offers in return, or None if it declines."""
         try:
             await self._swarm.reach(peer)
-            reply = await self._call(peer, PairOffer(shard=brought))
+            reply = await self._call(peer, PairOffer(shard=offered))
         except GossamerError as error:
             log.info("no meeting", peer=peer, reason=error.what)
             return None
         return reply.shard if isinstance(reply, PairAccept) else None
 
-    async def _settle(self, meeting: _Meeting) -> bool:
-        """Pull what the other brought, say so, and step once it says the same; whether it came to that."""
+    async def _complete(self, meeting: _Meeting) -> bool:
+        """Fetch the partner's weights, exchange receipts and step. Return whether this node stepped."""
         await self._pull(meeting)
         if meeting.side is None:
             return False
@@ -212,9 +208,9 @@ class PairExchanger:
                 return False
             except GossamerError:
                 continue
-            if isinstance(reply, PairReceipt) and self._genuine(reply, meeting):
+            if isinstance(reply, PairReceipt) and self._is_valid_receipt(reply, meeting):
                 return await self._step(meeting)
-            self._swarm.report(meeting.peer, "malformed", "a receipt for something else")
+            self._swarm.report(meeting.peer, "malformed", "a receipt that does not match the meeting")
             return False
         self.one_sided += 1
         return False
@@ -224,7 +220,7 @@ class PairExchanger:
             peer, PAIR_PROTOCOL, request, PairReply, timeout_s=MEETING_S_MAX / RECEIPTS_MAX
         )
 
-    # --- being asked ----------------------------------------------------------------------------------------------
+    # --- responder ------------------------------------------------------------------------------------------------
 
     async def _answer(self, peer: PeerId, request: PairOffer | PairReceipt) -> PairReply:
         if isinstance(request, PairOffer):
@@ -240,26 +236,26 @@ class PairExchanger:
         busy = self._asking or self._meeting is not None or not self._ready()
         if busy or not self._partners.may_mix_with(peer):
             return PairBusy()
-        # Taken before the first await, so that of two who ask at once one is told.
-        nothing_yet = Side(self._start, self._start)
-        meeting = _Meeting(peer, nothing_yet, offer.shard, offer.shard, self._epoch, self._trainer.step)
+        # Claim the meeting before the first await, so that a concurrent offer gets PairBusy.
+        placeholder = Side(self._start, self._start)
+        meeting = _Meeting(peer, placeholder, offer.shard, offer.shard, self._epoch, self._trainer.step)
         self._meeting = meeting
         self._met.set()
         self._met = trio.Event()
         try:
-            meeting.own = await self._take_side()
+            meeting.own = await self._snapshot_side()
             owner, meeting.brought = await self._bring(meeting.own)
         except (GossamerError, OSError) as error:
             self._end(meeting)
             raise CallRefused("full", str(error)) from error
-        except trio.Cancelled:  # It took longer than the other waits.
+        except trio.Cancelled:  # The initiator's call timed out.
             self._end(meeting)
             raise
         self._nursery.start_soon(self._attend, meeting, owner)
         return PairAccept(shard=meeting.brought)
 
     async def _attend(self, meeting: _Meeting, owner: str) -> None:
-        """Pull what the other brought, and give the meeting up in the end."""
+        """Fetch the partner's weights, wait until the meeting ends or times out, and clean up."""
         with trio.move_on_after(MEETING_S_MAX):
             await self._pull(meeting)
             await meeting.ended.wait()
@@ -273,7 +269,7 @@ class PairExchanger:
         if self._answered is not None and self._answered[0] == receipt.claim:
             return self._answered[1]
         meeting = self._meeting
-        if meeting is None or meeting.peer != peer or not self._genuine(receipt, meeting):
+        if meeting is None or meeting.peer != peer or not self._is_valid_receipt(receipt, meeting):
             raise CallRefused("no-meeting", "there is no such meeting, or not any more")
         async with meeting.answering:
             if meeting.reply is None:
@@ -297,24 +293,23 @@ class PairExchanger:
     # --- both -----------------------------------------------------------------------------------------------------
 
     def _ready(self) -> bool:
-        """Whether enough has been learned since the last meeting: half of what is between two, so that who is asked
-        early has something to bring."""
+        """Return whether half an exchange interval has passed since the last meeting, so there is progress to share."""
         return 2 * (self._trainer.step - self._start_step) >= self._every_steps
 
-    async def _take_side(self) -> Side:
+    async def _snapshot_side(self) -> Side:
         start = self._start
         end = await self._live.beside(self._trainer.read)
         return Side(start, end)
 
     async def _bring(self, own: Side) -> tuple[str, ShardRef]:
-        """Store ``own`` for the other: under what it is pinned, and its name."""
+        """Store and pin ``own`` for the partner. Return the pin's owner and the blob reference."""
         data = await self._live.beside(lambda: self._codec.encode(torch.cat([own.start, own.end])))
         self._serial += 1
         owner = f"pair/{self._serial}"
         return owner, await self._store.put(data, owner=owner, volatile=True)
 
     async def _pull(self, meeting: _Meeting) -> None:
-        """Have what the other brought checked and at hand, unless it cannot be had or used."""
+        """Fetch and validate the partner's weights, and set ``meeting.side`` on success."""
         try:
             data = await self._fetcher.fetch(
                 meeting.theirs, [meeting.peer], timeout_s=MEETING_S_MAX, pacer=self._pacer
@@ -338,9 +333,9 @@ class PairExchanger:
         if isinstance(values, Refused):
             return values
         side = Side(values[:count], values[count:])
-        beginner = self._is_elder(meeting.peer)
+        warming_up = self._is_far_ahead(meeting.peer)
         for own, theirs in ((meeting.own.start, side.start), (meeting.own.end, side.end)):
-            if refused := check_peer_values(own, theirs, spans, beginner=beginner):
+            if refused := check_peer_values(own, theirs, spans, beginner=warming_up):
                 return refused
         return side
 
@@ -348,18 +343,18 @@ class PairExchanger:
         claim = PairClaim(run=self._swarm.run, brought=meeting.brought, held=meeting.theirs)
         return PairReceipt(claim=claim, signature=self._swarm.signer.sign(PURPOSE, encode(claim)))
 
-    def _genuine(self, receipt: PairReceipt, meeting: _Meeting) -> bool:
-        """Whether the other says that it holds what this node brought to ``meeting``."""
+    def _is_valid_receipt(self, receipt: PairReceipt, meeting: _Meeting) -> bool:
+        """Return whether ``receipt`` is the partner's signed confirmation for ``meeting``."""
         expected = PairClaim(run=self._swarm.run, brought=meeting.theirs, held=meeting.brought)
         return receipt.claim == expected and self._swarm.signer.verify(
             meeting.peer, PURPOSE, encode(expected), receipt.signature
         )
 
     async def _step(self, meeting: _Meeting) -> bool:
-        """Take the outer step, unless a merge came between."""
+        """Take the outer step unless a merge intervened, and return whether it was applied."""
         side, momentum = meeting.side, self._momentum
         assert side is not None
-        # Both add up in one order.
+        # Both members must sum in the same order.
         group = [meeting.own, side] if self._swarm.signer.peer < meeting.peer else [side, meeting.own]
         start, momentum = await self._live.beside(
             lambda: pair_step(
@@ -372,7 +367,7 @@ class PairExchanger:
         return applied
 
     def _apply(self, meeting: _Meeting, start: torch.Tensor, momentum: torch.Tensor) -> bool:
-        # Runs in the train lane, where merges re-base the weights too: the epoch cannot change underneath.
+        # Merges also rebase on the training worker, so the epoch cannot change during this call.
         if meeting.epoch != self._epoch:
             return False
         self._trainer.add(None, start - meeting.own.end)

@@ -1,8 +1,7 @@
-"""Whom a node pulls from next: random members, or of random ones those that were quick.
+"""The choice of exchange partners: random members, or the faster of two random members.
 
-Owns what pulls from each peer have taken. Choosing among two that chance has drawn keeps everybody in touch with
-everybody, slow members included, and yet takes most models over the faster links (the power of two choices,
-Mitzenmacher 2001).
+Picking the faster of two keeps all members mixing with each other, including slow ones, and still sends most
+traffic over the faster links (the power of two choices, Mitzenmacher 2001).
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from gossamer.training.spec.sections import PartnerChoice
 T = TypeVar("T")
 
 PEERS_REMEMBERED = 1024
-MEMORY = 0.7
-"""Of what a pull took before, in the mean; links change."""
+DECAY = 0.7
+"""Decay of the moving average of pull times. Link speeds change."""
 
 
 class Partners:
-    """Chooses for one node. ``members``: all of them, ``may_mix_with``: whether one may be asked."""
+    """Chooses one node's partners among the ``members()`` that ``may_mix_with`` allows."""
 
     def __init__(
         self,
@@ -41,28 +40,28 @@ class Partners:
         self._took_s: OrderedDict[PeerId, float] = OrderedDict()
 
     def choose(self, count: int) -> list[PeerId]:
-        """Up to ``count`` members, each once; of a thousand only those are looked at that are drawn."""
+        """Return up to ``count`` distinct members. Only those drawn are checked, which matters in a large swarm."""
         drawn = filter(self.may_mix_with, in_random_order(self._members(), self._rng))
         if self._choice == "random":
             return list(islice(drawn, count))
         chosen: list[PeerId] = []
         while len(chosen) < count and (two := list(islice(drawn, 2))):
-            # One that was never pulled from comes first: nobody knows yet how quick it is.
+            # A peer of unknown speed wins, so that it gets measured.
             chosen.append(min(two, key=lambda peer: self._took_s.get(peer, 0.0)))
         return chosen
 
     def pulled(self, peer: PeerId, seconds: float) -> None:
-        """A pull from ``peer`` took so long, whether it came to anything or not."""
+        """Note the duration of a pull from ``peer``, whether or not it succeeded."""
         before = self._took_s.pop(peer, seconds)
-        self._took_s[peer] = MEMORY * before + (1 - MEMORY) * seconds
+        self._took_s[peer] = DECAY * before + (1 - DECAY) * seconds
         while len(self._took_s) > PEERS_REMEMBERED:
             self._took_s.popitem(last=False)
 
 
 def in_random_order(items: Sequence[T], rng: random.Random) -> Iterator[T]:
-    """Each of ``items`` once, drawn as they are asked for (Fisher and Yates, from the end)."""
+    """Yield ``items`` in random order, with a lazy Fisher-Yates shuffle."""
     rest = list(items)
     while rest:
-        place = rng.randrange(len(rest))
-        rest[place], rest[-1] = rest[-1], rest[place]
+        index = rng.randrange(len(rest))
+        rest[index], rest[-1] = rest[-1], rest[index]
         yield rest.pop()

@@ -1,8 +1,8 @@
-"""What a global merge would come to now, measured without one: nothing is adopted, and nobody else is asked to act.
+"""A preview of what a merge would yield now. Nothing is adopted, and no round is started.
 
-Owns the order of it: the live weights of everybody alive are pulled as for an exchange, and their average and each of
-them are measured on the same held-out data. Whether members have drifted too far apart to be merged shows here, long
-before a merge would ruin the model (arXiv 2507.06542, mergeability). It costs a download of every member's model.
+The live weights of all live members are pulled as for an exchange. Each model and their average are then
+evaluated on the same held-out data. This shows that members have drifted too far apart long before a merge
+would ruin the model (mergeability, arXiv 2507.06542). It costs one download of every member's model.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.mixing import Measured
 
-AT_ONCE_MAX = 4
-"""Members pulled from at the same time."""
+CONCURRENT_PULLS_MAX = 4
 
 
 async def foretell(swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, bytes_max: int) -> Foretold:
-    """The held-out loss of the average of all models that can be had, and the mean of theirs; at most ``bytes_max`` of
-    text is read for each. Raises GossamerError where there is nobody to average with.
+    """Return the held-out losses of all available models and of their average.
+
+    Each evaluation reads at most ``bytes_max`` of text. Raises GossamerError if no other model is available.
     """
     trainer, layout = live.trainer, live.trainer.layout
 
@@ -40,7 +40,7 @@ async def foretell(swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, b
 
     own, fragments = await live.beside(measure)
     models = {swarm.local: own}
-    limiter = trio.CapacityLimiter(AT_ONCE_MAX)
+    limiter = trio.CapacityLimiter(CONCURRENT_PULLS_MAX)
 
     async def pull(peer: PeerId) -> None:
         parts: list[torch.Tensor] = []
@@ -58,9 +58,9 @@ async def foretell(swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, b
                 nursery.start_soon(pull, peer)
     if len(models) == 1:
         raise GossamerError(
-            "nobody's weights could be had",
-            why="what a merge would come to takes at least two models",
-            fix="see who is alive: gossamer peers",
+            "no other member's weights are available",
+            why="a merge preview needs at least two models",
+            fix="list the members: gossamer peers",
         )
 
     ordered = [models[peer] for peer in sorted(models)]

@@ -1,8 +1,8 @@
-"""The results of merges that a node keeps: how long, what of them outlasts a power cut, and how the rest is had again.
+"""Retention of merge results: how long they stay pinned, what is made durable, and how the rest is recomputed.
 
-Results are as large as the model twice over, and where updates travel, each follows from the results before it. So a
-power cut may take them: what has to last is the update, which is small, and what the results before follow from
-(``node.weights.recovery``). Whoever begins a new life works out from these what is missing.
+A result is twice the size of the model, but follows from the previous result and a small update. So a result
+may be lost in a power failure, as long as the update and the previous result can be recovered
+(``node.weights.recovery``). A restarted node recomputes what is missing.
 """
 
 from __future__ import annotations
@@ -27,50 +27,52 @@ from gossamer.training.outer.mixing import Refused
 from gossamer.training.outer.state import WholeState
 
 MERGES_KEPT = 3
-"""Merges whose results stay pinned: the newest and two before it, for members that catch up. Updates are smaller, and
-stay for longer."""
+"""Merges whose results stay pinned for members that are catching up. Updates are smaller and stay longer."""
 MERGES_KEPT_MAX = 8
-"""The same while somebody fetches the oldest, and the store has room for the next: over a slow line that takes longer
-than merges are apart."""
+"""The same limit while a peer is fetching the oldest result and the store has spare capacity. Over a slow
+link, that download takes longer than the time between merges.
+"""
 ACCEPTED_KEPT = 2
-"""Records accepted on one link whose results stay pinned: the one that stands, and one on its way to replace it."""
-AHEAD_BYTES_MIN = 1 << 18
-"""Of an update that is written while it is applied. Smaller ones are quicker all at once, when they are accepted."""
-TRIED_KEPT = 4096
-"""Shards of attempts at a merge that are remembered; earlier ones stay until room is needed."""
+"""Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
+WRITE_AHEAD_BYTES_MIN = 1 << 18
+"""Updates of this size are written while they are applied. Smaller ones are faster to write together on acceptance."""
+ATTEMPT_BLOBS_MAX = 4096
+"""Limit on the tracked blobs of merge attempts. Older ones stay in the store until they are evicted."""
 
 
 class KeptResults:
-    """The results of one node's merges. ``initial``: the state that all members begin with, if they do."""
+    """Pins and persists one node's merge results. ``initial`` is the members' shared initial state, if any."""
 
     def __init__(self, store: ShardStore, values: MergeValues, initial: WholeState | None) -> None:
         self._store = store
         self._values = values
         self._initial = initial
-        self._lasting = Lasting(store, sum(values.shape.states))
+        self._recovery = Lasting(store, sum(values.shape.states))
         self._pinned_results: deque[str] = deque()
         self._pinned_updates: deque[str] = deque()
         self._accepted: deque[tuple[int, str]] = deque()
-        """Height of records that were accepted here and may be decided, and under what their results are pinned."""
+        """The height and pin owner of each accepted record that may still be decided."""
         self._accepted_serial = 0
-        self._tried: deque[tuple[bytes, ShardRef]] = deque(maxlen=TRIED_KEPT)
+        self._attempt_blobs: deque[tuple[bytes, ShardRef]] = deque(maxlen=ATTEMPT_BLOBS_MAX)
 
     def tried(self, parent: bytes, refs: Iterable[ShardRef | None]) -> None:
-        """These went into an attempt at the link after ``parent``, or came of it."""
-        self._tried.extend((parent, ref) for ref in refs if ref is not None)
+        """Track the inputs or outputs of an attempt at the round after ``parent``, to release them later."""
+        self._attempt_blobs.extend((parent, ref) for ref in refs if ref is not None)
 
     async def _forget_attempts(self, head: bytes) -> None:
-        """Drop what they left, but for those at the link after ``head``: a result keeps the state before it alive."""
-        current = dict.fromkeys(ref for parent, ref in self._tried if parent == head)
-        for _, ref in self._tried:
+        """Release the blobs of attempts, except in the round after ``head``. A result keeps the previous
+        state in memory.
+        """
+        current = dict.fromkeys(ref for parent, ref in self._attempt_blobs if parent == head)
+        for _, ref in self._attempt_blobs:
             if ref not in current:
                 self._store.pin(ref, "tried")
-        self._tried.clear()
+        self._attempt_blobs.clear()
         self.tried(head, current)
         await self.let_go("tried")
 
     def hold(self, record: MergeRecord) -> None:
-        """Pin the results, as far as they are in the store, until the link is decided."""
+        """Pin the stored results and updates of ``record`` until its round is decided."""
         self._accepted_serial += 1
         owner = f"accepted/{self._accepted_serial}"
         for ref in (*record.results, *record.updates):
@@ -80,18 +82,18 @@ class KeptResults:
             self._store.unpin(self._accepted.popleft()[1])
 
     async def decided(self, height: int, head: bytes) -> None:
-        """The link of that height is, for ``head``: nothing that was tried or accepted on it is needed any more."""
+        """Release everything that was attempted or accepted up to ``height``, which ``head`` has decided."""
         await self._forget_attempts(head)
-        # Who takes merges over late may have given its word on a later one already.
+        # A node that adopts late may already have accepted a record in a later round.
         while self._accepted and self._accepted[0][0] <= height:
             await self.let_go(self._accepted.popleft()[1])
 
     async def keep(self, record_hash: bytes, record: MergeRecord) -> None:
-        """Keep the results of a merge that was taken over, for those who catch up, and let go of the oldest."""
-        self._initial = None  # As large as the model twice over, and of no use once a merge has followed.
-        # Large ones are not all written, and those that are not take memory.
-        results_kept = MERGES_KEPT if self._lasting.every == 1 else 1
-        for kind, refs, pinned, most in (
+        """Pin the results of an adopted merge for members that are catching up, and release the oldest."""
+        self._initial = None  # It is twice the size of the model, and useless after the first merge.
+        # Large results are not all written to disk, and unwritten ones occupy memory.
+        results_kept = MERGES_KEPT if self._recovery.every == 1 else 1
+        for kind, refs, pinned, count_max in (
             ("anchor", record.results, self._pinned_results, results_kept),
             ("updates", record.updates, self._pinned_updates, UPDATES_KEPT),
         ):
@@ -99,7 +101,7 @@ class KeptResults:
             for ref in refs:
                 self._store.pin(ref, owner)
             pinned.append(owner)
-            while len(pinned) > most and (
+            while len(pinned) > count_max and (
                 len(pinned) > MERGES_KEPT_MAX
                 or not self._store.in_demand(pinned[0])
                 or not self._store.is_roomy()
@@ -107,77 +109,73 @@ class KeptResults:
                 await self.let_go(pinned.popleft())
 
     async def let_go(self, owner: str) -> None:
-        """Drop what is pinned for ``owner`` alone."""
-        # A disk that will not delete a file is no reason to ask for the whole merge again.
+        """Delete the blobs that only ``owner`` has pinned."""
+        # A failed deletion is no reason to repeat the whole adoption.
         with contextlib.suppress(OSError):
             await self._store.release(owner)
 
     async def write_ahead(self, update: ShardRef, apply: Callable[[], Awaitable[ShardRef]]) -> ShardRef:
-        """What ``apply`` comes to, while the disk does what ``secure`` would have to wait for."""
-        if update.size < AHEAD_BYTES_MIN:
+        """Return the result of ``apply``, and meanwhile write ``update`` to disk so that ``secure`` need not wait."""
+        if update.size < WRITE_AHEAD_BYTES_MIN:
             return await apply()
 
         async def write() -> None:
-            with contextlib.suppress(
-                GossamerError, OSError
-            ):  # ``secure`` tries again, and says what is wrong.
+            with contextlib.suppress(GossamerError, OSError):  # ``secure`` retries and reports the error.
                 await self._store.sync(update)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
-            applied = await outcome.acapture(apply)  # So that its error is raised as itself, and in no group.
+            applied = await outcome.acapture(apply)  # This keeps its error out of an exception group.
         return applied.unwrap()
 
     async def secure(self, record: MergeRecord, before: MergeRecord | None) -> None:
-        """Have the results of ``record``, which are in the store, survive power loss in one form or the other.
+        """Make the stored results of ``record`` recoverable, either directly or through their updates.
 
-        ``before``: the record whose results are this node's anchor, None at genesis. Raises ShardMissing, StoreFull or
-        OSError.
+        ``before`` is the last adopted record, or None at genesis. Raises BlobMissing, StoreFull or OSError.
         """
         await self._store.sync(*self._needed(record, before))
 
     def _needed(self, record: MergeRecord, before: MergeRecord | None) -> Sequence[ShardRef]:
         if record.updates and self._holds(record.updates):
-            if (before is None and self._initial is not None) or self._lasting.reaches(record.parent):
+            if (before is None and self._initial is not None) or self._recovery.reaches(record.parent):
                 return record.updates
             if before is not None and self._holds(before.results):
                 return [*record.updates, *before.results]
         return record.results
 
     async def write(self, record: MergeRecord, record_hash: bytes) -> None:
-        """Have the results of the last merge survive power loss. Raises ShardMissing, StoreFull or OSError."""
-        await self._lasting.write(record, record_hash)
+        """Make the last adopted merge recoverable. Raises BlobMissing, StoreFull or OSError."""
+        await self._recovery.write(record, record_hash)
 
     async def restore(
         self, record: MergeRecord, find: Callable[[bytes], CommittedRecord | None], own: Tensor
     ) -> None:
-        """Work out results of ``record`` that an earlier life had no time to write, as far as that can be done here.
+        """Recompute, if possible, the results of ``record`` that an earlier incarnation did not write.
 
-        ``find``: the committed record of that hash, if it is known. ``own``: flat weights of this node, the measure for
-        others'.
+        ``find`` looks up a committed record by hash. ``own`` is this node's flat weights, the reference for validation.
         """
-        way: list[MergeRecord] = []
+        records: list[MergeRecord] = []
         before: MergeRecord | None = record
         while before is not None and not self._holds(before.results):
-            if len(way) == WRITTEN_EVERY or not before.updates or not self._holds(before.updates):
+            if len(records) == WRITTEN_EVERY or not before.updates or not self._holds(before.updates):
                 return
-            way.append(before)
+            records.append(before)
             committed = find(before.parent)
             before = None if committed is None else committed.record
-        if way:
-            with contextlib.suppress(GossamerError, OSError):  # They are fetched then.
-                base = self._initial if way[-1].height == 1 else await self._state_after(before)
-                await self._work_out(base, way[::-1], own)
+        if records:
+            with contextlib.suppress(GossamerError, OSError):  # The caller then fetches the results.
+                base = self._initial if records[-1].height == 1 else await self._state_after(before)
+                await self._replay(base, records[::-1], own)
 
-    async def _work_out(self, base: WholeState | None, way: Sequence[MergeRecord], own: Tensor) -> None:
-        """Go ``way``, from one merge to the next, and leave nothing but what the last one came to."""
-        for number, record in enumerate(way):
+    async def _replay(self, base: WholeState | None, records: Sequence[MergeRecord], own: Tensor) -> None:
+        """Apply the updates of ``records`` in order, and retain only the last results."""
+        for index, record in enumerate(records):
             if base is None:
                 return
             for piece, update in zip(record.moved, record.updates, strict=True):
                 own_piece = partial(self._values.pieces.cut, own, piece)
                 await self._values.apply(base, piece, update, own_piece, beginner=False)
-            if number + 1 < len(way):
+            if index + 1 < len(records):
                 base = await self._state_after(record)
                 for ref in record.results:
                     self._store.pin(ref, "worked-out")

@@ -1,12 +1,11 @@
-"""The round machine: when to train, exchange, merge, checkpoint and finish. IO-free.
+"""A node's schedule: when to train, exchange, merge and finish. It does no I/O.
 
-Owns the schedule of one node's life in a run and no bytes. ``plan`` says what to do next from the events it has
-been told; the shell in ``node.node`` does it. Training never waits for an exchange: at most one is in flight,
-and one that would start while another runs is skipped and counted. Who has taken the last step waits for the final
-merge, or trains on while others need long. With that merge all stop: a slow node is in it as far as it came.
+``NodeSchedule.plan`` returns the next action, and ``node.weights.gossip_node`` performs it. Training never
+waits for an exchange: at most one is in flight, and one that becomes due meanwhile is skipped and counted.
+After its last step a node waits for the final merge, or keeps training if stragglers need long. The final
+merge stops all members and includes whatever progress a straggler has made.
 
-Progress is the fraction of inner steps taken. Merge points are numbered by how many scheduled points have been
-passed once they are done: the first point is 1, "none yet" is 0.
+Progress is the fraction of inner steps taken. Merge points are numbered from 1, and 0 means that none has passed.
 """
 
 from __future__ import annotations
@@ -22,31 +21,31 @@ POINT_COST_SHARE = 0.75
 
 @dataclass(frozen=True, slots=True)
 class Train:
-    """Take up to ``steps_max`` inner steps, then come back."""
+    """Take up to ``steps_max`` inner steps, then plan again."""
 
     steps_max: int
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitFinalMerge:
-    """All inner steps are taken; wait until the final merge is committed, or train on where others need long."""
+    """All inner steps are taken. Wait for the final merge, or keep training if stragglers need long."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The run is over: nothing is left to do but serve others."""
+    """The run is over, and the node only serves other peers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Publish ``fragment`` as of ``step`` and mix it with what peers published."""
+    """Mix ``fragment``, as of ``step``, with the same fragment of some peers."""
 
     fragment: int
     step: int
 
 
 class Rounds:
-    """One node's schedule. ``every_steps`` is H, ``fragments`` is S (docs/ARCHITECTURE.md, exchange)."""
+    """One node's schedule. Every ``every_steps`` inner steps (H), it exchanges the next of ``fragments`` fragments."""
 
     def __init__(
         self,
@@ -70,11 +69,10 @@ class Rounds:
         self._exchange_in_flight = False
 
     def resume(self, step: int) -> None:
-        """Continue from a checkpoint taken at ``step``."""
         self.step = step
 
     def plan(self) -> Train | AwaitFinalMerge | Finished:
-        """What the training task does next. After a merge at the end nobody would hear of what a slow member learns."""
+        """Return the training task's next action. The final merge ends training, as no later step would be merged."""
         is_merged = self.points_passed >= len(self.merge_points)
         if is_merged and self.merge_points[-1:] == (1.0,):
             return Finished()
@@ -85,13 +83,13 @@ class Rounds:
 
     @property
     def stage(self) -> tuple[int, int]:
-        """The steps that the run is between: from the last merge to the one after the next."""
+        """The range of steps from the last merge point to the one after the next."""
         points = (0.0, *(point for point in self.merge_points if point < 1.0), 1.0)
         first, last = points[self.points_passed], points[self.points_passed :][:3][-1]
         return int(first * self.steps_total), math.ceil(last * self.steps_total)
 
     def trained(self, step: int) -> Exchange | None:
-        """Inner steps were taken up to ``step``; returns the exchange that is due now, if any."""
+        """Advance to ``step``, and return the exchange that is now due, if any."""
         self.step = step
         if not self._exchanging or step % self._every_steps or step >= self.steps_total:
             return None
@@ -102,11 +100,11 @@ class Rounds:
         return Exchange(fragment=step // self._every_steps % self._fragments, step=step)
 
     def exchange_ended(self) -> None:
-        """The exchange in flight is over, whether it was applied or not."""
+        """Note that the exchange in flight has ended, whether or not it was applied."""
         self._exchange_in_flight = False
 
     def merge_committed(self, points_passed: int) -> None:
-        """A merge was committed whose record says how many scheduled points are now passed."""
+        """Advance to the merge point of a committed record."""
         if points_passed > self.points_passed:
             cost = self._cost(min(points_passed, len(self.merge_points)))
             # A surplus carries over, up to one point's cost: the merge itself takes part of the next interval.
@@ -118,33 +116,32 @@ class Rounds:
         return POINT_COST_SHARE * (ends[point] - ends[max(point - 1, 0)]) * self.steps_total
 
     def is_near(self, point: int, members: Sequence[MemberProgress]) -> bool:
-        """Whether any of ``members`` is at least halfway from the point before to ``point``.
+        """Return whether any of ``members`` is at least halfway from the previous point to ``point``.
 
-        A node that joined late or was away stays behind the schedule. For it, the next point (unless it is the last) is
-        near as long as it takes most of an interval's steps for each point.
+        A node that joined late or was away stays behind the schedule. For it, the next point (unless it is
+        the last) is near as long as it takes most of an interval's steps for each point.
         """
         if not 1 <= point <= len(self.merge_points):
             return False
-        before, there = (0.0, *self.merge_points)[point - 1 : point + 1]
+        before, target = (0.0, *self.merge_points)[point - 1 : point + 1]
         is_next = point == self.points_passed + 1 < len(self.merge_points)
         if is_next and self.step - self._steps_spent >= self._cost(point):
             return True
-        return any(member.reached((before + there) / 2) for member in members)
+        return any(member.reached((before + target) / 2) for member in members)
 
 
 class MemberProgress(NamedTuple):
-    """How far one alive member is, as it advertises."""
+    """The progress that a live member advertises."""
 
     step: float
     steps_total: int
     steps_per_s: float
 
     def reached(self, point: float) -> bool:
-        """Whether the member's progress is at or beyond ``point``."""
         return self.step >= point * self.steps_total
 
     def eta_s(self, point: float) -> float | None:
-        """Seconds until the member reaches ``point`` at its present speed; None while its speed is unknown."""
+        """Return the seconds until the member reaches ``point`` at its current speed, or None if that is unknown."""
         missing = point * self.steps_total - self.step
         if missing <= 0:
             return 0.0
@@ -152,36 +149,36 @@ class MemberProgress(NamedTuple):
 
 
 def are_awaited(members: Sequence[MemberProgress], *, longer_s: float) -> bool:
-    """Whether any of ``members`` needs longer than that for its last step. Who stands still is not waited for."""
+    """Return whether any member needs more than ``longer_s`` to reach its last step. Stalled members are ignored."""
     return any((eta := member.eta_s(1.0)) is not None and eta > longer_s for member in members)
 
 
 class MergeWatch:
-    """Decides when a scheduled global merge is due, from what members advertise. IO-free; one per node.
+    """Decides from the members' advertised progress when a scheduled merge is due.
 
-    A point is due once every alive member has reached it. Before that, once half have, the rest are waited for as
-    long as their own advertised speed says they need (with half as much again and a floor), never longer than
-    ``wait_s_max``; and ``wait_s_max`` after the first member reached it, whoever is there merges. A node that knows of
-    others but sees none alive waits as long: it may only just have started, or be cut off.
+    A point is due once every live member has reached it. Once half have, the stragglers get 1.5 times the
+    time that their advertised speed predicts, plus a floor. At the latest, the merge is due ``wait_s_max``
+    after the first member reached the point. A node that knows of other members but sees none alive waits
+    that long too, because it may have just started or be cut off.
 
-    Only the last point is for everybody, though. Who is far from any other, because it came late or is slow, may never
-    catch up, and would hold up every merge: it puts in what it has. But most must have learned about as much as lies
-    between two points by then: the fast would use the points up, and leave the others without merges for the rest.
+    Only the last point waits for all members. At other points, a member that is far behind may never catch up and would
+    delay every merge, so it contributes what it has. But most members must have trained for about one interval since
+    the last merge. Otherwise the fast members would use up the points and leave the others without merges.
 
-    When the members that were ahead have gone, the next point may be far away for the rest. Until they have caught up
-    with the schedule, they merge outside it, at the same pace.
+    If the leading members leave, the next point may be far away for the rest. They then merge outside the
+    schedule, at the usual pace, until they have caught up with it.
     """
 
     FLOOR_S = 2.0
     SLACK = 1.5
     CLOSE_SHARE = 0.25
-    """Of the way between two points: who has no more to go is waited for at any of them."""
-    LEARNED_SHARE = 0.9
-    """Of the same, by their advertised speeds: these may be off by some."""
-    LOOK_SHARE = 0.75
-    LOOK_S_MIN = 0.25
-    LOOK_S_MAX = 10.0
-    LOOK_S_WAITING = 1.0
+    """A member within this share of an interval from a point is always waited for."""
+    TRAINED_SHARE = 0.9
+    """The share of an interval that counts as a full one, since advertised speeds are inexact."""
+    POLL_SHARE = 0.75
+    POLL_S_MIN = 0.25
+    POLL_S_MAX = 10.0
+    POLL_S_WAITING = 1.0
 
     def __init__(self, points: Sequence[float], *, wait_s_max: float) -> None:
         self._points = tuple(points)
@@ -190,16 +187,16 @@ class MergeWatch:
         self._first_reached_s: float | None = None
         self._deadline_s: float | None = None
         self._due_s: float | None = None
-        """When the point fell due."""
+        """When the current point became due."""
         self.alone_until_s: float | None = None
-        """Until when a point that this node has reached waits because no other member is alive; None otherwise."""
+        """The end of the wait if this node has reached the point and sees no other live member; otherwise None."""
         self._since_s = math.inf
-        """When the one before did, as far as that was seen: what has been learned since is for the next merge."""
+        """When the previous point became due, as far as observed. Training since then counts toward the next merge."""
 
     def due(
         self, points_passed: int, members: Sequence[MemberProgress], now_s: float, *, others_known: bool
     ) -> bool:
-        """Whether the point after ``points_passed`` is due at ``now_s``, given the alive members, own included."""
+        """Return whether the point after ``points_passed`` is due. ``members`` are the live ones, with this node."""
         self.alone_until_s = None
         if points_passed >= len(self._points):
             return False
@@ -214,8 +211,8 @@ class MergeWatch:
     def _is_due(self, members: Sequence[MemberProgress], now_s: float, *, others_known: bool) -> bool:
         point = self._points[self._point]
         missing = [member for member in members if not member.reached(point)]
-        there = len(members) - len(missing)
-        if not there:
+        arrived = len(members) - len(missing)
+        if not arrived:
             return False
         waits_for_others = others_known and len(members) == 1
         if not missing and not waits_for_others:
@@ -223,79 +220,79 @@ class MergeWatch:
         if self._first_reached_s is None:
             self._first_reached_s = now_s
         if self._point + 1 < len(self._points):
-            apart = point - (self._points[self._point - 1] if self._point else 0.0)
-            missing = [member for member in missing if member.reached(point - self.CLOSE_SHARE * apart)]
+            interval = point - (self._points[self._point - 1] if self._point else 0.0)
+            missing = [member for member in missing if member.reached(point - self.CLOSE_SHARE * interval)]
             if (
                 not missing
                 and not waits_for_others
-                and self._have_learned(members, apart, now_s - self._since_s)
+                and self._have_trained(members, interval, now_s - self._since_s)
             ):
                 return True
-        if self._deadline_s is None and 0 < len(missing) <= there:
-            self._deadline_s = now_s + self._patience_s(missing, point)
+        if self._deadline_s is None and 0 < len(missing) <= arrived:
+            self._deadline_s = now_s + self._straggler_timeout_s(missing, point)
         cap_s = self._first_reached_s + self._wait_s_max
         if waits_for_others and now_s < cap_s:
             self.alone_until_s = cap_s
         return now_s >= min(cap_s, self._deadline_s if self._deadline_s is not None else cap_s)
 
     def extra_due(self, points_passed: int, members: Sequence[MemberProgress], unmerged_s: float) -> bool:
-        """Whether a merge outside the schedule is due, ``unmerged_s`` seconds after the last merge.
+        """Return whether an unscheduled merge is due, ``unmerged_s`` seconds after the last merge.
 
-        ``members`` begins with this node. A node that wants such a merge proposes it at once, so each gives those that
-        are ahead of it a moment to go first.
+        ``members`` begins with this node. A node proposes such a merge at once, so each gives the members
+        ahead of it a moment to go first.
         """
         if not self._all_lag(points_passed, members) or not any(member.steps_per_s > 0 for member in members):
             return False
-        apart = self._points[points_passed] - self._points[points_passed - 1]
+        interval = self._points[points_passed] - self._points[points_passed - 1]
         ahead = sum(member.step > members[0].step for member in members)
-        return self._have_learned(members, apart, unmerged_s - min(ahead * self.FLOOR_S, self._wait_s_max))
+        return self._have_trained(members, interval, unmerged_s - min(ahead * self.FLOOR_S, self._wait_s_max))
 
     def _all_lag(self, points_passed: int, members: Sequence[MemberProgress]) -> bool:
-        """Whether the run goes on, and none of ``members`` has reached the last point that was passed."""
+        """Return whether the run is unfinished and no member has reached the last point that was passed."""
         if not 0 < points_passed < len(self._points):
             return False
         return not any(member.reached(self._points[points_passed - 1]) for member in members)
 
-    def _have_learned(self, members: Sequence[MemberProgress], apart: float, seconds: float) -> bool:
-        """Whether most of those who learn get on by about that share of a run in so many ``seconds``."""
-        learning = [member for member in members if member.steps_per_s > 0 and not member.reached(1.0)]
-        needed = self.LEARNED_SHARE * apart
-        enough = [m for m in learning if m.steps_per_s * seconds >= needed * m.steps_total]
-        return not learning or 2 * len(enough) > len(learning)
+    def _have_trained(self, members: Sequence[MemberProgress], interval: float, seconds: float) -> bool:
+        """Return whether most training members advance by about ``interval``, a share of the run, in ``seconds``."""
+        training = [member for member in members if member.steps_per_s > 0 and not member.reached(1.0)]
+        needed = self.TRAINED_SHARE * interval
+        enough = [m for m in training if m.steps_per_s * seconds >= needed * m.steps_total]
+        return not training or 2 * len(enough) > len(training)
 
     def passed(self, points_passed: int, members: Sequence[MemberProgress]) -> int:
-        """How many points a merge passes that is due now: on a slow network, several at once.
+        """Return the point that a merge due now advances to. On a slow network it may pass several points.
 
-        Those that most members have reached, but for the last one, which is waited for by itself.
+        It passes every point that most members have reached. The last point requires all members.
         """
         passed = points_passed + 1
         while passed < len(self._points):
-            there = sum(member.reached(self._points[passed]) for member in members)
+            arrived = sum(member.reached(self._points[passed]) for member in members)
             last = passed + 1 == len(self._points)
-            if there < len(members) if last else 2 * there <= len(members):
+            if arrived < len(members) if last else 2 * arrived <= len(members):
                 break
             passed += 1
         return passed
 
     def pause_s(self, points_passed: int, members: Sequence[MemberProgress]) -> float:
-        """How long nothing can fall due, within bounds: until the fastest member may have reached the next point.
+        """Return how long to sleep before the next check: until the fastest member may reach the next point.
 
-        Once a member has reached it the others are what it waits for, and who is alive may change at any time.
+        Once a member has reached it, checks are frequent, because the set of live members may change at any time.
         """
         if points_passed >= len(self._points):
-            return self.LOOK_S_MAX
+            return self.POLL_S_MAX
         if self._all_lag(points_passed, members):
-            return self.LOOK_S_WAITING
+            return self.POLL_S_WAITING
         etas = [member.eta_s(self._points[points_passed]) for member in members]
         if 0.0 not in etas:
             earliest_s = min((eta for eta in etas if eta is not None), default=0.0)
-            return min(max(self.LOOK_SHARE * earliest_s, self.LOOK_S_MIN), self.LOOK_S_MAX)
+            return min(max(self.POLL_SHARE * earliest_s, self.POLL_S_MIN), self.POLL_S_MAX)
         missing_s = [eta for eta in etas if eta]
         if not missing_s:
-            return self.LOOK_S_WAITING
-        return min(max(self.LOOK_SHARE * max(missing_s), self.LOOK_S_MIN), self.LOOK_S_WAITING)
+            return self.POLL_S_WAITING
+        return min(max(self.POLL_SHARE * max(missing_s), self.POLL_S_MIN), self.POLL_S_WAITING)
 
-    def _patience_s(self, missing: Sequence[MemberProgress], point: float) -> float:
+    def _straggler_timeout_s(self, missing: Sequence[MemberProgress], point: float) -> float:
         etas = [member.eta_s(point) for member in missing]
         if any(eta is None for eta in etas):
             return self._wait_s_max

@@ -1,12 +1,10 @@
-"""Snapshots of live weights: given to a peer that asks, and pulled from others.
+"""Both ends of SNAPSHOT_PROTOCOL: serving snapshots of the live weights, and pulling them from peers.
 
-Owns both ends of SNAPSHOT_PROTOCOL, the snapshots that are kept for somebody, and the bounds on what asking may cost:
-whoever asks within a tenth of a second of another gets the same snapshot, taking them uses at most a tenth of the time,
-a peer has one of each fragment kept for it, and a bounded number of each is kept in all. Never mixes, and never changes
-weights. What cannot be pulled or used comes to nothing.
+The cost of serving is bounded. Requests within a tenth of a second share one snapshot, and taking snapshots uses at
+most a tenth of the time. Each peer has at most one snapshot per fragment retained for it, and the total is limited.
 
-A snapshot is taken on request and not on a schedule because its age is lost progress: mixing pulls a node half-way
-back to where the other was when its snapshot was taken. Snapshots that are half an interval old undo a quarter of it.
+Snapshots are taken on request, not on a schedule, because their age is lost progress. Mixing pulls a node halfway back
+to where the peer was when the snapshot was taken, so snapshots half an interval old undo a quarter of it.
 """
 
 from __future__ import annotations
@@ -32,14 +30,14 @@ from gossamer.training.outer.mixing import Measured, Refused, decoded
 from gossamer.training.spec.sections import Wire
 
 SHARED_S = 0.1
-"""For how long a snapshot is given to others who ask."""
+"""How long a snapshot is reused for further requests."""
 TIME_SHARE_MAX = 0.1
-"""Taking snapshots uses at most this share of the time; where it is slow, each is shared for longer."""
+"""The share of time that taking snapshots may use. Slow snapshots are reused for longer."""
 
 
 @dataclass(slots=True)
-class _Kept:
-    """A snapshot in the store, pinned under ``owner`` for the peers that were given it last."""
+class _PinnedSnapshot:
+    """A stored snapshot, pinned under ``owner`` for the peers that last received it."""
 
     shard: ShardRef
     owner: str
@@ -61,18 +59,17 @@ class Snapshots:
         self._codec = WIRES[wire]
         # On average as many peers pull from us as we pull from; twice as many at a time are rare.
         self.kept_max = 2 + 2 * peers_max
-        self._kept: dict[int, deque[_Kept]] = {}
+        self._pinned: dict[int, deque[_PinnedSnapshot]] = {}
         """By fragment, the newest last."""
         self._answering = trio.Lock()
         self.taken = 0
 
     @property
     def kept(self) -> int:
-        """How many there are now, of all fragments. Each has at most ``kept_max``."""
-        return sum(map(len, self._kept.values()))
+        """Number of retained snapshots over all fragments. Each fragment has at most ``retained_max``."""
+        return sum(map(len, self._pinned.values()))
 
     def serve(self) -> None:
-        """Start answering; to be called once."""
         self._swarm.serve(SNAPSHOT_PROTOCOL, WantSnapshot, self._answer)
 
     async def _answer(self, peer: PeerId, want: WantSnapshot) -> Snapshot:
@@ -81,23 +78,23 @@ class Snapshots:
         if want.fragment >= self._trainer.layout.fragments:
             raise CallRefused("no-fragment", f"this run has {self._trainer.layout.fragments} fragments")
         async with self._answering:
-            kept = self._kept.setdefault(want.fragment, deque())
-            if not kept or trio.current_time() >= kept[-1].shared_until_s:
-                kept.append(await self._take(want.fragment))
-            for snapshot in kept:
+            pinned = self._pinned.setdefault(want.fragment, deque())
+            if not pinned or trio.current_time() >= pinned[-1].shared_until_s:
+                pinned.append(await self._take(want.fragment))
+            for snapshot in pinned:
                 snapshot.peers.discard(peer)
-            kept[-1].peers.add(peer)
-            unused = [snapshot for snapshot in kept if not snapshot.peers]
-            for snapshot in unused or list(kept)[: -self.kept_max]:
-                kept.remove(snapshot)
+            pinned[-1].peers.add(peer)
+            unused = [snapshot for snapshot in pinned if not snapshot.peers]
+            for snapshot in unused or list(pinned)[: -self.kept_max]:
+                pinned.remove(snapshot)
                 await self._store.release(snapshot.owner)
-            return Snapshot(shard=kept[-1].shard)
+            return Snapshot(shard=pinned[-1].shard)
 
-    async def _take(self, fragment: int) -> _Kept:
-        """A snapshot of the live weights as they are now."""
+    async def _take(self, fragment: int) -> _PinnedSnapshot:
         began_s = trio.current_time()
-        # Not in the ``train`` lane: there it would wait for the end of the inner step, and lose the asker as much
-        # time. What is read in the middle of an optimizer step is for each element from before or after it.
+        # Use the background worker: on the training worker the read would wait for the inner step, at the
+        # requester's expense. During an optimizer step, each element is read from either before or after the
+        # step.
         data = await self._live.beside(lambda: self._codec.encode(self._trainer.read(fragment)))
         self.taken += 1
         owner = f"snapshot/{self.taken}"
@@ -106,19 +103,17 @@ class Snapshots:
         except StoreFull as error:
             raise CallRefused("full", error.what) from error
         took_s = trio.current_time() - began_s
-        return _Kept(shard, owner, began_s + max(SHARED_S, took_s / TIME_SHARE_MAX))
+        return _PinnedSnapshot(shard, owner, began_s + max(SHARED_S, took_s / TIME_SHARE_MAX))
 
 
 log = structlog.get_logger()
 
 FETCH_TIMEOUT_S = 30.0
 BYTES_PER_S_MIN = 1 << 20
-"""A large snapshot is given the time that it needs at this rate."""
+"""The download rate that the timeout of a large snapshot allows for."""
 
 
 class SnapshotPuller:
-    """Pulls snapshots for one node."""
-
     def __init__(
         self, swarm: Swarm, live: LiveWeights, *, fetcher: ShardFetcher, codec: Codec, pacer: Pacer | None
     ) -> None:
@@ -129,9 +124,9 @@ class SnapshotPuller:
         self._pacer = pacer
 
     async def pull(self, peer: PeerId, fragment: int, own: Measured, *, beginner: bool) -> Measured | None:
-        """A fragment of what ``peer`` holds now; None when it cannot be had, or must not be used beside ``own``.
+        """Return a fresh fragment from ``peer``, or None if it is unavailable or fails validation against ``own``.
 
-        ``beginner``: our weights are no measure for those of ``peer``.
+        Set ``warming_up`` if this node has trained too little for ``own`` to be a reliable reference.
         """
         count = own.values.numel()
         try:
@@ -156,7 +151,7 @@ class SnapshotPuller:
         return checked
 
     async def _fetch(self, peer: PeerId, fragment: int, size: int) -> bytes | None:
-        """A fresh snapshot of ``size`` bytes; None when ``peer`` names one that cannot be of this model."""
+        """Fetch a fresh snapshot of ``size`` bytes. Return None if ``peer`` offers one of another size."""
         await self._swarm.reach(peer)
         snapshot = await self._swarm.call(peer, SNAPSHOT_PROTOCOL, WantSnapshot(fragment=fragment), Snapshot)
         if snapshot.shard.size != size:

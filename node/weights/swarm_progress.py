@@ -1,4 +1,4 @@
-"""How far this node and the other members have come in a run, as it has heard."""
+"""The training progress of this node and, from their heartbeats, of the other members."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from gossamer.training.inner.learner import Learner
 
 
 class SwarmProgress:
-    """``steps_per_s()``: this node's speed. ``others_known()``: whether it has heard of any other member."""
+    """``steps_per_s()`` returns this node's speed, and ``others_known()`` whether it knows of any other member."""
 
     def __init__(
         self,
         swarm: Swarm,
         trainer: Learner,
-        rounds: Rounds,
+        schedule: Rounds,
         *,
         steps_per_s: Callable[[], float],
         others_known: Callable[[], bool],
@@ -28,28 +28,30 @@ class SwarmProgress:
         self.others_known = others_known
         self._swarm = swarm
         self._trainer = trainer
-        self._rounds = rounds
+        self._schedule = schedule
         self._steps_per_s = steps_per_s
 
     def of_alive(self, without: PeerId | None = None) -> list[MemberProgress]:
-        """This node's, and that of every other member that is alive, but for one."""
-        own = MemberProgress(self._trainer.step, self._rounds.steps_total, self._steps_per_s())
-        heard = self._swarm.members.latest_heartbeats(trio.current_time())
+        """Return the progress of this node, followed by that of every other live member except ``without``."""
+        own = MemberProgress(self._trainer.step, self._schedule.steps_total, self._steps_per_s())
+        heartbeats = self._swarm.members.latest_heartbeats(trio.current_time())
         return [
             own,
-            *(_progress_now(beat, said_ago_s) for peer, beat, said_ago_s in heard if peer != without),
+            *(_progress_now(beat, age_s) for peer, beat, age_s in heartbeats if peer != without),
         ]
 
     def slowest_step_s(self) -> float:
-        """What a step takes the slowest member that learns; 0 while none is known to."""
-        return max((1 / one.steps_per_s for one in self.of_alive() if one.steps_per_s > 0), default=0.0)
+        """Return the step time of the slowest training member, or 0 if none is known."""
+        return max(
+            (1 / member.steps_per_s for member in self.of_alive() if member.steps_per_s > 0), default=0.0
+        )
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
-        """Whether anybody but ``proposer`` has come near that scheduled merge."""
-        return self._rounds.is_near(point, self.of_alive(without=proposer))
+        """Return whether any member other than ``proposer`` is near that merge point."""
+        return self._schedule.is_near(point, self.of_alive(without=proposer))
 
 
-def _progress_now(beat: Heartbeat, said_ago_s: float) -> MemberProgress:
-    """Where a member should be by now. That it has taken its last step is for itself to say."""
-    step = max(beat.step, min(beat.step + beat.steps_per_s * said_ago_s, beat.steps_total - 1))
+def _progress_now(beat: Heartbeat, age_s: float) -> MemberProgress:
+    """Extrapolate a member's progress from its heartbeat. Only the member itself can report its last step."""
+    step = max(beat.step, min(beat.step + beat.steps_per_s * age_s, beat.steps_total - 1))
     return MemberProgress(step, beat.steps_total, beat.steps_per_s)

@@ -1,4 +1,4 @@
-"""An exchange that is due takes place as often as the run says."""
+"""A due exchange happens with the probability that the run spec sets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
 
 
 @pytest.mark.parametrize(("probability", "least", "most"), [(1.0, 400, 400), (0.2, 60, 100)])
-async def test_a_due_exchange_takes_place_with_the_probability_of_the_run(
+async def test_exchange_happens_with_the_configured_probability(
     probability: float, least: int, most: int
 ) -> None:
     asked = 0

@@ -1,4 +1,4 @@
-"""What a node puts into merges and takes from them while it restarts, comes late or is left out."""
+"""What a node contributes to merges and adopts from them when it restarts, is late or is left out."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from gossamer.node.weights import recovery
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeForm
 from gossamer.node.weights.merge_host import NodeMergeHost
-from gossamer.node.weights.merge_values import SUMS_KEPT, Inputs, MergeValues
+from gossamer.node.weights.merge_values import CACHED_SUMS_MAX, Inputs, MergeValues
 from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_WIRES
@@ -57,7 +57,7 @@ OURS, OTHER = peer_named(0), peer_named(1)
 GENESIS = genesis_hash(RUN)
 
 
-def all_are(value: float) -> torch.Tensor:
+def filled(value: float) -> torch.Tensor:
     return torch.full((VALUES,), value)
 
 
@@ -65,7 +65,7 @@ class OneWeight:
     """A learner whose weights are all the same number."""
 
     def __init__(self, value: float) -> None:
-        self.live = all_are(value)
+        self.live = filled(value)
         self.layout = LAYOUT
         self.device = torch.device("cpu")
         self.tokens, self.step = 100, 50
@@ -81,8 +81,8 @@ class OneWeight:
         rebase(self.live, anchor, base)
 
 
-class Lanes:
-    """One job at a time in each lane, as on a machine."""
+class Workers:
+    """A fake Compute whose training worker runs one job at a time."""
 
     def __init__(self) -> None:
         self.train = trio.Lock()
@@ -101,13 +101,13 @@ class Lanes:
 
 
 class Node:
-    """A merge host with what it works on. ``updates``: members send how far they came from the last merge."""
+    """A merge host with its store and learner. With ``updates``, merges exchange pseudo-gradients."""
 
     def __init__(self, value: float, *, updates: Updates | None = None, disk: Disk | None = None) -> None:
         self.store = ShardStore(disk or MemoryDisk(), quota_bytes=1 << 30)
         self.learner = OneWeight(value)
-        self.lanes = Lanes()
-        live = LiveWeights(self.learner, self.lanes, Costs())
+        self.workers = Workers()
+        live = LiveWeights(self.learner, self.workers, Costs())
         form = MergeForm(
             updates=updates,
             alike=updates is not None,
@@ -118,7 +118,7 @@ class Node:
         )
         self.values = MergeValues(live, form, store=self.store, ledger=PeerLedger())
         if updates:
-            self.learner.live.zero_()  # What all begin with.
+            self.learner.live.zero_()  # The shared initial weights.
         self.host = NodeMergeHost(
             SimpleNamespace(local=OURS, run=RUN),
             live,
@@ -132,14 +132,14 @@ class Node:
         self.learner.live.fill_(value)
 
     def pinned_inputs(self) -> int:
-        """Shards that wait for a merge to be decided."""
+        """Return the number of rounds whose inputs are still pinned."""
         return sum(owner.startswith("merge-inputs") for owner in self.store.owners())
 
 
 def committed(
     parent: bytes, height: int, contribution: Contribution, result: ShardRef, updates: list[ShardRef]
 ) -> CommittedRecord:
-    """A record of one contributor."""
+    """Return a committed record with one contributor."""
     ballot = Ballot(attempt=0, proposer=OTHER)
     signed = SignedContribution(
         peer=contribution.peer,
@@ -166,46 +166,42 @@ def committed(
     return CommittedRecord(record=record, ballot=ballot, acknowledgements=[acknowledgement])
 
 
-async def of_the_other(node: Node, parent: bytes, height: int, anchor: float) -> CommittedRecord:
-    """A merge that went on without ours, its result in the store."""
+async def merge_without_us(node: Node, parent: bytes, height: int, anchor: float) -> CommittedRecord:
+    """Return a merge without this node's contribution, and store its result."""
     if node.host.shape.by_update(first=parent == GENESIS):
-        update = await node.store.put(FP32.encode(all_are(float(height))), volatile=True)
-        result = await node.store.put(encode_state(OuterState(all_are(anchor), all_are(0.0))))
+        update = await node.store.put(FP32.encode(filled(float(height))), volatile=True)
+        result = await node.store.put(encode_state(OuterState(filled(anchor), filled(0.0))))
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         return committed(parent, height, theirs, result, [update])
-    result = await node.store.put(FP32.encode(all_are(anchor)))
+    result = await node.store.put(FP32.encode(filled(anchor)))
     return committed(
         parent, height, Contribution(peer=OTHER, weight=100, moved=[0], inputs=[result]), result, []
     )
 
 
-@pytest.mark.parametrize("looked_for_in_vain", [False, True])
-async def test_a_merge_counts_once_for_who_is_called_before_it_has_found_it_again(
-    looked_for_in_vain, autojump_clock
-):
-    # The checkpoint, with weights of 1, is older than the last merge, which came to 5.
+@pytest.mark.parametrize("recovery_failed", [False, True])
+async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_failed, autojump_clock):
+    # The checkpoint has weights of 1 and predates the last merge, whose result is 5.
     node = Node(1.0)
-    last = await of_the_other(node, GENESIS, 1, anchor=5.0)
+    last = await merge_without_us(node, GENESIS, 1, anchor=5.0)
     head = record_hash(last.record)
-    node.host._out_of_reach = looked_for_in_vain
+    node.host._out_of_reach = recovery_failed
     ours = await node.host.contribute(head, [0])
-    assert (ours is not None) == looked_for_in_vain
+    assert (ours is not None) == recovery_failed
     await node.host.recover(last, head, rebase=True)
     assert node.learner.live[0] == 5.0
     node.learner.live += 0.25
-    following = await of_the_other(node, head, 2, anchor=3.0)
+    following = await merge_without_us(node, head, 2, anchor=3.0)
     await node.host.adopt(following, record_hash(following.record), ours is not None, due_s=None)
     assert node.learner.live[0] == 3.25
 
 
 @pytest.mark.parametrize(("step_s", "turns"), [(0.1, [2] * 4), (10.0, [2, 6])])
-async def test_a_large_model_is_put_on_an_anchor_in_turns_unless_steps_are_slow(
-    step_s, turns, autojump_clock
-):
+async def test_large_model_is_rebased_in_turns_unless_steps_are_slow(step_s, turns, autojump_clock):
     node = Node(1.0)
-    node.lanes.takes_s = step_s
+    node.workers.takes_s = step_s
     moved = defaultdict(list)
-    node.lanes.busy_s = lambda lane: 0.015 * len(moved[trio.current_time()])
+    node.workers.busy_s = lambda lane: 0.015 * len(moved[trio.current_time()])
 
     def move(piece: int) -> None:
         moved[trio.current_time()].append(piece)
@@ -215,94 +211,94 @@ async def test_a_large_model_is_put_on_an_anchor_in_turns_unless_steps_are_slow(
     assert [*map(len, moved.values())] == turns
 
 
-async def test_who_is_in_no_merge_judges_each_piece_by_its_live_weights_there(autojump_clock):
-    node, judged_by = Node(1.0), []
+async def test_non_contributor_checks_results_against_its_live_weights(autojump_clock):
+    node, references = Node(1.0), []
     node.values.pieces = dataclasses.replace(node.values.pieces, bounds=(0, 100, VALUES), turns=((0, 1),))
     node.learner.live = torch.arange(float(VALUES))
 
     async def check(piece: int, ref: ShardRef, own: Callable[[], torch.Tensor], *, beginner: bool) -> None:
-        judged_by.append(own().tolist())
+        references.append(own().tolist())
 
     node.values.check = check
     for piece in range(2):
         await node.host.check_result(GENESIS, piece, None)
-    assert judged_by == [[*range(100)], [*range(100, VALUES)]]
+    assert references == [[*range(100)], [*range(100, VALUES)]]
 
 
-async def test_who_comes_too_late_for_a_merge_leaves_nothing_in_the_store(autojump_clock):
+async def test_late_contribution_leaves_nothing_pinned(autojump_clock):
     node = Node(1.0, updates=Updates(FP32, 0.7, 0.9))
-    merge = await of_the_other(node, GENESIS, 1, anchor=0.5)
+    merge = await merge_without_us(node, GENESIS, 1, anchor=0.5)
     offers = []
 
     async def contribute() -> None:
         offers.append(await node.host.contribute(GENESIS, [0]))
 
-    async with trio.open_nursery() as nursery, node.lanes.train:
+    async with trio.open_nursery() as nursery, node.workers.train:
         nursery.start_soon(contribute)
         await trio.sleep(1.0)
-        nursery.start_soon(adopt_as, node, merge)
+        nursery.start_soon(adopt_left_out, node, merge)
         await trio.sleep(1.0)
     assert node.pinned_inputs() == 0
 
 
-async def adopt_as(node: Node, merge: CommittedRecord) -> None:
+async def adopt_left_out(node: Node, merge: CommittedRecord) -> None:
     await node.host.adopt(merge, record_hash(merge.record), False, due_s=None)
 
 
-async def test_what_a_life_before_put_in_is_not_kept_beside_the_average(autojump_clock):
+async def test_contribution_from_before_a_restart_is_not_counted_twice(autojump_clock):
     node = Node(1.0, updates=Updates(FP32, 0.7, 0.9))
-    first = await of_the_other(node, GENESIS, 1, anchor=0.5)
+    first = await merge_without_us(node, GENESIS, 1, anchor=0.5)
     head = record_hash(first.record)
     await node.host.recover(first, head, rebase=True)
     assert node.learner.live[0] == 0.5
     node.learner.live += 0.25
-    ours = await of_the_other(node, head, 2, anchor=0.75)
+    ours = await merge_without_us(node, head, 2, anchor=0.75)
     (contributor,) = ours.record.contributors
     ours = replace(ours, record=replace(ours.record, contributors=[replace(contributor, peer=OURS)]))
-    await adopt_as(node, ours)
+    await adopt_left_out(node, ours)
     assert node.learner.live[0] == 0.75
 
 
-async def test_a_checkpoint_that_stands_on_the_last_merge_already_takes_it_once(autojump_clock):
+async def test_checkpoint_based_on_the_last_merge_is_not_rebased_twice(autojump_clock):
     node = Node(0.5, updates=Updates(FP32, 0.7, 0.9))
-    first = await of_the_other(node, GENESIS, 1, anchor=0.5)
+    first = await merge_without_us(node, GENESIS, 1, anchor=0.5)
     await node.host.recover(first, record_hash(first.record), rebase=True)
     assert node.learner.live[0] == 0.5
 
 
-async def test_a_disk_that_deletes_nothing_holds_no_merge_up(monkeypatch, autojump_clock):
+async def test_failing_deletions_do_not_block_merges(monkeypatch, autojump_clock):
     node = Node(1.0)
     parent = GENESIS
     monkeypatch.setattr(MemoryDisk, "delete", refuse)
     for height in range(1, 6):
-        merge = await of_the_other(node, parent, height, anchor=float(height))
-        await adopt_as(node, merge)
+        merge = await merge_without_us(node, parent, height, anchor=float(height))
+        await adopt_left_out(node, merge)
         parent = record_hash(merge.record)
     assert node.learner.live[0] == 5.0
 
 
-async def test_who_takes_a_merge_over_late_still_holds_what_it_has_accepted_since(autojump_clock):
+async def test_late_adoption_keeps_later_accepted_results_pinned(autojump_clock):
     node = Node(1.0)
-    first = await of_the_other(node, GENESIS, 1, anchor=1.0)
+    first = await merge_without_us(node, GENESIS, 1, anchor=1.0)
     await node.host.secure(first.record)
-    second = await of_the_other(node, record_hash(first.record), 2, anchor=2.0)
+    second = await merge_without_us(node, record_hash(first.record), 2, anchor=2.0)
     await node.host.secure(second.record)
-    await adopt_as(node, first)
+    await adopt_left_out(node, first)
     assert node.store.holds(second.record.results[0])
-    await adopt_as(node, second)
+    await adopt_left_out(node, second)
     assert not node.host._results._accepted
 
 
-async def test_a_slow_reader_of_old_merges_leaves_room_for_new_ones(autojump_clock):
+async def test_slow_reader_of_old_results_does_not_fill_the_store(autojump_clock):
     node = Node(1.0)
     node.store._quota_bytes = 6 * FP32.size_bytes(VALUES)
     parent, results = GENESIS, []
     for height in range(1, 12):
-        merge = await of_the_other(node, parent, height, anchor=float(height))
+        merge = await merge_without_us(node, parent, height, anchor=float(height))
         results += merge.record.results
         for ref in filter(node.store.holds, results):
             await node.store.chunk(ref, 0)
-        await adopt_as(node, merge)
+        await adopt_left_out(node, merge)
         parent = record_hash(merge.record)
     assert node.learner.live[0] == 11.0
 
@@ -311,7 +307,7 @@ async def refuse(*_: object) -> None:
     raise OSError(errno.EROFS, "Read-only file system")
 
 
-async def test_what_was_learned_for_merges_that_were_missed_weighs_in_the_next(autojump_clock):
+async def test_tokens_of_missed_merges_add_to_the_next_weight(autojump_clock):
     node = Node(0.0, updates=Updates(FP32, 0.7, 0.9))
     parent, weights = GENESIS, []
     node.learner.tokens = 0
@@ -319,19 +315,19 @@ async def test_what_was_learned_for_merges_that_were_missed_weighs_in_the_next(a
         node.learner.tokens += 100
         ours = await node.host.contribute(parent, [0])
         weights.append(ours.weight)
-        merge = await of_the_other(node, parent, height, anchor=0.0)
-        await adopt_as(node, merge)
+        merge = await merge_without_us(node, parent, height, anchor=0.0)
+        await adopt_left_out(node, merge)
         parent = record_hash(merge.record)
     assert weights == [100, 200, 300]
 
 
-async def test_of_many_plans_for_one_merge_a_node_remembers_the_latest(autojump_clock):
-    """A sum keeps all that went into it, and each plan that fails makes another one."""
+async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
+    """A cached sum retains all its inputs, and every failed plan adds one."""
     node = Node(1.0, updates=Updates(UPDATE_WIRES["int8"], 0.7, 0.9))
     random, made = torch.Generator().manual_seed(0), []
     ours = torch.randn(VALUES, generator=random)
     base = WholeState.at_rest([ours])
-    for _ in range(3 * SUMS_KEPT):
+    for _ in range(3 * CACHED_SUMS_MAX):
         delta = 0.01 * torch.randn(VALUES, generator=random)
         shard = await node.store.put(node.values._updates.codec.encode(delta))
         inputs = Inputs(
@@ -343,39 +339,39 @@ async def test_of_many_plans_for_one_merge_a_node_remembers_the_latest(autojump_
             elders=frozenset(),
         )
         made.append((await node.values.sum(base, inputs)).update)
-    assert len(set(made)) == 3 * SUMS_KEPT
+    assert len(set(made)) == 3 * CACHED_SUMS_MAX
     remembered = node.values._sums_made[0]
-    assert list(remembered) == made[-SUMS_KEPT:]
+    assert list(remembered) == made[-CACHED_SUMS_MAX:]
     left_out = remembered[made[-2]]
     node.values.settle(SimpleNamespace(updates=[made[-2]]))
-    assert [*node.values._debts[0]._counted] == [left_out]
+    assert [*node.values._residuals[0]._counted] == [left_out]
     assert not node.values._sums_made
 
 
-async def test_a_state_is_let_go_of_once_the_next_is_worked_out_whatever_was_tried(autojump_clock):
+async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock):
     node = Node(1.0, updates=Updates(UPDATE_WIRES["nf2"], 0.7, 0.9))
     before, made = weakref.ref(node.host.state.piece(0).memory), []
     await node.host.contribute(GENESIS, [0])
     for way in (-0.25, -0.5):
-        update = await node.store.put(node.values.form.updates.codec.encode(all_are(way)), volatile=True)
+        update = await node.store.put(node.values.form.updates.codec.encode(filled(way)), volatile=True)
         made.append(await node.host.apply_update(GENESIS, 0, update))
     theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
-    await adopt_as(node, committed(GENESIS, 1, theirs, made[-1], [update]))
+    await adopt_left_out(node, committed(GENESIS, 1, theirs, made[-1], [update]))
     assert [*map(node.store.holds, made)] == [False, True]
     assert before() is not None
     assert Shard.of(await node.store.get(made[-1])).ref == made[-1]
     assert before() is None
 
 
-async def test_a_large_merge_that_came_without_its_update_is_written_in_full(monkeypatch, autojump_clock):
+async def test_large_merge_without_its_update_is_written_in_full(monkeypatch, autojump_clock):
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
     disk, head = SimDisk(), GENESIS
     node = Node(1.0, updates=Updates(FP32, 0.7, 0.9), disk=disk)
     for height in (1, 2):
-        merge = await of_the_other(node, head, height, anchor=float(height))
+        merge = await merge_without_us(node, head, height, anchor=float(height))
         node.store.pin(merge.record.updates[0], "never came")
         await node.store.release("never came")
-        await adopt_as(node, merge)
+        await adopt_left_out(node, merge)
         await node.host.write_anchor()
         head = record_hash(merge.record)
     disk.power_cut()
@@ -383,32 +379,32 @@ async def test_a_large_merge_that_came_without_its_update_is_written_in_full(mon
     assert Shard.of(disk.files_in("shards")[path_of(result)]).ref == result
 
 
-@pytest.mark.parametrize("room", [True, False])
-async def test_a_large_update_is_written_while_it_is_applied(room, monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.weights.retention.AHEAD_BYTES_MIN", 1)
-    disk = SimDisk(capacity_bytes=room << 30)
+@pytest.mark.parametrize("has_space", [True, False])
+async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypatch, autojump_clock):
+    monkeypatch.setattr("gossamer.node.weights.retention.WRITE_AHEAD_BYTES_MIN", 1)
+    disk = SimDisk(capacity_bytes=has_space << 30)
     node = Node(1.0, updates=Updates(FP32, 0.7, 0.9), disk=disk)
-    update, wrong = [await node.store.put(data, volatile=True) for data in (FP32.encode(all_are(0.5)), b"x")]
+    update, wrong = [await node.store.put(data, volatile=True) for data in (FP32.encode(filled(0.5)), b"x")]
     node.store.pin(wrong, "test")
     assert node.store.holds(await node.host.apply_update(GENESIS, 0, update))
-    assert (path_of(update) in disk.files_in("shards")) == room
+    assert (path_of(update) in disk.files_in("shards")) == has_space
     with pytest.raises(ResultRefused):
         await node.host.apply_update(GENESIS, 0, wrong)
 
 
-async def test_results_that_a_power_cut_took_are_worked_out_again(autojump_clock):
-    """A member gives its word on a merge once the update is on disk, and the results before; these are large."""
+async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
+    """A member accepts a record once the update and the previous results are on disk, without the new results."""
     updates, disk = Updates(FP32, 0.7, 0.9), SimDisk()
     node = Node(1.0, updates=updates, disk=disk)
     parent, merges = GENESIS, []
     for height in (1, 2):
-        update = await node.store.put(FP32.encode(all_are(-0.5 * height)), volatile=True)
+        update = await node.store.put(FP32.encode(filled(-0.5 * height)), volatile=True)
         result = await node.host.apply_update(parent, 0, update)
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         merges.append(committed(parent, height, theirs, result, [update]))
         await node.host.secure(merges[-1].record)
         if height == 1:
-            await adopt_as(node, merges[0])
+            await adopt_left_out(node, merges[0])
         parent = record_hash(merges[-1].record)
     first, second = merges
     disk.power_cut()
@@ -423,25 +419,23 @@ async def test_results_that_a_power_cut_took_are_worked_out_again(autojump_clock
 
 
 @pytest.mark.parametrize("merges", [1, 2, WRITTEN_EVERY, WRITTEN_EVERY + 1, 2 * WRITTEN_EVERY])
-async def test_of_large_merges_a_few_are_written_and_all_outlast_a_power_cut(
-    merges, monkeypatch, autojump_clock
-):
+async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monkeypatch, autojump_clock):
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
     updates, disk = Updates(FP32, 0.7, 0.9), SimDisk()
     node = Node(1.0, updates=updates, disk=disk)
     head, known, results = GENESIS, {}, []
     for height in range(1, merges + 1):
-        update = await node.store.put(FP32.encode(all_are(-0.5 * height)), volatile=True)
+        update = await node.store.put(FP32.encode(filled(-0.5 * height)), volatile=True)
         results.append(await node.host.apply_update(head, 0, update))
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         last = committed(head, height, theirs, results[-1], [update])
         await node.host.secure(last.record)
-        await adopt_as(node, last)
+        await adopt_left_out(node, last)
         await node.host.write_anchor()
         head = record_hash(last.record)
         known[head] = last
     written = [path_of(ref) in disk.files_in("shards") for ref in results]
-    assert written.count(True) == 1, "the one from which the later ones follow"
+    assert written.count(True) == 1, "only the base of the later merges is written"
     assert merges - written.index(True) <= WRITTEN_EVERY
     disk.power_cut()
 
@@ -451,21 +445,21 @@ async def test_of_large_merges_a_few_are_written_and_all_outlast_a_power_cut(
     read = await last_result.Way(SimpleNamespace(get=known.get), again.store, spec).state_after(
         last.record, 0, VALUES
     )
-    assert torch.equal(read.anchor, node.host.anchor), "where no node runs"
+    assert torch.equal(read.anchor, node.host.anchor), "readable without a running node"
     await again.host.recover(last, head, rebase=True, find=known.get)
     assert torch.equal(again.host.anchor, node.host.anchor)
-    on_the_way = [ref for number, ref in enumerate(results[:-1]) if number % WRITTEN_EVERY]
-    assert not any(map(again.store.holds, on_the_way)), "nothing is left of the way"
+    intermediate = [ref for number, ref in enumerate(results[:-1]) if number % WRITTEN_EVERY]
+    assert not any(map(again.store.holds, intermediate)), "intermediate results are released"
 
 
-async def test_a_large_merge_that_somebody_fetches_is_held_on_to(monkeypatch, autojump_clock):
+async def test_large_result_stays_pinned_while_a_peer_fetches_it(monkeypatch, autojump_clock):
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
     node = Node(1.0, updates=Updates(FP32, 0.7, 0.9))
-    first = await of_the_other(node, GENESIS, 1, anchor=0.5)
-    await adopt_as(node, first)
+    first = await merge_without_us(node, GENESIS, 1, anchor=0.5)
+    await adopt_left_out(node, first)
     await node.store.chunk(first.record.results[0], 0)
     await node.host.write_anchor()
-    second = await of_the_other(node, record_hash(first.record), 2, anchor=0.75)
-    await adopt_as(node, second)
+    second = await merge_without_us(node, record_hash(first.record), 2, anchor=0.75)
+    await adopt_left_out(node, second)
     await node.host.write_anchor()
     assert node.store.holds(first.record.results[0])

@@ -1,4 +1,4 @@
-"""The round machine and the merge watch, fed events by hand."""
+"""The node schedule and the merge watch, driven by hand-fed events."""
 
 import itertools
 
@@ -16,7 +16,7 @@ from gossamer.node.weights.rounds import (
 )
 
 
-def rounds(**changes: object) -> Rounds:
+def make_schedule(**changes: object) -> Rounds:
     settings: dict = {
         "steps_total": 20,
         "every_steps": 5,
@@ -28,86 +28,86 @@ def rounds(**changes: object) -> Rounds:
 
 
 def test_training_runs_to_the_boundary_then_exchanges_fragments_in_turn() -> None:
-    machine = rounds()
+    schedule = make_schedule()
     exchanges = []
-    while isinstance(plan := machine.plan(), Train):
-        due = machine.trained(machine.step + plan.steps_max)
+    while isinstance(plan := schedule.plan(), Train):
+        due = schedule.trained(schedule.step + plan.steps_max)
         if due is not None:
             exchanges.append(due)
-            machine.exchange_ended()
+            schedule.exchange_ended()
     assert exchanges == [Exchange(1, 5), Exchange(0, 10), Exchange(1, 15)]
     assert isinstance(plan, AwaitFinalMerge)
 
 
 def test_an_exchange_due_while_one_is_in_flight_is_skipped_and_counted() -> None:
-    machine = rounds()
-    assert machine.trained(5) is not None
-    assert machine.trained(10) is None
-    assert machine.exchanges_skipped == 1
-    machine.exchange_ended()
-    assert machine.trained(15) == Exchange(1, 15)
+    schedule = make_schedule()
+    assert schedule.trained(5) is not None
+    assert schedule.trained(10) is None
+    assert schedule.exchanges_skipped == 1
+    schedule.exchange_ended()
+    assert schedule.trained(15) == Exchange(1, 15)
 
 
-def test_a_resumed_node_trains_only_what_is_left_of_the_round() -> None:
-    machine = rounds()
-    machine.resume(7)
-    assert machine.plan() == Train(3)
+def test_resumed_node_trains_only_the_rest_of_the_interval() -> None:
+    schedule = make_schedule()
+    schedule.resume(7)
+    assert schedule.plan() == Train(3)
 
 
 def test_finished_only_after_every_merge_point_is_passed() -> None:
-    machine = rounds(merge_points=[0.5, 1.0])
-    machine.trained(20)
-    machine.merge_committed(1)
-    assert isinstance(machine.plan(), AwaitFinalMerge)
-    machine.merge_committed(2)
-    assert isinstance(machine.plan(), Finished)
+    schedule = make_schedule(merge_points=[0.5, 1.0])
+    schedule.trained(20)
+    schedule.merge_committed(1)
+    assert isinstance(schedule.plan(), AwaitFinalMerge)
+    schedule.merge_committed(2)
+    assert isinstance(schedule.plan(), Finished)
 
 
 def test_a_slow_member_is_finished_with_the_last_merge() -> None:
-    machine = rounds(merge_points=[0.5, 1.0])
-    machine.trained(2)
-    machine.merge_committed(1)
-    assert machine.plan() == Train(3)
-    machine.merge_committed(2)
-    assert isinstance(machine.plan(), Finished)
+    schedule = make_schedule(merge_points=[0.5, 1.0])
+    schedule.trained(2)
+    schedule.merge_committed(1)
+    assert schedule.plan() == Train(3)
+    schedule.merge_committed(2)
+    assert isinstance(schedule.plan(), Finished)
 
 
-def test_after_an_early_merge_everybody_trains_to_the_end() -> None:
-    machine = rounds(merge_points=[0.5])
-    machine.trained(10)
-    machine.merge_committed(1)
-    assert machine.plan() == Train(5)
-    machine.trained(20)
-    assert isinstance(machine.plan(), Finished)
+def test_training_continues_after_an_early_last_merge() -> None:
+    schedule = make_schedule(merge_points=[0.5])
+    schedule.trained(10)
+    schedule.merge_committed(1)
+    assert schedule.plan() == Train(5)
+    schedule.trained(20)
+    assert isinstance(schedule.plan(), Finished)
 
 
-def test_the_stage_reaches_from_the_last_merge_to_the_one_after_the_next() -> None:
-    machine = rounds(merge_points=[0.25, 0.5, 0.75, 1.0])
-    assert machine.stage == (0, 10)
-    machine.merge_committed(3)
-    assert machine.stage == (15, 20)
-    assert rounds(merge_points=[]).stage == rounds(merge_points=[0.5]).stage == (0, 20)
+def test_stage_spans_from_the_last_merge_to_the_one_after_the_next() -> None:
+    schedule = make_schedule(merge_points=[0.25, 0.5, 0.75, 1.0])
+    assert schedule.stage == (0, 10)
+    schedule.merge_committed(3)
+    assert schedule.stage == (15, 20)
+    assert make_schedule(merge_points=[]).stage == make_schedule(merge_points=[0.5]).stage == (0, 20)
 
 
 def test_without_merges_a_run_is_over_after_its_last_step() -> None:
-    machine = rounds(merge_points=[])
-    assert isinstance(machine.plan(), Train)
-    machine.trained(20)
-    assert isinstance(machine.plan(), Finished)
+    schedule = make_schedule(merge_points=[])
+    assert isinstance(schedule.plan(), Train)
+    schedule.trained(20)
+    assert isinstance(schedule.plan(), Finished)
 
 
-def test_a_point_is_near_once_somebody_has_half_of_the_way_to_it_behind_it() -> None:
-    machine = rounds(merge_points=[0.5, 1.0])
+def test_point_is_near_once_any_member_is_halfway_there() -> None:
+    schedule = make_schedule(merge_points=[0.5, 1.0])
     members = [MemberProgress(0, 20, 1.0), MemberProgress(14, 20, 1.0)]
-    assert [machine.is_near(point, members) for point in (1, 2, 3)] == [True, False, False]
-    assert machine.is_near(2, [MemberProgress(15, 20, 1.0)])
-    assert not machine.is_near(1, [MemberProgress(4, 20, 1.0)])
+    assert [schedule.is_near(point, members) for point in (1, 2, 3)] == [True, False, False]
+    assert schedule.is_near(2, [MemberProgress(15, 20, 1.0)])
+    assert not schedule.is_near(1, [MemberProgress(4, 20, 1.0)])
 
 
-def test_a_run_that_does_not_exchange_never_asks_to() -> None:
-    machine = rounds(exchanging=False)
-    assert machine.trained(5) is None
-    assert machine.exchanges_skipped == 0
+def test_no_exchange_is_due_if_exchanges_are_off() -> None:
+    schedule = make_schedule(exchanging=False)
+    assert schedule.trained(5) is None
+    assert schedule.exchanges_skipped == 0
 
 
 def progress(*steps: int, speed: float = 10.0) -> list[MemberProgress]:
@@ -119,22 +119,23 @@ def watch() -> MergeWatch:
     return MergeWatch([0.5, 1.0], wait_s_max=30.0)
 
 
-def test_due_at_once_when_everybody_is_there(watch: MergeWatch) -> None:
+def test_due_at_once_when_all_members_have_arrived(watch: MergeWatch) -> None:
     assert not watch.due(0, progress(49, 49), 0.0, others_known=False)
     assert watch.due(0, progress(50, 51), 0.1, others_known=False)
     assert not watch.due(2, progress(100, 100), 0.2, others_known=False)
 
 
-def test_at_the_last_point_half_the_swarm_waits_for_the_rest_as_long_as_their_speed_says(
+def test_last_point_waits_for_stragglers_according_to_their_speed(
     watch: MergeWatch,
 ) -> None:
-    late = progress(100, 100, 100, 60)  # the last needs 4 s at 10 steps/s: patience is 2 + 1.5 * 4 = 8 s
+    # The last needs 4 s at 10 steps/s, so the timeout is 2 + 1.5 * 4 = 8 s.
+    late = progress(100, 100, 100, 60)
     assert not watch.due(1, late, 100.0, others_known=False)
     assert not watch.due(1, late, 107.9, others_known=False)
     assert watch.due(1, late, 108.0, others_known=False)
 
 
-def test_at_the_last_point_one_early_member_waits_for_half_but_not_for_ever(watch: MergeWatch) -> None:
+def test_early_member_waits_at_the_last_point_up_to_the_cap(watch: MergeWatch) -> None:
     early = progress(100, 60, 60, 60)
     assert not watch.due(1, early, 100.0, others_known=False)
     assert not watch.due(1, early, 129.9, others_known=False)
@@ -156,7 +157,7 @@ def test_a_new_point_starts_a_new_wait() -> None:
 
 
 def merges_in(seconds: int, speeds: list[float], begins_s: list[float]) -> list[int]:
-    """When merges fall due among members with these speeds that began then; one in ten steps of the quickest's run."""
+    """Return the times at which merges become due, with a point every ten steps, for these speeds and start times."""
     watch, passed, due_s = MergeWatch([n / 100 for n in range(1, 101)], wait_s_max=60.0), 0, []
     for now_s in range(seconds):
         members = [
@@ -170,7 +171,7 @@ def merges_in(seconds: int, speeds: list[float], begins_s: list[float]) -> list[
     return due_s
 
 
-def test_merges_keep_their_pace_whoever_comes_late_or_is_slow() -> None:
+def test_late_or_slow_members_do_not_slow_down_merges() -> None:
     equal = merges_in(400, [1.0] * 4, [0.0] * 4)
     assert equal == list(range(10, 400, 10))
     assert merges_in(400, [1.0] * 5, [0.0] * 4 + [95.0]) == equal
@@ -179,19 +180,19 @@ def test_merges_keep_their_pace_whoever_comes_late_or_is_slow() -> None:
     assert len(many_late) >= len(equal) - 1
 
 
-def test_one_fast_member_does_not_have_the_others_merge_all_the_time() -> None:
+def test_one_fast_member_does_not_speed_up_merges() -> None:
     due_s = merges_in(400, [2.5] + [0.25] * 3, [0.0] * 4)
     assert min(later - earlier for earlier, later in itertools.pairwise(due_s)) >= 30
 
 
 @pytest.mark.parametrize("speeds", [[1.0, 0.5], [1.0, 1.0, 0.5, 0.5]])
-def test_merges_go_on_for_as_long_as_most_members_learn(speeds: list[float]) -> None:
+def test_merges_continue_while_most_members_train(speeds: list[float]) -> None:
     due_s = merges_in(2500, speeds, [0.0] * len(speeds))
     assert due_s[len(due_s) // 2] > 900
     assert due_s[-2] > 1800
 
 
-def test_a_node_that_sees_nobody_it_knows_of_waits_before_it_merges_alone(watch: MergeWatch) -> None:
+def test_node_that_sees_no_known_member_waits_before_merging_alone(watch: MergeWatch) -> None:
     alone = progress(100)
     assert not watch.due(0, alone, 10.0, others_known=True)
     assert not watch.due(0, alone, 39.9, others_known=True)
@@ -201,12 +202,12 @@ def test_a_node_that_sees_nobody_it_knows_of_waits_before_it_merges_alone(watch:
     assert watch.due(1, progress(100, 100), 40.3, others_known=True)
 
 
-def test_a_merge_that_comes_late_passes_all_points_that_most_members_are_beyond() -> None:
+def test_late_merge_passes_all_points_that_most_members_reached() -> None:
     watch = MergeWatch([0.2, 0.4, 0.6, 1.0], wait_s_max=20.0)
     assert watch.passed(0, progress(20, 20, 20)) == 1
     assert watch.passed(0, progress(70, 41, 20)) == 2
     assert watch.passed(0, progress(70, 99, 20)) == 3
-    # The last one is for everybody.
+    # The last point requires all members.
     assert watch.passed(1, progress(100, 100, 99)) == 3
     assert watch.passed(1, progress(100, 100, 100)) == 4
     assert watch.passed(3, progress(100, 0, 0)) == 4
@@ -215,19 +216,19 @@ def test_a_merge_that_comes_late_passes_all_points_that_most_members_are_beyond(
 @pytest.mark.parametrize(
     ("steps", "pause_s"),
     [
-        ([0, 50], MergeWatch.LOOK_S_MAX),
+        ([0, 50], MergeWatch.POLL_S_MAX),
         ([0, 96], 3.0),
-        ([99.9, 0], MergeWatch.LOOK_S_MIN),
-        ([100, 0], MergeWatch.LOOK_S_WAITING),
+        ([99.9, 0], MergeWatch.POLL_S_MIN),
+        ([100, 0], MergeWatch.POLL_S_WAITING),
         ([100, 99], 0.75),
-        ([100, 100], MergeWatch.LOOK_S_WAITING),
+        ([100, 100], MergeWatch.POLL_S_WAITING),
     ],
 )
-def test_nothing_is_looked_at_before_it_can_be_due(steps: list[float], pause_s: float) -> None:
+def test_polling_pauses_until_a_merge_can_be_due(steps: list[float], pause_s: float) -> None:
     watch = MergeWatch([1.0], wait_s_max=20.0)
     members = [MemberProgress(step, 100, 1.0) for step in steps]
     assert watch.pause_s(0, members) == pytest.approx(pause_s)
-    assert watch.pause_s(1, members) == MergeWatch.LOOK_S_MAX
+    assert watch.pause_s(1, members) == MergeWatch.POLL_S_MAX
 
 
 @pytest.mark.parametrize(
@@ -240,7 +241,7 @@ def test_nothing_is_looked_at_before_it_can_be_due(steps: list[float], pause_s: 
     ],
     ids=["far", "nearly there", "done", "standing still"],
 )
-def test_who_has_long_to_go_is_awaited_unless_it_stands_still(member: MemberProgress, awaited: bool) -> None:
+def test_straggler_is_awaited_unless_it_has_stalled(member: MemberProgress, awaited: bool) -> None:
     assert are_awaited([member], longer_s=5.0) is awaited
     assert are_awaited([MemberProgress(100, 100, 1.0), member], longer_s=5.0) is awaited
 
@@ -248,12 +249,12 @@ def test_who_has_long_to_go_is_awaited_unless_it_stands_still(member: MemberProg
 def test_members_that_are_all_behind_the_schedule_merge_outside_it() -> None:
     watch = MergeWatch([0.1 * point for point in range(1, 11)], wait_s_max=60)
     late, later, leader = (MemberProgress(step, 1000, 10.0) for step in (200, 100, 500))
-    assert not watch.extra_due(5, [late, later], 8.0), "they have not learned an interval's worth yet"
+    assert not watch.extra_due(5, [late, later], 8.0), "they have not trained for an interval yet"
     assert watch.extra_due(5, [late, later], 10.0)
     assert not watch.extra_due(5, [later, late], 10.0), "the one that is ahead goes first"
     assert watch.extra_due(5, [later, late], 12.0)
     assert not watch.extra_due(5, [late, later, leader], 100.0), "the leader keeps the schedule going"
-    assert not watch.extra_due(5, [MemberProgress(200, 1000, 0.0)], 100.0), "nobody trains"
+    assert not watch.extra_due(5, [MemberProgress(200, 1000, 0.0)], 100.0), "no member is training"
     assert not watch.extra_due(0, [later], 100.0)
     assert not watch.extra_due(10, [later], 100.0)
 
