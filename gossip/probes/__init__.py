@@ -1,1 +1,1 @@
-"""The logs of one-byte mode: signed batches of records, spread to everybody."""
+"""The probe logs of one-byte mode: hash-chained, signed batches of probes, replicated to all members."""

@@ -1,12 +1,10 @@
-"""Two peers compare their logs, and each asks for what it lacks.
+"""Anti-entropy for probe logs: two peers compare version vectors, and each pulls what it lacks.
 
-Owns the reconciliation of logs, which repairs whatever ``gossip.probes.broadcast`` did not bring: after a new
-connection, and whenever a peer turns out to know of something that is not held here. Never decides what counts.
+This repairs whatever ``gossip.probes.broadcast`` failed to deliver. It runs after a new connection, and
+whenever a peer turns out to hold something that this node does not.
 
-A round is one question, how far the logs of a peer go, answered by nothing where both hold the same; then one for each
-log of which the peer holds more, or something else. Both sides ask for themselves, so nothing travels unasked.
-
-Relies on: ``gossip.probes.logs`` for what is missing; ``p2p.streams.rpc`` for deadlines.
+A sync first asks for the peer's version vector, and the reply is empty if both are equal. It then requests each log
+that the peer holds more of, or a different history of. Both sides pull for themselves, so nothing is sent unrequested.
 """
 
 from __future__ import annotations
@@ -26,10 +24,10 @@ from gossamer.gossip.probes.messages import LOG_SYNC_PROTOCOL, Batches, Heads, W
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId
 
-HOLLOW_MAX = 64
-"""Logs of which a peer tells and sends nothing, before a round with it ends."""
+UNSERVED_MAX = 64
+"""A sync ends after this many logs that the peer advertises but does not serve."""
 REPLY_RESERVE_BYTES = 64 << 10
-"""Room in a frame of batches for everything that is not batches."""
+"""Space reserved in a Batches frame for everything other than the batches."""
 
 T = TypeVar("T")
 
@@ -37,101 +35,100 @@ log = structlog.get_logger()
 
 
 class LogExchange:
-    """Asks other nodes for the batches this one lacks, and answers them."""
+    """Pulls missing batches from peers, and serves their requests.
+
+    ``take(batches, sender)`` adds received batches to the logs and returns whether any was new.
+    """
 
     def __init__(
         self, swarm: Swarm, logs: RecordLogs, *, take: Callable[[Sequence[bytes], PeerId], bool]
     ) -> None:
-        """``take(batches, sender)`` hands batches to the table; it returns whether any was news."""
         self._swarm = swarm
-        self._company = swarm.company
+        self._peers = swarm.company
         self._transport = swarm.transport
         self._logs = logs
-        self._ledger = swarm.ledger
+        self._reputation = swarm.ledger
         self._limits = swarm.limits
         self._take = take
-        self._asking: dict[PeerId, bool] = {}
-        """Peers with a round under way, and whether another one shall follow it."""
+        self._syncing: dict[PeerId, bool] = {}
+        """Peers with a sync in progress, and whether another sync must follow it."""
         self.compared = trio.Event()
-        """Set once a round was held to its end."""
-        self._told: list[Head] = []
-        """How far the logs went of whoever was asked last."""
+        self._peer_heads: list[Head] = []
+        """The version vector of the peer that was asked last."""
         self.rounds = 0
-        """Rounds begun here and finished."""
+        """Syncs that this node started and completed."""
         self.rounds_failed = 0
 
     @property
     def behind(self) -> bool:
-        """Whether a peer told of more of a log that is held here: it may have let go of that, and a snapshot stands for
-        it."""
-        return any(self._logs.head(head.log) and self._logs.lacks(head) for head in self._told)
+        """True if a peer has more of a log held here. It may have pruned those batches in favor of a snapshot."""
+        return any(self._logs.head(head.log) and self._logs.lacks(head) for head in self._peer_heads)
 
     def serve(self) -> None:
-        """Answer others from now on."""
         self._swarm.serve(LOG_SYNC_PROTOCOL, WantHeads | WantBatches, self._answer)
 
     async def _answer(self, peer: PeerId, request: WantHeads | WantBatches) -> Message:
-        if self._ledger.banned(peer):
+        if self._reputation.banned(peer):
             raise CallRefused("banned", "not now")
-        if peer not in self._company.peers():
+        if peer not in self._peers.peers():
             raise CallRefused("not-greeted", "whose run that is, the greeting says")
         match request:
             case WantHeads(digest=digest):
                 return Heads(rows=b"" if digest == self._logs.digest() else self._logs.rows())
             case WantBatches(log=name, names=names):
-                room_bytes = self._limits.frame_bytes_max - REPLY_RESERVE_BYTES
-                return Batches(batches=self._logs.after(name, names, room_bytes))
+                capacity_bytes = self._limits.frame_bytes_max - REPLY_RESERVE_BYTES
+                return Batches(batches=self._logs.after(name, names, capacity_bytes))
 
     async def ask(self, peer: PeerId) -> bool:
-        """Hold a round with ``peer``; returns whether it brought anything. If one is under way, another follows it."""
-        if peer in self._asking:
-            self._asking[peer] = True
+        """Sync with ``peer`` and return whether anything new arrived. If a sync is running, queue another."""
+        if peer in self._syncing:
+            self._syncing[peer] = True
             return False
-        self._asking[peer] = True
-        brought = False
+        self._syncing[peer] = True
+        received = False
         try:
-            while self._asking[peer]:
-                self._asking[peer] = False
-                brought |= await self._ask(peer)
+            while self._syncing[peer]:
+                self._syncing[peer] = False
+                received |= await self._sync_once(peer)
         except (MalformedMessage, TransportError) as error:
             self.rounds_failed += 1
             if isinstance(error, MalformedMessage):
-                self._ledger.note(peer, "malformed", error.what)
+                self._reputation.note(peer, "malformed", error.what)
             elif isinstance(error, CallTimeout):
-                self._ledger.note(peer, "stall", error.what)
+                self._reputation.note(peer, "stall", error.what)
             log.debug("logs not compared", peer=peer, error=str(error))
         finally:
-            del self._asking[peer]
-        return brought
+            del self._syncing[peer]
+        return received
 
-    async def _ask(self, peer: PeerId) -> bool:
+    async def _sync_once(self, peer: PeerId) -> bool:
         heads = await self._call(peer, WantHeads(digest=self._logs.digest()), Heads)
-        brought, hollow = False, 0
-        self._told = parse_rows(heads.rows)
-        for head in self._told:
-            if self._ledger.banned(peer) or hollow > HOLLOW_MAX:
+        received, unserved = False, 0
+        self._peer_heads = parse_rows(heads.rows)
+        for head in self._peer_heads:
+            if self._reputation.banned(peer) or unserved > UNSERVED_MAX:
                 break
             news = await self._catch_up(peer, head)
-            brought |= bool(news)
-            hollow += news is None
-        if hollow:
-            self._ledger.note(peer, "not-served", "batches that it tells of")
+            received |= bool(news)
+            unserved += news is None
+        if unserved:
+            self._reputation.note(peer, "not-served", "batches that it advertises")
         self.rounds += 1
         self.compared.set()
-        return brought
+        return received
 
     async def _catch_up(self, peer: PeerId, head: Head) -> bool | None:
-        """Ask for one log until nothing of it is lacking, or what comes is of no use. None if nothing came."""
-        brought = False
+        """Pull one log until it is complete or replies add nothing. Return whether it grew, or None if nothing came."""
+        received = False
         while self._logs.lacks(head):
             names = self._logs.skeleton(head.log)
             reply = await self._call(peer, WantBatches(log=head.log, names=names), Batches)
-            if not reply.batches and not brought:
+            if not reply.batches and not received:
                 return None
             if not self._take(reply.batches, peer):
-                return brought
-            brought = True
-        return brought
+                return received
+            received = True
+        return received
 
     async def _call(self, peer: PeerId, request: Message, reply_type: type[T]) -> T:
         return await call(

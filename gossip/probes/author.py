@@ -1,9 +1,6 @@
-"""One node's own log: records collected into batches, each signed, durable and pushed before the next is begun.
+"""The writer of a node's own probe log. Each batch is signed, made durable and pushed before the next is begun.
 
-Owns the open batch and the place in the log where it goes. Never decides what a record says, nor applies one.
-
-Relies on: ``gossip.probes.archive`` to make a batch durable before anybody hears of it; who cannot say where its log
-ended starts another, and so never forks one.
+A node that is unsure where its log ended starts a new one, so an honest node never forks a log.
 """
 
 from __future__ import annotations
@@ -17,7 +14,10 @@ from gossamer.p2p.identity.keys import Signer
 
 
 class RecordAuthor:
-    """Writes the log of one node, from where its archive ends."""
+    """Collects probes into batches and appends them to this node's log.
+
+    ``logs`` must already hold the batches that ``archive`` has loaded.
+    """
 
     def __init__(
         self,
@@ -29,96 +29,96 @@ class RecordAuthor:
         rules: LogRules,
         rng: random.Random,
     ) -> None:
-        """``logs`` holds what ``archive`` has loaded."""
         self._run = run
         self._signer = signer
         self._logs = logs
         self._archive = archive
         self._rules = rules
         self._rng = rng
-        self._open = bytearray()
+        self._unsealed = bytearray()
         self._clock = 0
         self._begin(archive.incarnation)
 
     def _begin(self, incarnation: int | None) -> None:
         self._incarnation = incarnation if incarnation is not None else self._draw_incarnation()
         self.log = log_name(self._run, self._signer.peer, self._incarnation)
-        self._wrote = self._end()
-        if incarnation is not None and self._wrote != (self._archive.written, False):
-            # What is forked ends there for everybody; and what we wrote and lost, others hold.
+        self._expected_end = self._end()
+        if incarnation is not None and self._expected_end != (self._archive.written, False):
+            # The log is forked, or has lost batches that other peers may hold.
             self._begin(None)
 
     def _draw_incarnation(self) -> int:
-        """One that was never used, and greater than earlier ones as far as we can tell: the older logs come first."""
+        """Return a fresh incarnation number. Its high bits are the probe count, so that older logs sort first."""
         return min(self._logs.records, 2**31 - 1) << 32 | self._rng.getrandbits(32)
 
     def _end(self) -> tuple[int, bool]:
-        """Where our log ends in the table, and whether it is forked there."""
+        """Return the length of this node's log in ``logs``, and whether it is forked."""
         head = self._logs.head(self.log)
         return (0, False) if head is None else (head.number, head.forked)
 
     @property
     def disowned(self) -> bool:
-        """Whether our log ends elsewhere than we left it: somebody else has our key, or we have lost our memory."""
-        return self._end() != self._wrote
+        """True if the log does not end where this author left it: its key is used elsewhere, or data was lost."""
+        return self._end() != self._expected_end
 
     @property
     def stranded(self) -> bool:
-        """Whether what we write would wait, since our clock counts records that a proven fork took away."""
+        """True if new batches would not count, because the log's clock includes probes that a fork has removed."""
         return self._logs.stranded(self.log)
 
     def begin_anew(self) -> None:
-        """Write another log from here on. What was not sealed is forgotten."""
-        self._open.clear()
+        """Start a new log, and discard the unsealed probes."""
+        self._unsealed.clear()
         self._begin(None)
 
     @property
     def next(self) -> int:
-        """The sequence number of the next record."""
+        """The sequence number of the next probe."""
         last = self._logs.last(self.log)
-        return (last.end if last is not None else 0) + len(self._open)
+        return (last.end if last is not None else 0) + len(self._unsealed)
 
     @property
     def clock(self) -> int:
-        """Of the next record: how many were applied when its batch was begun."""
-        if self._open:
+        """The clock of the next probe: the number of probes that counted when its batch was begun."""
+        if self._unsealed:
             return self._clock
         last = self._logs.last(self.log)
         return max(self._logs.records, last.clock if last is not None else 0)
 
     @property
     def open(self) -> int:
-        """Records of the batch that is not sealed yet."""
-        return len(self._open)
+        return len(self._unsealed)
 
     @property
     def room(self) -> int:
-        """How many more records may be added before the batch must be sealed, or others have made theirs."""
+        """How many probes may be added before the batch must be sealed, or the log must wait for other authors."""
         if not self._logs.takes_more(self.log, self._signer.peer):
             return 0
-        return min(self._rules.records_max - len(self._open), self._rules.capacity(self.clock) - self.next)
+        return min(
+            self._rules.records_max - len(self._unsealed), self._rules.capacity(self.clock) - self.next
+        )
 
-    def add(self, records: bytes, clock: int) -> None:
-        """Add the next records to the open batch: as many as there was ``room`` for when they were probed at ``clock``.
+    def add(self, probes: bytes, clock: int) -> None:
+        """Add probes to the unsealed batch. They must fit the ``capacity`` that it had at ``clock``.
 
-        More records may count by now, or fewer; the batch is what was begun then.
+        The number of counted probes may have changed since then, but the batch keeps its clock.
         """
-        assert not self._open or clock == self._clock
-        assert len(self._open) + len(records) <= self._rules.records_max
+        assert not self._unsealed or clock == self._clock
+        assert len(self._unsealed) + len(probes) <= self._rules.records_max
         self._clock = clock
-        self._open += records
+        self._unsealed += probes
 
     async def seal(self) -> bytes:
-        """Close the open batch: signed and durable, to be pushed now. Raises OSError, the batch being open still."""
+        """Sign the batch, make it durable and return it for pushing. If this raises OSError, it stays unsealed."""
         packed = make(
             self._run,
             self._signer,
             self._logs.last(self.log),
             self._incarnation,
             self._clock,
-            bytes(self._open),
+            bytes(self._unsealed),
         )
         await self._archive.keep_own(self._incarnation, packed)
-        self._open.clear()
-        self._wrote = (self._wrote[0] + 1, False)
+        self._unsealed.clear()
+        self._expected_end = (self._expected_end[0] + 1, False)
         return packed

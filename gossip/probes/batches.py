@@ -1,10 +1,7 @@
-"""A batch of records: how it is made, named and checked, given the batch before it.
+"""Creating, hashing and validating probe batches (docs/PROTOCOL.md, "Batches").
 
-Owns the rules of docs/PROTOCOL.md, "Batches", each a pure function of a batch, its predecessor and the run, so that a
-batch is valid at every honest node or at none. Never holds a log, and knows nothing of who else has a batch
-(``gossip.probes.logs``).
-
-Relies on ``Signer`` for signatures; on the codec for sizes and the one canonical form.
+Validity is a pure function of a batch, its predecessor and the run, so a batch is valid at every honest node
+or at none. A batch's *name* is its hash. Its *clock* is the number of probes that its author had applied.
 """
 
 from __future__ import annotations
@@ -33,28 +30,28 @@ PURPOSE = "gossamer/batch/1"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogRules:
-    """What bounds a log. All of them belong to the run spec: nodes with different rules never meet."""
+    """The limits on a log. They come from the run spec, so all members share them."""
 
     records_max: int = 512
-    """Records in a batch."""
     allowance: int = 4096
-    """Records that a log may hold whatever its clock says."""
+    """Probes that a log may hold regardless of its clock."""
     share_percent: int = 100
-    """Records beyond the allowance that it may hold, in percent of its clock."""
+    """Probes that a log may hold beyond the allowance, in percent of its clock."""
     reach: int = 1 << 16
-    """How far a clock may be ahead of what is applied before its batch waits. Records that a proven fork takes away
-    leave the clocks of others ahead by as many, and no honest batch should wait for that."""
+    """How far a batch's clock may be ahead of the applied probes before the batch has to wait. A fork removes
+    probes and leaves other authors' clocks ahead by that many, and honest batches should not wait for that.
+    """
     opening_cost: int = 4096
-    """Records that must be applied, less ``reach``, for each log that an author opened before."""
+    """An author's n-th log (from 0) counts once n times this many probes, minus ``reach``, are applied."""
 
     def capacity(self, clock: int) -> int:
-        """How many records a log may hold with a batch of this clock."""
+        """Return how many probes a log may hold if its last batch has this clock."""
         return self.allowance + self.share_percent * clock // 100
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """A checked batch, at its place in its log."""
+    """A validated batch and its position in its log."""
 
     name: bytes
     """BLAKE3 of its claim, 32 bytes."""
@@ -63,23 +60,23 @@ class Batch:
     author: PeerId
     incarnation: int
     number: int
-    """Batches before it in its log."""
+    """Index in its log."""
     first: int
-    """Records before it in its log: the sequence number of its first."""
+    """Sequence number of its first probe."""
     clock: int
     records: bytes
     previous: bytes | None
     packed: bytes = field(repr=False)
-    """As it travels."""
+    """The wire encoding."""
 
     @property
     def end(self) -> int:
-        """Records of the log up to here."""
+        """Number of probes in the log up to and including this batch."""
         return self.first + len(self.records)
 
 
 class Fault(StrEnum):
-    """Why a batch can be valid nowhere."""
+    """The reason why a batch is invalid."""
 
     MALFORMED = "malformed"
     SIGNATURE = "signature"
@@ -89,25 +86,24 @@ class Fault(StrEnum):
 
 
 class Offer(StrEnum):
-    """What became of an offered batch; faults of ``record_batches.Fault`` besides."""
+    """The outcome of offering a batch to the logs. An invalid batch raises InvalidBatch instead."""
 
     ACCEPTED = "accepted"
     DISPLACED = "displaced"
-    """Accepted; it opens a log, for which one of its author's gave way that came after it."""
+    """Accepted as the start of a log, which evicted a later log of the same author."""
     KNOWN = "known"
-    """Held already, or of a log that ends before it."""
+    """Already held, or past the point where its log ends."""
     FORK = "fork"
     """It proves that its log is forked."""
     ORPHAN = "orphan"
-    """The batch before it is not held: it must be asked for first."""
+    """Its predecessor is missing and must be fetched first."""
     WAITING = "waiting"
-    """Too many batches of its log, or logs of its author, wait to count; not held."""
+    """Not stored, because too many batches of its log, or logs of its author, are waiting to count."""
     FULL = "full"
-    """There is no room for another log."""
 
 
 class InvalidBatch(Exception):
-    """The batch is valid at no honest node, so no honest peer passes it on."""
+    """The batch is invalid at every honest node, so no honest peer forwards it."""
 
     def __init__(self, fault: Fault) -> None:
         super().__init__(fault.value)
@@ -115,13 +111,13 @@ class InvalidBatch(Exception):
 
 
 def log_name(run: bytes, author: PeerId, incarnation: int) -> bytes:
-    """Names a log in version vectors and in the keys of its directions."""
+    """Return the identifier of a log, used in version vectors and to seed its probe directions."""
     payload = b"".join((run, incarnation.to_bytes(8, "little"), author.encode()))
     return blake3(payload, derive_key_context="gossamer one-byte logs 1").digest(length=LOG_NAME_BYTES)
 
 
 def parse(packed: bytes) -> FirstBatch | NextBatch:
-    """What ``packed`` says, unchecked but for its form. Raises InvalidBatch."""
+    """Decode ``packed``, checking only its format. Raises InvalidBatch."""
     try:
         return decode(packed, FirstBatch | NextBatch, bytes_max=PACKED_BATCH_BYTES_MAX)  # type: ignore[arg-type]
     except MalformedMessage as error:
@@ -129,7 +125,6 @@ def parse(packed: bytes) -> FirstBatch | NextBatch:
 
 
 def name_of(run: bytes, message: FirstBatch | NextBatch) -> bytes:
-    """The name of the batch that ``message`` is."""
     return blake3(_claim(run, message)).digest()
 
 
@@ -141,7 +136,7 @@ def check(
     rules: LogRules,
     signer: Signer,
 ) -> Batch:
-    """The batch that ``message`` is after ``before`` (None for a FirstBatch). Raises InvalidBatch."""
+    """Validate ``message`` as the successor of ``before`` (None for a FirstBatch). Raises InvalidBatch."""
     if isinstance(message, FirstBatch):
         author, incarnation, number, first = PeerId(message.author), message.incarnation, 0, 0
         previous, clock_before = None, 0
@@ -174,16 +169,16 @@ def check(
 
 
 def make(
-    run: bytes, signer: Signer, before: Batch | None, incarnation: int, clock: int, records: bytes
+    run: bytes, signer: Signer, before: Batch | None, incarnation: int, clock: int, probes: bytes
 ) -> bytes:
-    """The packed batch of ``records`` after ``before``, or the first of ``incarnation``, signed."""
+    """Sign and encode the batch that follows ``before``, or the first batch of ``incarnation``."""
     unsigned: FirstBatch | NextBatch
     if before is None:
         unsigned = FirstBatch(
-            author=signer.peer, incarnation=incarnation, clock=clock, records=records, signature=bytes(64)
+            author=signer.peer, incarnation=incarnation, clock=clock, records=probes, signature=bytes(64)
         )
     else:
-        unsigned = NextBatch(previous=before.name, clock=clock, records=records, signature=bytes(64))
+        unsigned = NextBatch(previous=before.name, clock=clock, records=probes, signature=bytes(64))
     signature = signer.sign(PURPOSE, _claim(run, unsigned))
     return encode(replace(unsigned, signature=signature))
 

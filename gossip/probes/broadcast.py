@@ -1,14 +1,11 @@
-"""Batches reach every member, each once: pushed along a tree for each log, which grows where the network is fast.
+"""Broadcast of probe batches along one spanning tree per log, so that each member receives each batch once.
 
-Owns the pushing of batches between neighbours, which is the eager part of epidemic broadcast trees (Leitão, Pereira,
-Rodrigues, SRDS 2007). A batch that is news goes to every neighbour but the one it came from; one that has it already
-answers with Prune, and is not sent that log again until it asks for it, Graft, because the neighbour that brought it is
-gone. What is lost on the way shows at the next batch of its log, whose predecessor is missing, or in the version
-vectors that members tell of (``heard_digest``), and is asked for (``gossip.probes.anti_entropy``).
+This is the eager-push part of Plumtree (Leitão, Pereira, Rodrigues, "Epidemic Broadcast Trees", SRDS 2007). A
+new batch goes to every neighbor except its sender. A neighbor that already has it answers Prune, so the tree
+forms along the fastest paths. It sends Graft to resume that log if it loses its own source.
 
-Never decides what counts, nor what is kept.
-
-Relies on: ``gossip.probes.logs`` to tell news from what is known.
+A lost batch is detected when its successor arrives, or from the version vectors in heartbeats
+(``heard_digest``). ``gossip.probes.anti_entropy`` then fetches it.
 """
 
 from __future__ import annotations
@@ -40,118 +37,117 @@ from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerDown, PeerId, PeerUp
 
 QUEUE_MAX = 256
-"""Messages that wait for one neighbour; one that is slower than that is told to compare instead."""
+"""Limit on the messages queued for one neighbor. On overflow, the queue is replaced by a request to sync."""
 
-LANE_QUIET_S = 15.0
-"""A neighbour to whom nothing was said for so long needs no open stream: in a crowd its connection may go."""
+STREAM_IDLE_S = 15.0
+"""An idle stream is closed after this long, so that a node with many peers can drop the connection."""
 
 DIGESTS_REMEMBERED = 256
-"""Version vectors of our own that are recognised when others tell of them."""
+"""Number of this node's past version vectors that it recognizes when a peer reports one."""
 
 RETRY_S_MIN, RETRY_S_MAX = 1.0, 60.0
-"""Between attempts to speak to a neighbour, the second where it does not know the protocol."""
+"""Backoff between attempts to open a stream. It grows only if the neighbor does not support the protocol."""
 
 UNKNOWN_MAX = 3
-"""Digests in a row that one member tells of and that were never ours, before it is asked."""
+"""Consecutive unknown digests from one member that trigger a sync."""
 
-STILL_S = 2.0
-"""Without news for so long, nothing is under way any more: whoever tells of something else is asked at once."""
+QUIET_S = 2.0
+"""After this long without a new batch none is in flight, so a single unknown digest triggers a sync."""
 
-NEWS = frozenset((Offer.ACCEPTED, Offer.DISPLACED, Offer.FORK))
-"""What the table did not hold before."""
+NEW_OUTCOMES = frozenset((Offer.ACCEPTED, Offer.DISPLACED, Offer.FORK))
+"""Outcomes that changed the logs."""
 
 log = structlog.get_logger()
 
 
 @dataclass(slots=True, eq=False)
-class _Lane:
-    """What is to be said to one neighbour, in order."""
+class _Neighbor:
+    """The send queue and tree state of one neighbor."""
 
     queue: deque[bytes | Message] = field(default_factory=deque)
-    """Packed batches, and what is said besides."""
+    """Packed batches and control messages."""
     filled: trio.Event = field(default_factory=trio.Event)
-    quiet: set[bytes] = field(default_factory=set)
-    """Logs that it does not want to be pushed."""
+    pruned: set[bytes] = field(default_factory=set)
+    """Logs that the neighbor has pruned."""
     stale: Counter[bytes] = field(default_factory=Counter)
-    """By log: batches that it pushed although we had them, since we last asked for that log to be pushed."""
+    """Per log, the duplicates that the neighbor has pushed since this node last grafted that log."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
 class LogSpread:
-    """The batches of one node on their way to and from its neighbours."""
+    """Pushes batches to this node's neighbors, and handles theirs.
+
+    ``changed()`` is called whenever the logs gain something new. It must not block.
+    """
 
     def __init__(self, swarm: Swarm, logs: RecordLogs, *, changed: Callable[[], None]) -> None:
-        """``changed()`` is called when the table holds something new; it must not block."""
-        self._company = swarm.company
+        self._peers = swarm.company
         self._transport = swarm.transport
         self._logs = logs
-        self._ledger = swarm.ledger
+        self._reputation = swarm.ledger
         self._limits = swarm.limits
         self._rng = swarm.rng
         self._changed = changed
-        self._lanes: dict[PeerId, _Lane] = {}
-        self._bringers: dict[bytes, PeerId] = {}
-        """Who pushed the newest batch of each log: of ours, we did, and whoever brings it back is told to be quiet."""
+        self._neighbors: dict[PeerId, _Neighbor] = {}
+        self._sources: dict[bytes, PeerId] = {}
+        """The peer that pushed each log's newest batch. For its own log that is this node, so echoes are pruned."""
         self._digests: dict[bytes, None] = {}
         self._unknown: dict[PeerId, tuple[int, bytes]] = {}
-        """How many digests that were never ours each member told of in a row, and the last of them."""
-        self._news_s = trio.current_time()
-        """When something last came that was not held."""
-        self._waits_until_still = False
+        """Per member, the number of consecutive unknown digests that it reported, and the last one."""
+        self._last_new_s = trio.current_time()
+        self._awaiting_quiet = False
         self._nursery: trio.Nursery | None = None
-        self.exchange = LogExchange(swarm, logs, take=self._take_asked)
+        self.exchange = LogExchange(swarm, logs, take=self._take_pulled)
         self.duplicates = 0
-        """Batches that were pushed here although they were known."""
 
     async def run(self) -> None:
-        """Serve, push and compare until cancelled."""
-        self._transport.serve(LOG_PROTOCOL, self._listen)
+        self._transport.serve(LOG_PROTOCOL, self._receive_loop)
         self.exchange.serve()
-        events = self._company.peer_events()
+        events = self._peers.peer_events()
         async with trio.open_nursery() as self._nursery:
-            for peer in sorted(self._company.peers()):
-                self._met(peer)
+            for peer in sorted(self._peers.peers()):
+                self._on_peer_up(peer)
             async for event in events:
                 match event:
                     case PeerUp(peer=peer):
-                        self._met(peer)
+                        self._on_peer_up(peer)
                     case PeerDown(peer=peer):
-                        self._lost(peer)
+                        self._on_peer_down(peer)
 
-    def _met(self, peer: PeerId) -> None:
+    def _on_peer_up(self, peer: PeerId) -> None:
         assert self._nursery is not None
-        if peer not in self._lanes:
-            lane = self._lanes[peer] = _Lane()
-            self._nursery.start_soon(self._speak, peer, lane)
-            self._nursery.start_soon(self._compare_with, peer)
+        if peer not in self._neighbors:
+            neighbor = self._neighbors[peer] = _Neighbor()
+            self._nursery.start_soon(self._send_loop, peer, neighbor)
+            self._nursery.start_soon(self._sync_with, peer)
 
-    def _lost(self, peer: PeerId) -> None:
-        lane = self._lanes.pop(peer, None)
-        if lane is None:
+    def _on_peer_down(self, peer: PeerId) -> None:
+        neighbor = self._neighbors.pop(peer, None)
+        if neighbor is None:
             return
-        lane.scope.cancel()
+        neighbor.scope.cancel()
         self._unknown.pop(peer, None)
-        self._dried_up(sorted(self._bringers), peer)
+        self._graft(sorted(self._sources), peer)
 
-    def _dried_up(self, names: list[bytes], source: PeerId) -> None:
-        """Those of the logs ``names`` that ``source`` brought are to come from elsewhere now."""
-        names = [name for name in names if self._bringers.get(name) == source]
+    def _graft(self, names: list[bytes], source: PeerId) -> None:
+        """Graft those of the logs ``names`` that came through ``source`` onto the other neighbors."""
+        names = [name for name in names if self._sources.get(name) == source]
         for name in names:
-            del self._bringers[name]
-            for lane in self._lanes.values():
-                lane.stale.pop(name, None)
-        self._say_to_all(
-            [Graft(logs=b"".join(names[at : at + 64])) for at in range(0, len(names), 64)], but=source
+            del self._sources[name]
+            for neighbor in self._neighbors.values():
+                neighbor.stale.pop(name, None)
+        self._enqueue_for_all(
+            [Graft(logs=b"".join(names[at : at + 64])) for at in range(0, len(names), 64)], exclude=source
         )
 
-    # --- news -------------------------------------------------------------------------------------------------------
+    # --- new batches ----------------------------------------------------------------------------------------------
 
     def publish(self, packed: bytes) -> None:
-        """Hold a batch of our own and push it. Raises InvalidBatch."""
+        """Add one of this node's batches to the logs and push it. Raises InvalidBatch."""
         _, name = self._logs.offer(packed)
-        self._bringers[name] = self._transport.local.peer
-        self._news_s = trio.current_time()
-        self._remember()
+        self._sources[name] = self._transport.local.peer
+        self._last_new_s = trio.current_time()
+        self._remember_digest()
         self._push(packed, name, None)
 
     def _take_pushed(self, packed: bytes, sender: PeerId) -> None:
@@ -162,73 +158,75 @@ class LogSpread:
         outcome, name = offered
         match outcome:
             case Offer.ACCEPTED | Offer.DISPLACED:
-                self._bringers[name] = sender
+                self._sources[name] = sender
                 self._push(packed, name, sender)
             case Offer.KNOWN:
                 self._count_duplicate(name, sender)
-                # What was asked for has no bringer: the first who pushes that log is as good as any.
-                if self._bringers.setdefault(name, sender) != sender:
-                    self._say(sender, Prune(logs=name))
+                # A log that was pulled has no source yet. The first peer to push it becomes its source.
+                if self._sources.setdefault(name, sender) != sender:
+                    self._enqueue(sender, Prune(logs=name))
             case Offer.ORPHAN:
-                self._nursery.start_soon(self._compare_with, sender)
+                self._nursery.start_soon(self._sync_with, sender)
             case Offer.FULL:
-                self._ledger.note(sender, "table-full", "another log than there is room for")
+                self._reputation.note(sender, "table-full", "a log beyond the limit on logs")
             case _:
                 pass
 
     def _count_duplicate(self, name: bytes, sender: PeerId) -> None:
-        """Some cross our Prune on the way, no more than a queue holds."""
+        """Count a duplicate. Up to a queue's worth may cross a Prune in flight, and more than that is a replay."""
         self.duplicates += 1
-        if (lane := self._lanes.get(sender)) is not None:
-            lane.stale[name] += 1
-            if lane.stale[name] > QUEUE_MAX:
-                self._ledger.note(sender, "replay", "batches that we have")
+        if (neighbor := self._neighbors.get(sender)) is not None:
+            neighbor.stale[name] += 1
+            if neighbor.stale[name] > QUEUE_MAX:
+                self._reputation.note(sender, "replay", "too many duplicate batches")
 
-    def _take_asked(self, batches: Sequence[bytes], sender: PeerId) -> bool:
-        offered = [self._offer(packed, sender) for packed in batches if not self._ledger.banned(sender)]
-        self._remember()
-        return any(one is not None and one[0] in NEWS for one in offered)
+    def _take_pulled(self, batches: Sequence[bytes], sender: PeerId) -> bool:
+        offered = [self._offer(packed, sender) for packed in batches if not self._reputation.banned(sender)]
+        self._remember_digest()
+        return any(result is not None and result[0] in NEW_OUTCOMES for result in offered)
 
     def _offer(self, packed: bytes, sender: PeerId) -> tuple[Offer, bytes] | None:
         try:
             outcome, name = self._logs.offer(packed)
         except InvalidBatch as error:
-            self._ledger.note(sender, error.fault, "a batch that no honest peer passes on")
+            self._reputation.note(sender, error.fault, "an invalid batch")
             return None
-        if outcome in NEWS:
-            self._news_s = trio.current_time()
+        if outcome in NEW_OUTCOMES:
+            self._last_new_s = trio.current_time()
             self._changed()
         if outcome is Offer.FORK:
-            self._denounce(name)
+            self._broadcast_fork(name)
         elif outcome is Offer.DISPLACED:
-            self._ledger.note(self._logs.proof(name)[0], "openings", "logs of which none can count")
+            self._reputation.note(
+                self._logs.proof(name)[0], "openings", "too many logs that cannot count yet"
+            )
         return outcome, name
 
-    def _denounce(self, name: bytes) -> None:
-        """Whoever holds either side of a fork must hear of the other."""
+    def _broadcast_fork(self, name: bytes) -> None:
+        """Send the proof of a fork to all neighbors, which may each hold only one side of it."""
         author, proof = self._logs.proof(name)
-        self._ledger.note(author, "equivocation", "two batches after the same one")
-        for peer in self._lanes:
+        self._reputation.note(author, "equivocation", "two batches with the same predecessor")
+        for peer in self._neighbors:
             for packed in proof:
-                self._say(peer, packed)
+                self._enqueue(peer, packed)
 
-    def _push(self, packed: bytes, name: bytes, bringer: PeerId | None) -> None:
-        for peer, lane in self._lanes.items():
-            if peer != bringer and name not in lane.quiet and not self._ledger.banned(peer):
-                self._say(peer, packed)
+    def _push(self, packed: bytes, name: bytes, source: PeerId | None) -> None:
+        for peer, neighbor in self._neighbors.items():
+            if peer != source and name not in neighbor.pruned and not self._reputation.banned(peer):
+                self._enqueue(peer, packed)
 
-    def _remember(self) -> None:
-        """What we hold now is what others may hear of: once for all that one message brought."""
+    def _remember_digest(self) -> None:
+        """Remember the current version vector. Called once per message, not once per batch."""
         self._digests[self._logs.digest()] = None
         if len(self._digests) > DIGESTS_REMEMBERED:
             del self._digests[next(iter(self._digests))]
 
-    # --- comparing --------------------------------------------------------------------------------------------------
+    # --- triggering syncs -----------------------------------------------------------------------------------------
 
     def heard_digest(self, peer: PeerId, digest: bytes) -> None:
-        """A member tells of its version vector. One that was never ours, and stays so, is asked about.
+        """Handle the version vector digest in a member's heartbeat, and sync if it stays unknown.
 
-        Vectors differ by what is under way, so a single unknown one means nothing while news keeps coming.
+        Vectors differ by the batches in flight, so one unknown digest means nothing while new batches keep arriving.
         """
         if self._nursery is None or digest in self._digests:
             self._unknown.pop(peer, None)
@@ -236,136 +234,136 @@ class LogSpread:
         count, before = self._unknown.get(peer, (0, b""))
         if count + 1 < UNKNOWN_MAX and digest != before:
             self._unknown[peer] = (count + 1, digest)
-            if not self._waits_until_still:
-                self._waits_until_still = True
-                self._nursery.start_soon(self._ask_once_still)
+            if not self._awaiting_quiet:
+                self._awaiting_quiet = True
+                self._nursery.start_soon(self._sync_when_quiet)
             return
-        self._ask_about(peer)
+        self._sync_about(peer)
 
-    async def _ask_once_still(self) -> None:
-        """The last batch of a log has none after it that would show its loss."""
+    async def _sync_when_quiet(self) -> None:
+        """Sync once no new batch has arrived for a while. The loss of a log's last batch is not detected otherwise."""
         heard_s = trio.current_time()
         while True:
-            still_s = max(heard_s, self._news_s) + STILL_S
-            if trio.current_time() >= still_s:
+            quiet_s = max(heard_s, self._last_new_s) + QUIET_S
+            if trio.current_time() >= quiet_s:
                 break
-            await trio.sleep_until(still_s)
-        self._waits_until_still = False
+            await trio.sleep_until(quiet_s)
+        self._awaiting_quiet = False
         unknown = [peer for peer, (_, digest) in self._unknown.items() if digest not in self._digests]
         if unknown:
-            self._ask_about(unknown[-1])
+            self._sync_about(unknown[-1])
 
-    def _ask_about(self, peer: PeerId) -> None:
-        """Ask ``peer`` what it holds, or a neighbour where it is none."""
+    def _sync_about(self, peer: PeerId) -> None:
+        """Sync with ``peer`` if it is a neighbor, and otherwise with a random neighbor."""
         assert self._nursery is not None
         self._unknown.pop(peer, None)
-        neighbours = sorted(self._lanes)
-        if neighbours:
-            asked = peer if peer in self._lanes else self._rng.choice(neighbours)
-            self._nursery.start_soon(self._compare_with, asked)
+        peers = sorted(self._neighbors)
+        if peers:
+            target = peer if peer in self._neighbors else self._rng.choice(peers)
+            self._nursery.start_soon(self._sync_with, target)
 
-    async def _compare_with(self, peer: PeerId) -> None:
-        if not self._ledger.banned(peer) and await self.exchange.ask(peer):
-            # What was asked for is not pushed on: others may have it, and ask if they do not.
-            self._say_to_all([Compare(digest=self._logs.digest())], but=peer)
+    async def _sync_with(self, peer: PeerId) -> None:
+        if not self._reputation.banned(peer) and await self.exchange.ask(peer):
+            # Pulled batches are not pushed on. Neighbors may have them already, and can pull them if not.
+            self._enqueue_for_all([Compare(digest=self._logs.digest())], exclude=peer)
 
     # --- on the wire ------------------------------------------------------------------------------------------------
 
-    def _say_to_all(self, messages: list[Message], *, but: PeerId | None = None) -> None:
-        for peer in self._lanes:
-            if peer != but:
+    def _enqueue_for_all(self, messages: list[Message], *, exclude: PeerId | None = None) -> None:
+        for peer in self._neighbors:
+            if peer != exclude:
                 for message in messages:
-                    self._say(peer, message)
+                    self._enqueue(peer, message)
 
-    def _say(self, peer: PeerId, item: bytes | Message) -> None:
-        lane = self._lanes.get(peer)
-        if lane is None:
+    def _enqueue(self, peer: PeerId, item: bytes | Message) -> None:
+        neighbor = self._neighbors.get(peer)
+        if neighbor is None:
             return
-        if len(lane.queue) >= QUEUE_MAX:
-            lane.queue.clear()
+        if len(neighbor.queue) >= QUEUE_MAX:
+            neighbor.queue.clear()
             item = Compare(digest=self._logs.digest())
-        lane.queue.append(item)
-        lane.filled.set()
+        neighbor.queue.append(item)
+        neighbor.filled.set()
 
-    async def _speak(self, peer: PeerId, lane: _Lane) -> None:
-        """Send what is queued for ``peer``, until the lane is closed: on one stream while there is something."""
+    async def _send_loop(self, peer: PeerId, neighbor: _Neighbor) -> None:
+        """Send the queue of ``peer`` until it disconnects, reusing one stream while there is traffic."""
         retry_s = RETRY_S_MIN
-        with lane.scope:
+        with neighbor.scope:
             while True:
-                await lane.filled.wait()
+                await neighbor.filled.wait()
                 try:
                     stream = await self._transport.open_stream(peer, LOG_PROTOCOL)
                     try:
-                        # Nothing is ever read here, and what is queued is not for a peer that refuses to listen.
+                        # This stream is never read, so check that the peer accepted it before draining the queue.
                         await stream.wait_agreed()
                         retry_s = RETRY_S_MIN
-                        while lane.filled.is_set():
-                            while lane.queue:
-                                await send_message(stream, self._next(lane))
-                            lane.filled = trio.Event()
-                            with trio.move_on_after(LANE_QUIET_S):
-                                await lane.filled.wait()
+                        while neighbor.filled.is_set():
+                            while neighbor.queue:
+                                await send_message(stream, self._next(neighbor))
+                            neighbor.filled = trio.Event()
+                            with trio.move_on_after(STREAM_IDLE_S):
+                                await neighbor.filled.wait()
                     finally:
                         stream.close()
                 except (TransportError, trio.BrokenResourceError) as error:
-                    # What was under way may be lost, and nothing may follow that would show it.
+                    # Batches in flight may be lost, and no later batch may reveal that.
                     log.debug("push failed", peer=peer, error=str(error))
-                    if not lane.queue or not isinstance(lane.queue[-1], Compare):
-                        self._say(peer, Compare(digest=self._logs.digest()))
+                    if not neighbor.queue or not isinstance(neighbor.queue[-1], Compare):
+                        self._enqueue(peer, Compare(digest=self._logs.digest()))
                     await trio.sleep(retry_s)
                     if isinstance(error, ProtocolUnsupported):
-                        # Just starting at first; for ever, a rendezvous, which holds no records.
+                        # The peer is either still starting or a rendezvous, which never holds probes.
                         retry_s = min(2 * retry_s, RETRY_S_MAX)
 
-    def _next(self, lane: _Lane) -> Message:
-        item = lane.queue.popleft()
+    def _next(self, neighbor: _Neighbor) -> Message:
+        item = neighbor.queue.popleft()
         if not isinstance(item, bytes):
             return item
-        batches, room_bytes = [item], self._limits.frame_bytes_max // 2
-        while lane.queue and len(batches) < BATCHES_PER_MESSAGE_MAX:
-            following = lane.queue[0]
-            if not isinstance(following, bytes) or (room_bytes := room_bytes - len(following)) < 0:
+        batches, capacity_bytes = [item], self._limits.frame_bytes_max // 2
+        while neighbor.queue and len(batches) < BATCHES_PER_MESSAGE_MAX:
+            following = neighbor.queue[0]
+            if not isinstance(following, bytes) or (capacity_bytes := capacity_bytes - len(following)) < 0:
                 break
             batches.append(following)
-            lane.queue.popleft()
+            neighbor.queue.popleft()
         return Push(batches=batches)
 
-    async def _listen(self, peer: PeerId, stream: FlowStream) -> None:
+    async def _receive_loop(self, peer: PeerId, stream: FlowStream) -> None:
         try:
-            while not self._ledger.banned(peer) and peer in self._company.peers():
+            while not self._reputation.banned(peer) and peer in self._peers.peers():
                 message = await receive_message(
                     stream, Push | Prune | Graft | Compare, bytes_max=self._limits.frame_bytes_max
                 )
                 if message is None:
                     return
-                self._heed(peer, message)
+                self._handle(peer, message)
         except MalformedMessage as error:
-            self._ledger.note(peer, "malformed", error.what)
+            self._reputation.note(peer, "malformed", error.what)
             raise
 
-    def _heed(self, peer: PeerId, message: Push | Prune | Graft | Compare) -> None:
-        lane = self._lanes.get(peer)
+    def _handle(self, peer: PeerId, message: Push | Prune | Graft | Compare) -> None:
+        neighbor = self._neighbors.get(peer)
         match message:
             case Push(batches=batches):
                 for packed in batches:
-                    if not self._ledger.banned(peer):
+                    if not self._reputation.banned(peer):
                         self._take_pushed(packed, peer)
-                self._remember()
-            case Prune(logs=names) if lane is not None:
-                lane.quiet.update(name for name in _split(names) if self._logs.head(name) is not None)
-            case Graft(logs=names) if lane is not None:
-                lane.quiet.difference_update(_split(names))
-                # Whoever brings us a log and asks us for it has lost its own source, and with it ours.
-                self._dried_up(_split(names), peer)
+                self._remember_digest()
+            case Prune(logs=names) if neighbor is not None:
+                neighbor.pruned.update(name for name in _split(names) if self._logs.head(name) is not None)
+            case Graft(logs=names) if neighbor is not None:
+                neighbor.pruned.difference_update(_split(names))
+                # If our source for a log grafts it from us, it has lost its own source, and so have we.
+                self._graft(_split(names), peer)
             case Compare(digest=digest) if self._nursery is not None:
                 if digest not in self._digests:
-                    self._nursery.start_soon(self._compare_with, peer)
+                    self._nursery.start_soon(self._sync_with, peer)
             case _:
                 pass
 
 
 def _split(names: bytes) -> list[bytes]:
-    """Raises MalformedMessage unless they are whole."""
+    """Split concatenated log names. Raises MalformedMessage if the length does not fit."""
     if len(names) % LOG_NAME_BYTES:
         raise MalformedMessage(f"{len(names)} bytes of names that take {LOG_NAME_BYTES} each")
     return [names[at : at + LOG_NAME_BYTES] for at in range(0, len(names), LOG_NAME_BYTES)]

@@ -1,9 +1,9 @@
-"""Which of the batches that are held count: a pure function of what is held, whatever came first.
+"""Which of the held batches *count*, that is, are applied to the weights. Arrival order does not matter.
 
-* **Clocks.** A batch counts once those before it do and as many records are applied, less ``reach``, as its clock says.
-  More records never make a batch stop counting, so there is one greatest set of batches that count, whatever the order.
-* **Openings.** The logs that one author opened, by incarnation, count from the moment that enough records are
-  applied, less ``reach``: opening logs without end buys no room.
+* **Clocks.** A batch counts once its predecessors do and the number of counted probes reaches its clock minus
+  ``reach``. More probes never make a batch stop counting, so the resulting set is the same in any order.
+* **Openings.** Each further log of an author, in order of incarnation, counts only once another
+  ``opening_cost`` probes do, minus ``reach``. So an author cannot evade its share by opening new logs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gossamer.p2p.transport import PeerId
 
 
 class Counting:
-    """What counts of ``logs``, by name, and of what each author has ``opened``. Both are the caller's to change."""
+    """Tracks the batches that count. The caller owns and updates ``logs`` (by name) and ``opened`` (by author)."""
 
     def __init__(
         self, logs: Mapping[bytes, Log], opened: Mapping[PeerId, Sequence[Log]], rules: LogRules
@@ -26,27 +26,27 @@ class Counting:
         self._opened = opened
         self._rules = rules
         self.records = 0
-        """That count."""
+        """Number of probes that count."""
         self._waiting: list[tuple[int, bytes]] = []
-        """A heap of (records that must be applied, log): the first batch of each log that does not count yet."""
-        self._come: dict[bytes, Batch] = {}
-        self._gone: dict[bytes, Batch] = {}
+        """A heap of (probes needed, log name) for the first uncounted batch of each log."""
+        self._added: dict[bytes, Batch] = {}
+        self._removed: dict[bytes, Batch] = {}
 
     def _rank(self, log: Log) -> int:
-        """How many logs its author opened before it."""
+        """Return how many logs the same author opened before ``log``."""
         return sum(other.incarnation < log.incarnation for other in self._opened[log.author])
 
     def _need(self, log: Log, rank: int, number: int) -> int:
-        """How many records must be applied before batch ``number`` of ``log`` counts."""
+        """Return how many probes must count before batch ``number`` of ``log`` does."""
         return max(log.batch(number).clock, rank * self._rules.opening_cost) - self._rules.reach
 
     def wait(self, log: Log, rank: int | None = None) -> None:
-        """The next batch of ``log`` counts once it is its turn. ``rank``: how many its author opened before it."""
+        """Queue the next uncounted batch of ``log``. ``rank`` is the number of earlier logs by its author, if known."""
         rank = self._rank(log) if rank is None else rank
         heapq.heappush(self._waiting, (self._need(log, rank, log.counting), log.name))
 
     def go_on(self) -> None:
-        """Let every batch count whose turn it is, now that something was added."""
+        """Count every queued batch whose threshold is reached."""
         while self._waiting and self._waiting[0][0] <= self.records:
             log = self._logs[heapq.heappop(self._waiting)[1]]
             self.count(log, log.counting + 1)
@@ -54,35 +54,35 @@ class Counting:
                 self.wait(log)
 
     def count(self, log: Log, number: int) -> None:
-        """Let the first ``number`` batches of ``log`` count, and no more."""
+        """Make exactly the first ``number`` batches of ``log`` count."""
         for batch in log.between(number, log.counting):
             self.records -= len(batch.records)
-            if self._come.pop(batch.name, None) is None:
-                self._gone[batch.name] = batch
+            if self._added.pop(batch.name, None) is None:
+                self._removed[batch.name] = batch
         for batch in log.between(log.counting, number):
             self.records += len(batch.records)
-            if self._gone.pop(batch.name, None) is None:
-                self._come[batch.name] = batch
+            if self._removed.pop(batch.name, None) is None:
+                self._added[batch.name] = batch
         log.counting = number
 
     def again(self) -> None:
-        """Work out anew what counts beyond what is final, after something was taken away."""
+        """Recompute what counts beyond the final batches, after something was removed."""
         counting = {log.name: log.final for log in self._logs.values()}
         ranks = {
             log.name: rank
             for opened in self._opened.values()
             for rank, log in enumerate(sorted(opened, key=lambda log: log.incarnation))
         }
-        records = sum(log.end(log.final) for log in self._logs.values())
+        probes = sum(log.end(log.final) for log in self._logs.values())
         waiting = [
             (self._need(log, ranks[log.name], log.final), log.name)
             for log in self._logs.values()
             if log.length > log.final
         ]
         heapq.heapify(waiting)
-        while waiting and waiting[0][0] <= records:
+        while waiting and waiting[0][0] <= probes:
             log = self._logs[heapq.heappop(waiting)[1]]
-            records += len(log.batch(counting[log.name]).records)
+            probes += len(log.batch(counting[log.name]).records)
             counting[log.name] += 1
             if counting[log.name] < log.length:
                 heapq.heappush(waiting, (self._need(log, ranks[log.name], counting[log.name]), log.name))
@@ -91,13 +91,12 @@ class Counting:
         self._waiting = waiting
 
     def forget_dropped(self) -> None:
-        """Wait no longer for logs that are held no more."""
         self._waiting = [(need, name) for need, name in self._waiting if name in self._logs]
         heapq.heapify(self._waiting)
 
     def take_changes(self) -> tuple[list[Batch], list[Batch]]:
-        """The batches that came to count since the last call, and those that no longer do."""
-        come, gone = list(self._come.values()), list(self._gone.values())
-        self._come.clear()
-        self._gone.clear()
-        return come, gone
+        """Return the batches that began to count since the last call, and those that stopped counting."""
+        added, removed = list(self._added.values()), list(self._removed.values())
+        self._added.clear()
+        self._removed.clear()
+        return added, removed

@@ -1,8 +1,7 @@
-"""One log of records as a node holds it: a chain of batches without gaps, how many of them count, and where it ends.
+"""One probe log as a node holds it: a gapless chain of batches, and how many of them count.
 
-Owns the arithmetic between a batch's number, its place in what is held and the records up to it, and the two forms in
-which others are told how far a log goes: a row of a version vector and an entry of a settlement. Decides nothing: which
-batches count is for ``gossip.probes.logs`` to say.
+A log's extent is reported to other peers as a version vector row or as a settlement entry.
+``gossip.probes.logs`` decides which batches count.
 """
 
 from __future__ import annotations
@@ -20,74 +19,72 @@ _ROW = struct.Struct(f">{LOG_NAME_BYTES}sQ32sB")
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """How far a log goes: an entry of a version vector."""
+    """The end of a log: one entry of a version vector."""
 
     log: bytes
     number: int
-    """Batches."""
+    """Number of batches."""
     name: bytes
-    """Of the last batch."""
+    """Hash of the last batch."""
     forked: bool
 
     @property
     def row(self) -> bytes:
-        """As it travels (``gossip.probes.messages.Heads``)."""
+        """The wire encoding (see ``gossip.probes.messages.Heads``)."""
         return _ROW.pack(self.log, self.number, self.name, self.forked)
 
 
 @dataclass(slots=True, eq=False)
 class Log:
-    """What one node holds of one log. Numbers count batches from the first that there ever was."""
+    """The held part of one log. Batch numbers start at the log's first batch, even if that was pruned."""
 
     name: bytes
     author: PeerId
     incarnation: int
     base: Batch | None = None
-    """The last batch that is not held any more, without its records; None where the first one still is."""
+    """The last pruned batch, without its probes; None if nothing was pruned."""
     chain: list[Batch] = field(default_factory=list)
-    """What is held after that."""
     counting: int = 0
-    """How many batches count, those before the chain among them."""
+    """Number of batches that count, including pruned ones."""
     final: int = 0
-    """How many batches of it no fork can take back."""
+    """Number of batches that no fork can undo."""
     rivals: tuple[bytes, bytes] | None = None
-    """Two packed batches that would both go on from the end of the chain: the proof that the log is forked."""
+    """The proof of a fork: two packed batches that both continue the chain."""
     exposed: bool = False
-    """Whether a fork below ``final`` was seen: its author need not be blamed for every copy of it."""
+    """True if a fork below ``final`` was seen, so that its author is not reported again for every copy."""
 
     @property
     def start(self) -> int:
-        """Batches before the chain."""
+        """Number of pruned batches."""
         return 0 if self.base is None else self.base.number + 1
 
     @property
     def length(self) -> int:
-        """All batches up to the end of the chain."""
+        """Number of batches, including pruned ones."""
         return self.start + len(self.chain)
 
     def batch(self, number: int) -> Batch:
-        """Batch ``number``, which must be held or be the base."""
+        """Return batch ``number``, which must be held or be the base."""
         if number < self.start:
             assert self.base is not None
             return self.base
         return self.chain[number - self.start]
 
     def end(self, number: int) -> int:
-        """Records of its first ``number`` batches."""
+        """Return the number of probes in the first ``number`` batches."""
         return self.batch(number - 1).end if number else 0
 
     def between(self, first: int, number: int) -> list[Batch]:
-        """Batches from ``first`` up to ``number``."""
+        """Return the batches from ``first`` up to, but excluding, ``number``."""
         return self.chain[first - self.start : number - self.start]
 
     @property
     def head(self) -> Head:
-        """How far it goes."""
         name = self.batch(self.length - 1).name if self.length else bytes(32)
         return Head(self.name, self.length, name, self.rivals is not None)
 
     def skeleton(self) -> list[bytes]:
-        """Names of batches from the last one back, ever further apart, and of the one before the chain."""
+        """Return batch hashes from the newest backwards at doubling distances, followed by the base's."""
         back = [0, *(1 << exponent for exponent in range(len(self.chain).bit_length()))]
         names = [self.chain[-1 - steps].name for steps in back if steps < len(self.chain)]
         return names if self.base is None else [*names, self.base.name]
@@ -96,7 +93,7 @@ class Log:
 
     @property
     def settled(self) -> SettledLog:
-        """What counts of it, as a snapshot names it."""
+        """The counted part of the log as a settlement entry."""
         last = self.batch(self.counting - 1)
         return SettledLog(
             author=self.author,
@@ -108,16 +105,16 @@ class Log:
         )
 
     def holds(self, entry: SettledLog) -> bool:
-        """Whether this log could be taken back to where ``entry`` ends, and is the one that ends there."""
+        """Return whether the last batch of ``entry`` is in this chain or is its base."""
         if not self.start <= entry.number <= self.length:
             return False
         return self.batch(entry.number - 1).name == entry.name
 
     def begin_after(self, entry: SettledLog) -> list[Batch]:
-        """Hold no batch that ``entry`` holds; returns those that were, and their base."""
-        let_go = self.between(self.start, entry.number)
+        """Prune the batches that ``entry`` covers. Return them and the previous base."""
+        pruned = self.between(self.start, entry.number)
         if self.base is not None:
-            let_go.append(self.base)
+            pruned.append(self.base)
         del self.chain[: entry.number - self.start]
         self.base = Batch(
             name=entry.name,
@@ -131,17 +128,17 @@ class Log:
             previous=None,
             packed=b"",
         )
-        return let_go
+        return pruned
 
 
 def parse_rows(rows: bytes) -> list[Head]:
-    """The version vector in ``rows``. Raises MalformedMessage unless every row is whole, sound and in its place."""
+    """Decode a version vector. Raises MalformedMessage unless its rows are complete, valid and sorted."""
     if len(rows) % HEAD_ROW_BYTES:
         raise MalformedMessage(f"{len(rows)} bytes of rows that take {HEAD_ROW_BYTES} each")
     heads: list[Head] = []
     for at in range(0, len(rows), HEAD_ROW_BYTES):
         log, number, name, flag = _ROW.unpack_from(rows, at)
         if flag > 1 or (number == 0 and not flag) or (heads and heads[-1].log >= log):
-            raise MalformedMessage("a version vector that no table has")
+            raise MalformedMessage("an invalid version vector")
         heads.append(Head(log, number, name, bool(flag)))
     return heads

@@ -1,18 +1,13 @@
-"""The records of a run that one node holds, and which of them count.
+"""All probe logs that a node holds, and which of their batches count. It does no I/O and never touches weights.
 
-Owns the logs, the proofs that some of them are forked, and the rule by which batches are applied. It never sends
-anything, never reads a clock and never touches weights: whoever asks is told which batches came to count and which no
-longer do.
+A log is a gapless chain of batches. Which batches count depends only on what is held, never on the order of arrival:
 
-A log is a chain of batches, held without gaps. Which of them count is decided by what is held alone, never by the order
-in which it came:
+* **Forks.** Two batches with the same predecessor prove that their author signed two histories. Every node that holds
+  the proof ends the log before them and undoes what counted beyond. Batches below ``final`` no longer change.
+* **Clocks** and **openings** determine when a batch begins to count: see ``gossip.probes.counting``.
 
-* **Forks.** Two batches after the same one prove that their author signed two histories. The log ends before them, at
-  everyone who holds the proof, and what counted beyond is taken back. Below ``final`` a log no longer changes.
-* **Clocks** and **openings** say when a batch counts: see ``gossip.probes.counting``.
-
-Two tables merge by offering each what the other holds, which is commutative, associative and idempotent: a replicated
-set with a deterministic view (Shapiro et al., "Conflict-free replicated data types", SSS 2011).
+Two nodes merge their logs by offering each other what they hold. That is commutative, associative and idempotent, so
+the logs are a CRDT with a deterministic view (Shapiro et al., "Conflict-free replicated data types", SSS 2011).
 """
 
 from __future__ import annotations
@@ -46,15 +41,13 @@ from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 WAITING_PER_LOG_MAX = 16
-"""Batches of one log that are held although they do not count yet; the rest is asked for when they do."""
+"""Limit on the uncounted batches held per log. Later ones are fetched once these count."""
 
 OPENINGS_WAITING_MAX = 16
-"""Logs of one author that are held although nothing of them counts yet: the first ones, as none counts before them."""
+"""Limit on an author's logs without a counted batch. The earliest are retained, because they count first."""
 
 
 class RecordLogs:
-    """All logs of one run that a node holds."""
-
     def __init__(self, *, run: bytes, signer: Signer, rules: LogRules) -> None:
         self._run = run
         self._signer = signer
@@ -64,21 +57,20 @@ class RecordLogs:
     def _clear(self) -> None:
         self._logs: dict[bytes, Log] = {}
         self._batches: dict[bytes, Batch] = {}
-        """By name: every batch of every chain, and the bases."""
+        """Every held batch and every base, by hash."""
         self._opened: dict[PeerId, list[Log]] = {}
-        """What each author opened."""
         self._counting = Counting(self._logs, self._opened, self._rules)
         self._stale = False
-        """Whether what counts is to be worked out anew: once for any number of forks, when somebody asks."""
+        """True if the counted set must be recomputed. That is done lazily, once for any number of forks."""
         self._restoring = False
-        """Whether what is offered was held before, all of it at once: then nothing is too much."""
+        """True during ``restore``, which suspends the limits on waiting batches and logs."""
 
-    # --- what is offered ----------------------------------------------------------------------------------------
+    # --- adding batches -------------------------------------------------------------------------------------------
 
     def offer(self, packed: bytes) -> tuple[Offer, bytes]:
-        """Hold a batch from anywhere, if it belongs here; returns also the name of its log, where that can be told.
+        """Try to add a batch. Return the outcome and the name of its log, which is empty if unknown.
 
-        Raises InvalidBatch for one that is valid nowhere.
+        Raises InvalidBatch for an invalid one.
         """
         message = parse(packed)
         held = self._batches.get(name_of(self._run, message))
@@ -99,10 +91,10 @@ class RecordLogs:
             if before is None:
                 return Offer.ORPHAN, b""
             log = self._logs[before.log]
-        place = 0 if before is None else before.number + 1
-        if log is not None and (place < log.start or (place < log.final and log.exposed)):
+        index = 0 if before is None else before.number + 1
+        if log is not None and (index < log.start or (index < log.final and log.exposed)):
             return Offer.KNOWN, log.name
-        if log is not None and place == log.length:
+        if log is not None and index == log.length:
             if log.rivals is not None:
                 return Offer.KNOWN, log.name
             if log.length - log.counting >= WAITING_PER_LOG_MAX and not self._restoring:
@@ -110,9 +102,9 @@ class RecordLogs:
         batch = check(self._run, packed, message, before, self._rules, self._signer)
         if log is None:
             return Offer.DISPLACED if self._open(batch) else Offer.ACCEPTED, batch.log
-        if place < log.length:
-            if place >= log.final:
-                self._cut(log, place, batch)
+        if index < log.length:
+            if index >= log.final:
+                self._cut(log, index, batch)
             else:
                 log.exposed = True
             return Offer.FORK, log.name
@@ -120,35 +112,35 @@ class RecordLogs:
         return Offer.ACCEPTED, batch.log
 
     def restore(self, packed: Iterable[bytes]) -> list[Fault]:
-        """Hold again what a table held, in whatever order; returns the faults of what is valid nowhere.
+        """Add previously held batches in any order, and return the faults of the invalid ones.
 
-        Read log by log, batches have to wait for those of other logs, and more of them than are held of what is news.
-        So what counts is worked out once all are here.
+        Batches that are read log by log wait for those of other logs, in greater numbers than ``offer``
+        normally allows. So the counted set is computed only after all of them are added.
         """
         self._restoring = self._stale = True
-        faults, left, before = [], list(packed), -1
-        while len(left) != before:
-            before, orphans = len(left), []
-            for item in left:
+        faults, remaining, before = [], list(packed), -1
+        while len(remaining) != before:
+            before, orphans = len(remaining), []
+            for item in remaining:
                 try:
                     if self.offer(item)[0] is Offer.ORPHAN:
                         orphans.append(item)
                 except InvalidBatch as error:
                     faults.append(error.fault)
-            left = orphans
+            remaining = orphans
         self._restoring = False
         self._refresh()
         return faults
 
     def _last_waiting(self, author: PeerId, count: int = OPENINGS_WAITING_MAX) -> Log | None:
-        """The log of ``author`` that gives way to an earlier one; None while fewer than ``count`` wait."""
+        """Return the author's latest log without a counted batch, or None if it has fewer than ``count`` such logs."""
         waiting = [log for log in self._opened.get(author, ()) if not log.counting]
         if len(waiting) < count or self._restoring:
             return None
         return max(waiting, key=lambda log: log.incarnation)
 
     def _open(self, batch: Batch) -> bool:
-        """Returns whether another log had to give way."""
+        """Start a log with ``batch``, and return whether that evicted another log."""
         if (last := self._last_waiting(batch.author)) is not None:
             self._drop(last)
         log = self._add_log(batch.log, batch.author, batch.incarnation)
@@ -163,7 +155,7 @@ class RecordLogs:
         return last is not None
 
     def _drop(self, log: Log) -> None:
-        """Forget a log of which nothing counts."""
+        """Remove a log that has no counted batch."""
         for batch in log.chain:
             del self._batches[batch.name]
         self._opened[log.author].remove(log)
@@ -182,20 +174,20 @@ class RecordLogs:
             self._counting.wait(log)
             self._counting.go_on()
 
-    def _cut(self, log: Log, place: int, rival: Batch) -> None:
-        """End ``log`` before ``place``, where it holds another batch than ``rival``."""
-        log.rivals = log.batch(place).packed, rival.packed
-        self._counting.count(log, min(log.counting, place))
-        for batch in log.between(place, log.length):
+    def _cut(self, log: Log, index: int, rival: Batch) -> None:
+        """End ``log`` before ``index``, where ``rival`` conflicts with the held batch."""
+        log.rivals = log.batch(index).packed, rival.packed
+        self._counting.count(log, min(log.counting, index))
+        for batch in log.between(index, log.length):
             del self._batches[batch.name]
-        del log.chain[place - log.start :]
+        del log.chain[index - log.start :]
         self._stale = True
 
     # --- which batches count --------------------------------------------------------------------------------------
 
     @property
     def records(self) -> int:
-        """Records that count: the clock of what is made here next."""
+        """Number of probes that count, which is the clock of this node's next batch."""
         self._refresh()
         return self._counting.records
 
@@ -204,7 +196,6 @@ class RecordLogs:
             self._count_again()
 
     def _count_again(self) -> None:
-        """Work out anew what counts beyond what is final, after something was taken away."""
         self._counting.again()
         for author in self._opened:
             while (last := self._last_waiting(author, OPENINGS_WAITING_MAX + 1)) is not None:
@@ -213,20 +204,20 @@ class RecordLogs:
         self._stale = False
 
     def take_changes(self) -> tuple[list[Batch], list[Batch]]:
-        """The batches that came to count since the last call, and those that no longer do."""
+        """Return the batches that began to count since the last call, and those that stopped counting."""
         self._refresh()
         return self._counting.take_changes()
 
-    # --- what is settled ------------------------------------------------------------------------------------------
+    # --- settlements ----------------------------------------------------------------------------------------------
 
     def settlement(self) -> Settlement:
-        """What counts now, as a snapshot of it names it."""
+        """Return the settlement that covers exactly the batches that count now."""
         self._refresh()
         logs = sorted(self._logs.values(), key=lambda log: (log.author, log.incarnation))
         return Settlement(logs=[log.settled for log in logs if log.counting])
 
     def above(self, settlement: Settlement) -> list[Batch] | None:
-        """The batches that count and ``settlement`` does not hold; None where it holds what does not count here."""
+        """Return the counted batches beyond ``settlement``, or None if it covers any that do not count here."""
         self._refresh()
         held = self.named(settlement)
         for name, entry in held.items():
@@ -242,8 +233,9 @@ class RecordLogs:
         ]
 
     def settle(self, settlement: Settlement) -> bool:
-        """Let what ``settlement`` holds be final, and nothing else, whatever was before: what counts then depends on it
-        and on what is held. False, and nothing has changed, unless all of it is held here and no more is let go of.
+        """Make exactly the batches in ``settlement`` final, replacing any previous settlement.
+
+        Returns False and changes nothing if some of them are not held, or if batches beyond it were already pruned.
         """
         entries = self.named(settlement)
         if not all(name in self._logs and self._logs[name].holds(entry) for name, entry in entries.items()):
@@ -257,9 +249,9 @@ class RecordLogs:
         return True
 
     def begin_from(self, settlement: Settlement) -> None:
-        """Hold what ``settlement`` holds, whatever was held before, and what of that goes on from it.
+        """Reset to ``settlement``, and retain only the held batches that continue it.
 
-        ``take_changes`` then gives what counts beyond it.
+        ``take_changes`` then returns the batches that count beyond it.
         """
         held = [batch.packed for log in self._logs.values() for batch in log.chain]
         held += [packed for log in self._logs.values() for packed in log.rivals or ()]
@@ -272,8 +264,7 @@ class RecordLogs:
         self.restore(held)
 
     def forget(self, settlement: Settlement) -> bool:
-        """Let go of the batches that ``settlement`` holds: a snapshot stands for them. False, and nothing has changed,
-        unless all of them are final."""
+        """Prune the batches that ``settlement`` covers. Return False and change nothing unless all are final."""
         entries = self.named(settlement)
         if not all(
             name in self._logs and entry.number <= self._logs[name].final for name, entry in entries.items()
@@ -291,20 +282,20 @@ class RecordLogs:
         self._batches[log.base.name] = log.base
 
     def named(self, settlement: Settlement) -> dict[bytes, SettledLog]:
-        """The entries of ``settlement`` by the names of their logs."""
+        """Return the entries of ``settlement`` by log name."""
         return {
             log_name(self._run, PeerId(entry.author), entry.incarnation): entry for entry in settlement.logs
         }
 
-    # --- what is held ---------------------------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------------------------
 
     def heads(self) -> list[Head]:
-        """The version vector: every log, by name. Tables with equal vectors hold the same and count the same."""
+        """Return the version vector, sorted by log name. Nodes with equal vectors hold and count the same batches."""
         self._refresh()
         return [log.head for _, log in sorted(self._logs.items())]
 
     def lacks(self, head: Head) -> bool:
-        """Whether another table with this ``head`` holds something that this one does not."""
+        """Return whether a peer with this ``head`` holds something that this node does not."""
         held = self._logs.get(head.log)
         if held is None:
             return True
@@ -313,34 +304,32 @@ class RecordLogs:
         if head.forked and (held.rivals is None or head.number < held.length):
             return True
         if held.rivals is not None and head.number > held.length:
-            # What goes on after a fork counts nowhere; it is the other side that lacks the proof.
+            # Batches after a fork never count. It is the peer that lacks the proof.
             return False
         return head.number > 0 and head.name not in self._batches
 
     def head(self, log: bytes) -> Head | None:
-        """How far one log goes."""
         held = self._logs.get(log)
         return None if held is None else held.head
 
     def proof(self, log: bytes) -> tuple[PeerId, tuple[bytes, ...]]:
-        """The author of a log, and the two batches that prove it forked, or none."""
+        """Return the author of a log and the two batches that prove its fork, if there is one."""
         held = self._logs[log]
         return held.author, held.rivals or ()
 
     def last(self, log: bytes) -> Batch | None:
-        """The last batch of a log: what its author goes on from."""
         held = self._logs.get(log)
         return held.batch(held.length - 1) if held is not None and held.length else None
 
     def describe(self, log: bytes) -> tuple[PeerId, int, int, int]:
-        """Author, incarnation, records that count and records that wait, of a log that is held."""
+        """Return the author, incarnation, counted probes and waiting probes of a held log."""
         self._refresh()
         held = self._logs[log]
         counting = held.end(held.counting)
         return held.author, held.incarnation, counting, held.end(held.length) - counting
 
     def takes_more(self, log: bytes, author: PeerId) -> bool:
-        """Whether a next batch of ``log`` would be held: not too many of it, or logs of its author, wait to count."""
+        """Return whether the limits on waiting batches and logs allow another batch of ``log``."""
         self._refresh()
         held = self._logs.get(log)
         if held is None:
@@ -348,34 +337,34 @@ class RecordLogs:
         return held.length - held.counting < WAITING_PER_LOG_MAX
 
     def stranded(self, log: bytes) -> bool:
-        """Whether ``log`` ends in what waits for records that a fork took away, and another log would not have to."""
-        held, records = self._logs.get(log), self.records
+        """Return whether ``log`` waits for probes that a fork removed, and a new log would not have to wait."""
+        held, probes = self._logs.get(log), self.records
         if held is None or held.counting == held.length:
             return False
-        another = len(self._opened[held.author]) * self._rules.opening_cost
-        return another <= records + self._rules.reach < held.batch(held.length - 1).clock
+        new_log_cost = len(self._opened[held.author]) * self._rules.opening_cost
+        return new_log_cost <= probes + self._rules.reach < held.batch(held.length - 1).clock
 
     @property
     def waiting(self) -> int:
-        """Records that are held and do not count yet."""
+        """Number of held probes that do not count yet."""
         self._refresh()
         return sum(log.end(log.length) - log.end(log.counting) for log in self._logs.values())
 
     def counting(self) -> Iterator[Batch]:
-        """Every batch that is held and counts."""
+        """Yield every held batch that counts."""
         self._refresh()
         for log in self._logs.values():
             yield from log.between(log.start, log.counting)
 
     def batches(self) -> Iterator[Batch]:
-        """Every batch that is held, those of a log in order."""
+        """Yield every held batch, in order within each log."""
         for log in self._logs.values():
             yield from log.chain
 
     def after(self, log: bytes, names: Sequence[bytes], bytes_max: int) -> list[bytes]:
-        """What goes on from the last batch of ``log`` among ``names``: packed, in order, as much as fits.
+        """Return the packed batches of ``log`` after the newest one in ``names``, in order, up to ``bytes_max``.
 
-        ``names`` tells what the other side holds of it. Where the log ends in a fork, the proof comes last.
+        ``names`` are hashes of batches that the requester holds. If the log ends in a fork, the proof comes last.
         """
         held = self._logs.get(log)
         if held is None:
@@ -384,17 +373,16 @@ class RecordLogs:
         packed = [batch.packed for batch in held.between(max(common + 1, held.start), held.length)]
         packed += held.rivals or ()
         sizes = itertools.accumulate(map(len, packed))
-        some = [item for item, size in zip(packed, sizes, strict=True) if size <= bytes_max]
-        return some[:BATCHES_PER_MESSAGE_MAX]
+        fitting = [item for item, size in zip(packed, sizes, strict=True) if size <= bytes_max]
+        return fitting[:BATCHES_PER_MESSAGE_MAX]
 
     def skeleton(self, log: bytes) -> list[bytes]:
-        """Names of batches from the last one back, ever further apart: enough to find where two histories part."""
+        """Return batch hashes at doubling distances from the head, enough to find where two histories diverge."""
         return self._logs[log].skeleton() if log in self._logs else []
 
     def rows(self) -> bytes:
-        """The version vector as it travels (``gossip.probes.messages.Heads``)."""
+        """Return the wire encoding of the version vector (see ``gossip.probes.messages.Heads``)."""
         return b"".join(head.row for head in self.heads())
 
     def digest(self) -> bytes:
-        """BLAKE3 of the version vector, 32 bytes."""
         return blake3(self.rows()).digest()

@@ -1,4 +1,4 @@
-"""Messages of one-byte mode: what peers learned, as signed batches that are chained by their hashes."""
+"""The messages of one-byte mode: signed, hash-chained batches of probes, and the protocols that replicate them."""
 
 from __future__ import annotations
 
@@ -12,35 +12,31 @@ from gossamer.p2p.transport import ProtocolName
 LOG_PROTOCOL = ProtocolName("/gossamer/log/1")
 LOG_SYNC_PROTOCOL = ProtocolName("/gossamer/log-sync/1")
 
-
-# --- records: one-byte mode, what peers learned as signed, hash-chained batches -----------------------------------
-
-
 RECORDS_PER_BATCH_MAX = 4096
 Records = Annotated[bytes, Meta(min_length=1, max_length=RECORDS_PER_BATCH_MAX)]
-"""One byte each (``training.one_byte.byte_code``), in the order of their sequence numbers."""
+"""One byte per probe (``training.one_byte.byte_code``), in sequence order."""
 
 PACKED_BATCH_BYTES_MAX = RECORDS_PER_BATCH_MAX + 512
 
 
 class FirstBatch(Message, frozen=True):
-    """Opens a log: its author's, in this incarnation of it. Records have sequence numbers from 0 on.
+    """The first batch of a log, which is identified by author and incarnation. Probes are numbered from 0.
 
-    The signature's purpose is ``gossamer/batch/1`` and its payload the canonical bytes of a FirstBatchClaim, whose
-    BLAKE3 digest is the name of the batch.
+    Signed for the purpose ``gossamer/batch/1``, over the canonical bytes of a FirstBatchClaim. The BLAKE3
+    digest of those bytes is the batch's name.
     """
 
     author: PeerText
     incarnation: Annotated[int, Meta(ge=0, le=2**63 - 1)]
-    """Random: an author without its own synced head opens another log, and never forks one."""
+    """Random. An author that has no durable head opens a new log instead of forking its old one."""
     clock: Count
-    """Records that the author had applied when it made the last of these."""
+    """Number of probes that the author had applied when it made these."""
     records: Records
     signature: Signature
 
 
 class NextBatch(Message, frozen=True):
-    """Goes on where ``previous`` ended, by the same author; the payload of its signature is a NextBatchClaim."""
+    """The batch after ``previous``, by the same author. Signed over a NextBatchClaim."""
 
     previous: Hash
     clock: Count
@@ -49,7 +45,7 @@ class NextBatch(Message, frozen=True):
 
 
 class FirstBatchClaim(Message, frozen=True):
-    """What the signature of a FirstBatch covers, and what it is named by."""
+    """The signed and hashed payload of a FirstBatch."""
 
     run: Hash
     author: PeerText
@@ -59,7 +55,7 @@ class FirstBatchClaim(Message, frozen=True):
 
 
 class NextBatchClaim(Message, frozen=True):
-    """What the signature of a NextBatch covers, and what it is named by."""
+    """The signed and hashed payload of a NextBatch."""
 
     run: Hash
     previous: Hash
@@ -68,44 +64,44 @@ class NextBatchClaim(Message, frozen=True):
 
 
 PackedBatch = Annotated[bytes, Meta(min_length=1, max_length=PACKED_BATCH_BYTES_MAX)]
-"""The canonical bytes of a FirstBatch or a NextBatch: they are passed on as they came."""
+"""The canonical bytes of a FirstBatch or NextBatch, which are forwarded unchanged."""
 
 LOG_NAME_BYTES = 16
 BATCHES_PER_MESSAGE_MAX = 1024
 LOGS_MAX = 1 << 14
-"""Logs ever opened in a run: their heads fit into one message."""
+"""Limit on the logs ever opened in a run, so that a version vector fits in one message."""
 
 LogName = Annotated[bytes, Meta(min_length=LOG_NAME_BYTES, max_length=LOG_NAME_BYTES)]
 LogNames = Annotated[bytes, Meta(min_length=LOG_NAME_BYTES, max_length=64 * LOG_NAME_BYTES)]
-"""One or more, one after the other."""
+"""One or more log names, concatenated."""
 
 
 class Push(Message, frozen=True):
-    """Batches that are news to the sender, each after the one before it in its log. Travels on a stream that stays."""
+    """Batches that were new to the sender, in order within each log. Sent on a long-lived stream."""
 
     batches: Annotated[list[PackedBatch], Meta(min_length=1, max_length=BATCHES_PER_MESSAGE_MAX)]
 
 
 class Prune(Message, frozen=True, tag="Quiet"):
-    """Others bring me these logs sooner: do not push them to me any more."""
+    """A request to stop pushing these logs, because the sender receives them sooner from another peer."""
 
     logs: LogNames
 
 
 class Graft(Message, frozen=True, tag="Loud"):
-    """Push these logs to me again."""
+    """A request to resume pushing these logs."""
 
     logs: LogNames
 
 
 class Compare(Message, frozen=True):
-    """I have heard more than what I pushed: ask me, unless you know a version vector of this digest."""
+    """The sender holds more than it has pushed. The receiver should sync unless it knows this vector digest."""
 
     digest: Hash
 
 
 class WantHeads(Message, frozen=True):
-    """Ask how far each log goes; ``digest`` is that of the asker's own answer."""
+    """A request for the version vector. ``digest`` is that of the requester's own vector."""
 
     digest: Hash
 
@@ -114,41 +110,43 @@ HEAD_ROW_BYTES = LOG_NAME_BYTES + 8 + 32 + 1
 
 
 class Heads(Message, frozen=True):
-    """A version vector, or nothing if its BLAKE3 digest is the one that was named.
+    """A version vector, or empty if its BLAKE3 digest equals the one in the request.
 
-    A row for each log, ascending: its name; its batches, 8 bytes big-endian; the name of the last one, zeros when
-    there is none; 1 if the log is forked there, else 0.
+    There is one row per log, in ascending order. A row holds the log's name, its batch count (8 bytes, big-endian), the
+    hash of its last batch (zeros if there is none), and 1 if the log is forked there or else 0.
     """
 
     rows: Annotated[bytes, Meta(max_length=LOGS_MAX * HEAD_ROW_BYTES)]
 
 
 class WantBatches(Message, frozen=True):
-    """Ask for what goes on, in one log, from the last batch of it among ``names``; for all of it if none is held."""
+    """A request for the batches of a log after the newest one in ``names``, or for all if none of those is held."""
 
     log: LogName
     names: Annotated[list[Hash], Meta(max_length=64)]
 
 
 class Batches(Message, frozen=True):
-    """What was asked for, in order, as much as fits. Where the log is forked, the proof comes last: two batches."""
+    """The requested batches in order, as many as fit. For a forked log, the last two are the proof."""
 
     batches: Annotated[list[PackedBatch], Meta(max_length=BATCHES_PER_MESSAGE_MAX)]
 
 
 class SettledLog(Message, frozen=True):
-    """One log, as far as a snapshot holds it: batches and records up to its last batch, and what the next one needs."""
+    """The part of one log that a snapshot covers: ``number`` batches with ``end`` probes in total.
+
+    ``clock`` and ``name`` are those of the last batch, and are needed to validate the next one.
+    """
 
     author: PeerText
     incarnation: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     number: Annotated[int, Meta(ge=1, le=2**53)]
     end: Count
     clock: Count
-    """Of the last batch."""
     name: Hash
 
 
 class Settlement(Message, frozen=True):
-    """Which records a snapshot holds: every log of which it holds any, ascending by author and incarnation."""
+    """The probes that a snapshot covers: one entry per included log, sorted by author and incarnation."""
 
     logs: Annotated[list[SettledLog], Meta(max_length=LOGS_MAX)]

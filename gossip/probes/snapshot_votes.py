@@ -1,15 +1,14 @@
-"""The votes for snapshots of records, counted: which snapshots are certified, and which of them are news.
+"""Counts the votes for probe snapshots, and decides which certified snapshot to rely on.
 
-Owns what this node knows of everybody's votes: which snapshot has enough of them, who relies on which, which one two
-thirds have gone over to, and which do not come out here. Fetches nothing and works out no state: certificates are
-handed in as bytes, and nothing in them is believed that is not signed.
+Votes are signed registers (``gossip.membership.register_table``). Certificates are passed in as bytes, and
+only their signed contents are trusted.
 
-Names cost nothing, so a third of the members that are alive and hold records must have voted for a snapshot or rely on
-it: two keys certify nothing in a swarm of more than six. Who knows no such member has to take the votes as they are.
-Parts of a swarm that were cut off from each other go over to the snapshot of most records that a third of all stand
-for; a smaller part goes over to what two thirds stand for.
+Identities are free. To resist Sybils, a third of the live members that hold probes must also have voted for a
+snapshot or rely on it, so two keys certify nothing in a swarm of more than six. A node that knows no such
+member has to take the votes at face value.
 
-Relies on: ``gossip.membership.register_table`` for the votes themselves and their signatures.
+After a network partition, nodes switch to the snapshot with the most probes among those that a third of all
+members support. A smaller side switches to the snapshot that two thirds support.
 """
 
 from __future__ import annotations
@@ -26,19 +25,22 @@ from gossamer.gossip.reputation import PeerLedger
 from gossamer.p2p.transport import PeerId
 
 OUTVOTED_S = 60.0
-"""How long two thirds must have relied on another snapshot than ours before we go over to it although ours is later:
-those who are a little behind us are not meant."""
+"""How long two thirds of the members must rely on an earlier snapshot before this node switches back to it.
+The delay excludes members that merely lag a little.
+"""
 READ_AGAIN_S = 20.0
-"""Between two looks at a certificate that is no news, or whose voters are not known: both may change."""
+"""Delay before rereading a certificate that was not better or had unknown voters. Both can change."""
 CERTIFICATE_BYTES_MAX = 1 << 20
 CANDIDATES_MAX = 64
-"""Certified snapshots that are looked at side by side."""
 REMEMBERED_MAX = 4096
-"""Certificates that need not be read again, and snapshots that need not be worked out again."""
+"""Limit on the cached certificates, and on the cached refused snapshots."""
 
 
 class SnapshotVotes:
-    """Everybody's votes in one run, as one node knows them."""
+    """One node's view of all snapshot votes in a run.
+
+    ``alive()`` returns the live members, and ``probe_holders()`` those of them that hold probes.
+    """
 
     def __init__(
         self,
@@ -50,40 +52,39 @@ class SnapshotVotes:
         learned: Callable[[], Collection[PeerId]],
         votes_needed: int,
     ) -> None:
-        """``alive()``: the members that may be asked for something; ``learned()``: those of them that hold records."""
         self._local = local
         self._notices = notices
-        self._ledger = ledger
+        self._reputation = ledger
         self._alive = alive
-        self._learned = learned
+        self._probe_holders = learned
         self._needed = votes_needed
         self._refused: set[RecordSnapshot] = set()
-        """Snapshots that do not come out here."""
+        """Snapshots that are malformed or could not be reproduced here."""
         self._candidates: dict[RecordSnapshot, dict[PeerId, bytes]] = {}
-        """Certified snapshots that we do not rely on yet, and the votes for them."""
+        """Certified snapshots that this node does not rely on yet, with their votes."""
         self._relied_on: dict[ShardRef, RecordSnapshot] = {}
-        """What the certificates certify that have been read."""
+        """The snapshot of each certificate that was read."""
         self._outvoted: dict[RecordSnapshot, float] = {}
-        """Snapshots that two thirds rely on and we do not, and since when."""
+        """Snapshots that two thirds of the members rely on and this node does not, with the time that began."""
         self._read: dict[ShardRef, float] = {}
-        """Until when the certificates of others need not be looked at again."""
+        """When each certificate may be read again."""
         self.ours: RecordSnapshot | None = None
-        """The one that this node relies on."""
+        """The snapshot that this node relies on."""
 
-    # --- what members say -------------------------------------------------------------------------------------------
+    # --- votes ----------------------------------------------------------------------------------------------------
 
     def told(self) -> list[tuple[SnapshotVote, PeerId]]:
-        """The latest vote of every peer that is not banned, our own among them."""
-        found = []
+        """Return the latest vote of every peer that is not banned, including this node."""
+        votes = []
         for peer in self._notices.authors():
             vote = self._notices.body_of(peer, "snapshot", SnapshotVote)
-            if vote is not None and not self._ledger.banned(peer):
-                found.append((vote, peer))
-        return found
+            if vote is not None and not self._reputation.banned(peer):
+                votes.append((vote, peer))
+        return votes
 
     @property
     def offered(self) -> bool:
-        """Whether members tell of a certified snapshot, or enough of them vote for one."""
+        """True if a member advertises a certified snapshot, or enough members vote for one."""
         certified = any(vote.certificate is not None for vote, _ in self.told())
         return certified or any(len(voters) >= self._needed for voters in self._voters().values())
 
@@ -94,18 +95,18 @@ class SnapshotVotes:
         return voters
 
     def to_consider(self) -> Iterator[tuple[RecordSnapshot, PeerId]]:
-        """What members voted for that may come out here as well: looked at as they are asked for."""
-        members = set(self._learned()) - {self._local}
+        """Lazily yield the snapshots that other members voted for and this node has not refused, with their voters."""
+        members = set(self._probe_holders()) - {self._local}
         for vote, peer in self.told():
             if peer in members and vote.snapshot not in self._refused:
                 yield vote.snapshot, peer
 
     def proposed(self) -> set[RecordSnapshot]:
-        """Every snapshot that anybody votes for, but those that do not come out here."""
+        """Return every snapshot that has a vote and was not refused."""
         return {vote.snapshot for vote, _ in self.told()} - self._refused
 
     def holders(self, snapshot: RecordSnapshot) -> list[PeerId]:
-        """Who may hold it: those who vote for it, and those who began from some snapshot."""
+        """Return the live peers that may hold ``snapshot``: its voters, and those that rely on any snapshot."""
         alive = self._alive()
         return [
             peer
@@ -116,7 +117,6 @@ class SnapshotVotes:
     # --- counting ---------------------------------------------------------------------------------------------------
 
     def count(self) -> None:
-        """Count the votes that stand now."""
         relying = self._relying()
         for snapshot, voters in self._voters().items():
             packed = ((peer, self._notices.packed(peer, "snapshot")) for peer in voters)
@@ -124,7 +124,7 @@ class SnapshotVotes:
             self._add(snapshot, votes, relying.get(snapshot, set()))
 
     def _add(self, snapshot: RecordSnapshot, votes: dict[PeerId, bytes], relying: set[PeerId]) -> bool:
-        """Returns whether these, with those that are known, are enough."""
+        """Combine ``votes`` with the known ones, and return whether they certify ``snapshot``."""
         votes = {**self._candidates.get(snapshot, {}), **votes}
         if not self._enough(votes, relying):
             return False
@@ -134,37 +134,37 @@ class SnapshotVotes:
         return True
 
     def _enough(self, voters: Collection[PeerId], relying: set[PeerId]) -> bool:
-        """Whether what these members voted for, and those rely on, is to be relied on."""
-        voters = {peer for peer in voters if not self._ledger.banned(peer)}
-        members = set(self._learned())
-        knows_nobody = members <= {self._local}
-        standing = members & (voters | relying)
-        return len(voters) >= self._needed and (knows_nobody or 3 * len(standing) >= len(members))
+        """Return whether ``voters``, with the members ``relying`` on the snapshot, are enough to certify it."""
+        voters = {peer for peer in voters if not self._reputation.banned(peer)}
+        members = set(self._probe_holders())
+        is_alone = members <= {self._local}
+        supporters = members & (voters | relying)
+        return len(voters) >= self._needed and (is_alone or 3 * len(supporters) >= len(members))
 
     def _relying(self) -> dict[RecordSnapshot, set[PeerId]]:
-        """Those who say that they rely on a snapshot, for each."""
-        found: dict[RecordSnapshot, set[PeerId]] = {}
+        """Return, for each snapshot, the members that report relying on it."""
+        relying: dict[RecordSnapshot, set[PeerId]] = {}
         for vote, peer in self.told():
             if vote.certificate in self._relied_on:
-                found.setdefault(self._relied_on[vote.certificate], set()).add(peer)
-        return found
+                relying.setdefault(self._relied_on[vote.certificate], set()).add(peer)
+        return relying
 
     def note_majorities(self, now_s: float) -> None:
-        """Take notice of what two thirds rely on and we do not."""
-        members = set(self._learned())
-        found = {
+        """Track the snapshots that two thirds of the members rely on and this node does not."""
+        members = set(self._probe_holders())
+        majorities = {
             snapshot
             for snapshot, relying in self._relying().items()
             if snapshot != self.ours and 3 * len(members & relying) > 2 * len(members)
         }
-        self._outvoted = {snapshot: self._outvoted.get(snapshot, now_s) for snapshot in found}
+        self._outvoted = {snapshot: self._outvoted.get(snapshot, now_s) for snapshot in majorities}
 
-    # --- certificates of others -------------------------------------------------------------------------------------
+    # --- other members' certificates ------------------------------------------------------------------------------
 
     def unread(self, now_s: float) -> Iterator[tuple[ShardRef, PeerId]]:
-        """The certificates that are to be fetched and read, and from whom.
+        """Yield each certificate that should be fetched, and the peer that advertises it.
 
-        They hold votes whose voters have voted for later snapshots since, or are gone.
+        Certificates preserve the votes of members that have since voted for a later snapshot or left.
         """
         alive = self._alive()
         for vote, peer in self.told():
@@ -175,7 +175,7 @@ class SnapshotVotes:
                 yield ref, peer
 
     def read(self, ref: ShardRef, peer: PeerId, data: bytes, now_s: float) -> None:
-        """Count the votes of the certificate ``ref``, whose bytes are ``data``; ``peer`` answers for it."""
+        """Count the votes in ``data``, the certificate ``ref``. If it is invalid, ``peer`` is reported."""
         if len(self._read) >= REMEMBERED_MAX:
             self._read.clear()
             self._relied_on.clear()
@@ -183,21 +183,21 @@ class SnapshotVotes:
         try:
             certificate = decode(data, Certificate, bytes_max=CERTIFICATE_BYTES_MAX)
         except MalformedMessage as error:
-            self._ledger.note(peer, "malformed", error.what)
+            self._reputation.note(peer, "malformed", error.what)
             return
-        found = self._certified_by(certificate)
-        if found is None:
-            self._ledger.note(peer, "false-snapshot", "a certificate that certifies nothing")
+        certified = self._certified_by(certificate)
+        if certified is None:
+            self._reputation.note(peer, "false-snapshot", "an invalid certificate")
             return
-        self._relied_on[ref] = found[0]
-        if not self.is_news(found[0], now_s):
+        self._relied_on[ref] = certified[0]
+        if not self.is_news(certified[0], now_s):
             self._read[ref] = now_s + READ_AGAIN_S
-        elif not self._add(*found, self._relying().get(found[0], set())):
+        elif not self._add(*certified, self._relying().get(certified[0], set())):
             self._read[ref] = now_s + READ_AGAIN_S
-            self._ledger.note(peer, "unvouched", "a snapshot for which too few have voted that we know")
+            self._reputation.note(peer, "unvouched", "a snapshot with too few votes from known members")
 
     def _certified_by(self, certificate: Certificate) -> tuple[RecordSnapshot, dict[PeerId, bytes]] | None:
-        """The snapshot that enough different members have voted for, and their votes."""
+        """Return the snapshot and its votes if enough distinct members validly voted for it, and otherwise None."""
         votes: dict[PeerId, bytes] = {}
         snapshots = set()
         for packed in certificate.votes:
@@ -210,10 +210,10 @@ class SnapshotVotes:
             return None
         return snapshots.pop(), votes
 
-    # --- what is certified ------------------------------------------------------------------------------------------
+    # --- choosing a snapshot --------------------------------------------------------------------------------------
 
     def is_news(self, snapshot: RecordSnapshot, now_s: float) -> bool:
-        """Whether we should go over to ``snapshot`` once it is certified."""
+        """Return whether this node should switch to ``snapshot`` once it is certified."""
         if snapshot in self._refused:
             return False
         if self.ours is None or _order(snapshot) > _order(self.ours):
@@ -221,7 +221,7 @@ class SnapshotVotes:
         return now_s - self._outvoted.get(snapshot, math.inf) > OUTVOTED_S
 
     def best(self, now_s: float) -> tuple[RecordSnapshot, dict[PeerId, bytes]] | None:
-        """The certified snapshot to go over to, and the votes for it; what is no news is let go of."""
+        """Return the certified snapshot to switch to and its votes, if any. Obsolete candidates are dropped."""
         self._candidates = {
             snapshot: votes for snapshot, votes in self._candidates.items() if self.is_news(snapshot, now_s)
         }
@@ -230,12 +230,12 @@ class SnapshotVotes:
         return max(self._candidates.items(), key=lambda item: _order(item[0]))
 
     def refuse(self, snapshot: RecordSnapshot) -> None:
-        """Never again consider what does not come out here, or is no snapshot."""
+        """Exclude a snapshot that is malformed or cannot be reproduced here."""
         if len(self._refused) >= REMEMBERED_MAX:
             self._refused.clear()
         self._refused.add(snapshot)
 
 
 def _order(snapshot: RecordSnapshot) -> tuple[int, bytes]:
-    """Of two certified snapshots the greater one is relied on, by everybody."""
+    """Return the sort key of a snapshot. All members prefer the greater of two certified snapshots."""
     return snapshot.records, encode(snapshot)

@@ -1,1 +1,1 @@
-"""A node of one-byte mode: it applies what everybody's probes say."""
+"""One-byte mode: zeroth-order training in which members exchange one byte per probe and no weights."""

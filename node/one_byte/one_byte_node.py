@@ -1,9 +1,8 @@
-"""The node of one-byte mode: probes directions on its own data, and applies what everybody's probes said.
+"""The one-byte node. It probes random directions on its own data and applies the probes of all members.
 
-Owns the wiring of the mode, and the way of a record: probed and applied here (``node.one_byte.applied_probes``),
-collected into a batch that is signed and durable (``gossip.probes.author``), pushed (``gossip.probes.broadcast``),
-counted at every node alike (``gossip.probes.logs``) and applied there. There are no rounds and no agreement: who holds
-the same batches holds the same weights.
+A probe is evaluated and applied locally (``node.one_byte.applied_probes``), sealed into a signed and durable batch
+(``gossip.probes.author``), broadcast (``gossip.probes.broadcast``), and then counted (``gossip.probes.logs``) and
+applied on every node. There is no consensus: nodes that hold the same batches have the same weights.
 """
 
 from __future__ import annotations
@@ -28,22 +27,23 @@ from gossamer.training.one_byte.learner import RecordLearner
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
 
-WAIT_TOLD_S = 30.0
-"""Without room for a record of one's own; a moment of it is usual where shares are bounded."""
-LOOK_S = 1.0
-"""A state hash may be due although nothing new has come."""
+WAIT_WARNING_S = 30.0
+"""Warn after the log has had no capacity for this long. Short waits are normal if shares are limited."""
+POLL_S = 1.0
+"""Polling interval, because a state hash can become due without a new batch."""
 JOIN_S = 600.0
-"""The longest that a newcomer tries to come to where the others are before it learns."""
+"""Limit on how long a newcomer tries to catch up before it starts training."""
 RETURN_S = 30.0
-"""The longest that a node waits to hear what members hold of its own log: its disk may be an older one, put back; to go
-on from there would be a fork."""
-JOIN_LOOK_S = 0.5
-JOIN_LOOKS = 6
-"""Looks at what members tell, before a newcomer takes it that there is no snapshot."""
+"""Limit on how long a restarted node waits to learn what members hold of its own log. Its disk may have been
+restored from a backup, and continuing from there would fork the log.
+"""
+JOIN_POLL_S = 0.5
+JOIN_POLLS = 6
+"""Polls without an advertised snapshot after which a newcomer assumes that there is none."""
 RETRY_S = 5.0
-"""After the disk would not take a batch."""
+"""Delay before retrying a batch that could not be written."""
 FINISH_S = 120.0
-"""Without any news: whoever says that it is not done, or that it holds something else, is waited for no longer."""
+"""After this long without a change, stop waiting for members that are unfinished or report another vector."""
 log = structlog.get_logger()
 
 
@@ -77,56 +77,53 @@ class OneByteNode(Node):
         )
         self.logs = self.keeper.logs
         self.applied = self.keeper.applied
-        self.spread = LogSpread(self.swarm, self.logs, changed=self._news)
+        self.spread = LogSpread(self.swarm, self.logs, changed=self._on_new_batches)
         self.snapshots = RecordSnapshots(
             self.swarm,
             self.notices,
             store=self.store,
             fetcher=self.fetcher,
             keeper=self.keeper,
-            learned=self._learned_members,
+            learned=self._probe_holders,
             spec=spec.one_byte,
         )
         self.remembers = False
-        """Whether what earlier lives have written is known; nothing can be told of records before."""
+        """True once the archive is loaded. Until then, nothing can be reported about probes."""
         self.author: RecordAuthor
-        """Who writes our log, once this node remembers."""
+        """The writer of this node's log. Set once the archive is loaded."""
         self._began_batch_s = 0.0
-        self._learned = trio.Event()
-        """Set while no steps are taken and all records are sealed."""
-        self._learned.set()
-        self._news_s = trio.current_time()
-        """When something last came that was not held, or a member came or went."""
-        self._were_alive: list[PeerId] = []
+        self._idle = trio.Event()
+        """Set while no step is running and all probes are sealed."""
+        self._idle.set()
+        self._last_change_s = trio.current_time()
+        """When a new batch last arrived or the set of live members last changed."""
+        self._last_alive: list[PeerId] = []
         self._contradicted: dict[PeerId, Heartbeat] = {}
-        """Of members that told of another state at a vector of ours: their last word."""
+        """The last heartbeat of each member that reported a different state for one of this node's vectors."""
 
-    # --- what it says of itself -----------------------------------------------------------------------------------
+    # --- status ---------------------------------------------------------------------------------------------------
 
     @property
     def step(self) -> int:
-        """Minibatches probed on since the run began."""
         return self.learner.step
 
     @property
     def tokens(self) -> int:
-        """What they held."""
         return self.learner.tokens
 
     def facts(self) -> dict[str, int]:
-        """Records applied so far, of everybody."""
         return {"records": self.applied.records}
 
     async def weights(self, which: Which) -> Weights:
-        """The weights that hold every record that counts here, and the state hash. There is no other model."""
+        """Return the weights with all counted probes applied, and their state hash. ``which`` is ignored."""
         while True:
-            found = await self.keeper.in_lane(self.keeper.weights)
-            if found is not None:
-                return found
+            weights = await self.keeper.in_lane(self.keeper.weights)
+            if weights is not None:
+                return weights
             await self._progress.wait()
 
     async def wait_finished(self) -> None:
-        """Return once our steps are taken and everybody who is alive is done too and has told of our vector."""
+        """Wait until this node and all live members have taken their steps and report the same version vector."""
         while not self._finished():
             await self._progress.wait()
 
@@ -134,48 +131,47 @@ class OneByteNode(Node):
         if self.phase != "finished" or self.keeper.state_hash is None:
             return False
         now_s = trio.current_time()
-        if now_s - self._news_s > max(FINISH_S, 3 * self._one_byte.batch_s_max):
+        if now_s - self._last_change_s > max(FINISH_S, 3 * self._one_byte.batch_s_max):
             return True
         beats = [beat for _, beat, _ in self.members.latest_heartbeats(now_s)]
         return all(beat.step >= beat.steps_total and beat.vector == self.logs.digest() for beat in beats)
 
     @property
     def diverged(self) -> PeerId | None:
-        """A member that holds what we hold and comes to another state; None where others come to ours."""
+        """A member with the same probes but a different state. None if there is none, or any member confirms ours."""
         beats = self.members.latest_heartbeats(trio.current_time())
         if any(beat.state and beat.state == self.keeper.state_at(beat.vector) for _, beat, _ in beats):
             return None
         return next((peer for peer, beat, _ in beats if self._contradicted.get(peer) is beat), None)
 
     def problems(self) -> list[str]:
-        """What stands in the way now, for people, the gravest first."""
         own = [
-            self._other_state_problem(),
+            self._divergence_problem(),
             *super().problems(),
             self.losses.problem(finished=self.phase == "finished"),
             self._stall_problem(),
-            self._room_problem(),
+            self._capacity_problem(),
             self.keeper.problem,
             self.snapshots.problem,
             self._problem,
         ]
         return [problem for problem in own if problem]
 
-    def _room_problem(self) -> str:
-        if self._held or self.phase != "waiting" or trio.current_time() - self._stepped_s < WAIT_TOLD_S:
+    def _capacity_problem(self) -> str:
+        if self._held or self.phase != "waiting" or trio.current_time() - self._stepped_s < WAIT_WARNING_S:
             return ""
         return (
-            f"this node waits for records of others: it has made as many as log_share_percent"
-            f" ({self._one_byte.log_share_percent}) lets one member make, and nobody adds to them. Have others join:"
-            " gossamer invite"
+            f"this node is waiting for probes from other members: it has made as many as log_share_percent"
+            f" ({self._one_byte.log_share_percent}) allows one member, and no other member is adding any. Invite"
+            " more members: gossamer invite"
         )
 
-    def _other_state_problem(self) -> str:
+    def _divergence_problem(self) -> str:
         if self.diverged is None:
             return ""
         return (
-            f"{self.diverged} holds the same records and other weights; one of the two machines is broken. "
-            "Type on both: gossamer log verify"
+            f"{self.diverged} has the same probes but different weights, so one of the two machines is faulty. "
+            "Run on both: gossamer log verify"
         )
 
     def _heartbeat(self) -> Heartbeat:
@@ -202,24 +198,24 @@ class OneByteNode(Node):
         ours = self.keeper.state_at(beat.vector)
         if beat.state and ours is not None and beat.state != ours:
             members = self.members.peers()
-            self._contradicted = {peer: told for peer, told in self._contradicted.items() if peer in members}
+            self._contradicted = {peer: last for peer, last in self._contradicted.items() if peer in members}
             self._contradicted[author] = beat
-            self.ledger.note(author, "other-state", "at the records that we hold")
+            self.ledger.note(author, "other-state", "a different state for the same probes")
             if self.diverged is not None:
-                log.error("weights differ at the same records", peer=author, vector=beat.vector.hex())
+                log.error("weights differ for the same probes", peer=author, vector=beat.vector.hex())
         else:
             self._contradicted.pop(author, None)
-        if (alive := self.swarm.alive()) != self._were_alive:
-            self._were_alive, self._news_s = alive, trio.current_time()
+        if (alive := self.swarm.alive()) != self._last_alive:
+            self._last_alive, self._last_change_s = alive, trio.current_time()
         self._progress.made()
 
-    def _learned_members(self) -> list[PeerId]:
-        words = self.members.latest_heartbeats(trio.current_time())
-        holding = [peer for peer, beat, _ in words if beat.records]
+    def _probe_holders(self) -> list[PeerId]:
+        heartbeats = self.members.latest_heartbeats(trio.current_time())
+        holding = [peer for peer, beat, _ in heartbeats if beat.records]
         return [*holding, self.local] if self.logs.records else holding
 
-    def _news(self) -> None:
-        self._news_s = trio.current_time()
+    def _on_new_batches(self) -> None:
+        self._last_change_s = trio.current_time()
         self._progress.made()
 
     # --- starting and stopping ------------------------------------------------------------------------------------
@@ -227,7 +223,7 @@ class OneByteNode(Node):
     async def _remember(self) -> None:
         for ref in (files_ref(self.spec), weights_ref(self.spec)):
             if ref is not None:
-                self.store.pin(ref, "base")  # Newcomers ask for it.
+                self.store.pin(ref, "base")  # Newcomers fetch it.
         certified = await self.keeper.load(self.store)
         if certified is not None:
             await self.snapshots.resume(certified)
@@ -245,7 +241,7 @@ class OneByteNode(Node):
         nursery.start_soon(self._take_part, nursery)
 
     async def _take_part(self, nursery: trio.Nursery) -> None:
-        """Go first where the others are; who holds nothing waits longer for them than who has been there before."""
+        """Catch up with the swarm, then start training. A newcomer waits longer than a returning node."""
         joining = not self.logs.records
         until_s = trio.current_time() + (JOIN_S if joining else RETURN_S)
         if joining and len(self.book):
@@ -253,69 +249,69 @@ class OneByteNode(Node):
             with trio.move_on_at(until_s):
                 await self._find_snapshot()
         nursery.start_soon(self.spread.run)
-        nursery.start_soon(self._follow)
+        nursery.start_soon(self._apply_loop)
         nursery.start_soon(self.snapshots.run)
         if len(self.book):
             with trio.move_on_at(until_s):
                 await self._catch_up(joining)
             if not joining:
-                await self._take_what_stands_for_the_rest()
-        nursery.start_soon(self._learn)
+                await self._await_snapshot_if_behind()
+        nursery.start_soon(self._train)
 
     async def _find_snapshot(self) -> None:
-        """Return once one was taken over, which spares all batches below it, or members are heard that know of none."""
-        looks = 0
-        while self.snapshots.certified is None and looks < JOIN_LOOKS:
-            await trio.sleep(JOIN_LOOK_S)
+        """Wait until a snapshot is adopted, which saves fetching its batches, or members turn out to have none."""
+        polls = 0
+        while self.snapshots.certified is None and polls < JOIN_POLLS:
+            await trio.sleep(JOIN_POLL_S)
             await self.snapshots.look()
             heard = self._is_first() or bool(self.members.peers())
-            looks += heard and not self.snapshots.offered
+            polls += heard and not self.snapshots.offered
 
     async def _catch_up(self, joining: bool) -> None:
-        """Return once the weights hold all that one member held, or a newcomer turns out to be the first. Whoever has a
-        log gives members the time to come back: they may hold more of it."""
+        """Wait until one sync is complete and applied, or a newcomer turns out to be the first member.
+
+        A returning node gives members time to come back, because they may hold more of its log.
+        """
         compared = self.spread.exchange.compared
         while not compared.is_set() and not (joining and self._is_first()):
-            with trio.move_on_after(JOIN_LOOK_S):
+            with trio.move_on_after(JOIN_POLL_S):
                 await compared.wait()
         await self.keeper.apply_changes()
 
-    async def _take_what_stands_for_the_rest(self) -> None:
-        """Members may have let go of batches that are lacking here: a snapshot stands for them, and whoever learned
-        before it is taken over would learn on old weights."""
+    async def _await_snapshot_if_behind(self) -> None:
+        """Wait for a snapshot if members have pruned batches missing here, to avoid training on old weights."""
         with trio.move_on_after(RETURN_S):
             while self._one_byte.snapshot_records and self.spread.exchange.behind:
                 self.phase = "joining"
-                await trio.sleep(JOIN_LOOK_S)
+                await trio.sleep(JOIN_POLL_S)
         await self.keeper.apply_changes()
 
     def _is_first(self) -> bool:
-        """Whether a neighbour has told of all members that it knows, and none may be up: it is a rendezvous then, and
-        has no records to compare."""
+        """Return whether a neighbor has shared its members and none may be up: a rendezvous, with no probes to sync."""
         return self.anti_entropy.rounds > 0 and not self.swarm.heads()
 
     async def wait_settled(self) -> None:
-        """Every moment is good: whatever is collected when this node stops is sealed and kept."""
+        """Return at once. The node can stop at any time, because it seals and stores its pending probes."""
 
     async def _make_durable(self) -> None:
-        self._progress.made()  # Who waits for more room to learn is to notice that there is no need of it.
+        self._progress.made()  # Wake the training task if it is waiting for log capacity.
         with trio.move_on_after(STOP_TIMEOUT_S):
-            await self._learned.wait()
+            await self._idle.wait()
             await self.keeper.apply_changes()
             await self.keeper.save()
 
-    # --- learning -------------------------------------------------------------------------------------------------
+    # --- training -------------------------------------------------------------------------------------------------
 
-    async def _learn(self) -> None:
-        """Probe until all steps are taken; stop for as long as our share of the records is used up."""
+    async def _train(self) -> None:
+        """Probe until all steps are taken, pausing whenever this node's share of the probes is used up."""
         author, probes = self.author, self._one_byte.probes
-        self._learned = trio.Event()
+        self._idle = trio.Event()
         await self._wait_for_release()
         while self.learner.step < self.spec.train.steps and not self._stopping.is_set():
             if author.disowned:
-                await self._begin_anew("it was continued elsewhere")
+                await self._start_new_log("it was continued elsewhere")
             elif author.stranded:
-                await self._begin_anew("it waits for records that a fork took away")
+                await self._start_new_log("it waits for probes that a fork removed")
             if author.room < probes and author.open:
                 await self._seal()
             if author.room < probes:
@@ -331,12 +327,11 @@ class OneByteNode(Node):
             await self._seal()
         if not self._stopping.is_set():
             self.phase = "finished"
-        self._learned.set()
+        self._idle.set()
         self._progress.made()
 
-    async def _begin_anew(self, why: str) -> None:
-        """Our log goes on otherwise than we wrote it, or ends in a fork: another life of ours is, or was, at it too. Or
-        nobody would count what we added to it."""
+    async def _start_new_log(self, why: str) -> None:
+        """Start a new log, because another process wrote to this one or new batches in it would never count."""
         log.warning("starting another log", why=why, log=self.author.log.hex())
         await self.keeper.take_back()
         self.author.begin_anew()
@@ -355,30 +350,29 @@ class OneByteNode(Node):
         self._took(1, self.learner.tokens - tokens, probed.loss, elapsed_s)
 
     async def _seal(self) -> None:
-        """Sign what was collected, make it durable, push it; then the weights hold what counts and nothing else."""
+        """Sign, store and push the pending probes. Afterwards the weights include only probes that count."""
         while True:
             if self.author.disowned:
-                await self._begin_anew("it was continued elsewhere")
+                await self._start_new_log("it was continued elsewhere")
                 return
             try:
                 packed = await self.author.seal()
                 break
             except OSError as error:
-                self._report_problem(f"records cannot be kept: {error.strerror}; {remedy_for(error)}")
+                self._report_problem(f"probes cannot be saved: {error.strerror}; {remedy_for(error)}")
                 await trio.sleep(RETRY_S)
         self._problem = ""
         self.spread.publish(packed)
         await self.keeper.apply_changes()
         await self.keeper.take_stock()
 
-    # --- following ------------------------------------------------------------------------------------------------
+    # --- applying -------------------------------------------------------------------------------------------------
 
-    async def _follow(self) -> None:
-        """Apply what comes to count, whoever made it."""
+    async def _apply_loop(self) -> None:
         while True:
             await self.keeper.apply_changes()
             await self.keeper.take_stock()
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(POLL_S):
                 await self._progress.wait()
 
     def _state_known(self) -> None:
@@ -388,7 +382,6 @@ class OneByteNode(Node):
 
 
 def rules_of(spec: OneByteSpec) -> LogRules:
-    """The rules of the logs of a run."""
     return LogRules(
         records_max=spec.batch_records,
         allowance=spec.log_allowance,

@@ -1,11 +1,8 @@
-"""The records of one node and the weights that hold them: read from disk, followed, saved, settled and checked.
+"""Keeps a node's probe logs, archive, weights and checkpoints consistent with each other.
 
-Owns the table of logs, the archive, the account of what is applied (``node.one_byte.applied_probes``) and the
-checkpoints, and keeps them in step: batches that come to count are applied in the ``train`` lane, one at a time; a
-state hash and a checkpoint are taken when the weights hold what counts and nothing else. Never makes a record and never
-talks to a peer.
-
-Relies on: whoever offers batches to ``logs`` calls ``apply_changes`` then.
+Batches are applied one at a time on the training worker as they begin to count. State hashes and checkpoints
+are taken only when the weights include exactly the counted probes. After offering batches to ``logs``, the
+caller must call ``apply_changes``.
 """
 
 from __future__ import annotations
@@ -38,11 +35,11 @@ from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.one_byte.learner import Probed, RecordLearner
 from gossamer.training.spec.sections import OneByteSpec
 
-STOCK_S = 1.0
-"""A state hash is worked out at most this often."""
+STATE_HASH_S = 1.0
+"""Minimum interval between state hashes."""
 CHECKPOINT_S = 20.0
 STATES_REMEMBERED = 256
-"""State hashes of our own, by version vector, with which those of others are compared."""
+"""Number of this node's recent state hashes retained for comparison with other members'."""
 
 T = TypeVar("T")
 
@@ -50,7 +47,10 @@ log = structlog.get_logger()
 
 
 class RecordKeeper:
-    """What one node knows of the records of its run, and its model."""
+    """One node's probes and the model that they are applied to.
+
+    ``changed()`` is called when the state hash for the current logs becomes known. It must not block.
+    """
 
     def __init__(
         self,
@@ -62,7 +62,6 @@ class RecordKeeper:
         checkpoints: Checkpoints,
         changed: Callable[[], None],
     ) -> None:
-        """``changed()`` is called when the state hash of what is held has become known; it must not block."""
         self.learner = learner
         self.applied = AppliedRecords(learner)
         self.logs = RecordLogs(run=run, signer=runtime.signer, rules=rules)
@@ -73,60 +72,58 @@ class RecordKeeper:
         self._checkpoints = checkpoints
         self._changed = changed
         assert isinstance(learner.spec.one_byte, OneByteSpec)
-        self._probes = learner.spec.one_byte.probes
+        self._probes_per_step = learner.spec.one_byte.probes
         self._archived: set[bytes] = set()
-        """Names of the batches that a segment holds."""
-        self._come: deque[Batch] = deque()
-        self._gone: deque[Batch] = deque()
-        """Batches that came to count and such as no longer do, each until the weights follow."""
+        """Hashes of the batches that are in a segment."""
+        self._to_apply: deque[Batch] = deque()
+        self._to_undo: deque[Batch] = deque()
         self._applying = trio.Lock()
         self._saving = trio.Lock()
         self._states: dict[bytes, bytes] = {}
-        """By version vector: the state hash that we came to."""
-        self._stock_s = self._saved_s = -math.inf
+        """This node's state hash for each recent version vector."""
+        self._hashed_s = self._saved_s = -math.inf
         self._probe_s = self._apply_s = 0.0
-        """What a probe, and applying a record of another, have taken lately."""
+        """Moving averages of the time to evaluate a probe, and to apply another member's."""
         self.problem = ""
-        """Why nothing can be written, for people; empty when it can."""
+        """User-facing reason why writing fails; empty if it works."""
 
     @property
     def records(self) -> int:
-        """How many count."""
         return self.logs.records
 
     @property
     def state_hash(self) -> bytes | None:
-        """That of everything that is held now; None while records are on the way into the weights."""
+        """The state hash for the current logs; None while probes are still being applied."""
         return self._states.get(self.logs.digest())
 
     def state_at(self, vector: bytes) -> bytes | None:
-        """The state hash that we came to at a version vector, if that was lately."""
+        """Return this node's state hash at a recent version vector, if known."""
         return self._states.get(vector)
 
     @property
     def ceiling(self) -> float | None:
-        """How many peers as fast as this one can be followed: the time of a probe over that of applying a record."""
+        """How many equally fast peers this node can keep up with: the time of a probe over the time to apply one."""
         if not self._probe_s or not self._apply_s:
             return None
         return self._probe_s / self._apply_s
 
     def weights(self) -> Weights | None:
-        """The weights and their hash; None while they hold what does not count. In the ``train`` lane."""
+        """Return the weights and their hash, or None while they include uncounted probes. Use the training worker."""
         if not self.applied.exact:
             return None
         tensors = {name: tensor.clone() for name, tensor in self.learner.weights().items()}
         return Weights(tensors, self.learner.digest())
 
-    # --- from disk ------------------------------------------------------------------------------------------------
+    # --- loading --------------------------------------------------------------------------------------------------
 
     async def load(self, store: ShardStore) -> Certified | None:
-        """Take up what earlier lives kept; returns the snapshot that it goes on from."""
+        """Restore the logs and weights from disk, and return the snapshot that they are based on, if any."""
         batches = await self.archive.load()
         base = self.archive.base
         settled = self.logs.named(base.settlement) if base is not None else {}
         if base is not None:
             self.logs.begin_from(base.settlement)
-        for fault in await self._beside(partial(self.logs.restore, batches)):
+        for fault in await self._in_background(partial(self.logs.restore, batches)):
             log.warning("archived batch refused", fault=fault)
         held, own = list(self.logs.batches()), self.archive.own
         self._archived = {batch.name for batch in held if batch.packed not in own}
@@ -136,87 +133,80 @@ class RecordKeeper:
                 state = await store.get(base.snapshot.state)
                 await self.in_lane(partial(self.applied.begin_from, base.settlement, settled, state))
             except (ShardMissing, ValueError) as error:
-                log.warning("nothing to go on from, joining anew", reason=str(error))
+                log.warning("snapshot unusable, rejoining from scratch", reason=str(error))
                 self.logs.begin_from(Settlement(logs=[]))
                 held, self._archived = list(self.logs.batches()), set()
                 self.archive.disown()
         self.logs.take_changes()
         self._queue(*self.applied.difference(self.logs.counting(), held))
         if not resumed and self.archive.base is None:
-            # What the steps of a useless checkpoint came to is lost, unless others hold it.
+            # The steps of an unusable checkpoint are lost, unless their probes turn up again.
             self.learner.step = 0
         await self.apply_changes()
         base = self.archive.base
         return None if base is None else Certified(base.snapshot, base.settlement, base.certificate)
 
     async def _resume(self, held: list[Batch], settled: Mapping[bytes, SettledLog]) -> bool:
-        """Take up the last checkpoint; returns whether there was one that could be."""
+        """Load the newest usable checkpoint, and return whether there was one."""
         checkpoint = await self._checkpoints.load()
         while checkpoint is not None:
             try:
                 await self.in_lane(partial(self.applied.load, checkpoint.state, held, settled))
             except CheckpointError as error:
-                log.warning("checkpoint of no use", reason=error.what)
+                log.warning("checkpoint unusable", reason=error.what)
                 checkpoint = await self._checkpoints.load(below=checkpoint.serial)
             else:
-                log.info("resumed", step=self.learner.step, records=self.applied.records)
+                log.info("resumed", step=self.learner.step, probes=self.applied.records)
                 return True
         return False
 
-    # --- following ------------------------------------------------------------------------------------------------
+    # --- applying -------------------------------------------------------------------------------------------------
 
     async def take_step(self, log_name: bytes, first: int, clock: int, *, cost_s: float) -> Probed:
-        """Probe once, and let our own weights follow at once."""
         step = partial(self.applied.take_step, log_name, first, clock)
         probed, took_s = await self.in_lane(partial(_timed, step), cost_s=cost_s)
         self._probe_s = _smoothed(self._probe_s, took_s / len(probed.records))
         return probed
 
     async def take_back(self) -> None:
-        """Undo what we applied of our own and nobody will ever count."""
         await self.in_lane(self.applied.take_back)
 
     async def apply_changes(self) -> None:
-        """Apply what has come to count, and take back what no longer does."""
         async with self._applying:
             await self._drain()
-        # Every step of ours has left its records, which we, or others, may have kept where its checkpoint was not.
-        taken = self.applied.records_of(self._runtime.signer.peer) // self._probes
+        # A step's probes may survive, here or at peers, even if its checkpoint did not.
+        taken = self.applied.records_of(self._runtime.signer.peer) // self._probes_per_step
         if taken > self.learner.step:
             self.learner.step = taken
 
     async def _drain(self) -> None:
-        """In small parts, so that a step or an evaluation need not wait for all of it. Who is cancelled in between
-        leaves the rest to whoever comes next."""
+        """Process the queues batch by batch, so that steps and evaluations can interleave. Safe to cancel."""
         while True:
-            while self._gone:
-                await self.in_lane(partial(self.applied.apply, [], [self._gone[0]]))
-                self._gone.popleft()
-            while self._come:
-                batch = self._come[0]
+            while self._to_undo:
+                await self.in_lane(partial(self.applied.apply, [], [self._to_undo[0]]))
+                self._to_undo.popleft()
+            while self._to_apply:
+                batch = self._to_apply[0]
                 _, took_s = await self.in_lane(partial(_timed, partial(self.applied.apply, [batch], [])))
-                self._come.popleft()
+                self._to_apply.popleft()
                 if batch.author != self._runtime.signer.peer:
                     self._apply_s = _smoothed(self._apply_s, took_s / len(batch.records))
-            come, gone = self.logs.take_changes()
-            if not come and not gone:
+            added, removed = self.logs.take_changes()
+            if not added and not removed:
                 return
-            self._queue(come, gone)
+            self._queue(added, removed)
 
-    def _queue(self, come: Iterable[Batch], gone: Iterable[Batch]) -> None:
-        """Have the weights follow next. Logs are taken back from their ends, so that a beginning of each is applied at
-        any moment: that is all that a checkpoint says of it."""
-        self._come.extend(come)
-        self._gone.extend(sorted(gone, key=lambda batch: -batch.number))
+    def _queue(self, added: Iterable[Batch], removed: Iterable[Batch]) -> None:
+        """Queue batches. Logs are undone from the end, so that a prefix is always applied, as checkpoints assume."""
+        self._to_apply.extend(added)
+        self._to_undo.extend(sorted(removed, key=lambda batch: -batch.number))
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def settlement(self) -> Settlement:
-        """Which ones."""
         return self.logs.settlement()
 
     async def state_of(self, settlement: Settlement) -> bytes | None:
-        """The state that ``settlement`` comes to; None while it holds what does not count here."""
         async with self._applying:
             await self._drain()
             above = self.logs.above(settlement)
@@ -225,26 +215,24 @@ class RecordKeeper:
             return await self.in_lane(partial(self.applied.state_without, above))
 
     async def settle(self, settlement: Settlement) -> bool:
-        """Let what it holds be final; False while not all of it is held here."""
         settled = self.logs.settle(settlement)
         if settled:
-            self._states.clear()  # At the same vector other batches may count now.
+            self._states.clear()  # Different batches may now count at the same vector.
         self._changed()
         return settled
 
     async def begin_from(self, settlement: Settlement, state: bytes) -> None:
-        """Hold it and what is known beyond it, and nothing else. Raises ValueError."""
         async with self._applying:
             names = self.logs.named(settlement)
             await self.in_lane(partial(self.applied.begin_from, settlement, names, state))
-            self._come.clear()
-            self._gone.clear()
+            self._to_apply.clear()
+            self._to_undo.clear()
             self.logs.begin_from(settlement)
             await self._drain()
-        log.info("began from a snapshot", records=self.logs.records)
+        log.info("began from a snapshot", probes=self.logs.records)
 
     async def forget(self, certified: Certified) -> bool:
-        """Let go of the batches that it holds, here and on disk; False if some of them are not final any more."""
+        """Prune the batches of a snapshot, in memory and on disk. Return False if some are no longer final."""
         if not self.logs.forget(certified.settlement):
             return False
         held = list(self.logs.batches())
@@ -256,50 +244,50 @@ class RecordKeeper:
                 [batch.packed for batch in held],
             )
         except OSError as error:
-            self._report(f"records cannot be kept: {error.strerror}; {remedy_for(error)}")
+            self._report(f"probes cannot be saved: {error.strerror}; {remedy_for(error)}")
         else:
             self._archived = {batch.name for batch in held}
         await self.save(always=True)
         return True
 
     async def verify(self) -> Verification:
-        """Check every signature and rule again, and take all records back: what is left must be their beginning."""
+        """Recheck every signature and rule, and check that undoing all probes yields the base state."""
         async with self._applying:
             await self._drain()
-            held, vector, records = list(self.logs.batches()), self.logs.digest(), self.logs.records
+            held, vector, probes = list(self.logs.batches()), self.logs.digest(), self.logs.records
             forked = any(head.forked for head in self.logs.heads())
             counting = list(self.logs.counting())
-            state, began = await self.in_lane(
+            state, base_state = await self.in_lane(
                 lambda: (self.learner.digest(), self.applied.state_without(counting))
             )
-        again = RecordLogs(run=self._run, signer=self._runtime.signer, rules=self._rules)
+        replayed = RecordLogs(run=self._run, signer=self._runtime.signer, rules=self._rules)
         base = self.archive.base
         if base is not None:
-            again.begin_from(base.settlement)
-        await self._beside(partial(again.restore, [batch.packed for batch in held]))
+            replayed.begin_from(base.settlement)
+        await self._in_background(partial(replayed.restore, [batch.packed for batch in held]))
         if base is None:
-            sound = blake3(began).digest() == self.learner.base_hash
+            is_reversible = blake3(base_state).digest() == self.learner.base_hash
         else:
-            ref, _ = await outline_of(began)
-            sound = ref == base.snapshot.state
+            ref, _ = await outline_of(base_state)
+            is_reversible = ref == base.snapshot.state
         return Verification(
             batches=len(held),
             records=sum(len(batch.records) for batch in counting),
             settled=base.snapshot.records if base is not None else 0,
             state=state.hex(),
-            counts_alike=again.records == records and (again.digest() == vector or forked),
-            comes_back=sound,
+            counts_alike=replayed.records == probes and (replayed.digest() == vector or forked),
+            comes_back=is_reversible,
             damaged=await self.archive.damaged(),
         )
 
-    # --- taking stock ---------------------------------------------------------------------------------------------
+    # --- state hashes and checkpoints -----------------------------------------------------------------------------
 
     async def take_stock(self) -> None:
-        """Work out the state hash, and save, whenever the weights hold what counts and nothing else."""
+        """Compute the state hash and save a checkpoint, if they are due and only counted probes are applied."""
         now_s = trio.current_time()
         vector = self.logs.digest()
-        if vector not in self._states and now_s - self._stock_s >= STOCK_S:
-            self._stock_s = now_s
+        if vector not in self._states and now_s - self._hashed_s >= STATE_HASH_S:
+            self._hashed_s = now_s
             digest = await self.in_lane(self._exact_digest)
             if digest is not None and vector == self.logs.digest():
                 self._states[vector] = digest
@@ -314,7 +302,7 @@ class RecordKeeper:
         return self.learner.digest() if exact else None
 
     async def save(self, *, always: bool = False) -> None:
-        """A segment of what is new, and a checkpoint. Failing is a problem to show, not a reason to die."""
+        """Archive the new batches and write a checkpoint. A failure is reported in ``problem``, not raised."""
         async with self._saving:
             new = [batch for batch in self.logs.batches() if batch.name not in self._archived]
             if not new and not always and not self.problem:
@@ -328,7 +316,7 @@ class RecordKeeper:
                 self._archived.update(batch.name for batch in new)
                 await self._checkpoints.save(self.learner.step, state)
             except OSError as error:
-                self._report(f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training goes on")
+                self._report(f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training continues")
             else:
                 self.problem = ""
 
@@ -337,18 +325,18 @@ class RecordKeeper:
         log.warning("problem", text=text)
 
     async def in_lane(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
-        """Run ``work`` where weights are written."""
+        """Run ``work`` on the training worker, the only thread that may write the weights."""
         if cost_s is None:
             cost_s = self._runtime.costs.copy_s
         return await self._runtime.compute.run(work, lane="train", cost_s=cost_s)
 
-    async def _beside(self, work: Callable[[], T]) -> T:
-        """Check again what was held before: the signatures of weeks take minutes, in which peers want answers."""
+    async def _in_background(self, work: Callable[[], T]) -> T:
+        """Run ``work`` on the background worker, so that minutes of signature checks do not block peers."""
         return await self._runtime.compute.run(work, lane="side", cost_s=self._runtime.costs.copy_s)
 
 
 def _timed(work: Callable[[], T]) -> tuple[T, float]:
-    """What ``work`` returns and how many seconds it took: the lane's own, and none of waiting for it."""
+    """Return the result of ``work`` and its duration in seconds, excluding any wait for the worker."""
     began_s = time.perf_counter()
     result = work()
     return result, time.perf_counter() - began_s

@@ -1,14 +1,11 @@
-"""Snapshots in one-byte mode: when one is proposed, confirmed and relied on.
+"""Proposing, voting for and adopting snapshots in one-byte mode.
 
-Owns this node's part: its votes and what it relies on. A snapshot is a settlement, which says which records, and the
-state that these come to, both shards by content. A vote is a notice that names both, and whoever votes has worked the
-state out itself, by taking back what is newer. With votes enough a snapshot is certified: no fork takes back what it
-holds, a newcomer begins from it, and the batches below the one before it are let go of.
+A snapshot consists of two blobs: a *settlement*, which lists the probes covered, and the state that they yield. A vote
+is a signed register that names both. A voter first reproduces the state itself, by undoing its newer probes.
 
-What is held here is relied on only if it comes out here, too. Never touches weights: a ``Keeper`` is what it asks for
-a state, and tells of a certified one.
-
-Relies on: ``gossip.probes.snapshot_votes`` for the counting of everybody's votes.
+A snapshot with enough votes is *certified* (``gossip.probes.snapshot_votes``). No fork can undo its probes,
+newcomers start from it, and the batches below the previous snapshot are pruned. A node that holds all of a
+snapshot's probes relies on it only if it can reproduce the state.
 """
 
 from __future__ import annotations
@@ -36,45 +33,45 @@ from gossamer.gossip.probes.snapshot_votes import SnapshotVotes
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.sections import OneByteSpec
 
-LOOK_S = 2.0
+POLL_S = 2.0
 TURN_S = 10.0
-"""Between the turns of members to propose a snapshot that is due."""
+"""Delay between members' turns to propose a due snapshot."""
 PATIENCE_S = 20.0
-"""How long batches may be on their way before a certified snapshot that holds them is fetched instead."""
+"""How long to wait for missing batches before fetching the certified snapshot that covers them."""
 FETCH_TIMEOUT_S = 600.0
 SETTLEMENT_BYTES_MAX = 200 * LOGS_MAX
 OWNERS = "records/"
-"""Begins the names for which the shards of snapshots are pinned."""
+"""Prefix of the pin owners of snapshot blobs."""
 
 log = structlog.get_logger()
 
 
 class Keeper(Protocol):
-    """The records of this node, and the weights that hold them."""
+    """The operations on probes and weights that snapshots need."""
 
     @property
     def records(self) -> int:
-        """How many count."""
+        """Number of probes that count."""
 
     def settlement(self) -> Settlement:
-        """Which ones."""
+        """Return the settlement of the probes that count."""
 
     async def state_of(self, settlement: Settlement) -> bytes | None:
-        """The state that ``settlement`` comes to; None while it holds what does not count here."""
+        """Return the state that ``settlement`` yields, or None if some of its probes do not count here."""
 
     async def settle(self, settlement: Settlement) -> bool:
-        """Let what it holds be final, and nothing else; False while not all of it is held here."""
+        """Make exactly the probes in ``settlement`` final. Return False if some are not held."""
 
     async def begin_from(self, settlement: Settlement, state: bytes) -> None:
-        """Hold it and what is known beyond it, and nothing else. Raises ValueError."""
+        """Reset to a snapshot, and reapply the held batches that continue it. Raises ValueError."""
 
     async def forget(self, certified: Certified) -> bool:
-        """Let go of the batches that a certified snapshot holds; False if some of them are not final any more."""
+        """Prune the batches of a certified snapshot. Return False if some are no longer final."""
 
 
 @dataclass(frozen=True, slots=True)
 class Certified:
-    """A snapshot that enough members came to, and their votes."""
+    """A snapshot that enough members have reproduced, with their votes."""
 
     snapshot: RecordSnapshot
     settlement: Settlement
@@ -82,7 +79,7 @@ class Certified:
 
 
 class RecordSnapshots:
-    """The snapshots of one run, as one node sees them."""
+    """One node's part in the snapshots of a run. ``probe_holders()`` returns the live members that hold probes."""
 
     def __init__(
         self,
@@ -95,7 +92,6 @@ class RecordSnapshots:
         learned: Callable[[], Collection[PeerId]],
         spec: OneByteSpec,
     ) -> None:
-        """``learned()``: the members that are alive and hold records."""
         self._swarm = swarm
         self._local = swarm.local
         self._notices = notices
@@ -113,33 +109,31 @@ class RecordSnapshots:
         )
         self._voted: RecordSnapshot | None = None
         self._due: tuple[int, float] = (0, 0.0)
-        """The height that is due, and since when."""
+        """The snapshot interval that is due, and since when."""
         self._behind_since_s: float | None = None
-        """Since when there is one of which not everything is held here."""
+        """Since when this node has lacked batches of a certified snapshot."""
         self._certificate: ShardRef | None = None
         self._base = ""
-        """For whom the shards of the snapshot are kept below which batches were let go of."""
+        """The pin owner of the snapshot below which batches were pruned."""
         self.certified: Certified | None = None
         self.problem = ""
-        """Why there is no room for a snapshot, for people."""
+        """User-facing reason why a snapshot cannot be stored."""
 
     @property
     def offered(self) -> bool:
-        """Whether members tell of a certified snapshot, or enough of them vote for one."""
         return self._votes.offered
 
     async def run(self) -> None:
-        """Propose, confirm and certify until cancelled."""
         while True:
             await self.look()
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
     async def look(self) -> None:
-        """Do whatever is due now."""
+        """Count votes, and certify, confirm or propose whatever is due."""
         if not self._every:
             return
         self._votes.count()
-        await self._read_what_others_rely_on()
+        await self._read_certificates()
         self._votes.note_majorities(trio.current_time())
         await self._certify()
         for snapshot, peer in self._votes.to_consider():
@@ -148,34 +142,36 @@ class RecordSnapshots:
         await self._propose()
 
     async def resume(self, certified: Certified) -> None:
-        """Go on from a certified snapshot of an earlier life, and vouch for it again."""
+        """Resume from a certified snapshot that was loaded from disk, and vote for it again."""
         self.certified, self._voted = certified, certified.snapshot
         self._votes.ours = certified.snapshot
-        self._base = self._keep(certified.snapshot)
-        await self._tell()
+        self._base = self._pin(certified.snapshot)
+        await self._publish_vote()
 
     def _settled(self) -> int:
-        """Records of the latest snapshot that we voted for or rely on."""
+        """Return the probe count of the latest snapshot that this node voted for or relies on."""
         known = [self._voted, self.certified.snapshot if self.certified else None]
         return max((snapshot.records for snapshot in known if snapshot), default=0)
 
-    def _keep(self, snapshot: RecordSnapshot) -> str:
+    def _pin(self, snapshot: RecordSnapshot) -> str:
         owner = _owner_of(snapshot.records)
         for shard in (snapshot.settlement, snapshot.state):
             self._store.pin(shard, owner)
         return owner
 
     async def _release_others(self) -> None:
-        """Keep the snapshots that we voted for, rely on and hold batches above, and no others: each is as large as the
-        model, and one that we voted for while nobody else was there is never heard of again."""
+        """Release every snapshot except the base and those that this node voted for or relies on.
+
+        Each is as large as the model, and one that only this node voted for would otherwise stay pinned forever.
+        """
         known = [self._voted, self.certified.snapshot if self.certified else None]
         needed = {self._base, *(_owner_of(snapshot.records) for snapshot in known if snapshot)}
         for owner in sorted(self._store.owners() - needed):
             if owner.startswith(OWNERS):
                 await self._store.release(owner)
 
-    async def _tell(self) -> None:
-        """Publish our vote, and what we rely on."""
+    async def _publish_vote(self) -> None:
+        """Publish this node's vote and the certificate that it relies on."""
         assert self._voted is not None
         if self.certified is not None:
             try:
@@ -183,28 +179,28 @@ class RecordSnapshots:
                 data = encode(self.certified.certificate)
                 self._certificate = await self._store.put(data, owner="certificate")
             except (StoreFull, OSError) as error:
-                log.warning("certificate not kept", error=str(error))
+                log.warning("certificate not saved", error=str(error))
         vote = SnapshotVote(snapshot=self._voted, certificate=self._certificate)
         self._notices.publish("snapshot", vote, trio.current_time())
 
     def _report(self, error: StoreFull | OSError) -> None:
         cause = f"{error.what}; {error.fix}" if isinstance(error, StoreFull) else f"{error}; free disk space"
-        self.problem = f"no snapshot of the records can be kept, and newcomers begin from one: {cause}"
+        self.problem = f"cannot save the snapshot that newcomers need: {cause}"
         log.warning("problem", text=self.problem)
 
     # --- voting -----------------------------------------------------------------------------------------------------
 
     async def _propose(self) -> None:
-        height = self._keeper.records // self._every
-        if height == 0 or (self._voted is not None and height <= self._voted.records // self._every):
+        interval = self._keeper.records // self._every
+        if interval == 0 or (self._voted is not None and interval <= self._voted.records // self._every):
             return
         now_s = trio.current_time()
-        if self._due[0] != height:
-            self._due = (height, now_s)
-        in_turn = any(height == snapshot.records // self._every for snapshot in self._votes.proposed())
-        if in_turn and now_s - self._due[1] < PATIENCE_S:
-            return  # Somebody has proposed one. Unless nobody can come to it, we shall.
-        ranked = sorted(self._swarm.alive(), key=lambda peer: blake3(f"{height}/{peer}".encode()).digest())
+        if self._due[0] != interval:
+            self._due = (interval, now_s)
+        is_proposed = any(interval == snapshot.records // self._every for snapshot in self._votes.proposed())
+        if is_proposed and now_s - self._due[1] < PATIENCE_S:
+            return  # Another member has proposed one. Propose later only if it cannot be reproduced.
+        ranked = sorted(self._swarm.alive(), key=lambda peer: blake3(f"{interval}/{peer}".encode()).digest())
         if now_s - self._due[1] < TURN_S * ranked.index(self._local):
             return
         settlement = self._keeper.settlement()
@@ -213,7 +209,7 @@ class RecordSnapshots:
             await self._vote(settlement, state)
 
     async def _consider(self, snapshot: RecordSnapshot, peer: PeerId) -> None:
-        """Come to the same snapshot, if all of it counts here."""
+        """Reproduce ``snapshot`` and vote for it, if all of its probes count here."""
         settlement = await self._settlement(snapshot, [peer])
         if settlement is None:
             return
@@ -222,22 +218,22 @@ class RecordSnapshots:
             return
         ref, _ = await outline_of(state)
         if ref != snapshot.state:
-            self._does_not_come_out(snapshot, [peer])
+            self._refuse_irreproducible(snapshot, [peer])
             return
         await self._vote(settlement, state)
 
-    def _does_not_come_out(self, snapshot: RecordSnapshot, voters: Collection[PeerId]) -> None:
+    def _refuse_irreproducible(self, snapshot: RecordSnapshot, voters: Collection[PeerId]) -> None:
         self._votes.refuse(snapshot)
         for peer in voters:
-            self._swarm.report(peer, "false-snapshot", f"of {snapshot.records:,} records")
-        log.warning("a snapshot does not come out here", records=snapshot.records, voters=sorted(voters))
+            self._swarm.report(peer, "false-snapshot", f"of {snapshot.records:,} probes")
+        log.warning("snapshot cannot be reproduced", probes=snapshot.records, voters=sorted(voters))
 
     async def _vote(self, settlement: Settlement, state: bytes) -> None:
-        records = sum(entry.end for entry in settlement.logs)
-        owner = _owner_of(records)
+        probes = sum(entry.end for entry in settlement.logs)
+        owner = _owner_of(probes)
         try:
             snapshot = RecordSnapshot(
-                records=records,
+                records=probes,
                 settlement=await self._store.put(encode(settlement), owner=owner, sync=True),
                 state=await self._store.put(state, owner=owner, sync=True),
             )
@@ -247,24 +243,24 @@ class RecordSnapshots:
             return
         self.problem = ""
         self._voted = snapshot
-        await self._tell()
+        await self._publish_vote()
         await self._release_others()
-        log.info("voted for a snapshot", records=records)
+        log.info("voted for a snapshot", probes=probes)
 
     # --- certifying -------------------------------------------------------------------------------------------------
 
-    async def _read_what_others_rely_on(self) -> None:
+    async def _read_certificates(self) -> None:
         for ref, peer in self._votes.unread(trio.current_time()):
             with contextlib.suppress(FetchFailed, StoreFull, OSError):
                 data = await self._fetch(ref, [peer])
                 self._votes.read(ref, peer, data, trio.current_time())
 
     async def _certify(self) -> None:
-        """Rely on the latest certified snapshot, once all of it is held here, or has been for too long not."""
-        found = self._votes.best(trio.current_time())
-        if found is None:
+        """Rely on the best certified snapshot once its batches are held, or fetch its state if they take too long."""
+        candidate = self._votes.best(trio.current_time())
+        if candidate is None:
             return
-        best, votes = found
+        best, votes = candidate
         holders = self._votes.holders(best)
         settlement = await self._settlement(best, holders)
         if settlement is None:
@@ -272,9 +268,9 @@ class RecordSnapshots:
         if best != self._voted:
             state = await self._keeper.state_of(settlement)
             if state is not None and (await outline_of(state))[0] != best.state:
-                self._does_not_come_out(best, votes)
+                self._refuse_irreproducible(best, votes)
                 return
-        began = False
+        was_reset = False
         if not await self._keeper.settle(settlement):
             now_s = trio.current_time()
             self._behind_since_s = self._behind_since_s or now_s
@@ -282,7 +278,7 @@ class RecordSnapshots:
                 return
             if not await self._begin_from(best, settlement, holders):
                 return
-            began = True
+            was_reset = True
         self._behind_since_s = None
         await self._hold(best, settlement)
         certificate = Certificate(votes=[packed for _, packed in sorted(votes.items())])
@@ -290,17 +286,17 @@ class RecordSnapshots:
         self._votes.ours = best
         if self._voted is None or self._voted.records < best.records:
             self._voted = best
-        log.info("snapshot certified", records=best.records)
-        await self._tell()
-        if began:
-            before = self.certified  # What is held goes on from this one now, and from none before it.
+        log.info("snapshot certified", probes=best.records)
+        await self._publish_vote()
+        if was_reset:
+            before = self.certified  # The held batches now continue from this snapshot.
         if before is not None and await self._keeper.forget(before):
-            self._base = self._keep(before.snapshot)
+            self._base = self._pin(before.snapshot)
         await self._release_others()
 
     async def _hold(self, snapshot: RecordSnapshot, settlement: Settlement) -> None:
-        """Have the shards of a snapshot that is relied on: newcomers ask for them, and so may our next life."""
-        self._keep(snapshot)
+        """Store the blobs of the snapshot in use, for newcomers and for this node's next start."""
+        self._pin(snapshot)
         if not self._store.holds(snapshot.state):
             state = await self._keeper.state_of(settlement)
             if state is not None and (await outline_of(state))[0] == snapshot.state:
@@ -313,7 +309,7 @@ class RecordSnapshots:
     async def _begin_from(
         self, snapshot: RecordSnapshot, settlement: Settlement, holders: Sequence[PeerId]
     ) -> bool:
-        """Take a certified snapshot over from those who hold it; returns whether that went well."""
+        """Fetch a certified snapshot from ``holders`` and reset to it. Return whether that succeeded."""
         try:
             state = await self._fetch(snapshot.state, holders)
             await self._keeper.begin_from(settlement, state)
@@ -321,13 +317,13 @@ class RecordSnapshots:
             self._report(error)
             return False
         except (FetchFailed, ValueError) as error:
-            log.warning("snapshot not taken over", records=snapshot.records, error=str(error))
+            log.warning("snapshot not adopted", probes=snapshot.records, error=str(error))
             return False
         self.problem = ""
         return True
 
     async def _settlement(self, snapshot: RecordSnapshot, holders: Sequence[PeerId]) -> Settlement | None:
-        """Which records ``snapshot`` holds; None while that cannot be had, or is not what a snapshot may hold."""
+        """Return the settlement of ``snapshot``, or None if it is unavailable or invalid."""
         if snapshot.settlement.size > SETTLEMENT_BYTES_MAX:
             self._votes.refuse(snapshot)
             return None
@@ -354,6 +350,5 @@ class RecordSnapshots:
         return data
 
 
-def _owner_of(records: int) -> str:
-    """For whom the shards of a snapshot of so many records are pinned."""
-    return f"{OWNERS}{records}"
+def _owner_of(probes: int) -> str:
+    return f"{OWNERS}{probes}"

@@ -1,4 +1,4 @@
-"""What a node remembers of logs: its own to the last batch that anybody can have seen, others' as far as it goes."""
+"""The probe archive retains every own batch that a peer may have seen, and other batches on a best-effort basis."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SIGNER = CheapSigner(peer_named(1))
 
 
 async def loaded(disk: SimDisk, seed: int = 0) -> tuple[RecordArchive, RecordLogs, RecordAuthor]:
-    """A life on ``disk``: what it kept, the table made of it, and who goes on with it."""
+    """Start a node on ``disk``, and return its archive, logs and author."""
     archive = RecordArchive(disk)
     logs = RecordLogs(run=RUN, signer=SIGNER, rules=RULES)
     logs.restore(await archive.load())
@@ -29,30 +29,30 @@ async def loaded(disk: SimDisk, seed: int = 0) -> tuple[RecordArchive, RecordLog
     return archive, logs, author
 
 
-async def write(logs: RecordLogs, author: RecordAuthor, records: bytes = b"\1\2") -> None:
-    author.add(records, author.clock)
+async def write(logs: RecordLogs, author: RecordAuthor, probes: bytes = b"\1\2") -> None:
+    author.add(probes, author.clock)
     logs.offer(await author.seal())
 
 
-def kept(logs: RecordLogs) -> list[bytes]:
+def held_batches(logs: RecordLogs) -> list[bytes]:
     return [batch.packed for batch in logs.batches()]
 
 
-async def test_an_author_goes_on_where_its_last_life_ended(autojump_clock: object) -> None:
+async def test_author_continues_its_log_after_a_restart(autojump_clock: object) -> None:
     disk = SimDisk()
     _, logs, author = await loaded(disk)
     for _ in range(3):
         await write(logs, author)
     disk.power_cut()
     _, again, successor = await loaded(disk, seed=1)
-    assert kept(again) == kept(logs)
+    assert held_batches(again) == held_batches(logs)
     assert successor.log == author.log
     assert successor.next == 6
     await write(again, successor)
     assert again.head(author.log).number == 4
 
 
-async def test_what_was_not_sealed_was_never_said(autojump_clock: object) -> None:
+async def test_unsealed_probes_are_lost_in_a_power_cut(autojump_clock: object) -> None:
     disk = SimDisk()
     _, logs, author = await loaded(disk)
     await write(logs, author)
@@ -62,39 +62,41 @@ async def test_what_was_not_sealed_was_never_said(autojump_clock: object) -> Non
     assert again.records == 2
 
 
-async def test_archived_batches_are_kept_once(autojump_clock: object) -> None:
+async def test_archived_batches_are_stored_once(autojump_clock: object) -> None:
     disk = SimDisk()
     archive, logs, author = await loaded(disk)
     await write(logs, author)
-    await archive.keep(kept(logs))
+    await archive.keep(held_batches(logs))
     await write(logs, author)
     own = len(await disk.read(OWN))
     disk.power_cut()
     archive, again, _ = await loaded(disk)
-    assert kept(again) == kept(logs)
-    await archive.keep(kept(again)[1:])
+    assert held_batches(again) == held_batches(logs)
+    await archive.keep(held_batches(again)[1:])
     assert len(await disk.read(OWN)) < own
 
 
-async def test_what_an_earlier_version_kept_twice_is_read_once_and_let_go_of(autojump_clock: object) -> None:
-    """It left batches among our own although a segment held them, and wrote them again with every new one."""
+async def test_duplicates_written_by_an_earlier_version_are_read_once_and_pruned(
+    autojump_clock: object,
+) -> None:
+    """That version left archived batches in the file of own batches, and rewrote them with every new batch."""
     disk = SimDisk()
     archive, logs, author = await loaded(disk)
     for _ in range(20):
         await write(logs, author)
     left = await disk.read(OWN)
-    await archive.keep(kept(logs))
+    await archive.keep(held_batches(logs))
     await disk.write_atomic(OWN, left)
-    assert await RecordArchive(disk).load() == kept(logs)
+    assert await RecordArchive(disk).load() == held_batches(logs)
     _, again, successor = await loaded(disk)
     assert successor.log == author.log
     await write(again, successor)
     assert len(await disk.read(OWN)) < len(left) // 4
     disk.power_cut()
-    assert await RecordArchive(disk).load() == kept(again)
+    assert await RecordArchive(disk).load() == held_batches(again)
 
 
-async def test_a_rotten_bit_in_our_own_records_begins_another_log(autojump_clock: object) -> None:
+async def test_corrupt_own_file_starts_a_new_log(autojump_clock: object) -> None:
     disk = SimDisk()
     _, logs, author = await loaded(disk)
     await write(logs, author)
@@ -102,16 +104,16 @@ async def test_a_rotten_bit_in_our_own_records_begins_another_log(autojump_clock
     data[len(data) // 2] ^= 1
     await disk.write_atomic(OWN, bytes(data))
     _, again, successor = await loaded(disk, seed=1)
-    assert kept(again) == []
+    assert held_batches(again) == []
     assert successor.log != author.log
 
 
-async def test_a_rotten_bit_in_a_segment_costs_that_segment(autojump_clock: object) -> None:
+async def test_corrupt_segment_loses_only_that_segment(autojump_clock: object) -> None:
     disk = SimDisk()
     archive, logs, author = await loaded(disk)
     for _ in range(2):
         await write(logs, author)
-        await archive.keep(kept(logs)[-1:])
+        await archive.keep(held_batches(logs)[-1:])
     path = next(path for path, _ in await disk.list("records") if path != OWN)
     data = bytearray(await disk.read(path))
     data[-1] ^= 1
@@ -120,40 +122,42 @@ async def test_a_rotten_bit_in_a_segment_costs_that_segment(autojump_clock: obje
 
 
 @pytest.mark.parametrize("damaged", [0, 1, 2])
-async def test_who_lost_a_part_of_its_own_log_begins_another(autojump_clock: object, damaged: int) -> None:
-    """Going on from where the rest ends would be a fork, signed by an honest author."""
+async def test_author_that_lost_part_of_its_log_starts_a_new_one(
+    autojump_clock: object, damaged: int
+) -> None:
+    """Continuing from the surviving part would make an honest author sign a fork."""
     disk = SimDisk()
     archive, logs, author = await loaded(disk)
     for _ in range(3):
         await write(logs, author)
-        await archive.keep(kept(logs)[-1:])
+        await archive.keep(held_batches(logs)[-1:])
     path = [path for path, _ in await disk.list("records") if path != OWN][damaged]
     data = bytearray(await disk.read(path))
     data[-1] ^= 1
     await disk.write_atomic(path, bytes(data))
     _, again, successor = await loaded(disk, seed=1)
     await write(again, successor, b"\7")
-    for packed in kept(again):
+    for packed in held_batches(again):
         logs.offer(packed)
     assert not any(head.forked for head in logs.heads())
     assert successor.log != author.log
 
 
-async def test_many_small_segments_become_one(autojump_clock: object) -> None:
+async def test_small_segments_are_compacted(autojump_clock: object) -> None:
     disk = SimDisk()
     archive, logs, author = await loaded(disk)
     for _ in range(3 * SEGMENTS_SMALL_MAX):
         await write(logs, author)
-        await archive.keep(kept(logs)[-1:])
+        await archive.keep(held_batches(logs)[-1:])
     assert len(await disk.list("records")) <= SEGMENTS_SMALL_MAX + 2
     _, again, _ = await loaded(disk)
-    assert kept(again) == kept(logs)
+    assert held_batches(again) == held_batches(logs)
 
 
-async def test_segments_are_read_in_whatever_order_they_were_joined(
+async def test_compacted_segments_load_in_any_order(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A large one stays where it is, and what was written before it is joined with what came after."""
+    """A large segment stays in place, while the small ones before and after it are merged."""
     monkeypatch.setattr("gossamer.gossip.probes.archive.SEGMENT_BYTES_MAX", 4 * 1500)
     disk = SimDisk()
     archive, logs, author = await loaded(disk)
@@ -161,14 +165,14 @@ async def test_segments_are_read_in_whatever_order_they_were_joined(
         batches = 12 if number == 3 else 1
         for _ in range(batches):
             await write(logs, author)
-        await archive.keep(kept(logs)[-batches:])
-    assert len(await disk.list("records")) == 3, "our own, the large one and what was joined"
+        await archive.keep(held_batches(logs)[-batches:])
+    assert len(await disk.list("records")) == 3, "the own file, the large segment and the compacted one"
     _, again, successor = await loaded(disk)
-    assert kept(again) == kept(logs)
+    assert held_batches(again) == held_batches(logs)
     assert successor.log == author.log
 
 
-async def test_a_full_disk_keeps_a_batch_from_being_said(autojump_clock: object) -> None:
+async def test_full_disk_leaves_the_batch_unsealed(autojump_clock: object) -> None:
     disk = SimDisk(capacity_bytes=600)
     _, logs, author = await loaded(disk)
     await write(logs, author)
@@ -181,37 +185,37 @@ async def test_a_full_disk_keeps_a_batch_from_being_said(autojump_clock: object)
     assert logs.records == 6
 
 
-async def test_room_is_what_is_left_of_a_batch_or_of_our_share(autojump_clock: object) -> None:
+async def test_capacity_is_limited_by_batch_size_and_log_share(autojump_clock: object) -> None:
     archive = RecordArchive(SimDisk())
     rules = LogRules(records_max=4, allowance=5, share_percent=0)
     logs = RecordLogs(run=RUN, signer=SIGNER, rules=rules)
     author = RecordAuthor(
         run=RUN, signer=SIGNER, logs=logs, archive=archive, rules=rules, rng=random.Random(0)
     )
-    rooms = []
+    capacities = []
     for _ in range(2):
-        rooms.append(author.room)
+        capacities.append(author.room)
         author.add(b"\1" * min(3, author.room), author.clock)
-        rooms.append(author.room)
+        capacities.append(author.room)
         logs.offer(await author.seal())
-    assert rooms == [4, 1, 2, 0]
+    assert capacities == [4, 1, 2, 0]
     assert author.room == 0
 
 
-async def test_a_batch_keeps_the_clock_at_which_it_was_begun(autojump_clock: object) -> None:
-    """What others wrote while the first record was probed counts for the next batch; what a fork took away, too."""
+async def test_batch_keeps_its_initial_clock(autojump_clock: object) -> None:
+    """Probes that are added, or removed by a fork, while a batch is being filled affect only the next batch's clock."""
     _, logs, author = await loaded(SimDisk())
     clock = author.clock
     other = CheapSigner(peer_named(2))
-    for records in (b"\1\2\3", b"\3\2\1"):
-        logs.offer(make(RUN, other, None, 1, 0, records))
+    for probes in (b"\1\2\3", b"\3\2\1"):
+        logs.offer(make(RUN, other, None, 1, 0, probes))
         author.add(b"\7", clock)
     logs.offer(await author.seal())
     assert logs.last(author.log).clock == clock == 0
 
 
-async def test_who_counted_what_a_fork_took_away_goes_on_in_another_log(autojump_clock: object) -> None:
-    """Else one member could have everybody wait for ever: a flood in a moment, and then the proof of a fork."""
+async def test_author_stranded_by_a_fork_continues_in_a_new_log(autojump_clock: object) -> None:
+    """Otherwise one member could block all others forever, with a burst of probes followed by a fork."""
     archive = RecordArchive(SimDisk())
     rules = LogRules(records_max=4, allowance=1000, reach=10, opening_cost=5)
     logs = RecordLogs(run=RUN, signer=SIGNER, rules=rules)

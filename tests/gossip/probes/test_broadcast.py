@@ -1,4 +1,4 @@
-"""Batches over the simulated network: all arrive everywhere, once each, whoever is cut off, dies or lies."""
+"""Every batch reaches every member once over the simulated network, despite disconnects, crashes and liars."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from gossamer.common.errors import StreamBroken
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.messages import Message
 from gossamer.gossip.probes import broadcast
-from gossamer.gossip.probes.anti_entropy import HOLLOW_MAX
+from gossamer.gossip.probes.anti_entropy import UNSERVED_MAX
 from gossamer.gossip.probes.batches import LogRules, log_name, make
-from gossamer.gossip.probes.broadcast import STILL_S, LogSpread
+from gossamer.gossip.probes.broadcast import QUIET_S, LogSpread
 from gossamer.gossip.probes.logs import RecordLogs
 from gossamer.gossip.probes.messages import (
     LOG_PROTOCOL,
@@ -43,7 +43,7 @@ RULES = LogRules(records_max=64, allowance=10_000, reach=10_000)
 
 
 class Member:
-    """One node's logs and what spreads them."""
+    """One node's logs and their broadcast."""
 
     def __init__(self, identity: Identity, host: SimHost, seed: int, rules: LogRules = RULES) -> None:
         self.identity = identity
@@ -54,14 +54,14 @@ class Member:
         self.spread = LogSpread(swarm, self.logs, changed=lambda: None)
         self.name: bytes | None = None
 
-    def batch(self, records: bytes = b"\1\2\3", incarnation: int = 1) -> bytes:
-        """The next batch of our own log, signed and not yet held."""
+    def batch(self, probes: bytes = b"\1\2\3", incarnation: int = 1) -> bytes:
+        """Sign the next batch of this member's log without adding it."""
         last = self.logs.last(self.name) if self.name is not None else None
-        return make(RUN, self.identity, last, incarnation, self.logs.records, records)
+        return make(RUN, self.identity, last, incarnation, self.logs.records, probes)
 
-    def write(self, records: bytes = b"\1\2\3") -> None:
+    def write(self, probes: bytes = b"\1\2\3") -> None:
         """Make a batch and push it."""
-        self.spread.publish(self.batch(records))
+        self.spread.publish(self.batch(probes))
         self.name = next(batch.log for batch in self.logs.counting() if batch.author == self.identity.peer)
 
 
@@ -93,16 +93,16 @@ async def agree(members: list[Member], *, within_s: float) -> None:
             await trio.sleep(0.02)
 
 
-def tell_digests(members: list[Member]) -> None:
-    """What heartbeats do."""
+def exchange_digests(members: list[Member]) -> None:
+    """Deliver every member's digest to all others, as heartbeats would."""
     for member in members:
         for other in members:
             if other is not member:
                 member.spread.heard_digest(other.identity.peer, other.logs.digest())
 
 
-async def test_every_batch_arrives_everywhere_and_once_after_the_first(autojump_clock: object) -> None:
-    """The first batch of a log finds its way; from then on nobody is sent what it has."""
+async def test_batches_arrive_once_after_the_tree_has_formed(autojump_clock: object) -> None:
+    """The first batch of a log builds its tree. After that, no member receives a duplicate."""
     async with swarm(4) as (_, members):
         await connect_all(members)
         for member in members:
@@ -119,8 +119,8 @@ async def test_every_batch_arrives_everywhere_and_once_after_the_first(autojump_
         assert members[0].logs.records == 4 * 21 * 3
 
 
-async def test_who_hears_of_us_sooner_from_others_does_not_tell_us_for_ever(autojump_clock: object) -> None:
-    """Where the direct line is slow, a neighbour has what we write from another, and takes it for news to us."""
+async def test_author_prunes_echoes_of_its_own_log(autojump_clock: object) -> None:
+    """If the direct link is slow, a neighbor gets a batch from a third peer first and pushes it back to its author."""
     async with swarm(3) as (network, (writer, between, reader)):
         for source, target in [(writer, reader), (reader, writer)]:
             network.set_link(source.identity.peer, target.identity.peer, LinkModel(latency_s=0.2))
@@ -132,8 +132,8 @@ async def test_who_hears_of_us_sooner_from_others_does_not_tell_us_for_ever(auto
         assert writer.spread.duplicates <= 1
 
 
-async def test_a_tree_grows_again_when_a_branch_breaks(autojump_clock: object) -> None:
-    """In a ring every log comes from one side; cut there, it comes from the other."""
+async def test_tree_is_repaired_after_a_disconnect(autojump_clock: object) -> None:
+    """In a ring each log arrives from one side. After a cut on that side, it arrives from the other."""
     async with swarm(5) as (_, members):
         for left, right in zip(members, [*members[1:], members[0]], strict=True):
             await left.host.connect(right.host.local)
@@ -165,8 +165,8 @@ async def test_a_newcomer_gets_everything_from_one_neighbour(autojump_clock: obj
         await agree(members, within_s=2)
 
 
-async def test_two_halves_that_went_on_alone_agree_when_they_meet(autojump_clock: object) -> None:
-    """They meet at one link; the rest of both halves hears of it from those who meet."""
+async def test_two_halves_converge_after_reconnecting(autojump_clock: object) -> None:
+    """The halves share a single connection, and the other members learn through its two ends."""
     async with swarm(6) as (_, members):
         for half in (members[:3], members[3:]):
             await connect_all(half)
@@ -178,7 +178,7 @@ async def test_two_halves_that_went_on_alone_agree_when_they_meet(autojump_clock
         assert members[5].logs.records == 6 * 10 * 3
 
 
-async def test_what_was_lost_on_the_way_shows_at_the_next_batch(autojump_clock: object) -> None:
+async def test_lost_batch_is_detected_by_its_successor(autojump_clock: object) -> None:
     async with swarm(2) as (_, (writer, reader)):
         await connect_all([writer, reader])
         writer.write()
@@ -190,7 +190,7 @@ async def test_what_was_lost_on_the_way_shows_at_the_next_batch(autojump_clock: 
         await agree([writer, reader], within_s=2)
 
 
-async def test_a_member_that_tells_twice_of_something_unknown_is_asked(autojump_clock: object) -> None:
+async def test_repeated_unknown_digest_triggers_a_sync(autojump_clock: object) -> None:
     async with swarm(2) as (_, (writer, reader)):
         await connect_all([writer, reader])
         writer.write()
@@ -203,18 +203,18 @@ async def test_a_member_that_tells_twice_of_something_unknown_is_asked(autojump_
         assert reader.logs.digest() == writer.logs.digest()
 
 
-async def test_the_last_batch_of_a_log_is_asked_for_after_one_word_of_it(autojump_clock: object) -> None:
-    """Once nothing is under way any more, a vector that was never ours can only be of something we lack."""
+async def test_single_unknown_digest_triggers_a_sync_when_quiet(autojump_clock: object) -> None:
+    """With no batch in flight, an unknown vector must contain something that is missing here."""
     async with swarm(2) as (_, (writer, reader)):
         await connect_all([writer, reader])
         writer.write()
         await agree([writer, reader], within_s=1)
         writer.logs.offer(writer.batch(b"\7"))
         reader.spread.heard_digest(writer.identity.peer, writer.logs.digest())
-        await agree([writer, reader], within_s=STILL_S + 1)
+        await agree([writer, reader], within_s=QUIET_S + 1)
 
 
-async def test_while_news_keeps_coming_one_unknown_vector_is_not_asked_about(autojump_clock: object) -> None:
+async def test_single_unknown_digest_is_ignored_while_batches_arrive(autojump_clock: object) -> None:
     async with swarm(2) as (_, (writer, reader)):
         await connect_all([writer, reader])
         writer.write()
@@ -223,16 +223,14 @@ async def test_while_news_keeps_coming_one_unknown_vector_is_not_asked_about(aut
         reader.spread.heard_digest(writer.identity.peer, bytes(32))
         for _ in range(20):
             writer.write()
-            await trio.sleep(STILL_S / 2)
+            await trio.sleep(QUIET_S / 2)
         assert reader.spread.exchange.rounds == rounds
-        await trio.sleep(STILL_S)
+        await trio.sleep(QUIET_S)
         assert reader.spread.exchange.rounds == rounds + 1
 
 
-async def test_a_push_that_breaks_off_leads_to_a_comparison(
-    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody tells of it, and no batch comes after it."""
+async def test_failed_push_triggers_a_sync(autojump_clock: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No heartbeat or later batch reveals the loss."""
     broken = []
 
     async def break_once(stream: FlowStream, message: Message) -> None:
@@ -251,14 +249,14 @@ async def test_a_push_that_breaks_off_leads_to_a_comparison(
         assert reader.logs.records == 3
 
 
-async def test_who_does_not_listen_is_tried_ever_more_rarely_and_told_once_it_does(
+async def test_peer_without_the_protocol_is_retried_with_backoff(
     autojump_clock: object,
 ) -> None:
-    told: list[Frame] = []
+    frames: list[Frame] = []
 
     class Trace:
         def delivered(self, at_s: float, source: int, target: int, kind: Frame, *_: object) -> None:
-            told.append(kind)
+            frames.append(kind)
 
     async with (
         swarm(1) as (network, (writer,)),
@@ -266,13 +264,13 @@ async def test_who_does_not_listen_is_tried_ever_more_rarely_and_told_once_it_do
         trio.open_nursery() as nursery,
     ):
         await writer.host.connect(deaf.local)
-        await trio.sleep(1)  # the newcomer is asked what it holds
+        await trio.sleep(1)  # Let the initial sync pass.
         network.trace = Trace()
         for _ in range(5):
             writer.write()
             await trio.sleep(60)
-        assert 5 < told.count(Frame.OPEN) < 15
-        assert Frame.DATA not in told, "nothing is said to who does not listen"
+        assert 5 < frames.count(Frame.OPEN) < 15
+        assert Frame.DATA not in frames, "no data is sent to a peer that refuses the stream"
         network.trace = None
         late = Member(IDENTITIES[1], deaf, 1)
         nursery.start_soon(late.spread.run)
@@ -280,8 +278,8 @@ async def test_who_does_not_listen_is_tried_ever_more_rarely_and_told_once_it_do
         nursery.cancel_scope.cancel()
 
 
-async def test_a_fork_is_denounced_to_all_and_its_author_banned(autojump_clock: object) -> None:
-    """Told one history here and another there, the members find out when they tell each other how far they are."""
+async def test_fork_proof_is_broadcast_and_its_author_banned(autojump_clock: object) -> None:
+    """Members that received different histories discover the fork when they compare version vectors."""
     async with swarm(5) as (_, members):
         await connect_all(members)
         liar, *others = members
@@ -290,14 +288,14 @@ async def test_a_fork_is_denounced_to_all_and_its_author_banned(autojump_clock: 
         await agree(members, within_s=2)
         await trio.sleep(1)  # every log has its tree
         one, other = liar.batch(b"\5"), liar.batch(b"\6")
-        for packed, told in ((one, others[:2]), (other, others[2:])):
-            for member in told:
+        for packed, recipients in ((one, others[:2]), (other, others[2:])):
+            for member in recipients:
                 stream = await liar.host.open_stream(member.identity.peer, LOG_PROTOCOL)
                 await send_message(stream, Push(batches=[packed]))
         await trio.sleep(1)
         assert len({member.logs.digest() for member in others}) == 2
         for _ in range(2):
-            tell_digests(others)
+            exchange_digests(others)
             await trio.sleep(1)
         await agree(others, within_s=1)
         assert [head.forked for head in others[0].logs.heads()].count(True) == 1
@@ -305,7 +303,7 @@ async def test_a_fork_is_denounced_to_all_and_its_author_banned(autojump_clock: 
         assert others[0].logs.records == 5 * 3
 
 
-async def test_what_is_valid_nowhere_costs_who_brings_it(autojump_clock: object) -> None:
+async def test_sender_of_invalid_batches_is_banned(autojump_clock: object) -> None:
     async with swarm(2) as (_, (liar, honest)):
         await connect_all([liar, honest])
         forged = make(OTHER_RUN, liar.identity, None, 1, 0, b"\1")
@@ -317,8 +315,8 @@ async def test_what_is_valid_nowhere_costs_who_brings_it(autojump_clock: object)
         assert honest.ledger.banned(liar.identity.peer)
 
 
-async def test_a_version_vector_of_what_does_not_exist_is_asked_about_once(autojump_clock: object) -> None:
-    """Heads from the future, or invented: one question, no batches, and no loop."""
+async def test_invented_version_vector_causes_one_request(autojump_clock: object) -> None:
+    """The node asks once for the invented log, receives nothing, and does not loop."""
     async with (
         open_sim_network(random.Random(1), limits=DEFAULT_LIMITS) as network,
         network.open_host(IDENTITIES[0].peer) as host,
@@ -345,7 +343,7 @@ async def test_a_version_vector_of_what_does_not_exist_is_asked_about_once(autoj
         nursery.cancel_scope.cancel()
 
 
-async def test_names_that_are_cut_short_are_malformed(autojump_clock: object) -> None:
+async def test_truncated_log_names_are_malformed(autojump_clock: object) -> None:
     async with swarm(2) as (_, (liar, honest)):
         await connect_all([liar, honest])
         stream = await liar.host.open_stream(honest.identity.peer, LOG_PROTOCOL)
@@ -354,7 +352,7 @@ async def test_names_that_are_cut_short_are_malformed(autojump_clock: object) ->
         assert honest.ledger.refusals["malformed"] == 1
 
 
-# --- whoever lies, floods or stalls -----------------------------------------------------------------------------------
+# --- peers that lie, flood or stall -------------------------------------------------------------------------
 
 
 async def push(liar: Member, honest: Member, batches: list[bytes], times: int = 1) -> None:
@@ -364,7 +362,7 @@ async def push(liar: Member, honest: Member, batches: list[bytes], times: int = 
     await trio.sleep(1)
 
 
-async def test_a_replayed_batch_is_counted_and_costs_whoever_goes_on(autojump_clock: object) -> None:
+async def test_persistent_replay_gets_the_sender_banned(autojump_clock: object) -> None:
     async with swarm(3) as (_, (writer, replayer, honest)):
         await connect_all([writer, replayer, honest])
         for _ in range(5):
@@ -374,7 +372,7 @@ async def test_a_replayed_batch_is_counted_and_costs_whoever_goes_on(autojump_cl
         old = next(honest.logs.batches()).packed
         await push(replayer, honest, [old] * 100)
         assert honest.spread.duplicates >= 100
-        assert honest.ledger.standing(replayer.identity.peer) == 100, "so much may cross our Prune on the way"
+        assert honest.ledger.standing(replayer.identity.peer) == 100, "this many may cross a Prune in flight"
         await push(replayer, honest, [old] * 100, times=4)
         assert honest.ledger.refusals["replay"] > 0
         assert honest.ledger.banned(replayer.identity.peer)
@@ -382,7 +380,7 @@ async def test_a_replayed_batch_is_counted_and_costs_whoever_goes_on(autojump_cl
         assert honest.logs.digest() == before
 
 
-async def test_batches_in_any_order_and_number_come_to_the_same(autojump_clock: object) -> None:
+async def test_reordered_and_duplicated_batches_converge(autojump_clock: object) -> None:
     async with swarm(3) as (_, (writer, messenger, honest)):
         await messenger.host.connect(honest.host.local)
         for _ in range(12):
@@ -395,10 +393,10 @@ async def test_batches_in_any_order_and_number_come_to_the_same(autojump_clock: 
 
 
 @pytest.mark.parametrize("fault", ["malformed", "oversized", "clock-fell", "flood", "signature"])
-async def test_each_fault_is_refused_counted_and_told(
+async def test_each_fault_is_refused_counted_and_logged(
     autojump_clock: object, fault: str, told: Entries
 ) -> None:
-    """Held is nothing of it, and a few of them are enough."""
+    """The batch is not stored, and a few such batches get the sender banned."""
     async with swarm(3, LogRules(records_max=64, allowance=54)) as (_, (writer, liar, honest)):
         await connect_all([writer, liar, honest])
         writer.spread.publish(make(RUN, writer.identity, None, 1, 9, b"\1\2\3\4"))
@@ -428,7 +426,7 @@ async def test_each_fault_is_refused_counted_and_told(
 
 @contextlib.asynccontextmanager
 async def answered_by(answer: object) -> AsyncIterator[tuple[Member, SimHost]]:
-    """An honest member, connected to a host that answers its questions in its own way."""
+    """Yield an honest member, connected to a host that handles its sync requests with ``answer``."""
     async with (
         open_sim_network(random.Random(1), limits=DEFAULT_LIMITS) as network,
         network.open_host(IDENTITIES[0].peer) as host,
@@ -444,46 +442,46 @@ async def answered_by(answer: object) -> AsyncIterator[tuple[Member, SimHost]]:
 
 
 def rows(count: int) -> bytes:
-    """A version vector of logs that do not exist."""
+    """Return a version vector of logs that do not exist."""
     return b"".join(
         number.to_bytes(16, "big") + (10**6).to_bytes(8, "big") + bytes([7]) * 32 + b"\0"
         for number in range(count)
     )
 
 
-async def test_who_tells_of_many_logs_and_serves_none_is_not_asked_for_all(autojump_clock: object) -> None:
+async def test_sync_stops_early_if_advertised_logs_are_not_served(autojump_clock: object) -> None:
     asked = []
 
     async def answer(_peer: PeerId, stream: FlowStream) -> None:
         asked.append(await receive_message(stream, WantHeads | WantBatches, bytes_max=1 << 20))
-        hollow = isinstance(asked[-1], WantBatches)
-        await send_message(stream, Batches(batches=[]) if hollow else Heads(rows=rows(LOGS_MAX)))
+        wants_batches = isinstance(asked[-1], WantBatches)
+        await send_message(stream, Batches(batches=[]) if wants_batches else Heads(rows=rows(LOGS_MAX)))
 
     async with answered_by(answer) as (honest, liar):
         await trio.sleep(600)
-        assert len(asked) < 2 * HOLLOW_MAX
+        assert len(asked) < 2 * UNSERVED_MAX
         assert honest.ledger.refusals["not-served"] == 1
         assert honest.ledger.last_problem(liar.local.peer).startswith("not-served")
         assert honest.logs.records == 0
 
 
-async def test_who_serves_other_bytes_for_a_batch_is_refused(autojump_clock: object) -> None:
-    """What was asked for has a name; what comes is somebody else's batch, altered or of another run."""
+async def test_peer_that_serves_invalid_batches_is_banned(autojump_clock: object) -> None:
+    """The reply holds a batch of another run instead of the requested one."""
     other = make(OTHER_RUN, IDENTITIES[2], None, 1, 0, b"\1")
 
     async def answer(_peer: PeerId, stream: FlowStream) -> None:
         request = await receive_message(stream, WantHeads | WantBatches, bytes_max=1 << 20)
-        hollow = isinstance(request, WantBatches)
-        await send_message(stream, Batches(batches=[other]) if hollow else Heads(rows=rows(50)))
+        wants_batches = isinstance(request, WantBatches)
+        await send_message(stream, Batches(batches=[other]) if wants_batches else Heads(rows=rows(50)))
 
     async with answered_by(answer) as (honest, liar):
         await trio.sleep(60)
-        assert honest.ledger.refusals["signature"] == 3, "the round ends with the ban"
+        assert honest.ledger.refusals["signature"] == 3, "the sync ends with the ban"
         assert honest.ledger.banned(liar.local.peer)
         assert honest.logs.records == 0
 
 
-async def test_who_stalls_in_the_middle_of_an_answer_is_let_go_and_costs_points(
+async def test_stalled_reply_times_out_and_is_penalized(
     autojump_clock: object,
 ) -> None:
     async def answer(_peer: PeerId, stream: FlowStream) -> None:
@@ -499,7 +497,7 @@ async def test_who_stalls_in_the_middle_of_an_answer_is_let_go_and_costs_points(
         assert liar.traffic().streams_open <= 2
 
 
-async def test_a_table_that_is_full_says_who_asks_for_more(
+async def test_logs_beyond_the_limit_are_refused_and_counted(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossamer.gossip.probes.logs.LOGS_MAX", 3)

@@ -1,4 +1,4 @@
-"""Whatever is said, by whomever, in whatever order: who holds the same batches lets the same ones count."""
+"""Nodes that hold the same batches count the same ones, whatever their authors and order of arrival."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ def logs(rules: LogRules = RULES) -> RecordLogs:
     return RecordLogs(run=RUN, signer=CheapSigner(peer_named(99)), rules=rules)
 
 
-# --- histories that no honest author has, and some that one has ------------------------------------------------------
+# --- random histories, honest and dishonest ------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Made:
-    """Batch ``parent`` places back in the same log (0: the last one, none left: another first), or a new log."""
+    """A batch to sign. Its parent is ``back`` batches before its log's end; if there is none, it is a first batch."""
 
     author: int
     incarnation: int
     back: int
     clock_step: int
-    records: bytes
+    probes: bytes
 
 
 made = st.builds(
@@ -59,13 +59,13 @@ made = st.builds(
     incarnation=st.sampled_from([0, 0, 0, 1, 2]),
     back=st.sampled_from([0] * 12 + [1, 2, 5]),
     clock_step=st.sampled_from([0, 1, 2, 3, 4, 5, 8, 14, 60, -1]),
-    records=st.binary(min_size=1, max_size=6),
+    probes=st.binary(min_size=1, max_size=6),
 )
 histories = st.lists(made, min_size=1, max_size=24)
 
 
 def signed(history: Sequence[Made]) -> list[bytes]:
-    """What the authors of ``history`` sign, in the order of their parents, valid or not."""
+    """Sign the batches of ``history``, valid or not, with parents before their children."""
     packed: list[bytes] = []
     chains: dict[tuple[int, int], list[Batch]] = {}
     for item in history:
@@ -74,7 +74,7 @@ def signed(history: Sequence[Made]) -> list[bytes]:
         before = parents[-1 - item.back] if item.back < len(parents) else None
         clock = max(0, (before.clock if before else 0) + item.clock_step)
         signer = SIGNERS[item.author]
-        batch = make(RUN, signer, before, item.incarnation, clock, item.records)
+        batch = make(RUN, signer, before, item.incarnation, clock, item.probes)
         packed.append(batch)
         with contextlib.suppress(InvalidBatch):
             chain.append(check(RUN, batch, parse(batch), before, RULES, signer))
@@ -82,7 +82,7 @@ def signed(history: Sequence[Made]) -> list[bytes]:
 
 
 def what_counts(packed: Iterable[bytes], rules: LogRules = RULES) -> set[bytes]:
-    """The rules of docs/PROTOCOL.md, read aloud: no order, no increments, everything from nothing."""
+    """Compute the counted batches from scratch: a direct reference implementation of docs/PROTOCOL.md."""
     children: dict[bytes, dict[bytes, bytes]] = {}
     roots: dict[bytes, dict[bytes, bytes]] = {}
     for item in packed:
@@ -94,11 +94,11 @@ def what_counts(packed: Iterable[bytes], rules: LogRules = RULES) -> set[bytes]:
             children.setdefault(message.previous, {})[name_of(RUN, message)] = item
 
     def valid(candidates: dict[bytes, bytes], before: Batch | None) -> list[Batch]:
-        found = []
+        batches = []
         for item in candidates.values():
             with contextlib.suppress(InvalidBatch):
-                found.append(check(RUN, item, parse(item), before, rules, SIGNERS[0]))
-        return found
+                batches.append(check(RUN, item, parse(item), before, rules, SIGNERS[0]))
+        return batches
 
     chains: dict[bytes, list[Batch]] = {}
     opened: dict[str, list[tuple[int, bytes]]] = {}
@@ -120,17 +120,17 @@ def what_counts(packed: Iterable[bytes], rules: LogRules = RULES) -> set[bytes]:
     while grew:
         grew = False
         for log, chain in chains.items():
-            records = sum(len(b.records) for other, n in counting.items() for b in chains[other][:n])
+            probes = sum(len(b.records) for other, n in counting.items() for b in chains[other][:n])
             if counting[log] < len(chain):
                 need = max(chain[counting[log]].clock, ranks[log] * rules.opening_cost) - rules.reach
-                if need <= records:
+                if need <= probes:
                     counting[log] += 1
                     grew = True
     return {batch.name for log, n in counting.items() for batch in chains[log][:n]}
 
 
-def offer_until_still(table: RecordLogs, packed: Sequence[bytes]) -> None:
-    """Offer all of it again and again, as neighbours do, until nothing changes."""
+def offer_until_stable(table: RecordLogs, packed: Sequence[bytes]) -> None:
+    """Offer all batches repeatedly, as neighbors would, until nothing changes."""
     before = None
     while before != table.digest():
         before = table.digest()
@@ -145,23 +145,21 @@ def counted(table: RecordLogs) -> set[bytes]:
 
 @settings(max_examples=150, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
-def test_what_counts_depends_on_what_is_held_and_on_nothing_else(
-    history: list[Made], rng: random.Random
-) -> None:
+def test_counted_set_depends_only_on_the_held_batches(history: list[Made], rng: random.Random) -> None:
     packed = signed(history)
     expected = what_counts(packed)
     for _ in range(2):
         shuffled = [*packed, *rng.choices(packed, k=3)]
         rng.shuffle(shuffled)
         table = logs()
-        offer_until_still(table, shuffled)
+        offer_until_stable(table, shuffled)
         assert counted(table) == expected
         assert table.records == sum(len(batch.records) for batch in table.counting())
 
 
 @settings(max_examples=150, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
-def test_two_halves_of_a_swarm_agree_after_they_met(history: list[Made], rng: random.Random) -> None:
+def test_two_halves_agree_after_reconciling(history: list[Made], rng: random.Random) -> None:
     packed = signed(history)
     halves = [logs(), logs()]
     heard: list[list[bytes]] = [[], []]
@@ -170,20 +168,20 @@ def test_two_halves_of_a_swarm_agree_after_they_met(history: list[Made], rng: ra
             heard[half].append(item)
     for table, items in zip(halves, heard, strict=True):
         rng.shuffle(items)
-        offer_until_still(table, items)
+        offer_until_stable(table, items)
     reconcile(*halves)
     assert halves[0].digest() == halves[1].digest()
     assert counted(halves[0]) == counted(halves[1])
 
 
 def reconcile(one: RecordLogs, other: RecordLogs) -> None:
-    """Tell each other what the other lacks until the version vectors are equal."""
+    """Exchange missing batches until the version vectors are equal."""
     for _ in range(64):
         if one.digest() == other.digest():
             return
-        for asker, teller in ((one, other), (other, one)):
-            for head in teller.heads():
-                for item in teller.after(head.log, asker.skeleton(head.log), 1 << 20):
+        for asker, server in ((one, other), (other, one)):
+            for head in server.heads():
+                for item in server.after(head.log, asker.skeleton(head.log), 1 << 20):
                     with contextlib.suppress(InvalidBatch):
                         asker.offer(item)
     raise AssertionError("they never agree")
@@ -191,8 +189,8 @@ def reconcile(one: RecordLogs, other: RecordLogs) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
-def test_changes_add_up_to_what_counts(history: list[Made], rng: random.Random) -> None:
-    """Whenever one asks, and however often: what came less what went is what counts."""
+def test_changes_add_up_to_the_counted_set(history: list[Made], rng: random.Random) -> None:
+    """Whenever the changes are taken, the added batches minus the removed ones are those that count."""
     packed = signed(history)
     rng.shuffle(packed)
     table = logs()
@@ -201,21 +199,21 @@ def test_changes_add_up_to_what_counts(history: list[Made], rng: random.Random) 
         with contextlib.suppress(InvalidBatch):
             table.offer(item)
         if rng.random() < 0.4:
-            come, gone = table.take_changes()
-            assert not applied & {batch.name for batch in come}
-            assert applied >= {batch.name for batch in gone}
-            applied |= {batch.name for batch in come}
-            applied -= {batch.name for batch in gone}
+            added, removed = table.take_changes()
+            assert not applied & {batch.name for batch in added}
+            assert applied >= {batch.name for batch in removed}
+            applied |= {batch.name for batch in added}
+            applied -= {batch.name for batch in removed}
             assert applied == counted(table)
 
 
 @settings(max_examples=150, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
-def test_a_snapshot_and_what_follows_is_the_same_for_all(history: list[Made], rng: random.Random) -> None:
-    """Who made it and forgot what it holds, who joined by it, and who comes with another history of a forked log."""
+def test_nodes_agree_on_the_batches_beyond_a_snapshot(history: list[Made], rng: random.Random) -> None:
+    """Compare its maker, a newcomer that starts from it, and a node with another history of a forked log."""
     packed = signed(history)
     maker, newcomer, late = logs(), logs(), logs()
-    offer_until_still(maker, packed[: rng.randint(0, len(packed))])
+    offer_until_stable(maker, packed[: rng.randint(0, len(packed))])
     settlement = maker.settlement()
     assert maker.above(settlement) == []
     assert maker.settle(settlement)
@@ -224,12 +222,12 @@ def test_a_snapshot_and_what_follows_is_the_same_for_all(history: list[Made], rn
     newcomer.begin_from(settlement)
     assert newcomer.records == maker.records
 
-    offer_until_still(late, rng.sample(packed, len(packed)))
+    offer_until_stable(late, rng.sample(packed, len(packed)))
     if not late.settle(settlement):
         assert any(head.forked for head in late.heads())
         late.begin_from(settlement)
     for table in (maker, newcomer, late):
-        offer_until_still(table, rng.sample(packed, len(packed)))
+        offer_until_stable(table, rng.sample(packed, len(packed)))
     reconcile(maker, late)
     reconcile(newcomer, late)
     reconcile(maker, newcomer)
@@ -240,25 +238,23 @@ def test_a_snapshot_and_what_follows_is_the_same_for_all(history: list[Made], rn
 
 @settings(max_examples=100, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
-def test_what_was_relied_on_before_the_latest_snapshot_decides_nothing(
-    history: list[Made], rng: random.Random
-) -> None:
-    """Two tables relied on different snapshots, neither of which holds the other, and rely on one now."""
+def test_earlier_snapshot_does_not_affect_the_result(history: list[Made], rng: random.Random) -> None:
+    """Two nodes first rely on different snapshots, neither of which covers the other, and then on the same one."""
     packed = signed(history)
     maker, other, newcomer = logs(), logs(), logs()
-    offer_until_still(maker, rng.sample(packed, rng.randint(0, len(packed))))
-    offer_until_still(other, rng.sample(packed, rng.randint(0, len(packed))))
+    offer_until_stable(maker, rng.sample(packed, rng.randint(0, len(packed))))
+    offer_until_stable(other, rng.sample(packed, rng.randint(0, len(packed))))
     before, latest = other.settlement(), maker.settlement()
     assert other.settle(before)
     if rng.random() < 0.5:
         assert other.forget(before)
     newcomer.begin_from(latest)
     for table in (maker, other):
-        offer_until_still(table, rng.sample(packed, len(packed)))
+        offer_until_stable(table, rng.sample(packed, len(packed)))
         if not table.settle(latest):
             table.begin_from(latest)
     for table in (maker, other, newcomer):
-        offer_until_still(table, rng.sample(packed, len(packed)))
+        offer_until_stable(table, rng.sample(packed, len(packed)))
     reconcile(maker, other)
     reconcile(newcomer, other)
     reconcile(maker, newcomer)
@@ -271,13 +267,13 @@ def test_what_was_relied_on_before_the_latest_snapshot_decides_nothing(
 
 
 def batch_after(
-    before: bytes | None, table: RecordLogs, *, clock: int, records: bytes = b"\1\2", incarnation: int = 7
+    before: bytes | None, table: RecordLogs, *, clock: int, probes: bytes = b"\1\2", incarnation: int = 7
 ) -> bytes:
     signer = SIGNERS[0]
     parent = None
     if before is not None:
         parent = next(batch for batch in table.counting() if batch.packed == before)
-    return make(RUN, signer, parent, incarnation, clock, records)
+    return make(RUN, signer, parent, incarnation, clock, probes)
 
 
 def test_a_log_grows_in_order_and_is_held_once() -> None:
@@ -291,11 +287,11 @@ def test_a_log_grows_in_order_and_is_held_once() -> None:
     assert table.records == 4
 
 
-def test_a_fork_ends_a_log_before_it_and_takes_back_what_followed() -> None:
+def test_fork_truncates_the_log_and_undoes_later_batches() -> None:
     table = logs()
     first = batch_after(None, table, clock=0)
     table.offer(first)
-    second, rival = (batch_after(first, table, clock=2, records=records) for records in (b"\3", b"\4"))
+    second, rival = (batch_after(first, table, clock=2, probes=probes) for probes in (b"\3", b"\4"))
     table.offer(second)
     third = batch_after(second, table, clock=3)
     table.offer(third)
@@ -308,12 +304,12 @@ def test_a_fork_ends_a_log_before_it_and_takes_back_what_followed() -> None:
     assert [head.forked for head in table.heads()] == [True]
 
 
-def test_the_proof_of_a_fork_reaches_who_holds_either_side() -> None:
+def test_fork_proof_reaches_holders_of_either_side() -> None:
     tables = [logs(), logs(), logs()]
     first = batch_after(None, tables[0], clock=0)
     for table in tables:
         table.offer(first)
-    sides = [batch_after(first, tables[0], clock=2, records=records) for records in (b"\3", b"\4")]
+    sides = [batch_after(first, tables[0], clock=2, probes=probes) for probes in (b"\3", b"\4")]
     tables[0].offer(sides[0])
     tables[1].offer(sides[1])
     reconcile(tables[0], tables[1])
@@ -322,16 +318,16 @@ def test_the_proof_of_a_fork_reaches_who_holds_either_side() -> None:
 
 
 @pytest.mark.parametrize(
-    ("clock", "records", "fault"),
+    ("clock", "probes", "fault"),
     [(1, b"\1", Fault.CLOCK_FELL), (2, b"\1" * 9, Fault.OVERSIZED), (2, b"\1" * 8, Fault.FLOOD)],
 )
-def test_what_breaks_a_rule_is_refused_and_changes_nothing(clock: int, records: bytes, fault: Fault) -> None:
+def test_invalid_batch_is_refused_and_changes_nothing(clock: int, probes: bytes, fault: Fault) -> None:
     table = logs()
-    first = batch_after(None, table, clock=2, records=b"\1" * 7)
+    first = batch_after(None, table, clock=2, probes=b"\1" * 7)
     table.offer(first)
     before = table.digest()
     with pytest.raises(InvalidBatch) as refused:
-        table.offer(batch_after(first, table, clock=clock, records=records))
+        table.offer(batch_after(first, table, clock=clock, probes=probes))
     assert refused.value.fault is fault
     assert table.digest() == before
 
@@ -339,8 +335,8 @@ def test_what_breaks_a_rule_is_refused_and_changes_nothing(clock: int, records: 
 def test_a_forged_signature_is_refused() -> None:
     table = logs()
     first = bytearray(batch_after(None, table, clock=0))
-    place = first.index(b"isignature") + 12
-    first[place] ^= 1
+    offset = first.index(b"isignature") + 12
+    first[offset] ^= 1
     with pytest.raises(InvalidBatch) as refused:
         table.offer(bytes(first))
     assert refused.value.fault is Fault.SIGNATURE
@@ -352,7 +348,7 @@ def test_a_batch_of_another_run_is_refused() -> None:
         table.offer(batch_after(None, logs(), clock=0))
 
 
-def test_a_clock_from_the_future_waits_for_it() -> None:
+def test_batch_with_a_future_clock_waits() -> None:
     table = logs()
     early = make(RUN, SIGNERS[0], None, 1, RULES.reach + 3, b"\1")
     table.offer(early)
@@ -361,7 +357,7 @@ def test_a_clock_from_the_future_waits_for_it() -> None:
     assert table.records == 4
 
 
-def test_a_clock_that_flies_holds_up_nobody_else_and_fills_no_memory() -> None:
+def test_huge_clock_blocks_no_other_log_and_uses_bounded_memory() -> None:
     table = logs()
     before = None
     offered = []
@@ -375,8 +371,8 @@ def test_a_clock_that_flies_holds_up_nobody_else_and_fills_no_memory() -> None:
     assert table.records == 3
 
 
-def test_what_was_held_is_held_again() -> None:
-    """The logs of two authors and the many of a third, each with clocks that only the records of the others reach."""
+def test_restore_accepts_interdependent_logs_in_any_order() -> None:
+    """Two authors have one log each and a third has many. Every clock depends on the probes of the other logs."""
     table = logs()
     last: dict[tuple[int, int], Batch | None] = {}
     for number in range(180):
@@ -395,8 +391,8 @@ def test_what_was_held_is_held_again() -> None:
         assert counted(again) == counted(table)
 
 
-def test_what_is_beyond_a_snapshot_goes_on_from_it() -> None:
-    """All of it, though what is read first has to wait for the rest."""
+def test_batches_beyond_a_snapshot_survive_a_reset() -> None:
+    """All of them do, although the log that is read first has to wait for the other."""
     table = logs()
     settlement = table.settlement()
     last: list[Batch | None] = [None, None]
@@ -409,8 +405,8 @@ def test_what_is_beyond_a_snapshot_goes_on_from_it() -> None:
     assert (table.digest(), table.records) == (before, 80)
 
 
-def test_opening_many_logs_gives_no_room_for_more() -> None:
-    """Six records of reach pay for one more log; each further one waits until others have made their records."""
+def test_opening_many_logs_does_not_raise_an_authors_share() -> None:
+    """A reach of six pays for one extra log. Each further log waits for probes from other authors."""
     table = logs()
     for incarnation in range(20):
         table.offer(make(RUN, SIGNERS[0], None, incarnation, 0, b"\1"))
@@ -420,20 +416,20 @@ def test_opening_many_logs_gives_no_room_for_more() -> None:
     assert table.records < 20
 
 
-def test_a_log_that_is_forked_from_the_start_keeps_its_rank() -> None:
-    """Which of its first batches is known differs from node to node, so nothing in them may decide anything."""
+def test_log_forked_at_its_first_batch_keeps_its_rank() -> None:
+    """Nodes may know different first batches of it, so their contents must not affect anything."""
     table = logs()
-    for clock, records in ((3, b"\1"), (0, b"\2")):
-        table.offer(make(RUN, SIGNERS[0], None, 5, clock, records))
+    for clock, probes in ((3, b"\1"), (0, b"\2")):
+        table.offer(make(RUN, SIGNERS[0], None, 5, clock, probes))
     assert table.records == 0
     for incarnation in (9, 4):
         table.offer(make(RUN, SIGNERS[0], None, incarnation, 2, b"\1"))
-    # The forked one is the second of three, so the last one is the third, and waits.
+    # The forked log is the second of three, so the last one has rank 2 and waits.
     assert table.records == 1
 
 
-def test_the_logs_of_one_author_fill_no_table() -> None:
-    """One key can open logs without end. Held are those that count and the first of the rest, whatever came first."""
+def test_one_author_cannot_fill_the_table() -> None:
+    """A key can open any number of logs. Only the counted and earliest waiting ones are held, in any arrival order."""
     packed = [make(RUN, SIGNERS[0], None, incarnation, 0, b"\1") for incarnation in range(60)]
     halves = [logs(), logs()]
     for table, order in zip(halves, (packed, packed[::-1]), strict=True):
@@ -443,16 +439,16 @@ def test_the_logs_of_one_author_fill_no_table() -> None:
         assert table.records == 2
     reconcile(*halves)
     assert len(halves[0].heads()) == 2 + OPENINGS_WAITING_MAX
-    # Of what was let go of the rest is asked for when there is room for it.
+    # The dropped logs are accepted again once there is capacity for them.
     for table in halves:
         for number in range(6):
             table.offer(make(RUN, SIGNERS[1 + number % 2], None, number, 0, b"\1\1"))
-        offer_until_still(table, packed)
+        offer_until_stable(table, packed)
     assert halves[0].records == halves[1].records > 8
 
 
-def test_a_fork_is_proved_whatever_else_its_author_opened() -> None:
-    """A table that holds the proof and one that never had room for it let the same batches count."""
+def test_fork_in_an_evicted_log_does_not_cause_disagreement() -> None:
+    """A node that held the proof and one that never had capacity for it count the same batches."""
     rivals = [make(RUN, SIGNERS[0], None, 30, clock, b"\1") for clock in (0, 9)]
     others = [make(RUN, SIGNERS[0], None, incarnation, 0, b"\1") for incarnation in range(20)]
     proved, filled = logs(), logs()
@@ -464,8 +460,8 @@ def test_a_fork_is_proved_whatever_else_its_author_opened() -> None:
     assert counted(proved) == counted(filled)
 
 
-def test_forks_without_end_are_worked_out_once() -> None:
-    """Each proof reaches further back than the one before it; the table is asked in the end, not at every proof."""
+def test_many_forks_cause_one_recount() -> None:
+    """Each proof reaches further back than the last. The counted set is recomputed only when it is queried."""
     table = logs(LogRules(records_max=8, allowance=4000))
     chain: list[Batch] = []
     for number in range(3000):
@@ -473,12 +469,12 @@ def test_forks_without_end_are_worked_out_once() -> None:
         packed = make(RUN, SIGNERS[0], before, 1, 0, b"\1")
         chain.append(check(RUN, packed, parse(packed), before, LogRules(allowance=4000), SIGNERS[0]))
         assert table.offer(packed)[0] is Offer.ACCEPTED, number
-    worked_out = 0
+    recounts = 0
     again = table._count_again
 
     def count() -> None:
-        nonlocal worked_out
-        worked_out += 1
+        nonlocal recounts
+        recounts += 1
         again()
 
     table._count_again = count  # type: ignore[method-assign]
@@ -486,16 +482,16 @@ def test_forks_without_end_are_worked_out_once() -> None:
         rival = make(RUN, SIGNERS[0], chain[number - 1], 1, 0, b"\2")
         assert table.offer(rival)[0] is Offer.FORK
     assert table.records == 1
-    assert worked_out == 1
+    assert recounts == 1
 
 
-def test_below_a_settlement_a_fork_is_told_of_once() -> None:
+def test_fork_below_a_settlement_is_reported_once() -> None:
     table = logs()
     table.offer(first := batch_after(None, table, clock=0))
-    table.offer(batch_after(first, table, clock=2, records=b"\3"))
+    table.offer(batch_after(first, table, clock=2, probes=b"\3"))
     assert table.settle(table.settlement())
     before = table.digest()
-    rivals = [batch_after(first, table, clock=2, records=records) for records in (b"\4", b"\5")]
+    rivals = [batch_after(first, table, clock=2, probes=probes) for probes in (b"\4", b"\5")]
     assert [table.offer(rival)[0] for rival in (*rivals, *rivals)] == [Offer.FORK] + 3 * [Offer.KNOWN]
     assert (table.digest(), table.records) == (before, 3)
 
@@ -509,7 +505,7 @@ def test_leaving_one_batch_out_changes_the_vector() -> None:
     assert tables[0].digest() != tables[1].digest()
 
 
-def test_a_log_of_many_batches_is_caught_up_from_any_place() -> None:
+def test_long_log_is_caught_up_from_any_position() -> None:
     full, behind = logs(), logs()
     before = None
     for number, _ in enumerate(itertools.repeat(None, 50)):
@@ -525,7 +521,7 @@ def test_a_log_of_many_batches_is_caught_up_from_any_place() -> None:
 
 
 def test_malformed_version_vectors_are_refused() -> None:
-    with pytest.raises(MalformedMessage, match=f"1 bytes of rows that take {HEAD_ROW_BYTES} each"):
+    with pytest.raises(MalformedMessage, match=rf"1 bytes .* {HEAD_ROW_BYTES} "):
         parse_rows(b"x")
-    with pytest.raises(MalformedMessage, match="a version vector that no table has"):
+    with pytest.raises(MalformedMessage, match="invalid version vector"):
         parse_rows(b"\xff" * HEAD_ROW_BYTES)

@@ -1,8 +1,7 @@
-"""Hostile members of runs in one-byte mode: whole nodes with one lie each, told in real messages.
+"""Byzantine members for one-byte mode: real nodes, each with one attack that is carried out in real messages.
 
-Owns the lies, as ``netsim.world.attackers`` does for gossip mode: a node that was built and does not run yet is
-spoilt, and everything else of it goes by the book. It probes, writes its log and follows those of others. What
-honest members must make of it is for tests to say.
+As in ``netsim.world.attackers``, a node is patched after it is built and before it runs. In all other
+respects it follows the protocol: it probes, writes its log and applies the logs of others.
 """
 
 from __future__ import annotations
@@ -36,22 +35,22 @@ from gossamer.p2p.transport import PeerId
 
 PAUSE_S = 1.0
 FAR = 2**53
-"""The largest number that a message can say."""
+"""The largest number that a message can carry."""
 
 
 @dataclass(frozen=True, slots=True)
-class RecordAttacker:
-    """A lie: what it is, and how a node comes to tell it."""
+class ProbeAttacker:
+    """An attack, and the function that patches a node to carry it out."""
 
     about: str
-    """One line for people."""
+    """A one-line description."""
     refused_as: str
-    """The reason under which honest members count it; empty where it is no offence, but of no use."""
+    """The offense that honest members count. Empty if the attack is ineffective but breaks no rule."""
     spoil: Callable[[OneByteNode], None]
 
 
-def _again_and_again(act: Callable[[OneByteNode], Awaitable[None]]) -> Callable[[OneByteNode], None]:
-    """Have a node do ``act`` beside everything else, with pauses."""
+def _periodically(act: Callable[[OneByteNode], Awaitable[None]]) -> Callable[[OneByteNode], None]:
+    """Return a patch that makes a node run ``act`` periodically in the background."""
 
     async def keep_on(node: OneByteNode) -> None:
         while True:
@@ -63,13 +62,13 @@ def _again_and_again(act: Callable[[OneByteNode], Awaitable[None]]) -> Callable[
             honest(nursery)
             nursery.start_soon(keep_on, node)
 
-        _instead(node, "_begin", begin)
+        _patch(node, "_begin", begin)
 
     return spoil
 
 
 async def _push(node: OneByteNode, batches: Sequence[bytes]) -> None:
-    """To everybody who is connected."""
+    """Push ``batches`` to every connected peer."""
     if not batches:
         return
     for peer in sorted(node.runtime.transport.peers()):
@@ -83,7 +82,7 @@ async def _push(node: OneByteNode, batches: Sequence[bytes]) -> None:
 
 
 async def _forge(node: OneByteNode) -> None:
-    """The next batches of others, signed by us."""
+    """Push the next batch of other authors' logs, signed with this node's key."""
     ends = [node.logs.last(head.log) for head in node.logs.heads()]
     signer = node.runtime.signer
     await _push(
@@ -97,12 +96,12 @@ async def _forge(node: OneByteNode) -> None:
 
 
 async def _replay(node: OneByteNode) -> None:
-    """The first batches that there were, of everybody, over and over."""
+    """Push the first batches of every log many times."""
     await _push(node, 20 * [batch.packed for batch in node.logs.batches() if batch.number < 3])
 
 
-async def _let_the_clock_fall(node: OneByteNode) -> None:
-    """A log whose clock falls after its first batch."""
+async def _decrease_clock(node: OneByteNode) -> None:
+    """Push a log whose clock decreases after its first batch."""
     incarnation = int(trio.current_time())
     signer = node.runtime.signer
     packed = make(node.run_id, signer, None, incarnation, 5, b"\x70")
@@ -110,8 +109,8 @@ async def _let_the_clock_fall(node: OneByteNode) -> None:
     await _push(node, [packed, make(node.run_id, signer, first, incarnation, 4, b"\x70")])
 
 
-async def _let_the_clock_fly(node: OneByteNode) -> None:
-    """One log from the end of time, of more batches than anybody keeps waiting."""
+async def _use_huge_clock(node: OneByteNode) -> None:
+    """Push one log with a huge clock and more batches than a node keeps waiting."""
     if node.logs.head(log_name(node.run_id, node.local, 1)) is not None:
         return
     last: Batch | None = None
@@ -124,7 +123,7 @@ async def _let_the_clock_fly(node: OneByteNode) -> None:
 
 
 async def _flood(node: OneByteNode) -> None:
-    """A log of as many records as it may have without a clock, and more."""
+    """Push a log that exceeds the allowance for a clock of 0."""
     size = node._rules.records_max
     last = node.logs.last(log_name(node.run_id, node.local, 2))
     if last is None:
@@ -138,7 +137,7 @@ async def _flood(node: OneByteNode) -> None:
 
 
 async def _open_logs(node: OneByteNode) -> None:
-    """Two hundred more logs, every time."""
+    """Open two hundred more logs on every call."""
     start = FAR - 200 * int(trio.current_time())
     await _push(
         node,
@@ -154,13 +153,13 @@ def _checked(node: OneByteNode, packed: bytes, before: Batch | None) -> Batch:
 
 
 def _serve_other_bytes(node: OneByteNode) -> None:
-    """What is asked for comes with one record changed, and the signature of what it was."""
+    """Serve requested batches with one probe changed and the original signature."""
 
     def after(honest: Callable[..., list[bytes]], *asked: Any) -> list[bytes]:
         return [_altered(packed) for packed in honest(*asked)]
 
-    _instead(node.logs, "after", after)
-    _instead(node.spread, "_push", lambda honest, *_: None)
+    _patch(node.logs, "after", after)
+    _patch(node.spread, "_push", lambda honest, *_: None)
 
 
 def _altered(packed: bytes) -> bytes:
@@ -171,8 +170,8 @@ def _altered(packed: bytes) -> bytes:
 # --- version vectors ------------------------------------------------------------------------------------------------
 
 
-def _tell_of_what_is_not(node: OneByteNode) -> None:
-    """A version vector from the future, in every heartbeat another one, and rows for logs that do not exist."""
+def _advertise_false_vectors(node: OneByteNode) -> None:
+    """Advertise a random version vector in every heartbeat, and rows for logs that do not exist."""
 
     def beat(honest: Callable[[], Heartbeat]) -> Heartbeat:
         return replace(honest(), vector=node.runtime.rng.randbytes(32), records=FAR, state=b"")
@@ -182,12 +181,12 @@ def _tell_of_what_is_not(node: OneByteNode) -> None:
         row = b"\xff" * 15 + bytes([node.runtime.rng.randrange(256)]) + FAR.to_bytes(8, "big")
         return held + row + node.runtime.rng.randbytes(32) + b"\0"
 
-    _instead(node, "_heartbeat", beat)
-    _instead(node.logs, "rows", rows)
+    _patch(node, "_heartbeat", beat)
+    _patch(node.logs, "rows", rows)
 
 
 def _stall(node: OneByteNode) -> None:
-    """Questions are taken, and answered by half."""
+    """Accept sync requests, send half a reply and hang."""
 
     async def answer(_: PeerId, stream: FlowStream) -> None:
         await receive_message(stream, WantHeads | WantBatches, bytes_max=node.limits.frame_bytes_max)
@@ -197,83 +196,78 @@ def _stall(node: OneByteNode) -> None:
     def serve(honest: Callable[[], None]) -> None:
         node.runtime.transport.serve(LOG_SYNC_PROTOCOL, answer)
 
-    _instead(node.spread.exchange, "serve", serve)
+    _patch(node.spread.exchange, "serve", serve)
 
 
-def _tell_of_another_state(node: OneByteNode) -> None:
-    """Everybody's records and nobody's weights."""
+def _advertise_false_state(node: OneByteNode) -> None:
+    """Advertise the correct probes with a false state hash."""
 
     def beat(honest: Callable[[], Heartbeat]) -> Heartbeat:
-        told = honest()
-        return replace(told, state=bytes(32) if told.state else b"")
+        heartbeat = honest()
+        return replace(heartbeat, state=bytes(32) if heartbeat.state else b"")
 
-    _instead(node, "_heartbeat", beat)
+    _patch(node, "_heartbeat", beat)
 
 
 # --- snapshots ------------------------------------------------------------------------------------------------------
 
 
 def _vote_for_false_snapshots(node: OneByteNode) -> None:
-    """The records that there are, and a state that they do not come to."""
+    """Vote for real probes with a state that they do not yield."""
 
     async def state_of(
-        honest: Callable[[Settlement], Awaitable[bytes | None]], told: Settlement
+        honest: Callable[[Settlement], Awaitable[bytes | None]], settled: Settlement
     ) -> bytes | None:
-        state = await honest(told)
+        state = await honest(settled)
         return None if state is None else bytes(len(state))
 
-    _instead(node.keeper, "state_of", state_of)
+    _patch(node.keeper, "state_of", state_of)
 
 
 def _vote_for_the_future(node: OneByteNode) -> None:
-    """Records that nobody has, in the name of somebody who counts."""
+    """Vote for probes that do not exist, attributed to real logs."""
 
     def settlement(honest: Callable[[], Settlement]) -> Settlement:
         logs = honest().logs
         return Settlement(logs=[replace(entry, number=FAR, end=10**6 + entry.end) for entry in logs])
 
-    async def state_of(honest: Callable[[Settlement], Awaitable[bytes | None]], told: Settlement) -> bytes:
+    async def state_of(honest: Callable[[Settlement], Awaitable[bytes | None]], settled: Settlement) -> bytes:
         return bytes(len(await honest(Settlement(logs=[])) or b"none"))
 
-    _instead(node.keeper, "settlement", settlement)
-    _instead(node.keeper, "state_of", state_of)
+    _patch(node.keeper, "settlement", settlement)
+    _patch(node.keeper, "state_of", state_of)
 
 
-def _instead(part: object, method: str, lie: Callable[..., Any]) -> None:
-    """Have ``lie(honest, ...)`` answer for ``part.method(...)``, where ``honest`` is what answered before."""
+def _patch(part: object, method: str, lie: Callable[..., Any]) -> None:
+    """Replace ``part.method(...)`` with ``lie(honest, ...)``, where ``honest`` is the original method."""
     setattr(part, method, partial(lie, getattr(part, method)))
 
 
-RECORD_ATTACKERS: Mapping[str, RecordAttacker] = MappingProxyType(
+PROBE_ATTACKERS: Mapping[str, ProbeAttacker] = MappingProxyType(
     {
-        "forger": RecordAttacker("batches of others that it signed", "signature", _again_and_again(_forge)),
-        "replayer": RecordAttacker("old batches, over and over", "replay", _again_and_again(_replay)),
-        "falling-clock": RecordAttacker(
-            "logs whose clock falls", "clock-fell", _again_and_again(_let_the_clock_fall)
+        "forger": ProbeAttacker("batches of others that it signed", "signature", _periodically(_forge)),
+        "replayer": ProbeAttacker("old batches, over and over", "replay", _periodically(_replay)),
+        "falling-clock": ProbeAttacker(
+            "logs whose clock falls", "clock-fell", _periodically(_decrease_clock)
         ),
-        "flying-clock": RecordAttacker(
-            "a log from the end of time", "", _again_and_again(_let_the_clock_fly)
+        "flying-clock": ProbeAttacker("a log with a huge clock", "", _periodically(_use_huge_clock)),
+        "flood": ProbeAttacker("more probes than a log may have", "flood", _periodically(_flood)),
+        "openings": ProbeAttacker("an unlimited number of logs", "openings", _periodically(_open_logs)),
+        "other-bytes": ProbeAttacker(
+            "requested batches with one probe changed", "signature", _serve_other_bytes
         ),
-        "flood": RecordAttacker("more records than a log may have", "flood", _again_and_again(_flood)),
-        "openings": RecordAttacker("logs without end", "openings", _again_and_again(_open_logs)),
-        "other-bytes": RecordAttacker(
-            "batches with a record changed, whenever it is asked", "signature", _serve_other_bytes
+        "hollow-vector": ProbeAttacker(
+            "version vectors from the future that it cannot serve", "not-served", _advertise_false_vectors
         ),
-        "hollow-vector": RecordAttacker(
-            "version vectors from the future that it cannot serve", "not-served", _tell_of_what_is_not
+        "stall": ProbeAttacker("sync replies that hang halfway", "stall", _stall),
+        "other-state": ProbeAttacker(
+            "different weights for the same probes", "other-state", _advertise_false_state
         ),
-        "stall": RecordAttacker(
-            "answers about logs that end in the middle and go on for ever", "stall", _stall
+        "false-snapshots": ProbeAttacker(
+            "states that the probes do not yield", "false-snapshot", _vote_for_false_snapshots
         ),
-        "other-state": RecordAttacker(
-            "other weights at the same records", "other-state", _tell_of_another_state
-        ),
-        "false-snapshots": RecordAttacker(
-            "states that the records do not come to", "false-snapshot", _vote_for_false_snapshots
-        ),
-        "snapshots-of-nothing": RecordAttacker(
-            "snapshots of a million records that nobody made", "", _vote_for_the_future
+        "snapshots-of-nothing": ProbeAttacker(
+            "snapshots of a million probes that do not exist", "", _vote_for_the_future
         ),
     }
 )
-"""All of them, by name."""

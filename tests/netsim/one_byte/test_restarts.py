@@ -1,4 +1,4 @@
-"""Who returns in one-byte mode, to whatever is left on its disk: each step is taken once, nothing is learned twice."""
+"""Restarts in one-byte mode. Whatever is left on the disk, no step is taken twice."""
 
 from __future__ import annotations
 
@@ -19,73 +19,73 @@ STEPS = 400
 
 
 def records_of(node: OneByteNode) -> int:
-    """How many of its own are in its weights, one for each step."""
+    """Return the number of the node's own applied probes, which is one per step."""
     return node.applied.records_of(node.local)
 
 
 @pytest.mark.parametrize("lost", ["nothing", CHECKPOINTS, "records"])
-async def test_who_was_killed_takes_no_step_twice(autojump_clock: object, lost: str) -> None:
-    async with world(4, 2) as one:
-        await one.start_all()
+async def test_killed_node_takes_no_step_twice(autojump_clock: object, lost: str) -> None:
+    async with world(4, 2) as sim:
+        await sim.start_all()
         await trio.sleep(15)
-        one.kill(1)
-        disk = one.machines[1].disk
+        sim.kill(1)
+        disk = sim.machines[1].disk
         for path in disk.files_in(lost) if lost != "nothing" else ():
             await disk.delete(path)
-        again = await one.start(1)
+        again = await sim.start(1)
         assert isinstance(again, OneByteNode)
-        assert len(await all_finish(one, within_s=120)) == 1
+        assert len(await all_finish(sim, within_s=120)) == 1
         assert records_of(again) == again.step == STEPS
 
 
-async def test_a_rotten_settlement_costs_nothing_where_nobody_else_is_there(autojump_clock: object) -> None:
-    async with world(9, 3, SNAPPING) as one:
-        await one.start_all()
-        await all_finish(one, within_s=120)
-        (state,) = {node.learner.digest() for node in nodes(one)}
+async def test_corrupt_base_file_is_recovered_without_peers(autojump_clock: object) -> None:
+    async with world(9, 3, SNAPPING) as sim:
+        await sim.start_all()
+        await all_finish(sim, within_s=120)
+        (state,) = {node.learner.digest() for node in nodes(sim)}
         await trio.sleep(30)
         for number in range(3):
-            await one.leave(number)
-        one.machines[1].disk.flip_bit(BASE, 50)
-        again = await one.start(1)
+            await sim.leave(number)
+        sim.machines[1].disk.flip_bit(BASE, 50)
+        again = await sim.start(1)
         assert isinstance(again, OneByteNode)
         await trio.sleep(1)
         assert again.learner.digest() == state
 
 
-async def test_a_checkpoint_is_made_up_for_once_there_is_room(autojump_clock: object) -> None:
-    async with world(4, 2) as one:
-        await one.start_all()
-        disk = one.machines[1].disk
+async def test_failed_checkpoint_is_retried_once_there_is_space(autojump_clock: object) -> None:
+    async with world(4, 2) as sim:
+        await sim.start_all()
+        disk = sim.machines[1].disk
 
-        def no_room_for_a_model(_number: int, verb: str, path: str) -> None:
+        def fail_checkpoints(_number: int, verb: str, path: str) -> None:
             if verb == "write" and path.startswith(CHECKPOINTS):
                 raise OSError(errno.ENOSPC, "No space left on device", path)
 
-        disk.on_operation = no_room_for_a_model
-        await all_finish(one, within_s=120)
+        disk.on_operation = fail_checkpoints
+        await all_finish(sim, within_s=120)
         await trio.sleep(60)
-        assert "No space left" in nodes(one)[1].keeper.problem
+        assert "No space left" in nodes(sim)[1].keeper.problem
         disk.on_operation = None
         await trio.sleep(60)
-        assert not nodes(one)[1].keeper.problem
+        assert not nodes(sim)[1].keeper.problem
         assert [step_in(path.rpartition("/")[2]) for path in disk.files_in(CHECKPOINTS)] == [STEPS]
 
 
-async def test_who_was_away_for_long_learns_nothing_on_old_weights(autojump_clock: object) -> None:
-    """The others have let go of what it lacks, and a snapshot stands for that."""
+async def test_node_catches_up_before_training_after_a_long_absence(autojump_clock: object) -> None:
+    """The other members have pruned the batches that it lacks, so it needs their snapshot."""
     spec = parse_run_spec(spec_as_toml(SNAPPING).replace(f"steps = {STEPS}", "steps = 2000"))
-    async with world(15, 3, spec) as one:
-        for machine in one.machines:
+    async with world(15, 3, spec) as sim:
+        for machine in sim.machines:
             machine.costs = Costs(step_s=0.1)
-        await one.start_all()
+        await sim.start_all()
         await trio.sleep(20)
-        await one.leave(2)
+        await sim.leave(2)
         await trio.sleep(80)
-        again = await one.start(2)
+        again = await sim.start(2)
         assert isinstance(again, OneByteNode)
         await trio.sleep(0.5)
         before = again.step
         while again.step <= before + 1:
             await trio.sleep(0.1)
-        assert again.applied.records > 0.9 * nodes(one)[0].applied.records
+        assert again.applied.records > 0.9 * nodes(sim)[0].applied.records

@@ -1,4 +1,4 @@
-"""What a node holds and what its weights hold stay in step, whenever it is interrupted, and in its next life."""
+"""A node's logs and weights stay consistent across interruptions and restarts."""
 
 from __future__ import annotations
 
@@ -60,95 +60,95 @@ async def restarted(disk: SimDisk, compute: Compute | None = None) -> RecordKeep
     return again
 
 
-def write(kept: RecordKeeper, batches: int, authors: list[StubSigner] = AUTHORS) -> None:
-    """Each author adds so many batches to its log, in turn."""
+def write(node: RecordKeeper, batches: int, authors: list[StubSigner] = AUTHORS) -> None:
+    """Have the authors take turns to add ``batches`` batches each."""
     for number in range(batches):
         for author in authors:
-            last = next((b for b in reversed(list(kept.logs.batches())) if b.author == author.peer), None)
-            clock = max(kept.logs.records, last.clock if last is not None else 0)
-            kept.logs.offer(make(RUN, author, last, 1, clock, bytes([64 + number % 60, 3, 100, 200])))
+            last = next((b for b in reversed(list(node.logs.batches())) if b.author == author.peer), None)
+            clock = max(node.logs.records, last.clock if last is not None else 0)
+            node.logs.offer(make(RUN, author, last, 1, clock, bytes([64 + number % 60, 3, 100, 200])))
 
 
-def holds_what_counts(kept: RecordKeeper) -> bool:
-    fresh = AppliedRecords(sketched_learner(SPEC, RUN, "anybody"))
-    fresh.apply(list(kept.logs.counting()), [])
-    return kept.learner.digest() == fresh.learner.digest() and kept.applied.records == kept.logs.records
+def is_consistent(node: RecordKeeper) -> bool:
+    fresh = AppliedRecords(sketched_learner(SPEC, RUN, "fresh"))
+    fresh.apply(list(node.logs.counting()), [])
+    return node.learner.digest() == fresh.learner.digest() and node.applied.records == node.logs.records
 
 
-async def test_a_restart_after_a_fork_took_back_several_batches(autojump_clock: object) -> None:
+async def test_restart_after_a_fork_undid_several_batches(autojump_clock: object) -> None:
     disk = SimDisk()
-    kept = keeper(disk)
-    write(kept, 6)
-    await kept.apply_changes()
-    await kept.save()
-    third = [batch for batch in kept.logs.batches() if batch.author == AUTHORS[0].peer][2]
-    kept.logs.offer(make(RUN, AUTHORS[0], third, 1, third.clock, b"\1"))
-    write(kept, 1, AUTHORS[1:])
-    await kept.apply_changes()
-    assert holds_what_counts(kept)
-    await kept.save()
-    assert holds_what_counts(await restarted(disk))
+    node = keeper(disk)
+    write(node, 6)
+    await node.apply_changes()
+    await node.save()
+    third = [batch for batch in node.logs.batches() if batch.author == AUTHORS[0].peer][2]
+    node.logs.offer(make(RUN, AUTHORS[0], third, 1, third.clock, b"\1"))
+    write(node, 1, AUTHORS[1:])
+    await node.apply_changes()
+    assert is_consistent(node)
+    await node.save()
+    assert is_consistent(await restarted(disk))
 
 
-async def test_a_deadline_while_changes_are_applied_loses_none(autojump_clock: object) -> None:
+async def test_cancellation_while_applying_loses_no_batch(autojump_clock: object) -> None:
     disk = SimDisk()
-    kept = keeper(disk)
-    write(kept, 5)
+    node = keeper(disk)
+    write(node, 5)
     with trio.move_on_after(3.5):  # Each takes a second.
-        await kept.apply_changes()
-    assert kept.applied.records == 12
-    write(kept, 1)
-    await kept.apply_changes()
-    assert holds_what_counts(kept)
-    await kept.save()
-    assert holds_what_counts(await restarted(disk))
+        await node.apply_changes()
+    assert node.applied.records == 12
+    write(node, 1)
+    await node.apply_changes()
+    assert is_consistent(node)
+    await node.save()
+    assert is_consistent(await restarted(disk))
 
 
-async def test_what_was_held_counts_alike_when_it_is_read_log_by_log(autojump_clock: object) -> None:
-    """The first log alone comes to clocks for which the records of the others are needed."""
+async def test_archive_read_log_by_log_counts_the_same_batches(autojump_clock: object) -> None:
+    """The first log reaches clocks that need the probes of the other logs."""
     disk = SimDisk()
-    kept = keeper(disk)
-    write(kept, 2 * WAITING_PER_LOG_MAX)
-    await kept.apply_changes()
-    assert (await kept.verify()).counts_alike
-    kept.learner.step = 500  # type: ignore[misc]
-    await kept.save()
+    node = keeper(disk)
+    write(node, 2 * WAITING_PER_LOG_MAX)
+    await node.apply_changes()
+    assert (await node.verify()).counts_alike
+    node.learner.step = 500  # type: ignore[misc]
+    await node.save()
     again = await restarted(disk)
-    assert again.logs.digest() == kept.logs.digest()
+    assert again.logs.digest() == node.logs.digest()
     assert again.learner.step == 500
-    assert holds_what_counts(again)
+    assert is_consistent(again)
 
 
-async def test_whoever_lost_the_state_of_its_snapshot_applies_what_it_still_holds(
+async def test_lost_snapshot_state_falls_back_to_the_held_batches(
     autojump_clock: object,
 ) -> None:
     disk = SimDisk()
-    kept = keeper(disk)
-    write(kept, 2, AUTHORS[:2])
-    await kept.apply_changes()
-    settlement = kept.settlement()
-    assert await kept.settle(settlement)
+    node = keeper(disk)
+    write(node, 2, AUTHORS[:2])
+    await node.apply_changes()
+    settlement = node.settlement()
+    assert await node.settle(settlement)
     ref = ShardRef(root=bytes(32), size=1)
-    snapshot = RecordSnapshot(records=kept.records, settlement=ref, state=ref)
-    assert await kept.forget(Certified(snapshot, settlement, Certificate(votes=[])))
-    write(kept, 2, AUTHORS[2:])
-    await kept.apply_changes()
-    await kept.save()
+    snapshot = RecordSnapshot(records=node.records, settlement=ref, state=ref)
+    assert await node.forget(Certified(snapshot, settlement, Certificate(votes=[])))
+    write(node, 2, AUTHORS[2:])
+    await node.apply_changes()
+    await node.save()
     for path, _ in await disk.list("checkpoints"):
         await disk.delete(path)
     again = await restarted(disk)
     assert again.logs.records == 8
-    assert holds_what_counts(again)
+    assert is_consistent(again)
 
 
-async def test_a_crash_just_after_a_snapshot_was_taken_over_forgets_no_steps(autojump_clock: object) -> None:
-    """What is learned at that moment is in no batch yet, so the last checkpoint is of before."""
+async def test_crash_right_after_adopting_a_snapshot_keeps_the_step_count(autojump_clock: object) -> None:
+    """The latest probes are in no batch yet, so the last checkpoint predates the snapshot."""
     disk = SimDisk()
-    kept = keeper(disk)
-    write(kept, 2)
-    await kept.apply_changes()
-    kept.learner.step = 500  # type: ignore[misc]
-    await kept.save()
+    node = keeper(disk)
+    write(node, 2)
+    await node.apply_changes()
+    node.learner.step = 500  # type: ignore[misc]
+    await node.save()
     others = keeper(SimDisk())
     write(others, 4)
     await others.apply_changes()
@@ -157,83 +157,81 @@ async def test_a_crash_just_after_a_snapshot_was_taken_over_forgets_no_steps(aut
     assert state is not None
     store = ShardStore(disk, quota_bytes=1 << 20)
     ref = await store.put(state, owner="snapshot", sync=True)
-    await kept.take_step(bytes(16), 0, kept.records, cost_s=1.0)
-    await kept.begin_from(settlement, state)
-    snapshot = RecordSnapshot(records=kept.records, settlement=ref, state=ref)
-    assert await kept.forget(Certified(snapshot, settlement, Certificate(votes=[])))
+    await node.take_step(bytes(16), 0, node.records, cost_s=1.0)
+    await node.begin_from(settlement, state)
+    snapshot = RecordSnapshot(records=node.records, settlement=ref, state=ref)
+    assert await node.forget(Certified(snapshot, settlement, Certificate(votes=[])))
     again = await restarted(disk)
     assert await again.state_of(settlement) == state
     assert again.learner.step == 500
 
 
-def author_of(kept: RecordKeeper, seed: int = 0) -> RecordAuthor:
-    """Who writes the log of the node that ``kept`` belongs to."""
+def author_of(node: RecordKeeper, seed: int = 0) -> RecordAuthor:
     return RecordAuthor(
-        run=RUN, signer=OWNER, logs=kept.logs, archive=kept.archive, rules=RULES, rng=random.Random(seed)
+        run=RUN, signer=OWNER, logs=node.logs, archive=node.archive, rules=RULES, rng=random.Random(seed)
     )
 
 
-async def write_own(kept: RecordKeeper, author: RecordAuthor, batches: int) -> None:
+async def write_own(node: RecordKeeper, author: RecordAuthor, batches: int) -> None:
     for _ in range(batches):
         author.add(b"\1\2\3\4", author.clock)
-        kept.logs.offer(await author.seal())
+        node.logs.offer(await author.seal())
 
 
-async def certify(kept: RecordKeeper, store: ShardStore, ahead: int = 0) -> None:
-    """Let go of all that counts, but for what comes to count while the snapshot of it is voted on."""
-    settlement = kept.settlement()
-    state = await kept.state_of(settlement)
+async def certify(node: RecordKeeper, store: ShardStore, ahead: int = 0) -> None:
+    """Certify and prune all counted batches. ``ahead`` more batches are written during the vote."""
+    settlement = node.settlement()
+    state = await node.state_of(settlement)
     assert state is not None
     ref = await store.put(state, owner="snapshot", sync=True)
-    snapshot = RecordSnapshot(records=kept.records, settlement=ref, state=ref)
-    await write_own(kept, author_of(kept), ahead)
-    await kept.apply_changes()
-    assert await kept.settle(settlement)
-    assert await kept.forget(Certified(snapshot, settlement, Certificate(votes=[])))
+    snapshot = RecordSnapshot(records=node.records, settlement=ref, state=ref)
+    await write_own(node, author_of(node), ahead)
+    await node.apply_changes()
+    assert await node.settle(settlement)
+    assert await node.forget(Certified(snapshot, settlement, Certificate(votes=[])))
 
 
 @pytest.mark.parametrize("ahead", [0, 2])
-async def test_our_own_records_are_not_written_again_once_they_are_archived(
-    autojump_clock: object, ahead: int
-) -> None:
-    """That file is written for every batch, so it must not grow from snapshot to snapshot, nor from life to life."""
+async def test_archived_own_batches_are_not_rewritten(autojump_clock: object, ahead: int) -> None:
+    """The file of own batches is rewritten for every batch, so it must not grow across snapshots or restarts."""
     disk = SimDisk()
     store = ShardStore(disk, quota_bytes=1 << 20)
-    await write_own(kept := await restarted(disk), author_of(kept), 1)
+    await write_own(node := await restarted(disk), author_of(node), 1)
     least = len(await disk.read(OWN))
     for _ in range(3):
-        await write_own(kept, author_of(kept), 4)
-        await certify(kept, store, ahead)
+        await write_own(node, author_of(node), 4)
+        await certify(node, store, ahead)
         assert len(await disk.read(OWN)) < least, "a segment holds all, or the snapshot does"
-        await write_own(kept, author_of(kept), 1)
+        await write_own(node, author_of(node), 1)
         assert len(await disk.read(OWN)) <= least
-        kept = await restarted(disk)
-        await kept.save()
+        node = await restarted(disk)
+        await node.save()
         assert len(await disk.read(OWN)) < least
-    assert kept.logs.records == 4 * (1 + 3 * (4 + ahead + 1))
+    assert node.logs.records == 4 * (1 + 3 * (4 + ahead + 1))
 
 
-async def test_a_power_cut_at_any_moment_takes_none_of_our_own_records(autojump_clock: object) -> None:
-    """Whatever is archived and let go of meanwhile. Who forgot a batch that others hold would put another in its place,
-    and so begins another log."""
-    whole = SimDisk()
-    await live_until(whole, 0, "on_effect")
-    assert whole.operations > 40
-    for number in range(1, whole.operations + 1):
+async def test_power_cut_at_any_moment_loses_no_own_batch(autojump_clock: object) -> None:
+    """This holds during archiving and pruning too. A node that lost a published batch would have to start a new log."""
+    reference = SimDisk()
+    await run_until_power_cut(reference, 0, "on_effect")
+    assert reference.operations > 40
+    for number in range(1, reference.operations + 1):
         for moment in ("on_operation", "on_effect"):
             disk = SimDisk(rng=random.Random(number))
-            log, made = await live_until(disk, number, moment)
+            log, made = await run_until_power_cut(disk, number, moment)
             again = await restarted(disk)
             assert again.logs.records >= 4 * made
             assert author_of(again, seed=1).log == log or not made
 
 
-async def live_until(disk: SimDisk, number: int, moment: str) -> tuple[bytes, int]:
-    """Write, archive and settle at once, until the power goes with that operation of the disk; returns our log, and how
-    many batches of it others may have seen."""
+async def run_until_power_cut(disk: SimDisk, number: int, moment: str) -> tuple[bytes, int]:
+    """Write, archive and settle concurrently until the power fails at disk operation ``number``.
+
+    Returns this node's log name and the number of its batches that peers may have seen.
+    """
     disk.operation_s = 0.4
-    kept = keeper(disk)
-    author, store = author_of(kept), ShardStore(disk, quota_bytes=1 << 20)
+    node = keeper(disk)
+    author, store = author_of(node), ShardStore(disk, quota_bytes=1 << 20)
     made = 0
 
     def cut(operation: int, *_: str) -> None:
@@ -244,7 +242,7 @@ async def live_until(disk: SimDisk, number: int, moment: str) -> tuple[bytes, in
     async def learn() -> None:
         nonlocal made
         for _ in range(8):
-            await write_own(kept, author, 1)
+            await write_own(node, author, 1)
             made += 1
             await trio.sleep(1.7)  # Applying one takes a second.
 
@@ -253,15 +251,15 @@ async def live_until(disk: SimDisk, number: int, moment: str) -> tuple[bytes, in
         nursery.start_soon(learn)
         for _ in range(2):
             await trio.sleep(1)
-            await kept.apply_changes()
-            await kept.save()
-            await certify(kept, store)
+            await node.apply_changes()
+            await node.save()
+            await certify(node, store)
     disk.on_operation = disk.on_effect = None
     return author.log, made
 
 
-async def test_what_was_held_is_checked_beside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hundred thousand signatures take a minute, and peers part with whoever is silent for twelve seconds."""
+async def test_stored_batches_are_verified_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Verifying 100,000 signatures takes a minute, and peers disconnect a node that is silent for twelve seconds."""
     checked_in: set[str] = set()
 
     def check(*arguments: Any) -> Batch:
@@ -269,10 +267,10 @@ async def test_what_was_held_is_checked_beside_the_event_loop(monkeypatch: pytes
         return record_batches.check(*arguments)
 
     disk = SimDisk()
-    kept = keeper(disk, ThreadCompute())
-    write(kept, 3)
-    await kept.apply_changes()
-    await kept.save()
+    node = keeper(disk, ThreadCompute())
+    write(node, 3)
+    await node.apply_changes()
+    await node.save()
     monkeypatch.setattr("gossamer.gossip.probes.logs.check", check)
     again = await restarted(disk, ThreadCompute())
     assert (await again.verify()).counts_alike
