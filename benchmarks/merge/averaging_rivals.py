@@ -1,7 +1,7 @@
-"""How long torchft and hivemind take to average as many values, on the same machine.
+"""Measures how long torchft and hivemind take to average the same number of values on the same machine.
 
-Owns an environment for each, made the first time, for what they ask for does not go together. hivemind encrypts what it
-sends; torchft does not, nor does it go on without the process that brings replicas together.
+Each gets its own virtual environment on first use, because their dependencies conflict. hivemind encrypts its
+traffic. torchft does not, and it depends on a central lighthouse process.
 """
 
 from __future__ import annotations
@@ -31,29 +31,34 @@ RUN_S_MAX = 300.0
 
 
 def averaging_s(name: str, environments: Path, *, nodes: int, values: int, rounds: int) -> tuple[float, ...]:
-    """Seconds of each round among ``nodes``, of the slowest; the first round, which connects them, is not counted."""
+    """Return the slowest node's time for each round. The first round opens connections and is excluded."""
     python = _environment(environments / name, PACKAGES[name])
     match name:
         case "torchft":
-            each = _torchft(python, nodes, values, rounds + 1)
+            outputs = _torchft(python, nodes, values, rounds + 1)
         case _:
-            each = [
+            outputs = [
                 _output(
                     [str(python), str(PROGRAMS / "hivemind_peers.py"), *map(str, (nodes, values, rounds + 1))]
                 )
             ]
-    return tuple(max(of) for of in zip(*map(json.loads, each), strict=True))[1:]
+    return tuple(max(times) for times in zip(*map(json.loads, outputs), strict=True))[1:]
 
 
 def _torchft(python: Path, nodes: int, values: int, rounds: int) -> Sequence[str]:
     (port,) = free_ports(1)
-    where = f"127.0.0.1:{port}"
-    # A quorum of all, or the first ones would begin without the rest.
-    words = [str(python.parent / "torchft_lighthouse"), "--bind", where, "--min_replicas", str(nodes)]
-    lighthouse = subprocess.Popen([*words, "--quorum_tick_ms", "50"], stdout=-3, stderr=-3)
+    address = f"127.0.0.1:{port}"
+    # Require all replicas in the quorum, or the first ones would start without the rest.
+    command = [str(python.parent / "torchft_lighthouse"), "--bind", address, "--min_replicas", str(nodes)]
+    lighthouse = subprocess.Popen([*command, "--quorum_tick_ms", "50"], stdout=-3, stderr=-3)
     replicas = [
         subprocess.Popen(
-            [python, PROGRAMS / "torchft_replica.py", f"http://{where}", *map(str, (number, values, rounds))],
+            [
+                python,
+                PROGRAMS / "torchft_replica.py",
+                f"http://{address}",
+                *map(str, (number, values, rounds)),
+            ],
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,
@@ -67,21 +72,21 @@ def _torchft(python: Path, nodes: int, values: int, rounds: int) -> Sequence[str
             process.kill()
 
 
-def _output(words: Sequence[str]) -> str:
+def _output(command: Sequence[str]) -> str:
     done = subprocess.run(
-        words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, timeout=RUN_S_MAX, check=True
+        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, timeout=RUN_S_MAX, check=True
     )
     return done.stdout
 
 
 def _environment(folder: Path, packages: Sequence[str]) -> Path:
-    """Its Python."""
+    """Create the virtual environment if needed, and return its Python executable."""
     python = folder / "bin" / "python"
     if not (folder / "complete").exists():
         print(f"installing {packages[0]} into {folder}", file=sys.stderr, flush=True)
         venv.create(folder, with_pip=True)
         install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        # torch by itself, so that it is the build that this one is.
+        # Install torch first, pinned to the version in use here.
         for wanted in ([f"torch=={torch.__version__.partition('+')[0]}"], packages):
             subprocess.run([*install, *wanted], check=True)
         (folder / "complete").touch()

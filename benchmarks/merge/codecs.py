@@ -1,4 +1,4 @@
-"""How fast values are encoded and decoded: fp32 gigabytes per second of one core, for a tensor of 16 MB."""
+"""Measures codec throughput for a 16 MB tensor, in GB of fp32 per second on one core."""
 
 from __future__ import annotations
 
@@ -22,15 +22,14 @@ CODECS: list[tuple[str, Codec, float]] = [
     ("NF2", NF2(), 0.3),
     ("Top-K, 1 in 64", TopK(), 0.3),
 ]
-"""Name, codec, and what it has to reach in both directions."""
+"""Name, codec, and the minimum GB/s for both encoding and decoding."""
 
 
 async def measure(repeats: int = 9) -> list[Figure]:
-    """Both directions of every codec."""
     torch.set_num_threads(1)
     values = torch.randn(COUNT, generator=torch.Generator().manual_seed(0))
     figures = []
-    for name, codec, bar in CODECS:
+    for name, codec, target in CODECS:
         data = codec.encode(values)
         smaller = values.nbytes / len(data)
         for verb, work in (
@@ -38,7 +37,7 @@ async def measure(repeats: int = 9) -> list[Figure]:
             ("decode", lambda codec=codec, data=data: codec.decode(data, COUNT)),
         ):
             rates = tuple(values.nbytes / 1e9 / _seconds(work) for _ in range(repeats))
-            figures.append(Figure(f"{verb} {name}, {smaller:.4g} x smaller", "GB/s", rates, at_least=bar))
+            figures.append(Figure(f"{verb} {name}, {smaller:.4g} x smaller", "GB/s", rates, at_least=target))
     return figures
 
 

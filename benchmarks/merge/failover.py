@@ -1,4 +1,4 @@
-"""A merge of 10 M values in the middle of which one of four nodes is killed: from the kill to the survivors' merge."""
+"""Measures the time from killing one of four nodes during a merge of 10 M values until the survivors adopt it."""
 
 from __future__ import annotations
 
@@ -8,27 +8,26 @@ import trio
 from msgspec.structs import replace
 
 from benchmarks.harness import Figure
-from benchmarks.merge.duration import Pretender, spec_of, swarm_of
+from benchmarks.merge.duration import StubNode, spec_of, swarm_of
 from gossamer.node.daemon.control.socket import ControlError, MergeNow
 
 NODES = 4
 SURVIVORS_S_MAX = 5.0
 KILL_AFTER_S = 0.15
-"""Into the merge: contributions are on their way, sums are not."""
+"""At this point in the merge, contributions are in flight and sums are not."""
 SETTLE_S = 4.0
-LOOK_S = 0.02
+POLL_S = 0.02
 AGREED_S_MAX = 120.0
 NEVER = 1_000_000
-"""Steps: merges come by hand alone."""
+"""A step count so large that only manual merges happen."""
 
 
 async def measure(repeats: int = 5) -> list[Figure]:
-    """Seconds from each kill."""
     spec = spec_of(1, nodes=NODES, layers=8, width=320, wire="nf2")
     spec = replace(
         spec, train=replace(spec.train, steps=NEVER), exchange=replace(spec.exchange, every_steps=NEVER)
     )
-    async with swarm_of(spec, NODES, Pretender) as swarm:
+    async with swarm_of(spec, NODES, StubNode) as swarm:
         height = await _merged(swarm, 0)
         took = []
         for _ in range(repeats):
@@ -40,8 +39,8 @@ async def measure(repeats: int = 5) -> list[Figure]:
     ]
 
 
-async def _merged(swarm: Sequence[Pretender], above: int) -> int:
-    """Merge until all nodes have taken the same one over, higher than ``above``; returns its height."""
+async def _merged(swarm: Sequence[StubNode], above: int) -> int:
+    """Merge until all nodes have adopted a merge higher than ``above``, and return its height."""
     with trio.fail_after(AGREED_S_MAX):
         while (height := await _height(swarm)) <= above:
             await _merge_now(swarm[0])
@@ -49,7 +48,7 @@ async def _merged(swarm: Sequence[Pretender], above: int) -> int:
     return height
 
 
-async def _merge_with_a_death(swarm: Sequence[Pretender], height: int) -> float:
+async def _merge_with_a_death(swarm: Sequence[StubNode], height: int) -> float:
     survivors, victim = swarm[:-1], swarm[-1]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_merge_now, swarm[0])
@@ -62,24 +61,24 @@ async def _merge_with_a_death(swarm: Sequence[Pretender], height: int) -> float:
     return took_s
 
 
-async def _wait_above(swarm: Sequence[Pretender], height: int) -> None:
+async def _wait_above(swarm: Sequence[StubNode], height: int) -> None:
     with trio.fail_after(AGREED_S_MAX):
         while True:
             if await _height(swarm) > height:
                 return
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
 
-async def _merge_now(node: Pretender) -> None:
-    # Whoever proposes, the merge may be decided in a second attempt: this one answer is not what is waited for.
+async def _merge_now(node: StubNode) -> None:
+    # This request may fail although a second attempt decides the merge, so the caller polls instead.
     try:
         await node.ask("merge_now", MergeNow())
     except ControlError as error:
         print(error.what)
 
 
-async def _height(swarm: Sequence[Pretender]) -> int:
-    """Of the last merge that all have taken over; 0 while there is none, or they are not all there."""
+async def _height(swarm: Sequence[StubNode]) -> int:
+    """Return the height that all nodes have adopted, or 0 if there is none or they do not all see each other."""
     reports = []
     for node in swarm:
         await node.look()

@@ -1,10 +1,9 @@
-"""The most memory that a node takes which trains and merges, beside the same training without a swarm.
+"""Compares the peak memory of a node that trains and merges with that of the same training without a swarm.
 
     python -m benchmarks.merge.memory [--layers N] [--width N]
 
-Two ordinary nodes take every step of a short run, on the processor, and merge as the default run does. A plain process
-takes a few of the same steps, with the same trainer and nothing else. The optimizer is AdamW: with a large model a step
-of Muon takes a processor a minute.
+Two ordinary nodes complete a short run on the CPU and merge as the default run does. A plain process takes a few of the
+same steps with only the trainer. The optimizer is AdamW, because a Muon step of a large model takes a minute on a CPU.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from benchmarks.merge.duration import memory_most, swarm_of
+from benchmarks.merge.duration import peak_memory, swarm_of
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
@@ -29,12 +28,12 @@ from gossamer.training.spec.run_spec import RunSpec, load_run_spec, run_id, spec
 NODES = 2
 EVERY_STEPS, MERGES = 10, 7
 ALONE_STEPS = 3
-LOOK_S = 0.5
+POLL_S = 0.5
 RUN_S_MAX = 900.0
 
 
 def spec_of(layers: int, width: int) -> RunSpec:
-    """The default run with a model of that size, small batches and frequent merges."""
+    """Return the default run with the given model size, small batches and frequent merges."""
     return msgspec.convert(
         msgspec.to_builtins(default_run("memory-bench"))
         | {
@@ -49,18 +48,18 @@ def spec_of(layers: int, width: int) -> RunSpec:
 
 
 async def together(spec: RunSpec) -> tuple[int, int]:
-    """Bytes of the node that took the most, from its start to the end of the run, and those of the weights."""
+    """Return the highest peak memory of any node during the run, and the size of the weights, both in bytes."""
     async with swarm_of(spec, NODES, NodeProcess) as swarm:
         with trio.fail_after(RUN_S_MAX):
             while not all(node.finished for node in swarm):
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
                 for node in swarm:
                     await node.look()
-        return max(memory_most(node.row().pid) for node in swarm), 4 * swarm[0].status.parameters
+        return max(peak_memory(node.row().pid) for node in swarm), 4 * swarm[0].status.parameters
 
 
 def alone(spec: RunSpec) -> int:
-    """Bytes that the same training takes, in a process of its own."""
+    """Return the peak memory in bytes of the same training in a plain process."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "run.toml"
         file.write_text(spec_as_toml(spec))
@@ -69,13 +68,11 @@ def alone(spec: RunSpec) -> int:
 
 
 def train(spec: RunSpec) -> None:
-    """Take a few steps."""
     corpus = Corpus.load("stdlib", None)
     Trainer(spec, corpus, run=run_id(spec), peer="", part=None, device="cpu").run_slice(ALONE_STEPS)
 
 
 def main() -> None:
-    """Print both."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -85,13 +82,13 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.alone:
         train(load_run_spec(arguments.alone))
-        print(memory_most("self"))
+        print(peak_memory("self"))
         return
     spec = spec_of(arguments.layers, arguments.width)
     by_itself, (in_swarm, weights) = alone(spec), trio.run(together, spec)
     print(f"training alone {by_itself / 1e6:,.0f} MB, a node that trains and merges {in_swarm / 1e6:,.0f} MB")
     print(
-        f"the bar, 1.5 times the first and 3 times the weights: {(1.5 * by_itself + 3 * weights) / 1e6:,.0f} MB"
+        f"limit (1.5 times training alone plus 3 times the weights): {(1.5 * by_itself + 3 * weights) / 1e6:,.0f} MB"
     )
 
 

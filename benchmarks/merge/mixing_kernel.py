@@ -1,6 +1,6 @@
-"""How fast variance-corrected mixing is, against the least that mixing could do: an in-place mean of the same tensors.
+"""Compares the speed of variance-corrected mixing with its lower bound, an in-place mean of the same tensors.
 
-Both run on one thread over 3 tensors of 16 MB, in turn.
+The two alternate on one thread, over three tensors of 16 MB.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SPANS = 16
 
 
 async def measure(repeats: int = 15) -> list[Figure]:
-    """Milliseconds of both, and the speed of the mix as a fraction of the mean's."""
+    """Return the time of each in milliseconds, and the speed of the mix as a fraction of the mean's."""
     torch.set_num_threads(1)
     generator = torch.Generator().manual_seed(0)
     own, *others = (torch.randn(ELEMENTS, generator=generator) * 0.02 for _ in range(3))

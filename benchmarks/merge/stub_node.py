@@ -1,10 +1,10 @@
-"""An ordinary node whose inner steps cost its processor next to nothing, as where a GPU takes them.
+"""An ordinary node whose inner steps use almost no CPU, as if they ran on a GPU.
 
     python -m benchmarks.merge.stub_node run ...
 
-All arguments are those of ``gossamer``. Only the trainer's steps are others: they wait as long as a GPU might take, and
-once between two merges they change all weights, in another way on each node, so that there is something to move. The
-log is told, a line of JSON each (``Noted``), what holds steps up and when merges are called for and adopted.
+It takes the same arguments as ``gossamer``. Each step sleeps for as long as a GPU might take. Once between
+merges, a step adds different noise on each node, so that there is something to merge. Training pauses, merge
+calls and adoptions are logged as JSON lines (``StubEvent``).
 """
 
 from __future__ import annotations
@@ -25,36 +25,36 @@ from gossamer.training.inner.learner import SliceReport
 from gossamer.training.inner.trainer import Trainer
 
 STEP_S = 2e-9
-"""For each value of the model."""
+"""Step time per model parameter."""
 CHANGED_AFTER_STEPS = 10
-"""From the start, and from each merge."""
+"""Steps after the start, and after each merge, at which the weights change."""
 CHANGE = 1e-3
-"""As large as what a model of this size learns between two merges."""
+"""About as much as a model of this size changes between two merges."""
 NOISE_LENGTH = 1 << 16
-TOLD_S = 0.002
-"""Shorter pauses are not worth a line."""
+LOGGED_PAUSE_S_MIN = 0.002
+"""Shorter pauses are not logged."""
 
 _ready_s: list[float] = []
-"""When the last step was over, once there was one."""
+"""The end time of the last step, if there was one."""
 _changes_at = {CHANGED_AFTER_STEPS}
 
 
-class Noted(msgspec.Struct, frozen=True):
-    """Something that has happened, on a clock that the processes of a machine share."""
+class StubEvent(msgspec.Struct, frozen=True):
+    """A logged event. ``at_s`` is on a clock that all processes of the machine share."""
 
     what: Literal["paused", "called", "adopted", "left out"]
     at_s: float
     height: int = 0
     took_s: float = 0.0
-    """The pause; or since this node held the merge for due."""
+    """The length of the pause, or the time since this node considered the merge due."""
 
 
-def _note(noted: Noted) -> None:
-    os.write(sys.stderr.fileno(), msgspec.json.encode(noted) + b"\n")
+def _log_event(event: StubEvent) -> None:
+    os.write(sys.stderr.fileno(), msgspec.json.encode(event) + b"\n")
 
 
 def run_slice(trainer: Trainer, steps: int) -> SliceReport:
-    """Wait as long as ``steps`` take, and change the weights where that is due."""
+    """Sleep for the duration of ``steps``, and change the weights if that is due."""
     taken = 0
     while taken < steps and not (taken and trainer.is_wanted()):
         taken += 1
@@ -64,8 +64,8 @@ def run_slice(trainer: Trainer, steps: int) -> SliceReport:
         trainer._before_update()
         paused_s += time.perf_counter() - began_s
         trainer.step += 1
-        if paused_s > TOLD_S:
-            _note(Noted("paused", began_s, took_s=paused_s))
+        if paused_s > LOGGED_PAUSE_S_MIN:
+            _log_event(StubEvent("paused", began_s, took_s=paused_s))
         if trainer.step in _changes_at:
             _change(trainer)
         _ready_s.append(time.perf_counter())
@@ -81,30 +81,30 @@ def _change(trainer: Trainer) -> None:
         part.add_(noise[: len(part)])
 
 
-def pretend() -> None:
-    """Have the nodes of this process take such steps, and tell of their merges."""
+def install_stubs() -> None:
+    """Patch this process to take stub steps and to log its merges."""
     start, rebase, adopted = Proposal.start, NodeMergeHost.rebase, NodeMergeHost.adopted
     rebased_s = 0.0
 
-    def noted_start(proposal: Proposal) -> list[Effect]:
-        _note(Noted("called", time.perf_counter(), proposal.link.height))
+    def logged_start(proposal: Proposal) -> list[Effect]:
+        _log_event(StubEvent("called", time.perf_counter(), proposal.link.height))
         return start(proposal)
 
-    def noted_rebase(*arguments: Any) -> None:
+    def logged_rebase(*arguments: Any) -> None:
         nonlocal rebased_s
         rebase(*arguments)
         rebased_s = time.perf_counter()
 
-    def noted_adoption(host: NodeMergeHost, adoption: Adoption) -> None:
+    def logged_adoption(host: NodeMergeHost, adoption: Adoption) -> None:
         what = "left out" if adoption.contribution is None else "adopted"
-        _note(Noted(what, rebased_s, adoption.record.height, adoption.duration_s))
+        _log_event(StubEvent(what, rebased_s, adoption.record.height, adoption.duration_s))
         _changes_at.add(host._trainer.step + CHANGED_AFTER_STEPS)
         adopted(host, adoption)
 
-    Trainer.run_slice, Proposal.start = run_slice, noted_start
-    NodeMergeHost.rebase, NodeMergeHost.adopted = noted_rebase, noted_adoption
+    Trainer.run_slice, Proposal.start = run_slice, logged_start
+    NodeMergeHost.rebase, NodeMergeHost.adopted = logged_rebase, logged_adoption
 
 
 if __name__ == "__main__":
-    pretend()
+    install_stubs()
     sys.exit(main())

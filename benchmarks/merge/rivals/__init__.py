@@ -1,1 +1,1 @@
-"""Other programs that average vectors among machines, each in an environment of its own."""
+"""Scripts that average vectors with other libraries. Each runs in its own virtual environment."""

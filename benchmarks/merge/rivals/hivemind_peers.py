@@ -1,4 +1,4 @@
-"""Peers of hivemind that average a vector, over and over; prints the seconds of each round, of the slowest peer.
+"""Averages a vector repeatedly among hivemind peers, and prints the slowest peer's time for each round.
 
 python hivemind_peers.py PEERS VALUES ROUNDS
 """
@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from hivemind import DHT, DecentralizedAverager
 
-HERE: dict[str, Any] = {
+LOCAL_DHT: dict[str, Any] = {
     "start": True,
     "host_maddrs": ["/ip4/127.0.0.1/tcp/0"],
     "nat_port_map": False,
@@ -22,20 +22,20 @@ HERE: dict[str, Any] = {
     "use_relay": False,
 }
 MATCHMAKING_S = 1.0
-"""A group that is complete begins earlier."""
+"""An upper bound: a complete group starts earlier."""
 ROUND_S_MAX = 120.0
 
 
 def main() -> None:
-    """Each peer has processes of its own; all begin a round at once."""
+    """Run the rounds. Each peer has its own processes, and all start a round together."""
     peers, values, rounds = map(int, sys.argv[1:])
-    tables = [DHT(**HERE)]
-    known = [str(address) for address in tables[0].get_visible_maddrs()]
-    tables += [DHT(initial_peers=known, **HERE) for _ in range(peers)]
+    dhts = [DHT(**LOCAL_DHT)]
+    known = [str(address) for address in dhts[0].get_visible_maddrs()]
+    dhts += [DHT(initial_peers=known, **LOCAL_DHT) for _ in range(peers)]
     averagers = [
         DecentralizedAverager(
             [torch.randn(values, generator=torch.Generator().manual_seed(number))],
-            tables[1 + number],
+            dhts[1 + number],
             prefix="merge",
             target_group_size=peers,
             min_matchmaking_time=MATCHMAKING_S,
@@ -50,7 +50,7 @@ def main() -> None:
         began_s = time.perf_counter()
         group = averager.step(timeout=ROUND_S_MAX, allow_retries=False)
         assert group is not None
-        assert len(group) == peers, "a group without all"
+        assert len(group) == peers, "incomplete group"
         return time.perf_counter() - began_s
 
     with ThreadPoolExecutor(peers) as threads:
@@ -58,8 +58,8 @@ def main() -> None:
     print(json.dumps(seconds), flush=True)
     for averager in averagers:
         averager.shutdown()
-    for table in tables:
-        table.shutdown()
+    for dht in dhts:
+        dht.shutdown()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""One replica of torchft that averages a vector with the others, over and over; prints the seconds of each round.
+"""One torchft replica that repeatedly averages a vector with the others, and prints the time of each round.
 
 python torchft_replica.py LIGHTHOUSE NUMBER VALUES ROUNDS
 """
@@ -17,25 +17,25 @@ import torch
 from torch.distributed import TCPStore
 from torchft import Manager, ProcessGroupGloo
 
-PATIENCE = timedelta(seconds=60)
+TIMEOUT = timedelta(seconds=60)
 
 
 def main() -> None:
-    """Every round finds out who is there, averages, and asks whether all have it."""
+    """Run the rounds. Each one forms a quorum, all-reduces, and votes on the commit."""
     lighthouse, number, values, rounds = sys.argv[1], *map(int, sys.argv[2:])
     os.environ["TORCHFT_LIGHTHOUSE"] = lighthouse
     torch.set_num_threads(1)
     own = torch.randn(values, generator=torch.Generator().manual_seed(number))
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=PATIENCE),
+        pg=ProcessGroupGloo(timeout=TIMEOUT),
         min_replica_size=1,
         use_async_quorum=False,
         load_state_dict=lambda _: None,
         state_dict=dict,
         replica_id=str(number),
-        timeout=PATIENCE,
-        quorum_timeout=PATIENCE,
+        timeout=TIMEOUT,
+        quorum_timeout=TIMEOUT,
         store_addr="127.0.0.1",
         store_port=store.port,
         rank=0,
@@ -52,7 +52,7 @@ def main() -> None:
         assert manager.should_commit()
         seconds.append(time.perf_counter() - began_s)
     print(json.dumps(seconds), flush=True)
-    os._exit(0)  # Its threads would go on waiting for the others.
+    os._exit(0)  # Otherwise its threads keep waiting for the other replicas.
 
 
 if __name__ == "__main__":
