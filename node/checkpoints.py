@@ -46,8 +46,6 @@ async def _run_inline(work: Callable[[], Data]) -> Data:
 
 
 class Checkpoints:
-    """Saves and loads the trainer checkpoints of one run."""
-
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self.step = 0

@@ -52,8 +52,6 @@ OWN_ADVERTISED_MAX = 4
 
 
 class Contact(abc.ABC):
-    """One peer's contact with the swarm of ``spec``."""
-
     pace = 1.0
     """Slowdown factor for heartbeats and anti-entropy, for modes in which no member waits for a heartbeat."""
 

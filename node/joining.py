@@ -64,7 +64,6 @@ class Newcomer:
         self._limits = limits
         self._visits = Visits(transport, guests_max=0)
         self._other_run_peers: list[PeerRecord] = []
-        """Peers that replied that they belong to another run."""
         self._search = DhtSearch(
             transport=transport,
             visits=self._visits,

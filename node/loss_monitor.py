@@ -35,8 +35,6 @@ def loss_of_guessing(spec: RunSpec) -> float | None:
 
 
 class LossMonitor:
-    """Monitors the training loss of one process."""
-
     def __init__(self, spec: RunSpec) -> None:
         self.loss: float | None = None
         """Smoothed; None before the first step."""

@@ -261,7 +261,6 @@ class Node(Contact):
 
     @property
     def loss(self) -> float | None:
-        """Training loss, smoothed; None before the first step."""
         return self.losses.loss
 
     def _stall_problem(self) -> str:

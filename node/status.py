@@ -122,8 +122,6 @@ class Verification(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One member of the swarm as this node sees it."""
-
     peer: str
     state: str
     """One of MEMBER_STATES."""
@@ -317,7 +315,6 @@ def duration(seconds: float) -> str:
 
 
 def phase_text(status: NodeStatus) -> str:
-    """Return the phase as it is shown to users."""
     return "measuring the held-out loss" if status.measuring else status.phase
 
 
@@ -328,7 +325,6 @@ def steps_text(step: int, total: int) -> str:
 
 
 def members_by_state(status: NodeStatus) -> dict[str, int]:
-    """Count the other members in each of MEMBER_STATES."""
     counts = dict.fromkeys(MEMBER_STATES, 0)
     for peer in status.peers:
         counts[peer.state] += 1

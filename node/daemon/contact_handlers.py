@@ -33,7 +33,6 @@ class ContactHandlers(abc.ABC):
         """True if it was stopped so that another process can take over."""
 
     def handlers(self) -> dict[str, Handler]:
-        """Return the handlers by method name, for ``serve_control``."""
         return {
             "status": self.status,
             "stop": self.stop,

@@ -83,7 +83,6 @@ class DaemonContext:
     found: Found | None
     """Peers discovered on the local network; None if LAN discovery is off."""
     addresses: OwnAddresses
-    """The addresses that this node announces."""
     relays: PublicRelays
     relay_problem: Callable[[], str]
     """Returns the current problem with the public relays or their connections, or an empty string."""

@@ -46,8 +46,6 @@ MERGE_NOW_TIMEOUT_S = 120.0
 
 
 class Commands(ContactHandlers):
-    """The handlers for ``node``, which trains on ``task``."""
-
     def __init__(self, node: Node, task: Task, lobby: Lobby, name: str) -> None:
         super().__init__(node, name, node.stop)
         self._node = node
@@ -102,11 +100,9 @@ class Commands(ContactHandlers):
         return {"settled": not waiting.cancelled_caught}
 
     async def merge_now(self, _: MergeNow) -> MergeReport:
-        """Merge immediately with all live members."""
         return await self._gossip_node().merges.merge_now(MERGE_NOW_TIMEOUT_S)
 
     async def foretell_merge(self, request: ForetellMerge) -> Foretold:
-        """Preview the result of a merge without adopting it."""
         return await self._gossip_node().foretell(request.bytes_max)
 
     def _gossip_node(self) -> GossipNode:
@@ -119,7 +115,6 @@ class Commands(ContactHandlers):
         )
 
     async def export(self, request: Export) -> dict[str, Any]:
-        """Write the model in a format that other programs can load."""
         node = self._node
         merges = node.merges if isinstance(node, GossipNode) else None
         behind = self._far_behind() if request.which == "anchor" else None
@@ -146,7 +141,6 @@ class Commands(ContactHandlers):
         return far_behind(node.spec, step=node.step, tokens=node.tokens, tokens_merged=merged, point=point)
 
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
-        """Measure the held-out loss of the live or the global weights."""
         weights = await self._node.weights(request.which)
         loss = await self._on_training_worker(
             lambda: held_out_loss(self._task, self._on_device(weights), request.bytes_max)

@@ -137,7 +137,6 @@ async def handle_stop_signals(stop: Callable[[], None], scope: trio.CancelScope)
 
 
 async def _serve_status(listener: trio.SocketListener, get_status: Callable[[], NodeStatus]) -> None:
-    """Serve ``get_status()`` as Prometheus metrics until cancelled."""
     page = MetricsPage(get_status)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(page.watch_lag)

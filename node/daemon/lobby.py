@@ -96,7 +96,6 @@ class Lobby:
 
     @contextlib.contextmanager
     def downloading(self) -> Iterator[None]:
-        """Report this node as downloading during the block."""
         self._downloads += 1
         try:
             yield

@@ -34,7 +34,6 @@ log = structlog.get_logger()
 
 
 def public_run(contact: Contact, context: DaemonContext) -> PublicRun:
-    """Return the publisher for the run of ``contact``."""
     return PublicRun(
         contact,
         transport=context.transport,

@@ -47,7 +47,6 @@ class Startup:
         self.swarm_key: SwarmKey | None = None
         self.transport: Transport | None = None
         self.bootstrap: Sequence[str] = ()
-        """The bootstrap addresses that this node was given."""
         self.own_addresses: OwnAddresses | None = None
         """The addresses that the node announces; None until it listens."""
         self.problem: Callable[[], str] = lambda: ""
@@ -68,7 +67,6 @@ class Startup:
             "dashboard": self.dashboard,
             "spec": self.show_spec,
         }
-        """By method name, for ``serve_control``."""
         self._name = name
         self._wall_time_s = wall_time_s
         self._began_s = trio.current_time()

@@ -27,8 +27,6 @@ _NOT_SETTINGS = frozenset({"GOSSAMER_HOME"})
 
 @dataclass(frozen=True, slots=True)
 class LoadedConfig:
-    """The settings, and the origin of each value."""
-
     config: NodeConfig
     origins: Mapping[str, str]
 
@@ -125,7 +123,6 @@ def _convert(key: str, written: object, origin: str) -> object:
 
 
 def _flag_of(key: str) -> str:
-    """Return the command-line flag for the setting ``key``."""
     return "--" + key.removesuffix("_path").replace("_", "-")
 
 

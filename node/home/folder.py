@@ -51,8 +51,6 @@ class DiskFull(HomeError):
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """The folders and file paths of one node."""
-
     config_folder: Path
     data_folder: Path
     state_folder: Path
@@ -61,7 +59,6 @@ class Home:
 
     @classmethod
     def at(cls, folder: Path) -> Home:
-        """Return a home that keeps everything under ``folder``."""
         # Unlike Path.expanduser, this does not raise an error for an unknown user.
         folder = Path(os.path.expanduser(folder)).resolve()
         return cls(folder, folder, folder)

@@ -37,7 +37,6 @@ class StartNote:
         self._file: IO[bytes] | None = None
 
     def write(self, starting: Starting) -> None:
-        """Publish ``starting``, replacing the previous contents."""
         partial = self._path.with_suffix(f".{os.getpid()}")
         with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(partial.open("wb", buffering=0))

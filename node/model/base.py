@@ -37,7 +37,6 @@ from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spe
 from gossamer.training.spec.sections import OneByteSpec
 
 _PLACEHOLDER_HASH = "0" * 64
-"""Placeholder for a hash that is not known yet."""
 
 log = structlog.get_logger()
 

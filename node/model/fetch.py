@@ -37,15 +37,11 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class HubSource:
-    """A model's location on the hub."""
-
     name: str
     revision: str
 
 
 class ModelFetch:
-    """Downloads the segments that ``folder`` lacks."""
-
     def __init__(self, folder: ModelFolder, holders: Holders, source: HubSource | None) -> None:
         """``source`` is None if the model is not on the hub."""
         self._folder = folder

@@ -46,7 +46,6 @@ class Piece:
 
 
 def segments_of(file: WeightsFile) -> list[Piece]:
-    """Return the segments of ``file``, in order."""
     return [
         Piece(file.name, start, ShardRef(root=bytes.fromhex(root), size=min(PIECE_BYTES, file.size - start)))
         for start, root in zip(range(0, file.size, PIECE_BYTES), file.pieces, strict=True)

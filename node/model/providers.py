@@ -68,12 +68,10 @@ class Holders:
 
     @property
     def anybody(self) -> bool:
-        """True if there is any peer to ask."""
         return bool(self._seeds)
 
     @property
     def givers(self) -> set[PeerId]:
-        """The peers that have sent data."""
         return set(self._fetcher.bytes_pulled)
 
     def received(self, ref: ShardRef) -> int:

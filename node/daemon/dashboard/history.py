@@ -21,8 +21,6 @@ class Points(msgspec.Struct, frozen=True):
 
 
 class Curve:
-    """The loss of one node over time."""
-
     def __init__(self) -> None:
         self._at_s = array("d")
         self._step = array("q")

@@ -147,7 +147,6 @@ class Dashboard:
                 self._windows.remove(window)
 
     async def _generate_samples(self) -> None:
-        """Generate sample text while a window is open."""
         budget = Allowance()
         while True:
             while not self._windows:

@@ -20,8 +20,6 @@ BYTES_MIN, BYTES_MAX = 16, 200
 
 
 class Written(NamedTuple):
-    """A generated sample, its author and its cost."""
-
     name: str
     """The node's name; empty if there is only one node."""
     text: str

@@ -73,8 +73,6 @@ class Link(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """A node's problem and its suggested fix."""
-
     name: str
     text: str
 
@@ -108,7 +106,6 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def scene_of(nodes: Sequence[Watched]) -> Scene:
-    """Combine the statuses of the monitored nodes into a scene."""
     others = sorted(_others(nodes), key=lambda dot: (dot.health != "up", -dot.step, dot.key))
     dots = [*map(_dot, nodes), *others]
     shown = {dot.key for dot in dots[:NODES_MAX]}

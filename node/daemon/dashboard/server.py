@@ -81,7 +81,6 @@ class Site:
         self._dashboard = dashboard
 
     async def answer(self, request: h11.Request) -> Reply:
-        """Return a static file or the event stream."""
         if request.method != b"GET":
             return _refusal(405, "")
         if not _is_same_origin(request):

@@ -154,4 +154,3 @@ def _fitted(text: str, columns: int) -> str:
 
 
 ACTIVITY = Activity(time.monotonic)  # noqa: TID251 - also used outside the event loop
-"""The process-wide activity."""

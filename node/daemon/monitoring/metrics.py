@@ -148,7 +148,6 @@ class MetricsPage:
             return self._text
 
     async def watch_lag(self) -> None:
-        """Measure the event loop's lag until cancelled."""
         while True:
             due_s = trio.current_time() + LAG_PROBE_S
             await trio.sleep_until(due_s)

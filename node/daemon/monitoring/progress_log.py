@@ -48,7 +48,6 @@ class Summary:
         self._config = config
         self._adapt_commands = typed
         self.announced = False
-        """True once the end of the run has been announced."""
 
     def finished(
         self, status: NodeStatus, *, before: float | None, after: float | None, linger: bool

@@ -27,7 +27,6 @@ from gossamer.node.home.config import format_bytes
 
 DAY_S = 86_400
 POLL_S = 2.0
-"""The interval between two reads of the traffic counters."""
 WARN_SHARE = 0.8
 """A warning is logged when this fraction of a budget is used."""
 UNSAVED_BYTES_MAX = 16 << 20

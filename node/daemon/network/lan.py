@@ -48,7 +48,6 @@ SERVICE = "_gossamer._tcp.local."
 TAG_CHARS = 16
 NONCE_BYTES = 12
 ENCODED_PEER_BYTES_MAX = 64 + NONCE_BYTES + 16
-"""The maximum size of an announced peer id, encrypted or not."""
 HASH_KEY_USE = "gossamer 2026-11-29 private swarm lan names"
 SEAL_KEY_USE = "gossamer 2026-11-29 private swarm lan peer ids"
 NAMES_WAITING_MAX = 64
@@ -200,7 +199,6 @@ class LanNames:
         return f"{self.tag}-{self._hash(peer.encode())}.{SERVICE}"
 
     def told(self, peer: PeerId) -> bytes:
-        """Encode ``peer`` for an announcement."""
         if self._cipher is None:
             return peer.encode()
         nonce = secrets.token_bytes(NONCE_BYTES)

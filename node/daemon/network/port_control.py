@@ -51,7 +51,6 @@ class GatewayRouter:
     """The base of both protocols. Each ``discover`` looks up the gateway again."""
 
     name = ""
-    """The protocol's name."""
 
     def __init__(self, host: str, routes: Path = ROUTES) -> None:
         """``host`` is the listen address. If it is unspecified, the routing table determines the source address."""
@@ -107,8 +106,6 @@ class GatewayRouter:
 
 
 class PcpRouter(GatewayRouter):
-    """Implements Router by the Port Control Protocol."""
-
     name = "PCP"
 
     def __init__(self, host: str, routes: Path = ROUTES, *, secret: bytes | None = None) -> None:
@@ -151,8 +148,6 @@ class PcpRouter(GatewayRouter):
 
 
 class NatPmpRouter(GatewayRouter):
-    """Implements Router by the NAT Port Mapping Protocol."""
-
     name = "NAT-PMP"
 
     async def discover(self) -> None:

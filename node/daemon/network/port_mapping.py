@@ -35,7 +35,6 @@ from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 
 PATH = "port_mapping.json"
 LEASE_S = 3600
-"""The requested lease."""
 RENEWED_S_MIN, RENEWED_S_MAX = 60.0, 300.0
 """A mapping is renewed after half of its lease, clamped to this range. Renewal is the only way for a machine
 that slept or changed routers to notice that its port is closed.
@@ -88,8 +87,6 @@ class Endless(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """A mapping granted by a router."""
-
     external_port: int
     """May differ from the requested port."""
     lease_s: float
@@ -289,7 +286,6 @@ class PortMapping:
                 callback(addresses)
 
     def _log_if_changed(self, event: str, **facts: object) -> None:
-        """Log the event unless it is the same as the previous one."""
         if (entry := (event, *facts.values())) != self._last_logged:
             self._last_logged = entry
             log.info(event, **facts)

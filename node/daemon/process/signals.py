@@ -9,13 +9,10 @@ DEBOUNCE_S = 1.0
 
 
 class EndSignals:
-    """The termination signals received by one process."""
-
     def __init__(self) -> None:
         self._first_s: float | None = None
 
     def heard(self, now_s: float) -> Literal["stop", "duplicate", "at once"]:
-        """Return the meaning of a signal that arrived at ``now_s``."""
         if self._first_s is None:
             self._first_s = now_s
             return "stop"

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-NAME = "somebody/tiny"
+NAME = "acme/tiny"
 COMMIT = "ab" * 20
 
 

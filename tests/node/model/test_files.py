@@ -36,7 +36,7 @@ from tests.gossip.world import IDENTITIES, RUN
 from tests.training.tiny_models import save_model
 
 SEEKER, ONE, OTHER = (identity.peer for identity in IDENTITIES[:3])
-SOURCE = HubSource("somebody/tiny", "ab" * 20)
+SOURCE = HubSource("acme/tiny", "ab" * 20)
 SEGMENT = 8192
 
 T = TypeVar("T")

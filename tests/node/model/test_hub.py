@@ -76,9 +76,9 @@ async def test_multi_file_checkpoint_is_downloaded_by_its_index(served: HubMock)
 @pytest.mark.parametrize(
     ("status", "what", "fix"),
     [
-        (401, "no model somebody/tiny", "hf auth login"),
-        (403, "denied access to somebody/tiny", "https://huggingface.co/somebody/tiny"),
-        (404, "somebody/tiny", "check the name"),
+        (401, "no model acme/tiny", "hf auth login"),
+        (403, "denied access to acme/tiny", "https://huggingface.co/acme/tiny"),
+        (404, "acme/tiny", "check the name"),
         (503, "not responding", "--base DIRECTORY"),
     ],
 )
@@ -99,13 +99,13 @@ async def test_expired_token_is_reported_as_such(served: HubMock) -> None:
 
 async def test_missing_file_or_revision_is_reported(served: HubMock) -> None:
     served.missing = {"tokenizer.json"}
-    with pytest.raises(hub.HubError, match="a file of somebody/tiny is missing") as refused:
+    with pytest.raises(hub.HubError, match="a file of acme/tiny is missing") as refused:
         await spec_based_on(spec_of(), None)
     assert "choose another revision" in refused.value.fix
     served.status, served.code = 404, "RevisionNotFound"
-    with pytest.raises(hub.HubError, match="somebody/tiny has no such revision") as refused:
+    with pytest.raises(hub.HubError, match="acme/tiny has no such revision") as refused:
         await spec_based_on(spec_of(), None)
-    assert "https://huggingface.co/somebody/tiny/commits/main" in refused.value.fix
+    assert "https://huggingface.co/acme/tiny/commits/main" in refused.value.fix
 
 
 async def test_missing_library_error_shows_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,12 +14,12 @@ from tests.cli.fake_node import status_of
 
 async def test_commands_name_the_home_that_the_node_was_started_with(tmp_path: Path) -> None:
     async def status(_: Any) -> Any:
-        return status_of(0, problems=["too few members answered; who is missing: gossamer peers"])
+        return status_of(0, problems=["too few members answered; to see which: gossamer peers"])
 
     startup = cast(Startup, SimpleNamespace(handlers={"status": status}))
     home = Common(home_path=tmp_path).home
     (seen,) = await LocalNodeSource(startup, home.typed).look()
     assert seen.status is not None
     assert seen.status.problems == [
-        f"too few members answered; who is missing: gossamer peers --home {tmp_path}"
+        f"too few members answered; to see which: gossamer peers --home {tmp_path}"
     ]
