@@ -1,4 +1,4 @@
-"""The mathematics of a run: spec, model, data, inner steps, mixing, exact merge arithmetic, export.
+"""The machine-learning side of a run: spec, models, data, inner and outer optimization, and export.
 
-Pure and synchronous: no event loop, no network. Everything here can be called from a notebook.
+Everything here is synchronous and uses neither an event loop nor the network, so it can be called from a notebook.
 """

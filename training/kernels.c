@@ -1,15 +1,14 @@
-/* The arithmetic of merges and of random directions over flat arrays, one pass over memory each: training/kernels.py
- * says what for.
+/* Fused kernels for merges and one-byte mode, each one pass over flat arrays. training/kernels.py has the bindings.
  *
- * Every function has a twin in torch that comes to the same bits. So each operation is rounded by itself, which takes
- * -ffp-contract=off, and the values of a block are summed by halves, whose order no processor changes.
+ * Every function has a torch equivalent with bit-identical results. Each operation must therefore be rounded separately
+ * (compile with -ffp-contract=off), and blocks are summed pairwise, in the same order on every CPU.
  */
 
 #include <math.h>
 #include <stdint.h>
 #include <string.h>
 
-/* With glibc the loader chooses between them; elsewhere whatever the compiler is told holds. */
+/* With glibc, the loader picks the best variant for the CPU. Elsewhere the compiler flags decide. */
 #if !defined(__x86_64__) || !defined(__GNUC__) || defined(__clang__) || !defined(__GLIBC__)
 #define WIDE
 #elif __GNUC__ >= 12
@@ -20,7 +19,7 @@
 #define INLINE static inline __attribute__((always_inline))
 #define ALIGNED _Alignas(64)
 
-enum { BLOCK = 256, STRETCH = 1024, AHEAD = 512, LANES = 16, SIGNS = 64 };
+enum { BLOCK = 256, TILE = 1024, AHEAD = 512, LANES = 16, SIGNS = 64 };
 
 #define SIGNLESS 0x7fffffffu
 #define INFINITE 0x7f800000u
@@ -34,13 +33,13 @@ INLINE uint32_t bits_of(float value) {
     return bits;
 }
 
-/* Has memory bring a later block while the one at `values` is worked on. Beyond their end that does no harm. */
+/* Prefetch a later block while the one at `values` is processed. Prefetching past the end is harmless. */
 INLINE void fetch_ahead(const float *values) {
 #pragma GCC unroll 16
     for (int i = 0; i < BLOCK; i += LANES) __builtin_prefetch((void *)((uintptr_t)values + 4 * (AHEAD + i)), 0, 3);
 }
 
-/* The largest magnitude of a block, as bits: they are in the order of the magnitudes, and NaN comes last. */
+/* Return the bits of a block's largest magnitude. Bit patterns sort like magnitudes, with NaN highest. */
 INLINE uint32_t largest_of(const float *values) {
     uint32_t largest = 0;
     for (int i = 0; i < BLOCK; i++) {
@@ -50,33 +49,34 @@ INLINE uint32_t largest_of(const float *values) {
     return largest;
 }
 
-/* A block of `count` values from `start` on: filled up with zeros in `room` where it is the last and not full. */
-INLINE const float *block_at(const float *values, int64_t start, int64_t count, float *room) {
+/* Return the block at `start` of `count` values. A short last block is zero-padded in `buffer`. */
+INLINE const float *block_at(const float *values, int64_t start, int64_t count, float *buffer) {
     if (count - start >= BLOCK) return values + start;
-    memset(room, 0, BLOCK * sizeof *room);
-    memcpy(room, values + start, (size_t)(count - start) * sizeof *room);
-    return room;
+    memset(buffer, 0, BLOCK * sizeof *buffer);
+    memcpy(buffer, values + start, (size_t)(count - start) * sizeof *buffer);
+    return buffer;
 }
 
-/* The same of `values` - `less`. */
-INLINE const float *difference_at(const float *values, const float *less, int64_t start, int64_t count, float *room) {
+/* Like block_at, for `values` - `subtrahend`. */
+INLINE const float *difference_at(const float *values, const float *subtrahend, int64_t start, int64_t count,
+                                  float *buffer) {
     int here = at_most(count - start, BLOCK);
-    for (int i = 0; i < here; i++) room[i] = values[start + i] - less[start + i];
-    for (int i = here; i < BLOCK; i++) room[i] = 0.0f;
-    return room;
+    for (int i = 0; i < here; i++) buffer[i] = values[start + i] - subtrahend[start + i];
+    for (int i = here; i < BLOCK; i++) buffer[i] = 0.0f;
+    return buffer;
 }
 
-/* Sums by halves, written out, so that what is in between stays in registers: of values that are `apart`. */
-INLINE float sum_of_4(const float *values, int apart) {
-    return (values[0] + values[2 * apart]) + (values[apart] + values[3 * apart]);
+/* Pairwise sums of strided values, unrolled so that intermediate results stay in registers. */
+INLINE float sum_of_4(const float *values, int stride) {
+    return (values[0] + values[2 * stride]) + (values[stride] + values[3 * stride]);
 }
 
-INLINE float sum_of_16(const float *values, int apart) {
-    return (sum_of_4(values, 4 * apart) + sum_of_4(values + 2 * apart, 4 * apart)) +
-           (sum_of_4(values + apart, 4 * apart) + sum_of_4(values + 3 * apart, 4 * apart));
+INLINE float sum_of_16(const float *values, int stride) {
+    return (sum_of_4(values, 4 * stride) + sum_of_4(values + 2 * stride, 4 * stride)) +
+           (sum_of_4(values + stride, 4 * stride) + sum_of_4(values + 3 * stride, 4 * stride));
 }
 
-/* Of a block: its second half is added to the first, and so on. */
+/* Sum a block pairwise: add its second half to the first, and repeat. */
 INLINE float sum_by_halves(const float *values) {
     float lanes[LANES];
 #pragma GCC unroll 2
@@ -84,13 +84,14 @@ INLINE float sum_by_halves(const float *values) {
     return sum_of_16(lanes, 1);
 }
 
-/* The values without `less`, where there is any. Returns 0 for one that is not finite. */
-WIDE int nf2_pack(const float *values, int64_t count, const float *less, float small, float large, float limit,
+/* Encode `values`, minus `subtrahend` if it is not NULL, as NF2. Return 0 if a value is not finite. */
+WIDE int nf2_pack(const float *values, int64_t count, const float *subtrahend, float small, float large, float limit,
                   float large_square, float small_square, float scale_max, float *scales, uint8_t *packed) {
-    ALIGNED float room[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
+    ALIGNED float buffer[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
     uint8_t codes[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
-        const float *from = less ? difference_at(values, less, start, count, room) : block_at(values, start, count, room);
+        const float *from = subtrahend ? difference_at(values, subtrahend, start, count, buffer)
+                                       : block_at(values, start, count, buffer);
         int here = at_most(count - start, BLOCK);
         uint32_t bits = largest_of(from);
         if (bits >= INFINITE) return 0;
@@ -102,11 +103,11 @@ WIDE int nf2_pack(const float *values, int64_t count, const float *less, float s
             sizes[i] = fabsf(from[i]) / unit;
             squares[i] = sizes[i] * sizes[i];
         }
-        float least = sqrtf(sum_by_halves(squares) / (float)here) * limit;
-        if (less) fetch_ahead(less + start);
+        float threshold = sqrtf(sum_by_halves(squares) / (float)here) * limit;
+        if (subtrahend) fetch_ahead(subtrahend + start);
         int larges_count = 0;
         for (int i = 0; i < BLOCK; i++) {
-            int is_large = sizes[i] > least;
+            int is_large = sizes[i] > threshold;
             larges_count += is_large;
             larges[i] = is_large ? sizes[i] : 0.0f;
             codes[i] = (uint8_t)(is_large | (from[i] < 0.0f) << 1);
@@ -129,12 +130,12 @@ WIDE int nf2_pack(const float *values, int64_t count, const float *less, float s
     return 1;
 }
 
-/* Returns 0 for a value that is not finite. */
+/* Encode `values` as E3M0. Return 0 if a value is not finite. */
 WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
-    ALIGNED float room[BLOCK];
+    ALIGNED float buffer[BLOCK];
     uint8_t codes[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
-        const float *from = block_at(values, start, count, room);
+        const float *from = block_at(values, start, count, buffer);
         uint32_t bits = largest_of(from);
         if (bits >= INFINITE) return 0;
         float largest;
@@ -144,7 +145,7 @@ WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *p
         if (bits_of(inverse) >= INFINITE) inverse = 0.0f;
         for (int i = 0; i < BLOCK; i++) {
             uint32_t part = bits_of(from[i] * inverse);
-            /* Half of the mantissa's range is added, so that the exponent is that of the nearest power of two. */
+            /* Adding half the mantissa range rounds the exponent to the nearest power of two. */
             int32_t power = (int32_t)(((part & SIGNLESS) + (1u << 22)) >> 23) - (127 - 7);
             power = power < 0 ? 0 : power > 7 ? 7 : power;
             codes[i] = (uint8_t)((uint32_t)power | (part >> 28 & 8u));
@@ -156,13 +157,13 @@ WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *p
     return 1;
 }
 
-/* Values in the form in which they came. */
+/* An input vector, either fp32 or quantized. */
 struct input {
-    const float *values; /* As they are; NULL where they are packed. */
-    const float *scales; /* Of each block. */
+    const float *values; /* NULL if the input is quantized. */
+    const float *scales; /* One per block. */
     const uint8_t *packed;
-    const float *levels; /* Of every byte, the values that it stands for. */
-    int64_t each;        /* How many that are: 2 or 4. */
+    const float *levels; /* For each byte value, the levels that it encodes. */
+    int64_t each;        /* Values per byte: 2 or 4. */
 };
 
 INLINE void decode(const struct input *from, int64_t start, int64_t count, int each, float *values) {
@@ -173,7 +174,7 @@ INLINE void decode(const struct input *from, int64_t start, int64_t count, int e
         int here = at_most(count - at, BLOCK), whole = here / each;
         float *to = values + at;
         for (int i = 0; i < whole; i++) {
-            /* Read before they are written, so that they are moved as one. */
+            /* Copy through a temporary so that the compiler can use one vector load and store. */
             float together[4];
             memcpy(together, levels + packed[i] * each, (size_t)each * sizeof *together);
             for (int j = 0; j < each; j++) together[j] *= scale;
@@ -183,7 +184,7 @@ INLINE void decode(const struct input *from, int64_t start, int64_t count, int e
     }
 }
 
-/* Whole blocks of NF2, whose codes are a size and a sign: sixteen at a time, without the table. */
+/* Decode whole NF2 blocks, 16 values at a time, from their magnitude and sign bits without the table. */
 INLINE void decode_signed(const struct input *from, int64_t start, int64_t count, float *restrict values) {
     static const uint32_t places[LANES] = {
         1u << 0,  1u << 2,  1u << 4,  1u << 6,  1u << 8,  1u << 10, 1u << 12, 1u << 14,
@@ -207,7 +208,7 @@ INLINE void decode_signed(const struct input *from, int64_t start, int64_t count
     }
 }
 
-/* `start` is where a block begins. */
+/* `start` must be a multiple of BLOCK. */
 INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, float *values) {
     if (from->each == 4 && count % BLOCK == 0) decode_signed(from, start, count, values);
     else if (from->each == 4) decode(from, start, count, 4, values);
@@ -216,24 +217,24 @@ INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, fl
 
 WIDE void unpack(const struct input *from, int64_t count, float *values) { unpack_at(from, 0, count, values); }
 
-/* Values from `start` on, which is where a block begins: in `room` where they are packed. */
-INLINE const float *read_at(const struct input *from, int64_t start, int here, float *room) {
+/* Return the values at `start`, a multiple of BLOCK. Quantized values are decoded into `buffer`. */
+INLINE const float *read_at(const struct input *from, int64_t start, int here, float *buffer) {
     if (from->values) return from->values + start;
-    unpack_at(from, start, here, room);
-    return room;
+    unpack_at(from, start, here, buffer);
+    return buffer;
 }
 
-/* Of one stretch. */
+/* Average one tile. */
 INLINE void average_of(const float *const *inputs, const double *weights, int inputs_count, double weight_sum, int here,
                        float *out) {
-    ALIGNED double sums[STRETCH];
+    ALIGNED double sums[TILE];
     for (int i = 0; i < here; i++) sums[i] = 0.0 + (double)inputs[0][i] * weights[0];
     for (int input = 1; input < inputs_count; input++)
         for (int i = 0; i < here; i++) sums[i] += (double)inputs[input][i] * weights[input];
     for (int i = 0; i < here; i++) out[i] = (float)(sums[i] / weight_sum);
 }
 
-/* Of the partial sums that a loop has kept side by side. */
+/* Reduce the partial sums of a vectorized loop. */
 INLINE float sum_of_lanes(float *lanes) {
 #pragma GCC unroll 2
     for (int i = 0; i < LANES; i++) lanes[i] += lanes[i + LANES];
@@ -250,12 +251,12 @@ INLINE double product(const float *left, const float *right, int count) {
     return sum_of_lanes(sums) + rest;
 }
 
-/* Of some values: how many they are, their mean, and the sum of the squares of their deviations from it. */
+/* Running statistics: count, mean and sum of squared deviations. */
 struct part {
     double size, mean, square_sum;
 };
 
-/* Deviations are taken from `about`, and lose digits where that is far from the mean. */
+/* Deviations are measured from `about`, and lose precision if that is far from the mean. */
 INLINE struct part part_about(const float *values, int count, float about) {
     float sums[2 * LANES] = {0.0f}, squares[2 * LANES] = {0.0f}, sum = 0.0f, square = 0.0f;
     int i = 0;
@@ -274,7 +275,7 @@ INLINE struct part part_about(const float *values, int count, float about) {
     return (struct part){count, about + off, (double)(sum_of_lanes(squares) + square) - count * off * off};
 }
 
-/* Adds values to a part, as `moments._joined` does. */
+/* Accumulate values into `all`, like `moments._combine`. */
 INLINE void count_in(struct part *all, const float *values, int count) {
     struct part more = part_about(values, count, 0.0f);
     if (count * more.mean * more.mean > more.square_sum) more = part_about(values, count, (float)more.mean);
@@ -284,14 +285,14 @@ INLINE void count_in(struct part *all, const float *values, int count) {
     all->size += more.size;
 }
 
-/* Tensors, ascending, and what was counted of each. Values that are counted begin at `start`. */
+/* Tensor ranges in ascending order, and their statistics. `start` is the offset of the next value. */
 struct tally {
     const int64_t (*spans)[2];
     struct part *parts;
     int64_t tensors, start;
 };
 
-/* The next values; `tally` moves on beyond them. */
+/* Accumulate the next values and advance `tally`. */
 INLINE void tally_up(struct tally *tally, const float *values, int count) {
     int64_t start = tally->start, stop = start + count;
     for (; tally->tensors && (*tally->spans)[0] < stop; tally->spans++, tally->parts++, tally->tensors--) {
@@ -303,97 +304,99 @@ INLINE void tally_up(struct tally *tally, const float *values, int count) {
     tally->start = stop;
 }
 
-/* The weighted average. With `factors` also, for how far inputs agree, `along`: the product of each with the sum of
- * all, each times its factor; returns the square of that sum. `rooms` has a stretch for each input, `places` a place. */
+/* Compute the weighted average. With `factors`, also add to `dots` each input's dot product with the factor-weighted
+ * sum of all inputs, and return that sum's squared norm. `buffers` holds a tile per input, and `pointers` a pointer. */
 WIDE double average(const struct input *inputs, const double *weights, const float *factors, int inputs_count,
-                    double weight_sum, int64_t count, float *rooms, const float **places, float *out, double *along) {
+                    double weight_sum, int64_t count, float *buffers, const float **pointers, float *out,
+                    double *dots) {
     double square = 0.0;
-    for (int64_t start = 0; start < count; start += STRETCH) {
-        int here = at_most(count - start, STRETCH);
+    for (int64_t start = 0; start < count; start += TILE) {
+        int here = at_most(count - start, TILE);
         for (int input = 0; input < inputs_count; input++)
-            places[input] = read_at(inputs + input, start, here, rooms + (int64_t)input * STRETCH);
-        average_of(places, weights, inputs_count, weight_sum, here, out + start);
+            pointers[input] = read_at(inputs + input, start, here, buffers + (int64_t)input * TILE);
+        average_of(pointers, weights, inputs_count, weight_sum, here, out + start);
         if (!factors) continue;
-        float total[STRETCH] = {0.0f};
+        float total[TILE] = {0.0f};
         for (int input = 0; input < inputs_count; input++)
-            for (int i = 0; i < here; i++) total[i] += places[input][i] * factors[input];
+            for (int i = 0; i < here; i++) total[i] += pointers[input][i] * factors[input];
         square += product(total, total, here);
-        for (int input = 0; input < inputs_count; input++) along[input] += product(places[input], total, here);
+        for (int input = 0; input < inputs_count; input++) dots[input] += product(pointers[input], total, here);
     }
     return square;
 }
 
-/* The next anchor, and in `kept` the next momentum. With eta the rate: `rest` is 1 - eta, `pull` eta mu. */
-INLINE float stepped(float parent, float way, float momentum, float memory, float rest, float pull, float *kept) {
-    float mean = parent - way;
+/* Return the new global weight and store the new momentum. `rest` is 1 - eta and `pull` is eta * mu. */
+INLINE float stepped(float parent, float delta, float momentum, float mu, float rest, float pull,
+                     float *next_momentum) {
+    float mean = parent - delta;
     float moved = parent - mean;
-    *kept = momentum * memory + moved;
-    return moved * rest - *kept * pull + mean;
+    *next_momentum = momentum * mu + moved;
+    return moved * rest - *next_momentum * pull + mean;
 }
 
-/* The next anchor is counted, where there is a `tally`. */
-WIDE void nesterov(const float *parent, const struct input *delta, const float *momentum, int64_t count, float memory,
+/* Take a Nesterov step, and accumulate the new global weights into `tally` if it is not NULL. */
+WIDE void nesterov(const float *parent, const struct input *delta, const float *momentum, int64_t count, float mu,
                    float rest, float pull, float *restrict next_parent, float *restrict next_momentum,
                    struct tally *tally) {
-    ALIGNED float room[BLOCK];
+    ALIGNED float buffer[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
         int here = at_most(count - start, BLOCK);
         fetch_ahead(parent + start);
-        const float *way = read_at(delta, start, here, room);
+        const float *deltas = read_at(delta, start, here, buffer);
         fetch_ahead(momentum + start);
         for (int64_t i = 0, at = start; i < here; i++, at++)
-            next_parent[at] = stepped(parent[at], way[i], momentum[at], memory, rest, pull, next_momentum + at);
-        int64_t done = start + here, counted = start / STRETCH * STRETCH;
-        if (tally && (done == count || done % STRETCH == 0)) tally_up(tally, next_parent + counted, done - counted);
+            next_parent[at] = stepped(parent[at], deltas[i], momentum[at], mu, rest, pull, next_momentum + at);
+        int64_t done = start + here, counted = start / TILE * TILE;
+        if (tally && (done == count || done % TILE == 0)) tally_up(tally, next_parent + counted, done - counted);
     }
 }
 
-/* Puts live weights on the anchor that `nesterov` would come to, with what they have beyond `base` - `less`. */
-WIDE void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float memory,
-                 float rest, float pull, const float *base, const struct input *less, float *restrict live) {
-    ALIGNED float room[BLOCK], room_less[BLOCK] = {0.0f}, kept;
+/* live <- live - (base - subtrahend) + the global weights that `nesterov` would produce. */
+WIDE void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float mu,
+                 float rest, float pull, const float *base, const struct input *subtrahend, float *restrict live) {
+    ALIGNED float buffer[BLOCK], subtrahend_buffer[BLOCK] = {0.0f}, next_momentum;
     for (int64_t start = 0; start < count; start += BLOCK) {
         int here = at_most(count - start, BLOCK);
         fetch_ahead(parent + start);
-        const float *way = read_at(delta, start, here, room);
+        const float *deltas = read_at(delta, start, here, buffer);
         fetch_ahead(momentum + start);
-        const float *off = less ? read_at(less, start, here, room_less) : room_less;
+        const float *off = subtrahend ? read_at(subtrahend, start, here, subtrahend_buffer) : subtrahend_buffer;
         fetch_ahead(live + start);
         for (int64_t i = 0, at = start; i < here; i++, at++) {
-            float anchor = stepped(parent[at], way[i], momentum[at], memory, rest, pull, &kept);
-            live[at] = live[at] - (base[at] - off[i]) + anchor;
+            float global_weight = stepped(parent[at], deltas[i], momentum[at], mu, rest, pull, &next_momentum);
+            live[at] = live[at] - (base[at] - off[i]) + global_weight;
         }
     }
 }
 
-/* Counts the values, without `less` where there is any; returns the square of that. */
-WIDE double count_values(const float *values, const struct input *less, int64_t count, struct tally *tally) {
-    ALIGNED float room[STRETCH], apart[STRETCH];
-    double square_less = 0.0;
-    for (int64_t start = 0; start < count; start += STRETCH) {
-        int here = at_most(count - start, STRETCH);
+/* Accumulate `values`, minus `subtrahend` if it is not NULL. Return the subtrahend's squared norm. */
+WIDE double count_values(const float *values, const struct input *subtrahend, int64_t count, struct tally *tally) {
+    ALIGNED float buffer[TILE], apart[TILE];
+    double subtrahend_square = 0.0;
+    for (int64_t start = 0; start < count; start += TILE) {
+        int here = at_most(count - start, TILE);
         for (int i = 0; i < here; i += BLOCK) fetch_ahead(values + start + i);
-        if (less) {
-            const float *off = read_at(less, start, here, room);
+        if (subtrahend) {
+            const float *off = read_at(subtrahend, start, here, buffer);
             for (int i = 0; i < here; i++) apart[i] = values[start + i] - off[i];
-            square_less += product(off, off, here);
+            subtrahend_square += product(off, off, here);
         }
-        tally_up(tally, less ? apart : values + start, here);
+        tally_up(tally, subtrahend ? apart : values + start, here);
     }
-    return square_less;
+    return subtrahend_square;
 }
 
-/* The values without others; `out` may be where they are. */
-WIDE void subtract(const float *values, const struct input *less, int64_t count, float *out) {
-    ALIGNED float room[STRETCH];
-    for (int64_t start = 0; start < count; start += STRETCH) {
-        int here = at_most(count - start, STRETCH);
-        const float *off = read_at(less, start, here, room);
+/* out <- values - subtrahend. `out` may alias `values`. */
+WIDE void subtract(const float *values, const struct input *subtrahend, int64_t count, float *out) {
+    ALIGNED float buffer[TILE];
+    for (int64_t start = 0; start < count; start += TILE) {
+        int here = at_most(count - start, TILE);
+        const float *off = read_at(subtrahend, start, here, buffer);
         for (int i = 0; i < here; i++) out[start + i] = values[start + i] - off[i];
     }
 }
 
-/* How many of a whole block of NF2 are large. */
+/* Count the large-magnitude codes in a whole NF2 block. */
 INLINE int large_ones(const uint8_t *packed) {
     int count = 0;
     for (int i = 0; i < BLOCK / 4; i += 8) {
@@ -404,7 +407,7 @@ INLINE int large_ones(const uint8_t *packed) {
     return count;
 }
 
-/* Of each block of packed values, the sum of their squares. */
+/* Compute each quantized block's sum of squares. */
 WIDE void squares(const struct input *from, int64_t count, double *sums) {
     double of_byte[256] = {0.0};
     for (int byte = 0; byte < 256; byte++)
@@ -432,7 +435,7 @@ WIDE void squares(const struct input *from, int64_t count, double *sums) {
     }
 }
 
-/* Word `number` of the direction of a key, which is the start and the step of a sequence: docs/PROTOCOL.md. */
+/* Return word `number` of the direction for `key`, a (start, step) pair. See docs/PROTOCOL.md. */
 INLINE uint64_t direction_word(const uint64_t *key, uint64_t number) {
     uint64_t word = key[0] + key[1] * (number + 1);
     word = (word ^ word >> 30) * UINT64_C(0xBF58476D1CE4E5B9);
@@ -440,15 +443,15 @@ INLINE uint64_t direction_word(const uint64_t *key, uint64_t number) {
     return word ^ word >> 31;
 }
 
-/* A byte for each sign of a word, in their order on a little-endian machine: 1 for minus, 0 for plus. */
+/* Expand a word to one byte per sign, 1 for minus and 0 for plus. Assumes a little-endian machine. */
 INLINE void minus_signs(uint64_t word, uint8_t *minus) {
     for (int i = 0; i < 8; i++) {
-        uint64_t some = word >> i & UINT64_C(0x0101010101010101);
-        memcpy(minus + 8 * i, &some, sizeof some);
+        uint64_t bits = word >> i & UINT64_C(0x0101010101010101);
+        memcpy(minus + 8 * i, &bits, sizeof bits);
     }
 }
 
-/* Weights, which begin with word `first` of a direction, `step` further along it. */
+/* out <- weights + step * direction, where `weights` starts at word `first` of the direction. */
 WIDE void perturb(const float *weights, const uint64_t *key, int64_t first, int64_t count, float step, float *out) {
     for (int64_t word = 0; word < count / SIGNS; word++, weights += SIGNS, out += SIGNS) {
         uint8_t minus[SIGNS];
@@ -457,7 +460,7 @@ WIDE void perturb(const float *weights, const uint64_t *key, int64_t first, int6
     }
 }
 
-/* Add to whole numbers, which begin with word `first`, the sign of each direction there times its coefficient. */
+/* Add each direction times its coefficient to `numbers`, which starts at word `first`. */
 WIDE void move(uint32_t *numbers, const uint64_t *keys, const uint32_t *coefficients, int64_t moves, int64_t first,
                int64_t count) {
     uint32_t all = 0;

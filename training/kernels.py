@@ -1,12 +1,11 @@
-"""The arithmetic of merges and of random directions in C: a tenth to a quarter of the time that torch takes, which
-passes over memory for each operation.
+"""ctypes bindings for ``kernels.c``: fused CPU kernels for merges and one-byte mode.
 
-Owns the way to ``kernels.c``, which is compiled when the package is installed. Where there was no compiler,
-``available`` says so, and callers do the same in torch, to the same bits. Flat CPU tensors
-all, in fp32 where nothing else is said.
+The kernels are 4 to 10 times faster than torch, which makes one pass over memory per operation. They are
+compiled at install time. Without a compiler, ``available`` returns False and callers fall back to torch, with
+bit-identical results. All tensors are flat CPU tensors, fp32 unless stated otherwise.
 
-A C module is 80 KB and there at once. Numba is as fast, takes 200 MB and a second in every new process; an extension of
-torch is compiled for a minute wherever torch is another.
+A plain C library is 80 KB and loads instantly. Numba is equally fast but costs 200 MB and a second per
+process, and a torch extension needs a minute to recompile for each torch version.
 """
 
 from __future__ import annotations
@@ -21,69 +20,71 @@ import torch
 from torch import Tensor
 
 BLOCK = 256
-"""Values that share a scale, in the codecs that are here."""
+"""Quantization block size: the number of values that share a scale."""
 
 _FILE = Path(__file__).with_name(f"_kernels{sysconfig.get_config_var('EXT_SUFFIX')}")
-_STRETCH = 1024
-"""Values that a kernel looks at while they are in the nearest cache."""
-_MEMORY, _COUNT, _FLOAT, _DOUBLE = ctypes.c_void_p, ctypes.c_int64, ctypes.c_float, ctypes.c_double
+_TILE = 1024
+"""Values that a kernel processes at a time, sized for the L1 cache. Must equal ``TILE`` in ``kernels.c``."""
+_POINTER, _COUNT, _FLOAT, _DOUBLE = ctypes.c_void_p, ctypes.c_int64, ctypes.c_float, ctypes.c_double
 
 
 class _Input(ctypes.Structure):
     _fields_ = (
-        ("values", _MEMORY),
-        ("scales", _MEMORY),
-        ("packed", _MEMORY),
-        ("levels", _MEMORY),
+        ("values", _POINTER),
+        ("scales", _POINTER),
+        ("packed", _POINTER),
+        ("levels", _POINTER),
         ("each", _COUNT),
     )
 
 
 class _Tally(ctypes.Structure):
-    _fields_ = (("spans", _MEMORY), ("parts", _MEMORY), ("tensors", _COUNT), ("start", _COUNT))
+    _fields_ = (("spans", _POINTER), ("parts", _POINTER), ("tensors", _COUNT), ("start", _COUNT))
 
 
 _INPUTS, _TALLY = ctypes.POINTER(_Input), ctypes.POINTER(_Tally)
 _ARGUMENTS = {
-    "nf2_pack": (_MEMORY, _COUNT, _MEMORY, *[_FLOAT] * 6, _MEMORY, _MEMORY),
-    "e3m0_pack": (_MEMORY, _COUNT, _MEMORY, _MEMORY),
-    "unpack": (_INPUTS, _COUNT, _MEMORY),
-    "average": (_INPUTS, _MEMORY, _MEMORY, ctypes.c_int, _DOUBLE, _COUNT, *[_MEMORY] * 4),
-    "nesterov": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _MEMORY, _TALLY),
-    "rebase": (_MEMORY, _INPUTS, _MEMORY, _COUNT, *[_FLOAT] * 3, _MEMORY, _INPUTS, _MEMORY),
-    "count_values": (_MEMORY, _INPUTS, _COUNT, _TALLY),
-    "subtract": (_MEMORY, _INPUTS, _COUNT, _MEMORY),
-    "squares": (_INPUTS, _COUNT, _MEMORY),
-    "perturb": (_MEMORY, _MEMORY, _COUNT, _COUNT, _FLOAT, _MEMORY),
-    "move": (_MEMORY, _MEMORY, _MEMORY, _COUNT, _COUNT, _COUNT),
+    "nf2_pack": (_POINTER, _COUNT, _POINTER, *[_FLOAT] * 6, _POINTER, _POINTER),
+    "e3m0_pack": (_POINTER, _COUNT, _POINTER, _POINTER),
+    "unpack": (_INPUTS, _COUNT, _POINTER),
+    "average": (_INPUTS, _POINTER, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, *[_POINTER] * 4),
+    "nesterov": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _POINTER, _TALLY),
+    "rebase": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _INPUTS, _POINTER),
+    "count_values": (_POINTER, _INPUTS, _COUNT, _TALLY),
+    "subtract": (_POINTER, _INPUTS, _COUNT, _POINTER),
+    "squares": (_INPUTS, _COUNT, _POINTER),
+    "perturb": (_POINTER, _POINTER, _COUNT, _COUNT, _FLOAT, _POINTER),
+    "move": (_POINTER, _POINTER, _POINTER, _COUNT, _COUNT, _COUNT),
 }
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Packed:
-    """Values as a codec has them: of each byte two or four, which ``levels`` has for every byte, times the scale of
-    their block."""
+    """Quantized values that have not been decoded yet.
+
+    Each byte of ``codes`` holds two or four values. ``levels`` maps a byte to those values, which are then
+    multiplied by their block's scale.
+    """
 
     scales: Tensor
     codes: Tensor
     levels: Tensor
     count: int
     start: int = 0
-    """How many are left out before them: whole blocks."""
+    """Offset of the first value. A multiple of ``BLOCK``."""
 
     def part(self, at: slice) -> Packed:
-        """Some of them, from the beginning of a block on."""
+        """Return a slice of the values. ``at`` must start at a block boundary."""
         return Packed(self.scales, self.codes, self.levels, at.stop - at.start, self.start + at.start)
 
     def unpacked(self) -> Tensor:
-        """The values themselves."""
         assert _library is not None
         values = torch.empty(self.count)
         _library.unpack(_input(self), self.count, values.data_ptr())
         return values
 
     def squares(self) -> Tensor:
-        """Of each block, the sum of the squares of its values, in fp64."""
+        """Return each block's sum of squares, in fp64."""
         assert _library is not None
         sums = torch.empty(-(-self.count // BLOCK), dtype=torch.float64)
         _library.squares(_input(self), self.count, sums.data_ptr())
@@ -91,21 +92,19 @@ class Packed:
 
 
 Values = Tensor | Packed
-"""Where nothing was compiled nothing stays packed."""
+"""``PackedValues`` occur only if the kernels are available."""
 
 
 def count_of(values: Values) -> int:
-    """How many they are."""
     return values.count if isinstance(values, Packed) else len(values)
 
 
 def plain(values: Values) -> Tensor:
-    """The values themselves."""
     return values.unpacked() if isinstance(values, Packed) else values
 
 
 def without(values: Tensor, less: Values, *, out: Tensor | None = None) -> Tensor:
-    """``values - less``, in ``out`` where that is given, which may be ``values``; contiguous all."""
+    """Return ``values - subtrahend``. ``out`` may be ``values`` itself. All tensors must be contiguous."""
     if not isinstance(less, Packed):
         return torch.sub(values, less, out=out)
     assert _library is not None
@@ -120,7 +119,7 @@ def _load() -> ctypes.CDLL | None:
         for name, arguments in _ARGUMENTS.items():
             getattr(library, name).argtypes = arguments
         library.average.restype = library.count_values.restype = _DOUBLE
-    except (OSError, AttributeError):  # None was compiled, or it is of another version than this file.
+    except (OSError, AttributeError):  # The library was not compiled, or is from another version.
         return None
     return library
 
@@ -129,16 +128,16 @@ _library = _load()
 
 
 def available() -> bool:
-    """Whether they were compiled."""
+    """Return whether the compiled kernels were loaded."""
     return _library is not None
 
 
-def encode(kernel: str, values: Tensor, *more: float | Tensor | None, size_bytes: int) -> bytes | None:
-    """The scales of all blocks and then the codes, ``size_bytes`` in all; None where a value is not finite."""
+def encode(kernel: str, values: Tensor, *extra: float | Tensor | None, size_bytes: int) -> bytes | None:
+    """Run an encoding kernel. Return all block scales followed by the codes, or None if a value is not finite."""
     values, out = values.contiguous(), ctypes.create_string_buffer(size_bytes)
     scales = ctypes.addressof(out)
     packed = scales + 4 * -(-len(values) // BLOCK)
-    arguments = [_input(each).values if isinstance(each, Tensor) else each for each in more]
+    arguments = [_input(each).values if isinstance(each, Tensor) else each for each in extra]
     finite = getattr(_library, kernel)(values.data_ptr(), len(values), *arguments, scales, packed)
     return out.raw if finite else None
 
@@ -146,35 +145,38 @@ def encode(kernel: str, values: Tensor, *more: float | Tensor | None, size_bytes
 def average(
     inputs: Sequence[tuple[Values, int]], weight_sum: int, factors: Sequence[float] = ()
 ) -> tuple[Tensor, list[float], float]:
-    """As ``merge_math.averaged``, which has looked at the inputs.
+    """Kernel for ``training.outer.averaging.average_with_agreement``, which validates the inputs.
 
-    With ``factors`` also the product of each input with the sum of all, each times its factor, and the square of that
-    sum: measured, so that the last digits depend on the processor."""
-    count, each = count_of(inputs[0][0]), len(inputs)
-    forms = (_Input * each)(*[_input(values) for values, _ in inputs])
-    weights = (_DOUBLE * each)(*[weight for _, weight in inputs])
-    rooms, places = torch.empty(each * _STRETCH), (_MEMORY * each)()
-    out, along = torch.empty(count), (_DOUBLE * each)()
+    With ``factors``, also return each input's dot product with the factor-weighted sum of all inputs, and
+    that sum's squared norm. The last digits of these statistics depend on the CPU.
+    """
+    count, inputs_count = count_of(inputs[0][0]), len(inputs)
+    structs = (_Input * inputs_count)(*[_input(values) for values, _ in inputs])
+    weights = (_DOUBLE * inputs_count)(*[weight for _, weight in inputs])
+    buffers, pointers = torch.empty(inputs_count * _TILE), (_POINTER * inputs_count)()
+    out, dots = torch.empty(count), (_DOUBLE * inputs_count)()
     assert _library is not None
     square = _library.average(
-        forms,
+        structs,
         weights,
-        (_FLOAT * each)(*factors) if factors else None,
-        each,
+        (_FLOAT * inputs_count)(*factors) if factors else None,
+        inputs_count,
         weight_sum,
         count,
-        rooms.data_ptr(),
-        places,
+        buffers.data_ptr(),
+        pointers,
         out.data_ptr(),
-        along,
+        dots,
     )
-    return out, list(along), square
+    return out, list(dots), square
 
 
 class Counter:
-    """Measures tensors, each between the two ends of one of the ascending ``spans``, from all values in their order.
+    """Accumulates the moments of the tensors at ``spans`` (ascending start and stop offsets) from values fed
+    in order.
 
-    The last digits depend on the processor."""
+    The last digits of the results depend on the CPU.
+    """
 
     def __init__(self, spans: Sequence[tuple[int, int]]) -> None:
         self._spans = (_COUNT * (2 * len(spans)))(*[end for span in spans for end in span])
@@ -182,19 +184,19 @@ class Counter:
         self.tally = _Tally(ctypes.addressof(self._spans), ctypes.addressof(self._parts), len(spans), 0)
 
     def add(self, values: Tensor, less: Values | None) -> float:
-        """Count the next values, without ``less`` where there is any; returns the square of that."""
+        """Accumulate ``values - subtrahend``, and return the subtrahend's squared norm (0 if it is None)."""
         assert _library is not None
-        values, form = values.contiguous(), None if less is None else _input(less)
-        return float(_library.count_values(values.data_ptr(), form, values.numel(), self.tally))
+        values, struct = values.contiguous(), None if less is None else _input(less)
+        return float(_library.count_values(values.data_ptr(), struct, values.numel(), self.tally))
 
     def parts(self) -> list[Sequence[float]]:
-        """Of each tensor: how many values it has, their mean, and the sum of the squares of their deviations."""
+        """Return each tensor's element count, mean and sum of squared deviations."""
         return [part[:] for part in self._parts]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class OuterStep:
-    """What ``outer_steps.nesterov`` is given, with the average that is ``parent - delta``; contiguous all."""
+    """The arguments of a deferred Nesterov step, with average = ``parent - delta``. Tensors must be contiguous."""
 
     parent: Tensor
     delta: Values
@@ -207,7 +209,7 @@ class OuterStep:
 
 
 def nesterov(step: OuterStep, anchor: Tensor, momentum: Tensor, counter: Counter | None = None) -> None:
-    """Write what ``step`` comes to, elsewhere than it is read from; ``counter`` is given that anchor."""
+    """Write the new global weights and momentum, and feed the weights to ``counter``. Outputs must not alias inputs."""
     assert _library is not None
     _library.nesterov(
         *_arguments(step), anchor.data_ptr(), momentum.data_ptr(), None if counter is None else counter.tally
@@ -215,7 +217,7 @@ def nesterov(step: OuterStep, anchor: Tensor, momentum: Tensor, counter: Counter
 
 
 def rebase(live: Tensor, step: OuterStep, base: Tensor, less: Values | None) -> None:
-    """``live <- live - (base - less) +`` the anchor that ``step`` comes to."""
+    """Compute ``live <- live - (base - subtrahend) + w`` in place, where w is the result of ``step``."""
     assert _library is not None
     assert live.numel() == base.numel() == len(step)
     _library.rebase(
@@ -230,14 +232,16 @@ def _arguments(step: OuterStep) -> tuple[object, ...]:
 
 
 def perturb(weights: Tensor, key: tuple[int, int], first: int, step: float, *, out: Tensor) -> None:
-    """Write to ``out`` the ``weights``, which begin with word ``first`` of the direction of ``key``, ``step`` further
-    along it. Whole words all."""
+    """Write ``weights + step * direction`` to ``out``, for the direction that ``key`` generates.
+
+    ``weights`` starts at word ``first`` of the direction and must cover whole 64-element words.
+    """
     assert _library is not None
     _library.perturb(weights.data_ptr(), (_COUNT * 2)(*key), first, len(weights), step, out.data_ptr())
 
 
 def move(numbers: Tensor, keys: Sequence[tuple[int, int]], coefficients: Sequence[int], first: int) -> None:
-    """Add to ``numbers``, int32 that begin with word ``first``, each direction times its coefficient, modulo 2^32."""
+    """Add each direction times its coefficient to the int32 ``numbers``, modulo 2^32, starting at word ``first``."""
     assert _library is not None
     halves = (_COUNT * (2 * len(keys)))(*[half for key in keys for half in key])
     wrapped = (ctypes.c_uint32 * len(keys))(*[coefficient % (1 << 32) for coefficient in coefficients])
@@ -245,7 +249,7 @@ def move(numbers: Tensor, keys: Sequence[tuple[int, int]], coefficients: Sequenc
 
 
 def _input(values: Values) -> _Input:
-    """Whoever calls keeps ``values`` until the kernel is done."""
+    """Describe ``values`` to a kernel. The caller must keep them alive until the kernel returns."""
     if isinstance(values, Packed):
         each = values.levels.numel() // 256
         scales = values.scales.data_ptr() + 4 * (values.start // BLOCK)

@@ -1,9 +1,10 @@
-"""Where each tensor of a model lies in its flat vector, and how that vector is cut into fragments.
+"""The position of each parameter in a model's flat weight vector, and the vector's division into fragments.
 
-Owns the canonical order that every node of a run agrees on. The flat vector holds the fragments one after the other,
-so a fragment is one slice of it: what is read, sent, mixed and written at once. Layer l belongs to fragment l mod S
-(strided, so that each exchange touches the whole depth: Streaming DiLoCo, arXiv 2501.18512, section 3.1); all other
-tensors go, largest first, to the fragment that is smallest so far. Tied tensors appear once, frozen ones not at all.
+All nodes of a run use this canonical order. Fragments are stored back to back, so each is one contiguous
+slice that can be read, sent, mixed and written as a unit. With S fragments, layer l belongs to fragment l mod
+S, so that each fragment spans the model's whole depth (Streaming DiLoCo, arXiv 2501.18512, section 3.1). The
+remaining tensors are assigned, largest first, to the currently smallest fragment. Tied tensors appear once;
+frozen tensors are omitted.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from blake3 import blake3
 from torch import Tensor, nn
 
 Kind = Literal["weight", "bias", "norm", "embedding", "scalar"]
-"""State classes: what mixing may do with a tensor. ``norm`` covers the affine tensors of normalisation layers."""
+"""The role of a tensor, which decides how it is mixed. ``norm`` is the scale or shift of a normalization layer."""
 
 _LAYER = re.compile(r"^blocks\.(\d+)\.")
 _NORMS = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, nn.modules.batchnorm._BatchNorm)
@@ -27,7 +28,7 @@ _NORMS = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, nn.modules.batchnorm._BatchNor
 
 @dataclass(frozen=True, slots=True)
 class TensorSpan:
-    """One tensor and its place, ``start`` to ``stop`` in elements, in the vector the span was taken from."""
+    """A tensor and its element range, ``start`` to ``stop``, in a flat vector."""
 
     name: str
     start: int
@@ -38,14 +39,14 @@ class TensorSpan:
 
 @dataclass(frozen=True, slots=True)
 class ParameterLayout:
-    """The table of a model's tensors. ``spans`` are in flat-vector order; ``bounds[f]`` is where fragment f starts."""
+    """A model's tensors in flat-vector order (``spans``). Fragment f starts at element ``bounds[f]``."""
 
     spans: tuple[TensorSpan, ...]
     bounds: tuple[int, ...]
 
     @classmethod
     def of(cls, model: nn.Module, fragments: int) -> ParameterLayout:
-        """The layout of ``model`` in ``fragments`` fragments, at most one per layer."""
+        """Lay out ``model``. ``fragments`` must not exceed the number of layers."""
         owned: list[list[tuple[str, Tensor, Kind]]] = [[] for _ in range(fragments)]
         rest = []
         for name, parameter, kind in _named_kinds(model):
@@ -57,36 +58,33 @@ class ParameterLayout:
             min(owned, key=lambda items: sum(parameter.numel() for _, parameter, _ in items)).append(item)
         spans, bounds = [], [0]
         for items in owned:
-            spans += list(_laid_out(items, start=bounds[-1]))
+            spans += list(_spans_of(items, start=bounds[-1]))
             bounds.append(spans[-1].stop)
         return cls(tuple(spans), tuple(bounds))
 
     @property
     def total(self) -> int:
-        """Elements of the flat vector."""
+        """The number of elements in the flat vector."""
         return self.bounds[-1]
 
     @property
     def fragments(self) -> int:
-        """How many fragments the flat vector is cut into."""
         return len(self.bounds) - 1
 
     @property
     def digest(self) -> bytes:
-        """BLAKE3 of the whole table: equal exactly where flat vectors mean the same."""
+        """BLAKE3 hash of the layout. Two flat vectors are compatible exactly if their digests are equal."""
         rows = [f"{span.name} {span.start} {span.stop} {span.shape} {span.kind}" for span in self.spans]
         return blake3("\n".join([*rows, str(self.bounds)]).encode()).digest()
 
     def fragment_slice(self, fragment: int) -> slice:
-        """The elements of ``fragment`` in the flat vector."""
         return slice(self.bounds[fragment], self.bounds[fragment + 1])
 
     def fragment_size(self, fragment: int) -> int:
-        """Elements of ``fragment``."""
         return self.bounds[fragment + 1] - self.bounds[fragment]
 
     def fragment_spans(self, fragment: int) -> tuple[TensorSpan, ...]:
-        """The tensors of ``fragment``, placed relative to its start."""
+        """Return the tensors of ``fragment``, with offsets relative to its start."""
         start, stop = self.bounds[fragment], self.bounds[fragment + 1]
         return tuple(
             TensorSpan(span.name, span.start - start, span.stop - start, span.shape, span.kind)
@@ -95,11 +93,11 @@ class ParameterLayout:
         )
 
     def cut(self, values: Tensor, fragment: int) -> Tensor:
-        """The part of a flat vector that is ``fragment``: a view."""
+        """Return a view of one fragment of a flat vector."""
         return values[self.fragment_slice(fragment)]
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
-        """A new flat vector from all fragments in order. Raises ValueError unless each has its size."""
+        """Concatenate all fragments into a new flat vector. Raises ValueError if a size or the count is wrong."""
         for fragment, part in enumerate(parts):
             if part.shape != (self.fragment_size(fragment),):
                 raise ValueError(f"fragment {fragment} has shape {tuple(part.shape)}")
@@ -108,12 +106,12 @@ class ParameterLayout:
         return torch.cat(list(parts))
 
     def views(self, values: Tensor) -> dict[str, Tensor]:
-        """The named, shaped tensors of a flat vector: views, on its device."""
+        """Return shaped views into a flat vector, by parameter name."""
         return {span.name: values[span.start : span.stop].view(span.shape) for span in self.spans}
 
 
 def _named_kinds(model: nn.Module) -> Iterator[tuple[str, Tensor, Kind]]:
-    for name, parameter in model.named_parameters():  # names a tied tensor once
+    for name, parameter in model.named_parameters():  # yields tied tensors once
         if parameter.requires_grad:
             module = model.get_submodule(name.rpartition(".")[0])
             yield name, parameter, _kind(module, parameter)
@@ -129,7 +127,7 @@ def _kind(module: nn.Module, parameter: Tensor) -> Kind:
     return "bias" if parameter.dim() == 1 else "weight"
 
 
-def _laid_out(items: Iterable[tuple[str, Tensor, Kind]], *, start: int) -> Iterator[TensorSpan]:
+def _spans_of(items: Iterable[tuple[str, Tensor, Kind]], *, start: int) -> Iterator[TensorSpan]:
     for name, parameter, kind in items:
         stop = start + math.prod(parameter.shape)
         yield TensorSpan(name, start, stop, tuple(parameter.shape), kind)

@@ -1,7 +1,6 @@
-"""Mean and variance of each tensor in a flat fp32 vector, by which weights are judged and mixed.
+"""Per-tensor mean and variance of a flat fp32 vector, used to validate and mix weights.
 
-They are measured: their last digits depend on the processor, and nothing that members must hold alike follows from
-them.
+The last digits depend on the CPU, so nothing that must be bit-identical across members may be derived from them.
 """
 
 from __future__ import annotations
@@ -18,97 +17,100 @@ from gossamer.training.kernels import Values
 from gossamer.training.layout import TensorSpan
 
 CHUNK = 1 << 16
-"""Elements that torch measures at a time: few enough for a processor's cache and for exact fp32 partial sums."""
+"""Elements per torch reduction: small enough for the CPU cache and for accurate fp32 partial sums."""
 
 
 class Moments(NamedTuple):
-    """Population variance and mean of a tensor. Compares in this order, which is the order of summation."""
+    """Population variance and mean of a tensor. Mixing sums models in the sort order of these tuples."""
 
     variance: float
     mean: float
 
     @property
     def square(self) -> float:
-        """Of a value, on average."""
         return self.variance + self.mean**2
 
     def within(self, distance: float) -> Moments:
-        """Upper bounds for values whose differences from these have a root mean square of ``distance``."""
+        """Return upper bounds on the moments of any tensor within an RMS ``distance`` of this one."""
         variance = (math.sqrt(self.variance) + distance) ** 2
         square = (math.sqrt(self.square) + distance) ** 2
         return Moments(variance, math.sqrt(max(0.0, square - variance)))
 
 
 class _Part(NamedTuple):
-    """Of some values of a tensor."""
+    """Running statistics of part of a tensor."""
 
     size: float
     mean: float
     square_sum: float
-    """Of their deviations from the mean."""
+    """Sum of squared deviations from the mean."""
 
 
 class Tally:
-    """The moments of tensors, which lie as ``spans`` say, from values that come a stretch at a time, in their order."""
+    """Accumulates the moments of the tensors at ``spans`` from values that arrive in order, one block at a time."""
 
     def __init__(self, spans: Sequence[TensorSpan]) -> None:
         self._spans = [(span.start, span.stop) for span in spans]
         self.counter = kernels.Counter(self._spans) if kernels.available() else None
-        """Where there is one, a kernel that makes values can count them before they have left the cache."""
+        """If set, a kernel can accumulate its own output while that is still in the cache."""
         self._parts = [_Part(0, 0.0, 0.0)] * len(spans)
         self._counted = 0
         self.square_less = 0.0
-        """The square of all that was left off."""
+        """The squared norm of all subtrahends so far."""
 
     def add(self, values: Tensor, less: Values | None = None) -> None:
-        """Count the next ``values``, without ``less`` of each where there is any."""
+        """Accumulate the next block: ``values``, minus ``subtrahend`` if given."""
         if self.counter is not None:
             self.square_less += self.counter.add(values, less)
             return
         if less is not None:
-            off = kernels.plain(less)
-            values = values - off
-            self.square_less += torch.dot(off, off).item()
+            offset = kernels.plain(less)
+            values = values - offset
+            self.square_less += torch.dot(offset, offset).item()
         for number, (start, stop) in enumerate(self._spans):
             first, last = max(start - self._counted, 0), min(stop - self._counted, len(values))
             for at in range(first, last, CHUNK):
                 more = _part(values[at : min(at + CHUNK, last)])
-                self._parts[number] = _joined(self._parts[number], more)
+                self._parts[number] = _combine(self._parts[number], more)
         self._counted += len(values)
 
     def moments(self) -> list[Moments]:
-        """Of each tensor."""
+        """Return the moments of each tensor."""
         parts = self._parts if self.counter is None else self.counter.parts()
         return [Moments(max(square_sum / size, 0.0), mean) for size, mean, square_sum in parts]
 
 
 def moments_of_each(values: Tensor, spans: Sequence[TensorSpan]) -> list[Moments]:
-    """Those of all tensors in ``values``."""
     tally = Tally(spans)
     tally.add(values)
     return tally.moments()
 
 
 def moments_of(values: Tensor) -> Moments:
-    """Those of one tensor."""
+    """Return the moments of ``values`` as a single tensor."""
     return moments_of_each(values, [TensorSpan("", 0, len(values), (len(values),), "weight")])[0]
 
 
 def _part(values: Tensor) -> _Part:
-    """The sum of squares serves as it is while the mean is small against it, as weights have it; otherwise the values
-    are centred first, so that a variance far below the squared mean keeps its digits too."""
-    part = _part_about(values, 0.0)
-    return _part_about(values, part.mean) if part.size * part.mean**2 > part.square_sum else part
+    """Return the statistics of one chunk.
+
+    The raw sum of squares is accurate enough if the mean is small, as it is for weights. Otherwise the values
+    are centred first, to avoid cancellation.
+    """
+    part = _part_around(values, 0.0)
+    return _part_around(values, part.mean) if part.size * part.mean**2 > part.square_sum else part
 
 
-def _part_about(values: Tensor, about: float) -> _Part:
-    apart = values - about
-    off = apart.sum().item() / len(values)
-    return _Part(len(values), about + off, torch.dot(apart, apart).item() - len(values) * off**2)
+def _part_around(values: Tensor, centre: float) -> _Part:
+    deviation = values - centre
+    offset = deviation.sum().item() / len(values)
+    return _Part(
+        len(values), centre + offset, torch.dot(deviation, deviation).item() - len(values) * offset**2
+    )
 
 
-def _joined(one: _Part, other: _Part) -> _Part:
-    """Both together, in fp64 (Chan, Golub, LeVeque 1979)."""
-    apart, share = other.mean - one.mean, other.size / (one.size + other.size)
-    square_sum = one.square_sum + other.square_sum + apart**2 * one.size * share
-    return _Part(one.size + other.size, one.mean + apart * share, square_sum)
+def _combine(left: _Part, right: _Part) -> _Part:
+    """Combine two sets of statistics in fp64 (Chan, Golub and LeVeque, 1979)."""
+    deviation, share = right.mean - left.mean, right.size / (left.size + right.size)
+    square_sum = left.square_sum + right.square_sum + deviation**2 * left.size * share
+    return _Part(left.size + right.size, left.mean + deviation * share, square_sum)

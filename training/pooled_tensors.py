@@ -1,4 +1,4 @@
-"""Vectors in memory that is used again (``common.buffers``)."""
+"""Tensors backed by the buffer pool of ``common.buffers``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gossamer.common.buffers import REUSED_BYTES_MIN, buffer_of
 
 
 def room_for(count: int) -> Tensor:
-    """A flat fp32 vector of ``count`` values, whatever they are."""
+    """Return an uninitialized flat fp32 tensor of ``count`` elements."""
     if 4 * count < REUSED_BYTES_MIN:
         return torch.empty(count)
     return torch.frombuffer(buffer_of(4 * count), dtype=torch.float32)

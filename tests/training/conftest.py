@@ -1,4 +1,4 @@
-"""Shared by the training tests: one thread, tiny runs on text and on labels, and the data for them."""
+"""Fixtures for the training tests: a single thread, tiny text and classification runs, and their data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 
-# Examples differ in size and the first ones warm torch up: a deadline for each would only measure the machine.
+# Example sizes vary and the first ones warm up torch, so a per-example deadline would only measure the machine.
 settings.register_profile("training", deadline=None, max_examples=50)
 settings.load_profile("training")
 
@@ -68,7 +68,7 @@ def corpus() -> Corpus:
 
 @pytest.fixture(scope="session")
 def labelled() -> LabelledData:
-    """Points around four centres, the centre being the label."""
+    """Points in four clusters, labelled by cluster."""
     rng = np.random.default_rng(0)
     y = np.arange(600) % 4
     return LabelledData.of(
@@ -88,7 +88,7 @@ def labelled_spec() -> RunSpec:
 
 @pytest.fixture
 def make_trainer(corpus: Corpus, labelled: LabelledData) -> Callable[..., Trainer]:
-    """A new trainer of a spec, by default for the same peer each time."""
+    """A factory for trainers. It uses the same peer id unless given another."""
 
     def make(spec: RunSpec, peer: str = "peer-a") -> Trainer:
         data = labelled if isinstance(spec.model, MlpSpec) else corpus

@@ -1,4 +1,4 @@
-"""Files as people have them, made small, and a tokenizer whose tokens are bytes."""
+"""Small data files, and a tokenizer whose tokens are bytes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from gossamer.training.data.documents import Completion, Conversation, Document,
 
 
 def story(number: int, lines: int = 40) -> str:
-    """A text of which no two lines are alike."""
+    """Return a text in which every line is different."""
     return "".join(
         f"Zeile {line} der Geschichte {number}: früh am Fluß, „so“ – na gut.\n" for line in range(lines)
     )
 
 
 def write_stories(folder: Path, count: int = 12, encoding: str = "utf-8", newline: str = "\n") -> Path:
-    """Text files in a new folder."""
+    """Create ``folder`` and fill it with text files."""
     folder.mkdir()
     for number in range(count):
         (folder / f"{number}.txt").write_text(story(number), encoding, newline=newline)
@@ -26,14 +26,14 @@ def write_stories(folder: Path, count: int = 12, encoding: str = "utf-8", newlin
 
 
 class ByteEncoder:
-    """Bytes are tokens, 256 ends a document, and prompts are not learned."""
+    """An encoder whose tokens are bytes. Token 256 ends a document, and prompts are masked out."""
 
     digest = bytes(32)
     vocabulary = 257
 
     def __init__(self) -> None:
         self.documents = 0
-        """So many were encoded."""
+        """The number of documents encoded so far."""
 
     def encode(self, documents: Sequence[Document]) -> list[Encoded]:
         self.documents += len(documents)

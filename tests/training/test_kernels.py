@@ -1,4 +1,4 @@
-"""What is compiled comes to the same bits as torch does, whatever the values."""
+"""The C kernels give bit-identical results to their torch fallbacks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from gossamer.training.outer.state import OuterState, Updates
 
 T = TypeVar("T")
 
-pytestmark = pytest.mark.skipif(not kernels.available(), reason="there was no C compiler at the installation")
+pytestmark = pytest.mark.skipif(not kernels.available(), reason="the C kernels were not compiled")
 
 COUNTS = st.sampled_from([1, 2, 3, 5, 255, 256, 257, 1023, 1025, 4096 + 3])
 SIZES = st.sampled_from([0.0, 1e-45, 1e-38, 1e-3, 1.0, 1e30])
@@ -34,14 +34,14 @@ CODECS = [NF2(), E3M0()]
 
 
 def by_torch(work: Callable[[], T]) -> T:
-    """What ``work`` comes to where nothing was compiled."""
+    """Run ``work`` with the kernels disabled."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(kernels, "_library", None)
         return work()
 
 
-def drawn(seed: int, count: int, size: float) -> Tensor:
-    """Values of all signs, some of them zero or much larger than most."""
+def random_values(seed: int, count: int, size: float) -> Tensor:
+    """Return random values of both signs, with some zeros and some outliers."""
     generator = torch.Generator().manual_seed(seed)
     values = torch.randn(count, generator=generator)
     values[torch.rand(count, generator=generator) < 0.1] = 0.0
@@ -51,22 +51,22 @@ def drawn(seed: int, count: int, size: float) -> Tensor:
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
 @given(seed=st.integers(0, 99), count=COUNTS, size=SIZES)
-def test_codecs(codec: Codec, seed: int, count: int, size: float) -> None:
-    values = drawn(seed, count, size)
+def test_codecs_match_torch(codec: Codec, seed: int, count: int, size: float) -> None:
+    values = random_values(seed, count, size)
     data = codec.encode(values)
     assert data == by_torch(lambda: codec.encode(values))
     assert torch.equal(codec.decode(data, count), by_torch(lambda: codec.decode(data, count)))
 
 
 @given(seed=st.integers(0, 99), count=COUNTS, size=SIZES)
-def test_a_difference(seed: int, count: int, size: float) -> None:
-    values, less = drawn(seed, count, size), drawn(seed + 1, count, size)
-    assert NF2().encode(values, less) == by_torch(lambda: NF2().encode(values, less))
+def test_encoded_difference_matches_torch(seed: int, count: int, size: float) -> None:
+    values, subtrahend = random_values(seed, count, size), random_values(seed + 1, count, size)
+    assert NF2().encode(values, subtrahend) == by_torch(lambda: NF2().encode(values, subtrahend))
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
 @pytest.mark.parametrize("wrong", [math.nan, math.inf, -math.inf])
-def test_a_value_that_is_not_finite_is_refused(codec: Codec, wrong: float) -> None:
+def test_non_finite_value_is_rejected(codec: Codec, wrong: float) -> None:
     values = torch.ones(300)
     values[299] = wrong
     with pytest.raises(NotFinite):
@@ -76,8 +76,8 @@ def test_a_value_that_is_not_finite_is_refused(codec: Codec, wrong: float) -> No
 @given(
     seed=st.integers(0, 99), count=COUNTS, weights=st.lists(st.integers(1, 1 << 40), min_size=1, max_size=6)
 )
-def test_the_average(seed: int, count: int, weights: list[int]) -> None:
-    inputs = [(drawn(seed + place, count, 1.0), weight) for place, weight in enumerate(weights)]
+def test_average_matches_torch(seed: int, count: int, weights: list[int]) -> None:
+    inputs = [(random_values(seed + index, count, 1.0), weight) for index, weight in enumerate(weights)]
     assert torch.equal(weighted_average(inputs), by_torch(lambda: weighted_average(inputs)))
 
 
@@ -88,9 +88,9 @@ def test_the_average(seed: int, count: int, weights: list[int]) -> None:
     memory=st.floats(0.0, 0.99),
     passed=st.floats(0.0, 1.0),
 )
-def test_the_outer_step(seed: int, count: int, rate: float, memory: float, passed: float) -> None:
-    state = OuterState(drawn(seed, count, 1.0), drawn(seed + 1, count, 1e-3), passed)
-    updates, delta = Updates(NF2(), rate, memory, warmup=0.5), drawn(seed + 2, count, 1e-3)
+def test_outer_step_matches_torch(seed: int, count: int, rate: float, memory: float, passed: float) -> None:
+    state = OuterState(random_values(seed, count, 1.0), random_values(seed + 1, count, 1e-3), passed)
+    updates, delta = Updates(NF2(), rate, memory, warmup=0.5), random_values(seed + 2, count, 1e-3)
     after = updates.apply(state, delta)
     expected = by_torch(lambda: updates.apply(state, delta))
     assert torch.equal(after.anchor, expected.anchor)
@@ -99,41 +99,44 @@ def test_the_outer_step(seed: int, count: int, rate: float, memory: float, passe
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
 @given(seed=st.integers(0, 99), count=COUNTS)
-def test_packed_values_are_taken_off_and_measured_without_being_unpacked(
+def test_packed_values_are_subtracted_and_measured_without_decoding(
     codec: Codec, seed: int, count: int
 ) -> None:
-    values, packed = drawn(seed, count, 1.0), codec.packed(codec.encode(drawn(seed + 1, count, 1.0)), count)
+    values, packed = (
+        random_values(seed, count, 1.0),
+        codec.packed(codec.encode(random_values(seed + 1, count, 1.0)), count),
+    )
     assert packed is not None
-    told = packed.unpacked()
-    assert torch.equal(kernels.without(values, packed), values - told)
-    assert torch.equal(kernels.without(values, packed, out=values.clone()), values - told)
-    blocks = [block.double().square().sum() for block in told.split(kernels.BLOCK)]
+    decoded = packed.unpacked()
+    assert torch.equal(kernels.without(values, packed), values - decoded)
+    assert torch.equal(kernels.without(values, packed, out=values.clone()), values - decoded)
+    blocks = [block.double().square().sum() for block in decoded.split(kernels.BLOCK)]
     torch.testing.assert_close(packed.squares(), torch.stack(blocks), rtol=1e-5, atol=0.0)
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
-@given(seed=st.integers(0, 99), count=COUNTS, thinned=st.booleans())
-def test_live_weights_come_onto_an_anchor_that_is_never_worked_out(
-    codec: Codec, seed: int, count: int, thinned: bool
+@given(seed=st.integers(0, 99), count=COUNTS, quantized=st.booleans())
+def test_rebase_onto_a_lazy_step_matches_the_eager_result(
+    codec: Codec, seed: int, count: int, quantized: bool
 ) -> None:
-    live, anchor, momentum, *ways = (drawn(seed + place, count, 1.0) for place in range(5))
-    delta, told = (codec.packed(codec.encode(way), count) for way in ways)
+    live, anchor, momentum, *deltas = (random_values(seed + index, count, 1.0) for index in range(5))
+    delta, sent = (codec.packed(codec.encode(vector), count) for vector in deltas)
     updates, state = Updates(codec, 0.7, 0.9), OuterState(anchor, momentum)
-    expected = live - (anchor - told.unpacked() if thinned else anchor) + updates.apply(state, delta).anchor
-    rebase(live, updates.step(state, delta), Difference(anchor, told) if thinned else anchor)
+    expected = live - (anchor - sent.unpacked() if quantized else anchor) + updates.apply(state, delta).anchor
+    rebase(live, updates.step(state, delta), Difference(anchor, sent) if quantized else anchor)
     assert torch.equal(live, expected)
 
 
-def test_views_of_every_second_value_are_read_as_such() -> None:
-    values = drawn(1, 2000, 1.0)[::2]
+def test_strided_views_are_read_correctly() -> None:
+    values = random_values(1, 2000, 1.0)[::2]
     assert NF2().encode(values) == NF2().encode(values.clone())
     assert torch.equal(weighted_average([(values, 3)]), values)
 
 
-@given(made=st.lists(st.integers(0, 255), max_size=150))
-def test_moves_along_directions(made: list[int]) -> None:
+@given(probe_bytes=st.lists(st.integers(0, 255), max_size=150))
+def test_integer_moves_match_torch(probe_bytes: list[int]) -> None:
     keys = KeySequence(bytes(32), b"log")
-    moves = [Move(keys.key(number), byte, rate_units(1e-4, 10.0)) for number, byte in enumerate(made)]
+    moves = [Move(keys.key(number), byte, rate_units(1e-4, 10.0)) for number, byte in enumerate(probe_bytes)]
 
     def moved() -> Tensor:
         state = IntegerState.rounded(
@@ -146,7 +149,7 @@ def test_moves_along_directions(made: list[int]) -> None:
 
 
 @pytest.mark.parametrize("width", [3, 600])
-def test_probes(width: int) -> None:
+def test_perturbation_matches_torch(width: int) -> None:
     torch.manual_seed(0)
     model = torch.nn.ModuleDict(
         {"layers": torch.nn.ModuleList(torch.nn.Linear(width, width) for _ in range(2))}
@@ -155,7 +158,7 @@ def test_probes(width: int) -> None:
     weights, inputs = torch.randn(grid.size), torch.randn(4, width)
     key = KeySequence(bytes(32), b"log").key(1)
 
-    def seen() -> list[Tensor]:
+    def outputs_of_probe() -> list[Tensor]:
         outputs: list[Tensor] = []
 
         def loss() -> Tensor:
@@ -168,5 +171,5 @@ def test_probes(width: int) -> None:
         Prober(model, grid, weights).slope(loss, key, 1e-3)
         return outputs
 
-    for one, other in zip(seen(), by_torch(seen), strict=True):
+    for one, other in zip(outputs_of_probe(), by_torch(outputs_of_probe), strict=True):
         assert torch.equal(one, other)

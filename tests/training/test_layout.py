@@ -1,4 +1,4 @@
-"""Every element of a model has one place in the flat vector, the same on every node, in fragments of like size."""
+"""Every parameter has one position in the flat vector, the same on every node, and fragments have similar sizes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_parameters_agree_with_the_spec_and_tied_tensors_appear_once() -> None:
     assert sum(span.kind == "embedding" for span in layout.spans) == 2
 
 
-def test_kinds_are_the_state_classes_of_mixing() -> None:
+def test_tensors_are_classified_by_kind() -> None:
     class Odd(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -83,7 +83,7 @@ def test_cut_and_join_are_inverse_and_wrong_parts_are_refused() -> None:
         layout.join(parts[:2])
 
 
-def test_the_digest_tells_layouts_apart() -> None:
+def test_different_layouts_have_different_digests() -> None:
     digests = {
         ParameterLayout.of(gpt(**changes), s).digest for s in (1, 2) for changes in ({}, {"width": 32})
     }
@@ -91,7 +91,7 @@ def test_the_digest_tells_layouts_apart() -> None:
     assert ParameterLayout.of(gpt(seed=1), 2).digest in digests
 
 
-def test_initial_weights_are_the_same_bits_on_every_machine() -> None:
+def test_initial_weights_are_identical_on_every_machine() -> None:
     model = gpt(seed=7)
     first = model.tokens.weight.flatten()[:2].tolist()
     assert [value.hex() for value in first] == ["0x1.3d211a0000000p-9", "-0x1.55e4c00000000p-6"]
@@ -99,7 +99,7 @@ def test_initial_weights_are_the_same_bits_on_every_machine() -> None:
     assert model.blocks[0].down.weight.std().item() == pytest.approx(0.02 / 12**0.5, rel=0.05)
 
 
-def test_a_position_never_sees_what_comes_after_it() -> None:
+def test_attention_is_causal() -> None:
     model = gpt()
     text = torch.randint(256, (1, 16), generator=torch.Generator().manual_seed(0))
     changed = text.clone()

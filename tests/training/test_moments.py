@@ -1,4 +1,4 @@
-"""Moments of tensors whose values come in stretches, compiled or not."""
+"""Moments are accumulated correctly block by block, with and without the kernels."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def _arithmetic(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
         monkeypatch.setattr(kernels, "_library", None)
 
 
-def drawn(seed: int, count: int = BOUNDS[-1]) -> torch.Tensor:
+def random_values(seed: int, count: int = BOUNDS[-1]) -> torch.Tensor:
     return torch.randn(count, generator=torch.Generator().manual_seed(seed))
 
 
-def assert_of(tally: Tally, values: torch.Tensor) -> None:
+def assert_moments(tally: Tally, values: torch.Tensor) -> None:
     for span, moments in zip(SPANS, tally.moments(), strict=True):
         tensor = values[span.start : span.stop].double()
         assert moments.mean == pytest.approx(tensor.mean().item(), abs=1e-5)
@@ -36,33 +36,33 @@ def assert_of(tally: Tally, values: torch.Tensor) -> None:
 
 
 @pytest.mark.parametrize(("mean", "std"), [(0.0, 0.02), (1.0, 1e-3), (-300.0, 0.1), (0.02, 0.02)])
-def test_they_agree_with_fp64_however_small_the_variance(mean: float, std: float) -> None:
-    values = drawn(3, 200_001) * std + mean
+def test_moments_match_fp64_even_for_tiny_variance(mean: float, std: float) -> None:
+    values = random_values(3, 200_001) * std + mean
     moments = moments_of(values)
     assert moments.mean == pytest.approx(values.double().mean().item(), rel=1e-6, abs=1e-6 * std)
     assert moments.variance == pytest.approx(values.double().var(correction=0).item(), rel=1e-5)
 
 
-@pytest.mark.parametrize("stretch", [7, 1024, 5000, BOUNDS[-1]])
-def test_stretches_may_end_anywhere(stretch: int) -> None:
-    values, less, tally = drawn(1), drawn(2), Tally(SPANS)
-    for some, off in zip(values.split(stretch), less.split(stretch), strict=True):
-        tally.add(some, off)
-    assert_of(tally, values - less)
-    assert tally.square_less == pytest.approx(less.double().square().sum().item(), rel=1e-4)
+@pytest.mark.parametrize("block", [7, 1024, 5000, BOUNDS[-1]])
+def test_blocks_may_end_anywhere(block: int) -> None:
+    values, subtrahend, tally = random_values(1), random_values(2), Tally(SPANS)
+    for part, off in zip(values.split(block), subtrahend.split(block), strict=True):
+        tally.add(part, off)
+    assert_moments(tally, values - subtrahend)
+    assert tally.square_less == pytest.approx(subtrahend.double().square().sum().item(), rel=1e-4)
 
 
-def test_an_outer_step_counts_the_anchor_that_it_makes() -> None:
-    before, delta, tally = OuterState(drawn(1), drawn(2)), drawn(3), Tally(SPANS)
+def test_outer_step_accumulates_moments_of_the_new_weights() -> None:
+    before, delta, tally = OuterState(random_values(1), random_values(2)), random_values(3), Tally(SPANS)
     after = OuterState.empty(BOUNDS[-1])
     for at in (slice(0, 1280), slice(1280, BOUNDS[-1])):
         after.part(at).become(Updates(NF2(), 0.7, 0.9).step(before.part(at), delta[at]), tally)
-    assert_of(tally, after.anchor)
+    assert_moments(tally, after.anchor)
 
 
 @pytest.mark.parametrize("wrong", [math.nan, math.inf, -math.inf, 3e38])
-def test_a_value_out_of_all_bounds_shows_in_its_own_tensor_alone(wrong: float) -> None:
-    values, tally = drawn(1), Tally(SPANS)
+def test_extreme_value_affects_only_its_own_tensor(wrong: float) -> None:
+    values, tally = random_values(1), Tally(SPANS)
     values[1027] = wrong
     tally.add(values)
     assert [moments.square < 1e30 for moments in tally.moments()] == [True] * 3 + [False] + [True] * 3

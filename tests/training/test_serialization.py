@@ -1,4 +1,4 @@
-"""An export is readable by the safetensors library alone, comes back bit for bit, and anything else is refused."""
+"""Exports are plain, deterministic safetensors files that round-trip exactly."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ import torch
 from safetensors import safe_open
 
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.serialization import ExportError, export_safetensors, load_exported, read_safetensors
+from gossamer.training.serialization import export_safetensors, read_safetensors
 from gossamer.training.spec.run_spec import parse_run_spec
+from tests.training.exports import load_exported
 
 
 def exported(trainer: Trainer, **options: str) -> bytes:
@@ -21,7 +22,7 @@ def exported(trainer: Trainer, **options: str) -> bytes:
     )
 
 
-def test_any_program_finds_the_model_by_its_tensors_names(trainer: Trainer, tmp_path: Path) -> None:
+def test_safetensors_library_finds_tensors_by_name(trainer: Trainer, tmp_path: Path) -> None:
     path = tmp_path / "model.safetensors"
     path.write_bytes(exported(trainer))
     with safe_open(path, framework="pt") as file:
@@ -31,7 +32,7 @@ def test_any_program_finds_the_model_by_its_tensors_names(trainer: Trainer, tmp_
         assert file.get_tensor("blocks.1.up.weight").shape == (64, 16)
 
 
-def test_an_export_comes_back_bit_for_bit(trainer: Trainer) -> None:
+def test_export_round_trips_exactly(trainer: Trainer) -> None:
     back = load_exported(exported(trainer), trainer.layout)
     assert torch.equal(back.values, trainer.read())
     assert back.spec == trainer.spec
@@ -45,14 +46,14 @@ def test_smaller_types_halve_the_file(trainer: Trainer, dtype: str) -> None:
     assert torch.allclose(load_exported(data, trainer.layout).values, trainer.read(), rtol=1e-2)
 
 
-def test_other_bytes_and_other_models_are_refused(trainer: Trainer) -> None:
+def test_corrupt_bytes_and_other_models_are_rejected(trainer: Trainer) -> None:
     data = exported(trainer)
     for bad in (b"", data[:-1], data.replace(b"blocks.0.up", b"blocks.9.up"), trainer.save()):
-        with pytest.raises(ExportError):
+        with pytest.raises(ValueError, match=r"not safetensors|another model|no run spec"):
             load_exported(bad, trainer.layout)
 
 
-def test_the_same_weights_are_the_same_file() -> None:
+def test_export_is_deterministic() -> None:
     program = (
         "import sys, torch; from gossamer.training.serialization import export_safetensors as e; "
         "from gossamer.training.spec.run_spec import RunSpec; "

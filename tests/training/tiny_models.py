@@ -1,4 +1,4 @@
-"""Hugging Face models small enough for a test, as ``save_pretrained`` leaves them: nothing is downloaded."""
+"""Tiny Hugging Face models, built locally and saved with ``save_pretrained``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ name = "tuned"
 """
 
 CONFIGS: dict[str, Any] = {
-    # Tied embeddings and dropout; the other one has neither.
+    # GPT-2 has tied embeddings and dropout; Llama has neither.
     "gpt2": lambda: transformers.GPT2Config(
         n_layer=2,
         n_embd=16,
@@ -64,7 +64,7 @@ CONFIGS: dict[str, Any] = {
 
 
 def spec_of(**model: object) -> RunSpec:
-    """The run of a tiny model, which ``model`` says more about."""
+    """Return a run spec for a tiny model, with ``model`` added to its [model] section."""
     lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in model.items())
     based = 'base = "' + "ab" * 32 + '"\n' if "files" in model else ""
     return parse_run_spec(SPEC.replace("[data]", lines + "[data]") + based)
@@ -78,43 +78,46 @@ CHATML = """\
 {{- '<|im_start|>assistant\\n' }}
 {%- endif %}
 """
-"""The commonest chat template."""
+"""The most common chat template."""
 
 
 def save_model(directory: Path, kind: str = "gpt2", *, seed: int = 0, chat: str = "", **saving: Any) -> Any:
-    """Save a model and its tokenizer to ``directory``; returns the model. ``dtype`` is that of its weights, ``chat``
-    its chat template, which comes with special tokens and a generation config."""
+    """Save a model and its tokenizer to ``directory``, and return the model.
+
+    ``dtype`` sets the dtype of the weights. ``chat`` adds a chat template, with special tokens and a
+    generation config.
+    """
     torch.manual_seed(seed)
     model = transformers.AutoModelForCausalLM.from_config(CONFIGS[kind]())
     model = model.to(saving.pop("dtype", torch.float32)).eval()
-    made = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer())
+    result = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer())
     if chat:
-        made.add_special_tokens(
+        result.add_special_tokens(
             {"bos_token": "<|im_start|>", "eos_token": "<|im_end|>", "pad_token": "<|im_end|>"}
         )
-        made.chat_template = chat
+        result.chat_template = chat
         model.generation_config = transformers.GenerationConfig(
-            eos_token_id=[made.eos_token_id, 5], repetition_penalty=1.1
+            eos_token_id=[result.eos_token_id, 5], repetition_penalty=1.1
         )
     model.save_pretrained(directory, **saving)
-    made.save_pretrained(directory)
+    result.save_pretrained(directory)
     return model
 
 
 def tokenizer() -> tokenizers.Tokenizer:
-    """Every byte, and the commonest pairs of a little text."""
-    made = tokenizers.Tokenizer(models.BPE())
-    made.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    made.decoder = decoders.ByteLevel()
+    """Train a byte-level BPE tokenizer on a short text."""
+    result = tokenizers.Tokenizer(models.BPE())
+    result.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    result.decoder = decoders.ByteLevel()
     trainer = trainers.BpeTrainer(
         vocab_size=300, initial_alphabet=pre_tokenizers.ByteLevel.alphabet(), show_progress=False
     )
-    made.train_from_iterator([f"file {n} line {n}\n" for n in range(40)], trainer)
-    return made
+    result.train_from_iterator([f"file {n} line {n}\n" for n in range(40)], trainer)
+    return result
 
 
 def edit_json(file: Path, **changes: object) -> None:
-    """Change keys of a JSON file; None takes one out."""
+    """Change keys of a JSON file. A value of None removes the key."""
     fields = json.loads(file.read_text()) | changes
     for key in [key for key, value in changes.items() if value is None]:
         del fields[key]

@@ -1,11 +1,11 @@
-"""What every codec is: a pure way from a flat tensor to bytes and back.
+"""The codec interface and shared validation helpers.
 
-Owns the interface, and the checks that all codecs share. A codec has no state and no randomness of its own: what a
-lossy one leaves out is kept by ``training.outer.partition_sums``, at the sender.
+A codec is a stateless, deterministic mapping between a flat tensor and bytes. Error feedback for lossy codecs
+is the sender's job (``training.outer.partition_sums``).
 
-What is decoded may come from anyone. Every codec bounds the bytes that it takes, which follow from the number of values
-alone, refuses any other number, and gives finite values of bounded size or none. It runs on the CPU as separate
-multiplications and additions, so that the same bytes come to the same bits everywhere.
+Decoded bytes are untrusted. The encoded size depends only on the number of values, any other size is
+rejected, and decoding either yields finite values or raises. Codecs use unfused multiplications and additions
+on the CPU, so the same bytes decode to the same bits on every machine.
 """
 
 from __future__ import annotations
@@ -19,98 +19,97 @@ from torch import Tensor
 
 from gossamer.training.kernels import Packed
 
-assert sys.byteorder == "little", "tensors are sent as they lie in memory, and the wire is little-endian"
+assert sys.byteorder == "little", "tensors are sent as raw memory, and the wire is little-endian"
 
 
 class NotFinite(ValueError):
-    """Values of which one is NaN or infinite."""
+    """A value is NaN or infinite."""
 
 
 class Codec(Protocol):
-    """One form of values on the wire."""
+    """A wire encoding for tensors."""
 
     @property
     def lossless(self) -> bool:
-        """Whether what is decoded equals what was encoded, bit for bit."""
+        """True if decoding restores the input bit for bit."""
 
     def size_bytes(self, count: int) -> int:
-        """The bytes that ``count`` values take: exactly these, whatever the values."""
+        """Return the exact encoded size of any ``count`` values."""
 
     def encode(self, values: Tensor) -> bytes:
-        """The bytes of a flat fp32 CPU tensor. Raises NotFinite for a value that has no form."""
+        """Encode a flat fp32 CPU tensor. Raises NotFinite if a value cannot be represented."""
 
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
-        """``count`` finite fp32 values, in memory of their own. Raises ValueError for what no encoder makes of such."""
+        """Decode ``count`` finite fp32 values into a new tensor. Raises ValueError for invalid bytes."""
 
     def packed(self, data: bytes | memoryview, count: int) -> Packed | None:
-        """The values as compiled arithmetic reads them; None where it cannot. Raises ValueError as ``decode``."""
+        """Wrap the bytes for the compiled kernels, or return None if they cannot read them. Raises like ``decode``."""
 
 
 class BlockCodec(Codec, Protocol):
-    """One that looks at a block of values at a time, so that a few of many can be read."""
+    """A codec that encodes blocks independently, so that a slice can be decoded on its own."""
 
     def sections(self, count: int) -> tuple[int, ...]:
-        """How many of the bytes of ``count`` values are in each of the sections that lie one after the other."""
+        """Return the size in bytes of each consecutive section (such as scales and codes) for ``count`` values."""
 
 
 def check_finite(values: Tensor) -> None:
-    """Raise NotFinite if one of them is NaN or infinite."""
+    """Raise NotFinite if any value is NaN or infinite."""
     if not all_finite(values):
         raise NotFinite("a value is not finite")
 
 
 def told_finite(data: bytes | None) -> bytes:
-    """What a compiled encoder made. Raises NotFinite where it made nothing."""
+    """Return the output of an encoding kernel. Raises NotFinite if the kernel returned None."""
     if data is None:
         raise NotFinite("a value is not finite")
     return data
 
 
 def all_finite(values: Tensor) -> bool:
-    """Whether every element is a finite number."""
-    # A sum is finite only if every term is, and far cheaper; large terms may still overflow it.
+    # A finite sum implies finite terms and is much cheaper to check, but large finite terms can overflow it.
     return math.isfinite(values.sum().item()) or bool(torch.isfinite(values).all())
 
 
 def check_size(codec: Codec, data: bytes | memoryview, count: int) -> None:
-    """Raise ValueError unless ``data`` has the length of ``count`` values."""
+    """Raise ValueError unless ``data`` has the encoded size of ``count`` values."""
     expected = codec.size_bytes(count)
     if len(data) != expected:
         raise ValueError(f"{len(data)} bytes for {count} values, expected {expected}")
 
 
 def check_scales(scales: Tensor, largest: float) -> None:
-    """Raise ValueError unless all are between 0 and ``largest``: NaN and infinity are not."""
+    """Raise ValueError unless every scale is between 0 and ``largest``. Rejects NaN and infinity."""
     if len(scales):
-        low, high = torch.aminmax(scales)  # Both are NaN where one is.
+        low, high = torch.aminmax(scales)  # Both are NaN if any scale is.
         if not (low.item() >= 0 and high.item() <= largest):
             raise ValueError("a scale is negative, too large or not a number")
 
 
 def memory_of(values: Tensor) -> memoryview:
-    """The bytes that a flat tensor lies in."""
+    """Return a byte view of a flat tensor."""
     return values.contiguous().view(torch.uint8).numpy().data
 
 
 def bytes_of(*tensors: Tensor) -> bytes:
-    """The memory of tensors, one after the other."""
+    """Return the concatenated raw bytes of ``tensors``."""
     return b"".join(map(memory_of, tensors))
 
 
 def tensor_of(data: bytes | memoryview, dtype: torch.dtype) -> Tensor:
-    """A flat tensor of the elements in ``data``, in memory of its own."""
+    """Copy ``data`` into a new flat tensor."""
     return torch.frombuffer(bytearray(data), dtype=dtype) if len(data) else torch.empty(0, dtype=dtype)
 
 
 def tensor_in(data: bytes | memoryview, dtype: torch.dtype) -> Tensor:
-    """The same for who only reads: in the memory of ``data`` where that is writable, as torch demands."""
+    """Return ``data`` as a tensor for reading only. Shares the memory if it is writable, as torch requires."""
     if isinstance(data, memoryview) and data and not data.readonly:
         return torch.frombuffer(data, dtype=dtype)
     return tensor_of(data, dtype)
 
 
 def in_blocks(values: Tensor, block: int) -> Tensor:
-    """``values`` as rows of ``block``, (blocks, block), the last one filled up with zeros; a view where it is full."""
+    """Reshape ``values`` to (blocks, block), zero-padding the last row. Returns a view if no padding is needed."""
     missing = -len(values) % block
     if missing:
         values = torch.nn.functional.pad(values, (0, missing))

@@ -1,4 +1,4 @@
-"""Values as they are: fp32 bit for bit, or rounded to bf16 (to nearest, ties to even)."""
+"""Unquantized codecs: exact fp32, and bf16 rounded to nearest, ties to even."""
 
 from __future__ import annotations
 
@@ -12,32 +12,29 @@ from gossamer.training.codecs.codec import bytes_of, check_finite, check_size, t
 
 @dataclass(frozen=True, slots=True)
 class Plain:
-    """Little-endian elements of one dtype and nothing else."""
+    """Raw little-endian elements of one dtype."""
 
     dtype: torch.dtype
 
     @property
     def lossless(self) -> bool:
-        """Only fp32 is."""
         return self.dtype == torch.float32
 
     def sections(self, count: int) -> tuple[int, ...]:
-        """One: four bytes or two for each value."""
         return (count * self.dtype.itemsize,)
 
     def packed(self, data: bytes | memoryview, count: int) -> None:
-        """Never."""
+        return None
 
     def size_bytes(self, count: int) -> int:
-        """Four or two for each value."""
         return count * self.dtype.itemsize
 
     def encode(self, values: Tensor) -> bytes:
-        """Every value has a form, those that nobody will take among them."""
+        """Never raises: non-finite values are encoded as they are, and the decoder rejects them."""
         return bytes_of(values.to(self.dtype))
 
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
-        """Raises ValueError for another length, NotFinite for a value that is not."""
+        """Raises ValueError for a wrong length, and NotFinite for a non-finite value."""
         check_size(self, data, count)
         values = tensor_of(data, self.dtype).to(torch.float32)
         check_finite(values)

@@ -1,4 +1,4 @@
-"""The codecs by the names that a run spec gives them."""
+"""Maps the codec names of a run spec to codecs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossamer.training.codecs.sparse import TopK
 from gossamer.training.spec.sections import UpdateWire, Wire
 
 WIRES: dict[Wire, Codec] = {"fp32": FP32, "bf16": BF16, "int8": Int8()}
-"""Forms for weights themselves, of which no value may be left out."""
+"""Codecs for full weights, which must stay close to every value."""
 
 UPDATE_WIRES: dict[UpdateWire, BlockCodec] = {
     "fp32": FP32,
@@ -20,4 +20,4 @@ UPDATE_WIRES: dict[UpdateWire, BlockCodec] = {
     "nf2": NF2(),
     "top64": TopK(one_in=64),
 }
-"""Forms for differences, of which what is left out now is sent later."""
+"""Codecs for pseudo-gradients, whose compression error is sent later through error feedback."""

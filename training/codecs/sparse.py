@@ -1,8 +1,9 @@
-"""The largest values of every block and nothing else: 16 bits for each, the place in the block among them.
+"""Top-k sparsification: only the largest values of each block are sent, at 16 bits each.
 
-Owns the form: the steps of all blocks, fp32, then the entries of all blocks, 16 bits each: the place in twelve, and in
-four a sign and the magnitude in sevenths of the block's largest. What is kept of a block lies within a few times of
-each other, so steps of equal size fit it better than powers of two.
+The fp32 steps of all blocks come first, followed by the entries. An entry has 12 bits for the index within
+the block, one for the sign, and three for the magnitude in sevenths of the block's largest. The retained
+values of a block are within a small factor of each other, so uniform steps fit them better than powers of
+two.
 """
 
 from __future__ import annotations
@@ -15,43 +16,40 @@ from torch import Tensor
 from gossamer.training.codecs.codec import bytes_of, check_finite, check_scales, check_size, tensor_of
 
 BLOCK = 4096
-"""Values whose places twelve bits tell apart."""
+"""The number of values that a 12-bit index can address."""
 
 _LARGEST = 7
 _ROWS = 64
-"""Blocks worked on at a time, so that what is in between stays in the cache."""
+"""Blocks processed at a time, so that intermediate results stay in the cache."""
 _FP32_MAX = torch.finfo(torch.float32).max
 
 
 @dataclass(frozen=True, slots=True)
 class TopK:
-    """One in ``one_in`` values of each block: the largest by magnitude, and of equal ones the first.
+    """Keeps one in ``one_in`` values of each block: those of largest magnitude, with ties going to the earliest.
 
-    Blocks of 4096 values in the order of the tensor, where SparseLoCo (arXiv 2508.15706) has squares of 64 by 64, and
-    four bits for a value where it has two and a table.
+    Blocks are 4096 consecutive values, and a value takes four bits. SparseLoCo (arXiv 2508.15706) instead
+    uses 64 x 64 tiles, and two bits with a lookup table.
     """
 
     one_in: int = 64
     lossless = False
 
-    def _kept(self, count: int) -> int:
-        """Entries of a block of ``count`` values."""
+    def _entry_count(self, count: int) -> int:
         return -(-count // self.one_in)
 
     def sections(self, count: int) -> tuple[int, ...]:
-        """Four bytes for each block, then two for each value that is kept."""
+        """Return the sizes of the steps (4 bytes per block) and the entries (2 bytes each)."""
         full, rest = divmod(count, BLOCK)
-        return 4 * -(-count // BLOCK), 2 * (full * self._kept(BLOCK) + self._kept(rest))
+        return 4 * -(-count // BLOCK), 2 * (full * self._entry_count(BLOCK) + self._entry_count(rest))
 
     def packed(self, data: bytes | memoryview, count: int) -> None:
-        """Never."""
+        return None
 
     def size_bytes(self, count: int) -> int:
-        """Two for each value that is kept and four for each block."""
         return sum(self.sections(count))
 
     def encode(self, values: Tensor) -> bytes:
-        """Raises NotFinite."""
         full = len(values) // BLOCK * BLOCK
         rows = values[:full].view(-1, BLOCK)
         parts = [self._encode(rows[at : at + _ROWS]) for at in range(0, len(rows), _ROWS)]
@@ -62,23 +60,23 @@ class TopK:
         )
 
     def _encode(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """The steps and the entries of blocks of one length."""
+        """Return the steps and entries for blocks of equal length."""
         length = rows.shape[1]
-        # One whole number for magnitude and place: no two are equal, so which are the largest is no matter of taste.
+        # Pack magnitude and index into one integer. There are then no ties, so topk is deterministic.
         ranks = rows.view(torch.int32).bitwise_and(0x7FFFFFFF).long().bitwise_left_shift_(12)
         ranks.bitwise_or_(torch.arange(BLOCK - 1, BLOCK - 1 - length, -1))
-        places = torch.topk(ranks, self._kept(length), dim=1, sorted=False).indices.sort(dim=1).values
-        kept = rows.gather(1, places)
-        check_finite(kept.flatten())  # What is not finite has the highest ranks.
-        steps = kept.abs().amax(1) / _LARGEST
+        indices = torch.topk(ranks, self._entry_count(length), dim=1, sorted=False).indices.sort(dim=1).values
+        selected = rows.gather(1, indices)
+        check_finite(selected.flatten())  # Non-finite values rank highest, so they are always selected.
+        steps = selected.abs().amax(1) / _LARGEST
         inverse = 1 / steps
         inverse = torch.where(torch.isfinite(inverse), inverse, 0.0)[:, None]
-        magnitudes = (kept.abs() * inverse).round_().clamp_(max=_LARGEST).to(torch.int32)
-        codes = magnitudes.bitwise_or_((kept < 0).int().bitwise_left_shift_(3))
-        return steps, codes.bitwise_left_shift_(12).bitwise_or_(places.int()).to(torch.uint16)
+        magnitudes = (selected.abs() * inverse).round_().clamp_(max=_LARGEST).to(torch.int32)
+        codes = magnitudes.bitwise_or_((selected < 0).int().bitwise_left_shift_(3))
+        return steps, codes.bitwise_left_shift_(12).bitwise_or_(indices.int()).to(torch.uint16)
 
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
-        """Raises ValueError for another length, steps that no values have, and places that do not ascend."""
+        """Raises ValueError for a wrong length, an invalid step, or indices that do not ascend."""
         check_size(self, data, count)
         blocks = -(-count // BLOCK)
         steps, entries = (
@@ -88,21 +86,23 @@ class TopK:
         check_scales(steps, _FP32_MAX / _LARGEST)
         values = torch.zeros(count)
         full = count // BLOCK
-        cut = full * self._kept(BLOCK)
+        cut = full * self._entry_count(BLOCK)
         self._decode(
-            steps[:full], entries[:cut].view(full, self._kept(BLOCK)), values[: full * BLOCK].view(-1, BLOCK)
+            steps[:full],
+            entries[:cut].view(full, self._entry_count(BLOCK)),
+            values[: full * BLOCK].view(-1, BLOCK),
         )
         if full < blocks:
             self._decode(steps[full:], entries[cut:].view(1, -1), values[full * BLOCK :].view(1, -1))
         return values
 
     def _decode(self, steps: Tensor, entries: Tensor, rows: Tensor) -> None:
-        """Write blocks of one length into ``rows``, which are zeros."""
+        """Scatter the entries of equal-length blocks into the zeroed ``rows``."""
         if not len(rows):
             return
         entries = entries.to(torch.int32)
-        places, codes = entries & (BLOCK - 1), entries >> 12
-        if bool((places[:, 1:] <= places[:, :-1]).any()) or int(places[:, -1].amax()) >= rows.shape[1]:
-            raise ValueError("places that do not ascend, or lie beyond the block")
+        indices, codes = entries & (BLOCK - 1), entries >> 12
+        if bool((indices[:, 1:] <= indices[:, :-1]).any()) or int(indices[:, -1].amax()) >= rows.shape[1]:
+            raise ValueError("indices that do not ascend or lie beyond the block")
         magnitudes = (codes & 7).to(torch.float32).mul_(steps[:, None])
-        rows.scatter_(1, places.long(), torch.where(codes > 7, -magnitudes, magnitudes))
+        rows.scatter_(1, indices.long(), torch.where(codes > 7, -magnitudes, magnitudes))

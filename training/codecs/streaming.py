@@ -1,7 +1,8 @@
-"""Encoded values a stretch at a time: however many there are, few of them take memory.
+"""Encoding and decoding in large blocks, so that memory use does not grow with the tensor.
 
-Relies on: a codec's bytes are sections, one after the other, each of which has something of all values in their order;
-and a stretch is a whole number of every codec's blocks, so that its bytes are those that it would be encoded to alone.
+This relies on two properties. A codec's output consists of consecutive sections, each in the order of the
+values. And ``STREAM_BLOCK`` is a multiple of every quantization block, so a block encodes to the same bytes
+alone as within the whole tensor.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ from gossamer.training.codecs.normal import NF2
 from gossamer.training.kernels import Values
 from gossamer.training.pooled_tensors import room_for
 
-STRETCH = 1 << 19
-"""Values: so many that calls cost little beside the work, and so few that they stay in a processor's cache."""
+STREAM_BLOCK = 1 << 19
+"""Values per block: enough to amortize call overhead, few enough to stay in the CPU cache."""
 
 
 def stretches(count: int) -> Iterator[slice]:
-    """Where each of the stretches of ``count`` values lies."""
-    for start in range(0, count, STRETCH):
-        yield slice(start, min(start + STRETCH, count))
+    """Yield the slices that divide ``count`` values into blocks."""
+    for start in range(0, count, STREAM_BLOCK):
+        yield slice(start, min(start + STREAM_BLOCK, count))
 
 
 class Encoded:
-    """``count`` values in the bytes of a codec. Raises ValueError for bytes that no encoder makes."""
+    """``count`` encoded values that can be decoded block by block. Raises ValueError for invalid bytes."""
 
     def __init__(self, codec: BlockCodec, data: Data, count: int) -> None:
         check_size(codec, data, count)
@@ -42,32 +43,32 @@ class Encoded:
             check_finite(self._plain)
 
     def squares(self) -> Tensor | None:
-        """Of each ``kernels.BLOCK`` of values, the sum of their squares; None where only decoding would tell."""
+        """Return the sum of squares of each ``kernels.BLOCK`` values, or None if that would require decoding."""
         return None if self._packed is None else self._packed.squares()
 
     def part(self, at: slice) -> Values:
-        """The values of one stretch, to be read. Raises ValueError for what only decoding shows to be wrong."""
+        """Return one block, read-only. Raises ValueError for errors that only decoding reveals."""
         if self._packed is not None:
             return self._packed.part(at)
         if self._plain is not None:
             return self._plain[at]
-        parts = [self._data[place] for place in _places(self._codec, self._count, at)]
+        parts = [self._data[byte_range] for byte_range in _byte_ranges(self._codec, self._count, at)]
         return self._codec.decode(parts[0] if len(parts) == 1 else b"".join(parts), at.stop - at.start)
 
 
 def encoded(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], count: int) -> memoryview:
-    """The bytes of ``count`` values that come a stretch at a time. Raises NotFinite."""
+    """Encode ``count`` values that arrive block by block. Raises NotFinite."""
     data = buffer_of(codec.size_bytes(count))
     for at, values in parts:
-        left = memory_of(values) if codec.lossless else memoryview(codec.encode(values))
-        for place in _places(codec, count, at):
-            size = place.stop - place.start
-            data[place], left = left[:size], left[size:]
+        remaining = memory_of(values) if codec.lossless else memoryview(codec.encode(values))
+        for byte_range in _byte_ranges(codec, count, at):
+            size = byte_range.stop - byte_range.start
+            data[byte_range], remaining = remaining[:size], remaining[size:]
     return data
 
 
 def encoded_difference(codec: BlockCodec, values: Tensor, less: Tensor) -> Data:
-    """The bytes of ``values - less``. Raises NotFinite."""
+    """Encode ``values - subtrahend``. Raises NotFinite."""
     count = len(values)
     if codec.lossless:
         return memory_of(torch.sub(values, less, out=room_for(count)))
@@ -76,8 +77,8 @@ def encoded_difference(codec: BlockCodec, values: Tensor, less: Tensor) -> Data:
     return encoded(codec, ((at, values[at] - less[at]) for at in stretches(count)), count)
 
 
-def _places(codec: BlockCodec, count: int, at: slice) -> Iterator[slice]:
-    """Where one stretch lies in the bytes of ``count`` values, section by section."""
+def _byte_ranges(codec: BlockCodec, count: int, at: slice) -> Iterator[slice]:
+    """Yield one block's byte range in each section of the encoding of ``count`` values."""
     section_start = 0
     for size, start, stop in zip(*map(codec.sections, (count, at.start, at.stop)), strict=True):
         yield slice(section_start + start, section_start + stop)

@@ -1,7 +1,6 @@
-"""What a run of a language model learns from: documents, and the tokens that a model's tokenizer makes of them.
+"""The document types of language-model training, and the interface of the tokenizer that encodes them.
 
-Owns the vocabulary between those who read files and those who know a model's tokenizer and chat template. Reads
-nothing and knows no library.
+These types connect the file readers with the tokenizers, so that neither depends on the other.
 """
 
 from __future__ import annotations
@@ -17,40 +16,40 @@ from gossamer.common.errors import GossamerError
 
 
 class DataError(GossamerError):
-    """What a run learns from is missing, unreadable or not what its spec says."""
+    """The training data are missing, unreadable or do not match the run spec."""
 
 
 class RefusedDocument(DataError):
-    """A document that a model's chat template has no text for."""
+    """The model's chat template rejected a document."""
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """All of it is learned."""
+    """Plain text. The loss covers all of it."""
 
     text: str
     ends: bool = True
-    """Whether the text ends there, and was not cut."""
+    """False if the text was cut here and continues in another document."""
 
 
 class Message(NamedTuple):
     """One turn of a conversation."""
 
     role: str
-    """``system``, ``user`` or ``assistant``, or another that the model's chat template knows."""
+    """``system``, ``user``, ``assistant``, or another role that the chat template supports."""
     content: str
 
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """Only what the assistant says is learned."""
+    """A chat. The loss covers only the assistant's messages."""
 
     messages: tuple[Message, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Completion:
-    """Only the completion is learned."""
+    """A prompt and its completion. The loss covers only the completion."""
 
     prompt: str
     completion: str
@@ -60,7 +59,7 @@ Document: TypeAlias = Text | Conversation | Completion
 
 
 def plain(document: Document) -> bytes:
-    """A document as a model of bytes reads it."""
+    """Return the bytes that a byte-level model sees for ``document``."""
     match document:
         case Text(text):
             return text.encode()
@@ -71,11 +70,11 @@ def plain(document: Document) -> bytes:
 
 
 class Encoded(NamedTuple):
-    """A document as tokens, the end of the text among them where the model has a token for it."""
+    """A tokenized document, including the end-of-text token if the model has one."""
 
     tokens: NDArray[np.int32]
     learned: NDArray[np.bool_]
-    """For each token, whether the model learns to tell it from those before."""
+    """True for each token that the model is trained to predict."""
 
 
 class Encoder(Protocol):
@@ -83,11 +82,11 @@ class Encoder(Protocol):
 
     @property
     def digest(self) -> bytes:
-        """BLAKE3 of all that tokens depend on: equal where every document gives the same tokens."""
+        """BLAKE3 hash of everything that affects tokenization. Equal digests imply equal tokens."""
 
     @property
     def vocabulary(self) -> int:
-        """Tokens are numbers below this."""
+        """An exclusive upper bound on token ids."""
 
     def encode(self, documents: Sequence[Document]) -> list[Encoded]:
-        """The tokens of each document. Raises RefusedDocument for one that the chat template refuses."""
+        """Tokenize each document. Raises RefusedDocument if the chat template rejects one."""

@@ -1,10 +1,8 @@
-"""How text is written in a file: packed, in UTF-8 or UTF-16, in an old code page, or not at all.
+"""Decompresses files, detects their text encoding and recognizes binary files.
 
-Owns the step from bytes to characters. A byte-order mark decides; without one it is UTF-8 where that fits, else
-Windows-1252, where the text may be western. Looks at all of a file to tell text from what is none, and never holds all
-of it. Knows no folders.
-
-Relies on: ``common.user_text`` for what a file's first bytes tell.
+A byte-order mark decides the encoding. Without one, a file is read as UTF-8 if it is mostly valid, and
+otherwise as Windows-1252 if it looks like a Western European language. Detection streams through the whole
+file without holding it in memory.
 """
 
 from __future__ import annotations
@@ -24,80 +22,81 @@ HEAD_BYTES = 4096
 
 UNPACKED_TIMES_MAX = 300
 UNPACKED_BYTES_FREE = 64 << 20
-"""A packed file may unpack to this, or to ``UNPACKED_TIMES_MAX`` times its size: far more than text ever does."""
+"""A file may decompress to this size or ``UNPACKED_TIMES_MAX`` times its own, whichever is more. Real text
+never comes close.
+"""
 
 DAMAGE = (OSError, EOFError, zlib.error, ValueError)
-"""What reading a damaged file raises; pyarrow's errors are among them."""
+"""Exceptions that reading a corrupt file can raise, including pyarrow's."""
 
-_NO_PROSE = (b"%PDF-", b"{\\rtf")
-"""How formats begin whose bytes may pass for text."""
+_DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")
+"""Magic numbers of document formats that could be mistaken for plain text."""
 _CONTROLS = bytes(set(range(32)) - set(b"\t\n\r\f\v\b\x1a\x1b")) + b"\x7f"
-_SPACES_AND_FOREIGN = bytes(range(33)) + bytes(range(127, 256))
+_SPACES_AND_NON_ASCII = bytes(range(33)) + bytes(range(127, 256))
 _NO_FIRST_BYTES = bytes(range(192))
-_FOREIGN_RUN = re.compile(r"[^\x00-\x7f]{4,}")
-"""Western words have one or two letters beyond ASCII, others have hardly any within."""
+_NON_ASCII_RUN = re.compile(r"[^\x00-\x7f]{4,}")
+"""Western European words have only one or two non-ASCII letters; words in other scripts consist of them."""
 _POLISH = re.compile(r"[^\W\d_][¹³¿][^\W\d_]")
-"""What some Polish letters look like in Windows-1252: one in seven of those beyond ASCII."""
+"""Polish letters misread as Windows-1252. These match about one in seven of Polish text's non-ASCII letters."""
 
 
 class Written(NamedTuple):
-    """How a text is written."""
-
     encoding: str
     damaged: bool
-    """Some of its characters are lost."""
+    """True if some characters cannot be decoded."""
 
 
 def how_written(path: Path, size: int) -> Written | LeftOut:
-    """How the first ``size`` bytes of a file are written, or why they are not read.
+    """Detect the encoding of the first ``size`` bytes of a file, or return the reason for skipping it.
 
-    Raises one of DAMAGE where they cannot be."""
+    Raises one of ``READ_ERRORS`` if the file cannot be read.
+    """
     with open_unpacked(path, size) as stream:
         head = stream.read(HEAD_BYTES)
-    if head.startswith(_NO_PROSE):
+    if head.startswith(_DOCUMENT_MAGIC):
         return LeftOut.NO_TEXT
     encoding = likeliest_encoding(head)
-    tally = _Tally.of(path, size, encoding)
-    if tally.controls > 1 + tally.characters // 1000:
+    counts = _CharacterCounts.of(path, size, encoding)
+    if counts.controls > 1 + counts.characters // 1000:
         return LeftOut.NO_TEXT
-    if not tally.written:
+    if not counts.visible:
         return LeftOut.EMPTY
     if encoding != "utf-8":
-        harmless = tally.damaged <= 1 + tally.characters // 100
-        return Written(encoding, tally.damaged > 0) if harmless else LeftOut.NO_TEXT
-    # In text of an old code page hardly any bytes make a character of UTF-8.
-    if tally.damaged <= tally.foreign:
-        return Written(encoding, tally.damaged > 0)
-    tally = _Tally.of(path, size, "cp1252")
-    if tally.damaged or tally.in_runs * 2 > tally.foreign or tally.polish * 20 > tally.foreign:
+        harmless = counts.damaged <= 1 + counts.characters // 100
+        return Written(encoding, counts.damaged > 0) if harmless else LeftOut.NO_TEXT
+    # Text in a legacy code page rarely contains valid multi-byte UTF-8 sequences.
+    if counts.damaged <= counts.non_ascii:
+        return Written(encoding, counts.damaged > 0)
+    counts = _CharacterCounts.of(path, size, "cp1252")
+    if counts.damaged or counts.in_runs * 2 > counts.non_ascii or counts.polish * 20 > counts.non_ascii:
         return LeftOut.CODE_PAGE
     return Written("cp1252", False)
 
 
 def open_text(path: Path, size: int, encoding: str, errors: str = "replace") -> TextIO:
-    """The text of the first ``size`` bytes of a file, with line breaks as they are on Unix."""
+    """Open the first ``size`` bytes of a file as text, with universal newlines."""
     return io.TextIOWrapper(open_unpacked(path, size), encoding=encoding, errors=errors)
 
 
-class _Tally(NamedTuple):
-    """Counts of characters that tell text from what is none."""
+class _CharacterCounts(NamedTuple):
+    """Character counts used to distinguish text from binary data."""
 
     characters: int
     controls: int
-    written: int
-    """All but white space and controls."""
-    foreign: int
-    """Beyond ASCII."""
+    visible: int
+    """Characters other than whitespace and control characters."""
+    non_ascii: int
+    """Non-ASCII characters."""
     in_runs: int
-    """Of the foreign ones, those in ``_FOREIGN_RUN``; counted in Windows-1252 only."""
+    """Non-ASCII characters that match ``_NON_ASCII_RUN``. Counted only for Windows-1252."""
     polish: int
-    """Matches of ``_POLISH``; the same."""
+    """Matches of ``_POLISH``. Counted only for Windows-1252."""
     damaged: int
 
     @classmethod
-    def of(cls, path: Path, size: int, encoding: str) -> _Tally:
+    def of(cls, path: Path, size: int, encoding: str) -> _CharacterCounts:
         total = cls(0, 0, 0, 0, 0, 0, 0)
-        # Escapes tell damage from replacement characters that the text has of its own.
+        # Surrogate escapes distinguish decoding errors from replacement characters already in the text.
         errors = "replace" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
         with open_text(path, size, encoding, errors) as stream:
             while (block := stream.read(BLOCK)) and total.controls * 100 <= total.characters:
@@ -105,47 +104,48 @@ class _Tally(NamedTuple):
         return total
 
     @classmethod
-    def _of_block(cls, text: str, encoding: str) -> _Tally:
+    def _of_block(cls, text: str, encoding: str) -> _CharacterCounts:
         raw = text.encode("utf-8", "surrogatepass")
         lost = text.count("\N{REPLACEMENT CHARACTER}") if encoding.startswith(("utf-16", "utf-32")) else 0
         damaged = lost + raw.count(b"\xed\xb2") + raw.count(b"\xed\xb3")
-        foreign = len(raw.translate(None, _NO_FIRST_BYTES)) - damaged
+        non_ascii = len(raw.translate(None, _NO_FIRST_BYTES)) - damaged
         return cls(
             characters=len(text),
             controls=len(raw) - len(raw.translate(None, _CONTROLS)),
-            written=foreign + len(raw.translate(None, _SPACES_AND_FOREIGN)),
-            foreign=foreign,
-            in_runs=sum(map(len, _FOREIGN_RUN.findall(text))) if encoding == "cp1252" else 0,
+            visible=non_ascii + len(raw.translate(None, _SPACES_AND_NON_ASCII)),
+            non_ascii=non_ascii,
+            in_runs=sum(map(len, _NON_ASCII_RUN.findall(text))) if encoding == "cp1252" else 0,
             polish=len(_POLISH.findall(text)) if encoding == "cp1252" else 0,
             damaged=damaged,
         )
 
 
 def open_unpacked(path: Path, size: int) -> BinaryIO:
-    """The first ``size`` bytes of a file, which may be growing; where it is packed, all that it unpacks to.
+    """Open the first ``size`` bytes of a possibly growing file, or the whole content of a gzip or zstd file.
 
-    Reading raises one of DAMAGE where that fails."""
+    Reading raises one of ``READ_ERRORS`` on failure.
+    """
     file = path.open("rb")
     head = file.peek(4)[:4]
     if not head.startswith((b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")):
-        return _buffered(_First(file, size))
+        return _buffered(_Truncated(file, size))
     file.close()
     if head.startswith(b"\x1f"):
-        packed: BinaryIO = cast(BinaryIO, gzip.open(path))  # noqa: SIM115 - closed by who reads it
+        compressed: BinaryIO = cast(BinaryIO, gzip.open(path))  # noqa: SIM115 - the caller closes it
     else:
-        # Loaded by those who have such files: it is large.
+        # Imported lazily because it is large.
         import pyarrow
 
-        packed = pyarrow.input_stream(str(path), compression="zstd")
-    return _buffered(_Bounded(packed, max(UNPACKED_BYTES_FREE, UNPACKED_TIMES_MAX * size)))
+        compressed = pyarrow.input_stream(str(path), compression="zstd")
+    return _buffered(_Bounded(compressed, max(UNPACKED_BYTES_FREE, UNPACKED_TIMES_MAX * size)))
 
 
-def _buffered(stream: _First) -> BinaryIO:
+def _buffered(stream: _Truncated) -> BinaryIO:
     return io.BufferedReader(cast(io.RawIOBase, stream), BLOCK)
 
 
-class _First(io.RawIOBase):
-    """The first bytes of a stream."""
+class _Truncated(io.RawIOBase):
+    """A stream truncated to its first ``size`` bytes."""
 
     def __init__(self, stream: BinaryIO, size: int) -> None:
         self._stream = stream
@@ -165,10 +165,10 @@ class _First(io.RawIOBase):
         super().close()
 
 
-class _Bounded(_First):
-    """A stream that ends in an error where it is longer than it may be."""
+class _Bounded(_Truncated):
+    """A stream that raises ValueError at its size limit."""
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
         if not self._left:
-            raise ValueError("it unpacks to far more than text does")
+            raise ValueError("it decompresses to far more than text would")
         return super().readinto(buffer)

@@ -1,9 +1,9 @@
-"""Which documents a node learns from, and which are held out to measure on.
+"""Splits a node's documents into training data and held-out data.
 
-Owns the split. About a tenth of the bytes is held out, by document: those of the lowest hashes, so that members who
-have the same documents among others hold out nearly the same ones. Documents longer than about a twentieth of all text
-are cut at line breaks first, and equal ones count once. Sees text and never files, so that text which is saved another
-way is split alike.
+About a tenth of the bytes is held out. The documents with the lowest hashes are chosen, so members with
+overlapping data hold out nearly the same documents. Documents longer than about a twentieth of all text are
+first cut into passages at line breaks, and duplicates count once. The split depends only on the text, not on
+how it is stored.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ from gossamer.training.data.documents import DataError, Document, Text, plain
 from gossamer.training.data.text_files import line_end
 
 HELD_OUT_SHARE = 10
-"""One of so many bytes."""
+"""One in this many bytes is held out."""
 SHARES_MIN = 20
-"""Text is cut so that there are about as many pieces, or more."""
+"""Text is cut into roughly this many passages or more."""
 WHOLE_CHARACTERS_MAX = 128 << 10
-PIECE_CHARACTERS_MAX = 32 << 10
-PIECE_CHARACTERS_MIN = 64
+PASSAGE_CHARACTERS_MAX = 32 << 10
+PASSAGE_CHARACTERS_MIN = 64
 
 
 class Piece(NamedTuple):
-    """A document, or what was cut from one."""
+    """A whole document, or a part of a long one."""
 
     document: Document
     source: int
-    """Which document of all it is from."""
+    """Index of the document it came from."""
     key: int
-    """By which pieces are ordered: the first bytes of its hash."""
+    """Sort key: the first bytes of its hash."""
     text: bytes
-    """As a model of bytes reads it."""
+    """The bytes that a byte-level model sees."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Split:
-    """For each piece, in the order of reading, what becomes of it."""
+    """The assignment of each passage, in reading order, to training or held-out data. Duplicates get neither."""
 
     whole_max: int
-    """Characters of the longest document that is not cut."""
+    """Documents with more characters than this are cut."""
     keys: NDArray[np.uint64]
     sizes: NDArray[np.int64]
     train: NDArray[np.bool_]
@@ -55,18 +55,18 @@ class Split:
 
     @classmethod
     def of(cls, documents: Iterable[Document]) -> Split:
-        """Decides it, reading each document once. Raises DataError where nothing could be held out."""
+        """Compute the split in one pass over ``documents``. Raises DataError if nothing can be held out."""
         whole_max, documents = _whole_max(iter(documents))
-        found = array("Q")
-        for piece in _pieces(documents, whole_max):
-            found.extend((piece.key, len(piece.text)))
-        table = np.frombuffer(found, np.uint64).reshape(-1, 2)
+        entries = array("Q")
+        for passage in _passages(documents, whole_max):
+            entries.extend((passage.key, len(passage.text)))
+        table = np.frombuffer(entries, np.uint64).reshape(-1, 2)
         keys, sizes = table[:, 0], table[:, 1].astype(np.int64)
         _, first = np.unique(keys, return_index=True)
         if len(first) < 2:
             raise DataError(
-                f"the text is too short: {sizes.sum():,} bytes in one piece",
-                why="some of it is set aside to measure the model on",
+                f"the text is too short: {sizes.sum():,} bytes in a single passage",
+                why="some of it is held out for evaluation",
                 fix="add text, or another document",
             )
         train, held_out = np.zeros(len(keys), np.bool_), np.zeros(len(keys), np.bool_)
@@ -77,16 +77,17 @@ class Split:
 
     @property
     def train_bytes(self) -> int:
-        """That are learned from."""
         return int(self.sizes[self.train].sum())
 
     @property
     def held_out_share(self) -> float:
-        """Of the bytes."""
+        """The fraction of bytes that is held out."""
         return float(self.sizes[self.held_out].sum() / self.sizes[self.held_out | self.train].sum())
 
     def measured(self, bytes_max: int) -> NDArray[np.bool_]:
-        """The held-out pieces of the lowest hashes, up to ``bytes_max`` and the one that goes beyond it."""
+        """Return a mask of the held-out passages to evaluate on: lowest hashes first, until ``bytes_max`` is
+        reached.
+        """
         chosen = np.zeros_like(self.held_out)
         held = np.flatnonzero(self.held_out)
         held = held[np.argsort(self.keys[held])]
@@ -95,18 +96,18 @@ class Split:
         return chosen
 
     def pieces(self, documents: Iterable[Document]) -> Iterator[tuple[int, Piece]]:
-        """The pieces of the same documents, read again, and their numbers. Raises DataError if they are others now."""
+        """Re-read the same documents and yield their numbered passages. Raises DataError if they have changed."""
         count = 0
-        for count, piece in enumerate(_pieces(documents, self.whole_max), start=1):
-            if count > len(self.keys) or piece.key != self.keys[count - 1]:
+        for count, passage in enumerate(_passages(documents, self.whole_max), start=1):
+            if count > len(self.keys) or passage.key != self.keys[count - 1]:
                 raise _changed()
-            yield count - 1, piece
+            yield count - 1, passage
         if count != len(self.keys):
             raise _changed()
 
 
 def _held_out(sizes: NDArray[np.int64]) -> NDArray[np.bool_]:
-    """Of pieces of these sizes, by ascending hash, those that are held out: never all, and at least one."""
+    """Return a mask of the passages to hold out, given their sizes in hash order. Picks at least one, never all."""
     total = sizes.sum()
     fits = sizes * 5 <= total
     before = np.cumsum(sizes * fits) - sizes * fits
@@ -117,21 +118,23 @@ def _held_out(sizes: NDArray[np.int64]) -> NDArray[np.bool_]:
 
 
 def _whole_max(documents: Iterator[Document]) -> tuple[int, Iterator[Document]]:
-    """The length above which documents are cut, and all documents. It is a power of two, so that members with about as
-    much text cut the same documents at the same places."""
-    first, known, total = [], set(), 0
+    """Return the length above which documents are cut, and an iterator over all documents.
+
+    The length is a power of two, so members with similar amounts of text cut documents at the same positions.
+    """
+    first, seen, total = [], set(), 0
     for document in documents:
         first.append(document)
-        if document not in known:
-            known.add(document)
+        if document not in seen:
+            seen.add(document)
             total += len(document.text if isinstance(document, Text) else plain(document))
         if total >= SHARES_MIN * WHOLE_CHARACTERS_MAX:
             break
-    share = min(max(total // SHARES_MIN, PIECE_CHARACTERS_MIN), WHOLE_CHARACTERS_MAX)
+    share = min(max(total // SHARES_MIN, PASSAGE_CHARACTERS_MIN), WHOLE_CHARACTERS_MAX)
     return 1 << (share.bit_length() - 1), chain(first, documents)
 
 
-def _pieces(documents: Iterable[Document], whole_max: int) -> Iterator[Piece]:
+def _passages(documents: Iterable[Document], whole_max: int) -> Iterator[Piece]:
     for source, document in enumerate(documents):
         for part in _cut(document, whole_max):
             text = plain(part)
@@ -142,7 +145,7 @@ def _cut(document: Document, whole_max: int) -> Iterator[Document]:
     if not isinstance(document, Text) or len(document.text) <= whole_max:
         yield document
         return
-    text, size, start = document.text, min(whole_max, PIECE_CHARACTERS_MAX), 0
+    text, size, start = document.text, min(whole_max, PASSAGE_CHARACTERS_MAX), 0
     while start < len(text):
         end = line_end(text, start, start + size) if start + size < len(text) else len(text)
         yield Text(text[start:end], ends=document.ends and end == len(text))
@@ -152,6 +155,6 @@ def _cut(document: Document, whole_max: int) -> Iterator[Document]:
 def _changed() -> DataError:
     return DataError(
         "the data changed while they were being read",
-        why="what is held out would be learned from",
-        fix="start again when nothing writes there any more",
+        why="held-out text could end up in the training data",
+        fix="start again once nothing is writing to the files",
     )

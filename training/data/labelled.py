@@ -1,9 +1,9 @@
-"""Labelled examples: which are held out, and the batches a node learns from. Never leaves the machine.
+"""The held-out split and training batches of labelled examples.
 
-Without a test set in the file (``training.data.npz_files``) an example is held out when its BLAKE3 hash is 0 modulo 10,
-or the one of the lowest hash where there is none. Examples are ordered by their hash and equal ones are kept once, so
-the same examples give the same data in whatever order the file has them, and any stretch of them is a fair sample. No
-example is both trained on and held out.
+If the file has no test set (``training.data.npz_files``), an example is held out if its BLAKE3 hash is 0
+modulo 10; if none is, the one with the lowest hash is held out. Examples are deduplicated and sorted by hash,
+so their order in the file does not matter and any contiguous range is a fair sample. No example is both
+trained on and held out.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ __all__ = ["Examples", "LabelledBatches", "LabelledData"]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LabelledData:
-    """Examples in two disjoint parts. ``held_out_digest`` (BLAKE3) tells whether two nodes evaluate on the same."""
+    """Disjoint training and held-out examples. Nodes with equal ``held_out_digest`` evaluate on the same ones."""
 
     train: Examples
     held_out: Examples
     held_out_digest: bytes
     preference: tuple[float, ...] | None = None
-    """For each class how likely a batch's example is one of it; None draws from all examples alike."""
+    """The sampling weight of each class. None samples examples uniformly."""
     summary: str = ""
-    """How many examples are learned and held out, and what was done to them, in one line."""
+    """A one-line report of the example counts and of any conversions."""
 
     @classmethod
     def load(cls, path: Path | None, *, inputs: int, classes: int) -> LabelledData:
-        """The data in the .npz file ``path``, for a model with so many inputs and classes. Raises DataError."""
+        """Load an .npz file for a model with the given numbers of inputs and classes. Raises DataError."""
         if path is None:
             raise DataError(
                 "this run learns from your own labelled examples, and no path to them is set",
                 why="its spec says data.source = npz; each node brings its own file",
                 fix="set data_path in config.toml, or pass --data FILE.npz",
             )
-        found = read_examples(path, inputs=inputs, classes=classes)
-        data = cls.of(found.examples, found.held_out)
-        return replace(data, summary="; ".join([data.summary, *found.remarks]))
+        contents = read_examples(path, inputs=inputs, classes=classes)
+        data = cls.of(contents.examples, contents.held_out)
+        return replace(data, summary="; ".join([data.summary, *contents.remarks]))
 
     @classmethod
     def of(cls, examples: Examples, held_out: Examples | None = None) -> LabelledData:
-        """The data made of ``examples``. Raises DataError when nothing would be left to learn from or to measure on."""
+        """Split ``examples``. Raises DataError if either part would be empty."""
         examples, keys = _by_hash(examples)
         if held_out is None:
             held = np.array([int.from_bytes(key, "little") % 10 == 0 for key in keys], np.bool_)
@@ -62,20 +62,20 @@ class LabelledData:
         train = examples.take(~held)
         if not len(train) or not len(held_out):
             raise DataError(
-                f"there are too few different examples: {len(train)} to learn from, {len(held_out)} held out",
-                why="some of them are set aside to measure the model on",
+                f"there are too few distinct examples: {len(train)} to learn from, {len(held_out)} held out",
+                why="some of them are held out for evaluation",
                 fix="add examples to the file",
             )
         summary = f"{len(train):,} examples to learn from, {len(held_out):,} held out"
         return cls(train, held_out, _digest(held_out), summary=summary)
 
     def evaluated_on(self, examples_max: int) -> LabelledData:
-        """The same data with at most ``examples_max`` held-out examples."""
+        """Return a copy with at most ``examples_max`` held-out examples."""
         held_out = self.held_out.take(slice(examples_max))
         return replace(self, held_out=held_out, held_out_digest=_digest(held_out))
 
     def part(self, part: tuple[int, int] | None) -> Examples:
-        """The training examples, or the k-th of n disjoint parts of them for ``part = (k, n)``, 1 <= k <= n."""
+        """Return the training examples, or for ``part = (k, n)`` the k-th of n disjoint parts, 1 <= k <= n."""
         if part is None:
             return self.train
         k, n = part
@@ -84,10 +84,10 @@ class LabelledData:
 
 
 class LabelledBatches:
-    """Batches drawn with replacement, each a pure function of (``seed``, batch number).
+    """Batches sampled with replacement, each a pure function of ``seed`` and the batch number.
 
-    With a ``preference`` an example's class is drawn first, by these weights among the classes that there are.
-    Raises DataError without an example to draw.
+    With ``preference``, a class is first sampled by those weights from the classes present. Raises DataError
+    if there is nothing to sample.
     """
 
     def __init__(
@@ -97,9 +97,9 @@ class LabelledBatches:
         self._key = blake3(seed).digest()
         self._batch = batch
         self._count = len(examples)
-        self._classes: _Classes | None = None
+        self._classes: _ClassSampler | None = None
         if preference is not None:
-            self._classes = _Classes(examples.y, preference)
+            self._classes = _ClassSampler(examples.y, preference)
             self._count = self._classes.count
         if not self._count:
             raise DataError(
@@ -109,7 +109,6 @@ class LabelledBatches:
             )
 
     def at(self, number: int) -> Examples:
-        """Batch ``number``: ``batch`` examples."""
         if self._classes is None:
             rows = (drawn(self._key, number, self._batch) % self._count).astype(np.intp)
         else:
@@ -117,8 +116,8 @@ class LabelledBatches:
         return self._examples.take(rows)
 
 
-class _Classes:
-    """Rows of the classes that have both examples and weight."""
+class _ClassSampler:
+    """Samples rows from the classes that have both examples and a positive weight."""
 
     def __init__(self, y: Labels, preference: tuple[float, ...]) -> None:
         weights = np.zeros(int(max(y, default=0)) + 1)
@@ -131,19 +130,19 @@ class _Classes:
         self._edges = np.cumsum(weights)
         self.count = int(self._sizes[weights > 0].sum())
 
-    def rows(self, drawn: NDArray[np.uint64]) -> NDArray[np.intp]:
-        """One row for each pair of numbers: the first decides the class, the second the example."""
-        first, second = drawn.reshape(2, -1)
-        # 53 bits make a fraction below 1, so that the last class with weight is the last one found.
+    def rows(self, random: NDArray[np.uint64]) -> NDArray[np.intp]:
+        """Return one row per pair of random numbers: the first picks the class, the second the example."""
+        first, second = random.reshape(2, -1)
+        # 53 bits give a fraction strictly below 1, so the search never passes the last weighted class.
         points = (first >> np.uint64(11)) * 2.0**-53 * self._edges[-1]
         classes = np.searchsorted(self._edges, points, side="right")
-        places = second % self._sizes[classes].astype(np.uint64)
-        rows: NDArray[np.intp] = self._order[self._starts[classes] + places.astype(np.intp)]
+        offsets = second % self._sizes[classes].astype(np.uint64)
+        rows: NDArray[np.intp] = self._order[self._starts[classes] + offsets.astype(np.intp)]
         return rows
 
 
 def _by_hash(examples: Examples) -> tuple[Examples, list[bytes]]:
-    """The different ones among ``examples`` by ascending hash, and the hashes."""
+    """Return the distinct examples sorted by hash, and their hashes."""
     rows = {
         blake3(x.tobytes() + y.tobytes()).digest(): row
         for row, (x, y) in enumerate(zip(examples.x, examples.y, strict=True))

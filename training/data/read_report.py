@@ -1,7 +1,4 @@
-"""What came of reading a node's data: counted while it is read, told in one line.
-
-Owns the words for what was left out and why, and the names of files as people may be shown them.
-"""
+"""Counts what was read and skipped while loading a node's data, and summarizes it in one line."""
 
 from __future__ import annotations
 
@@ -20,10 +17,10 @@ PROGRESS_S = 5.0
 
 
 class LeftOut(Enum):
-    """Why something is not learned from, for one and for several."""
+    """The reason for skipping a file or example, in singular and plural form."""
 
-    NO_TEXT = "file that is no text", "files that are no text"
-    NO_RECORDS = "file without records", "files without records"
+    NO_TEXT = "non-text file", "non-text files"
+    NO_RECORDS = "file without examples", "files without examples"
     EMPTY = "empty file", "empty files"
     CODE_PAGE = (
         "file in an unknown encoding: save it as UTF-8",
@@ -31,13 +28,13 @@ class LeftOut(Enum):
     )
     CLOSED = "file that cannot be opened", "files that cannot be opened"
     DAMAGED = "damaged file", "damaged files"
-    BROKEN_RECORD = "broken record", "broken records"
+    BROKEN_RECORD = "malformed example", "malformed examples"
     REFUSED = "conversation that the chat template refuses", "conversations that the chat template refuses"
-    EMPTY_RECORD = "empty record", "empty records"
+    EMPTY_RECORD = "empty example", "empty examples"
 
 
 class Account:
-    """What was read so far."""
+    """Counts of the files and documents read so far, and of those skipped."""
 
     def __init__(self) -> None:
         self.files = 0
@@ -47,32 +44,32 @@ class Account:
         self._repaired = _Names()
 
     def leave_out(self, why: LeftOut, name: str = "") -> None:
-        """Count what is not learned from. Some have no name."""
+        """Count a skipped file or example. ``name`` may be empty."""
         self._left_out[why].add(name)
 
     def read_as_western(self, name: str) -> None:
-        """Count a file whose encoding is a guess."""
+        """Count a file that was guessed to be Windows-1252."""
         self._western.add(name)
 
     def repaired(self, name: str) -> None:
-        """Count a file in which some characters are damaged."""
+        """Count a file with undecodable characters."""
         self._repaired.add(name)
 
     @property
     def left_out(self) -> str:
-        """What is not learned from, and why; empty where there is nothing."""
+        """A description of everything skipped, with reasons; empty if nothing was."""
         return ", ".join(
             f"{names.count:,} {why.value[names.count > 1]}{f' ({names})' if str(names) else ''}"
             for why, names in self._left_out.items()
         )
 
-    def summary(self, learned: str) -> str:
-        """One line, in which ``learned`` says how much is learned and held out."""
+    def summary(self, sizes: str) -> str:
+        """Return the one-line summary. ``sizes`` describes the amounts of training and held-out data."""
         documents = f", {counted(self.documents, 'document')}" if self.documents != self.files else ""
-        return "; ".join([f"{counted(self.files, 'file')}{documents}: {learned}", *self.remarks()])
+        return "; ".join([f"{counted(self.files, 'file')}{documents}: {sizes}", *self.remarks()])
 
     def remarks(self) -> Iterator[str]:
-        """What people may want to change about their files."""
+        """Yield warnings that the user may want to act on."""
         if self._western.count:
             yield f"read as Windows-1252: {self._western} (if letters look wrong, save as UTF-8)"
         if self._repaired.count:
@@ -82,17 +79,16 @@ class Account:
 
 
 class Progress:
-    """Log lines while something takes long, one every few seconds."""
+    """Logs the progress of a long read every few seconds."""
 
     def __init__(self, event: str, total: int = 0) -> None:
-        """``total``: bytes that there are, where this is known."""
+        """``total`` is the expected number of bytes, or 0 if unknown."""
         self._event = event
         self._total = total
         self._bytes = 0
         self._next_s = time.perf_counter() + PROGRESS_S
 
     def add(self, size: int) -> None:
-        """So many bytes more are done."""
         self._bytes += size
         if time.perf_counter() >= self._next_s:
             of = {"percent": 100 * self._bytes // self._total} if self._total else {}
@@ -101,18 +97,18 @@ class Progress:
 
 
 def counted(count: int, noun: str) -> str:
-    """``1 file``, ``2 files``."""
+    """Format a count with its noun: ``1 file``, ``2 files``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def shown(name: object) -> str:
-    """The name of a file as a terminal may show it."""
+    """Return a file name that is safe and short enough to print in a terminal."""
     text = "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in str(name))
     return text if len(text) <= NAME_CHARACTERS_MAX else "..." + text[3 - NAME_CHARACTERS_MAX :]
 
 
 class _Names:
-    """The first few names, and how many there were."""
+    """A count of names that remembers only the first few."""
 
     def __init__(self) -> None:
         self.count = 0

@@ -1,9 +1,6 @@
-"""A text as batches of windows, of which a model learns to tell the next symbol: a byte, or a token.
+"""Turns text into (input, target) tensors for next-symbol prediction, where a symbol is a byte or a token.
 
-Owns the step from a text to tensors, alike for every model of text: random windows to learn from, windows that follow
-each other to be measured on, and the drawing of a symbol when a model writes. Never knows what a symbol stands for.
-
-Relies on: ``training.data.corpus`` for the order in which a node reads.
+Training uses random windows and evaluation uses consecutive ones.
 """
 
 from __future__ import annotations
@@ -18,15 +15,14 @@ from torch import Tensor
 from gossamer.training.data.corpus import Symbols, TextBatches, held_out_windows
 
 Batch: TypeAlias = tuple[Any, Tensor]
-"""Inputs of n rows, the one argument of the task's model, and their targets, int64 (n, ...), for which the model gives
-logits (n, ..., classes)."""
+"""The model's single input argument for n rows, and int64 targets (n, ...). The logits are (n, ..., classes)."""
 
 NOT_LEARNED = -100
-"""A target that counts in no loss, as torch's cross_entropy has it."""
+"""The target value that the loss ignores; the default of torch's ``cross_entropy``."""
 
 
 class TextWindows:
-    """The windows of one node's text. Raises DataError for a text that is shorter than one."""
+    """The training and held-out windows of a node's text. Raises DataError if a text is shorter than a window."""
 
     def __init__(
         self,
@@ -40,7 +36,7 @@ class TextWindows:
         evaluation_rows: int,
         device: torch.device,
     ) -> None:
-        """``evaluation_rows``: windows in one forward pass of an evaluation."""
+        """``evaluation_rows`` is the number of windows per evaluation forward pass."""
         self._batches = TextBatches(train, seed=seed, batch=batch, context=context, unit=unit)
         self._held_out = held_out_windows(held_out, context, unit)
         self._context = context
@@ -48,11 +44,11 @@ class TextWindows:
         self._device = device
 
     def batch(self, number: int) -> Batch:
-        """Batch ``number``: windows of the training text, and the same one symbol further on."""
+        """Return training batch ``number``. The targets are the inputs shifted by one symbol."""
         return self._shifted(self._batches.at(number))
 
     def held_out(self, symbols_max: int | None) -> Iterator[Batch]:
-        """The held-out text, or about ``symbols_max`` of it: at least one window."""
+        """Yield the held-out text in batches: all of it, or about ``symbols_max``, but at least one window."""
         windows = self._held_out
         if symbols_max is not None:
             windows = windows[: max(1, symbols_max // self._context)]
@@ -65,13 +61,13 @@ class TextWindows:
 
 
 def on_device(array: NDArray[Any], device: torch.device) -> Tensor:
-    """``array`` as a tensor on ``device``, without waiting for a GPU. The caller may free the array at once."""
-    # CUDA sets aside what lies in ordinary memory before the call returns; other devices may read it later.
+    """Copy ``array`` to ``device`` without waiting for a GPU. The caller may free the array immediately."""
+    # CUDA stages pageable memory before the call returns; other devices may read it later.
     return torch.from_numpy(array).to(device, non_blocking=device.type == "cuda")
 
 
 def drawn_symbol(logits_V: Tensor, temperature: float, generator: torch.Generator) -> int:
-    """The symbol that comes next, by what a model says on the CPU; ``temperature`` 0 takes the likeliest."""
+    """Sample the next symbol from CPU logits. A ``temperature`` of 0 takes the argmax."""
     if temperature > 0:
         return int(torch.multinomial((logits_V / temperature).softmax(0), 1, generator=generator))
     return int(logits_V.argmax())

@@ -1,7 +1,4 @@
-"""What this machine has for training: free memory, and whether it computes in bf16 quickly.
-
-Owns every look at the real device; what follows from it is decided in ``training.inner.memory_plan``.
-"""
+"""Detects a device's free memory and bf16 support. ``training.inner.memory_plan`` acts on the result."""
 
 from __future__ import annotations
 
@@ -17,39 +14,37 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 PROCESSOR = Path("/proc/cpuinfo")
 
 BF16_FLAGS = frozenset({"amx_bf16", "avx512_bf16", "bf16"})
-"""By which Linux says that a processor, x86 or ARM, multiplies in bf16."""
+"""The /proc/cpuinfo flags that indicate native bf16 multiplication on x86 or ARM."""
 
 AMPERE = (8, 0)
-"""The first CUDA devices that compute in bf16."""
+"""The first CUDA compute capability with bf16."""
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
-"""CDNA, and RDNA from its third generation."""
+"""CDNA, and RDNA 3 or later."""
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A device and what it can do."""
-
     device: str
     """``cpu``, ``cuda`` or ``mps``."""
     memory: int
-    """Bytes that are free there."""
+    """Free memory, in bytes."""
     fast_bf16: bool
 
 
 def look_at_machine(device: torch.device) -> Machine:
-    """What there is now. Memory that a container or a service may not use does not count."""
+    """Return the device's current capabilities. Free memory respects the cgroup limits of a container or service."""
     if device.type == "cuda":
         free, _ = torch.cuda.mem_get_info(device)
         return Machine("cuda", free, _gpu_multiplies_bf16(device))
-    free = min([psutil.virtual_memory().available, *free_in_groups()])
+    free = min([psutil.virtual_memory().available, *free_in_cgroups()])
     if device.type == "mps":
         free = min(free, torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
         return Machine("mps", free, fast_bf16=False)
-    return Machine("cpu", free, _multiplies_bf16(PROCESSOR))
+    return Machine("cpu", free, _cpu_multiplies_bf16(PROCESSOR))
 
 
-def free_in_groups(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUPS) -> Iterator[int]:
-    """What each control group of this process, of version 1 or 2, leaves of its limit; nothing where none limits it."""
+def free_in_cgroups(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUPS) -> Iterator[int]:
+    """Yield the free bytes under the memory limit of each cgroup (v1 or v2) that limits this process."""
     for line in _text(own).splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers == "":
@@ -60,14 +55,14 @@ def free_in_groups(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUPS) -> Ite
             continue
         folder = root / path.lstrip("/")
         for group in (folder, *folder.parents):
-            if group.is_relative_to(root) and (most := _text(group / limit).strip()).isdecimal():
-                yield max(0, int(most) - int(_text(group / used) or 0) + _cached(group))
+            if group.is_relative_to(root) and (limit_text := _text(group / limit).strip()).isdecimal():
+                yield max(0, int(limit_text) - int(_text(group / used) or 0) + _cached(group))
 
 
 def _cached(group: Path) -> int:
-    """Bytes of files in the memory of ``group``, which are given up when memory is wanted."""
+    """Return the size of the group's page cache, which the kernel reclaims on demand."""
     counts = dict(line.split(" ", 1) for line in _text(group / "memory.stat").splitlines())
-    # Version 1 counts the groups within this one only in its totals.
+    # In cgroup v1, only the total_ counters include child groups.
     return sum(
         int(counts.get(f"total_{kind}") or counts.get(kind) or 0) for kind in ("active_file", "inactive_file")
     )
@@ -79,13 +74,13 @@ def _gpu_multiplies_bf16(device: torch.device) -> bool:
     return torch.cuda.get_device_capability(device) >= AMPERE
 
 
-def _multiplies_bf16(processor: Path) -> bool:
-    flags = (line for line in _text(processor).splitlines() if line.startswith(("flags", "Features")))
+def _cpu_multiplies_bf16(cpuinfo: Path) -> bool:
+    flags = (line for line in _text(cpuinfo).splitlines() if line.startswith(("flags", "Features")))
     return not BF16_FLAGS.isdisjoint(next(flags, "").split())
 
 
 def _text(file: Path) -> str:
-    """What ``file`` says; nothing where it is not there, as on other systems than Linux."""
+    """Return the file's text, or "" if it cannot be read, as on systems other than Linux."""
     try:
         return file.read_text("ascii", errors="replace")
     except OSError:

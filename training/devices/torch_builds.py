@@ -40,7 +40,7 @@ _NVIDIA_SMI_ROW = re.compile(r"(?P<name>.+?), (?P<driver>\d+)\.[\d.]+(?:, (?:(\d
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """A graphics card, as far as the system describes it."""
+    """A GPU as the operating system reports it."""
 
     vendor: Vendor
     name: str
@@ -53,7 +53,7 @@ class Gpu:
 
 
 def find_gpus() -> list[Gpu]:
-    """The GPUs that the drivers report, then those of other vendors on the PCI bus."""
+    """Return the GPUs that drivers report, followed by GPUs of other vendors found on the PCI bus."""
     gpus = _nvidia_gpus() + _amd_gpus()
     missing = _pci_vendors() - {gpu.vendor for gpu in gpus}
     return gpus + [Gpu(vendor, f"{vendor} GPU") for vendor in _PCI_VENDORS.values() if vendor in missing]
@@ -70,7 +70,7 @@ def parse_nvidia_smi(output: str) -> list[Gpu]:
 
 
 def build_for(gpu: Gpu) -> str | None:
-    """The newest build that ``gpu`` can run with its present driver, or None."""
+    """Return the newest build that ``gpu`` can run with its current driver, or None."""
     if gpu.vendor == "AMD":
         return ROCM if gpu.architecture in ROCM_ARCHITECTURES else None
     if gpu.driver is None or gpu.capability is None:
@@ -83,7 +83,7 @@ def build_for(gpu: Gpu) -> str | None:
 
 
 def choose_build(gpus: Sequence[Gpu]) -> str | None:
-    """The build that runs on all usable NVIDIA cards, or else on the newest; ROCm if there are only AMD cards."""
+    """Return a build that runs on all usable NVIDIA cards, or else on the newest. With only AMD cards, return ROCm."""
     builds = {build_for(gpu) for gpu in gpus}
     has_blackwell = any(gpu.capability and gpu.capability >= BLACKWELL for gpu in gpus)
     preferred = (CUDA_13, CUDA_12, ROCM) if has_blackwell else (CUDA_12, CUDA_13, ROCM)
@@ -91,7 +91,7 @@ def choose_build(gpus: Sequence[Gpu]) -> str | None:
 
 
 def pip_arguments(build: str) -> str:
-    """Arguments for ``pip install``. The version names the build, so pip replaces any other one."""
+    """Return the arguments for ``pip install``. The version includes the build, so pip replaces any other build."""
     return f"torch=={TORCH}+{build} --index-url https://download.pytorch.org/whl/{build}"
 
 
@@ -103,10 +103,10 @@ def _nvidia_gpus() -> list[Gpu]:
     for fields in ("name,driver_version,compute_cap", "name,driver_version"):
         command = [program, f"--query-gpu={fields}", "--format=csv,noheader"]
         try:
-            done = subprocess.run(command, capture_output=True, timeout=NVIDIA_SMI_S_MAX, check=False)  # noqa: S603
+            result = subprocess.run(command, capture_output=True, timeout=NVIDIA_SMI_S_MAX, check=False)  # noqa: S603
         except (OSError, subprocess.TimeoutExpired):
             break
-        if gpus := parse_nvidia_smi(done.stdout.decode(errors="replace")):
+        if gpus := parse_nvidia_smi(result.stdout.decode(errors="replace")):
             return gpus
     return []
 
@@ -115,8 +115,8 @@ def _amd_gpus() -> list[Gpu]:
     gpus = []
     for file in sorted(SYSFS.glob("class/kfd/kfd/topology/nodes/*/properties")):
         # Two decimal digits each for minor version and stepping: 90010 is gfx90a. CPUs have 0.
-        if found := re.search(r"^gfx_target_version (\d+)(\d\d)(\d\d)$", _read(file), re.MULTILINE):
-            architecture = f"gfx{found[1]}{int(found[2]):x}{int(found[3]):x}"
+        if match := re.search(r"^gfx_target_version (\d+)(\d\d)(\d\d)$", _read(file), re.MULTILINE):
+            architecture = f"gfx{match[1]}{int(match[2]):x}{int(match[3]):x}"
             gpus.append(Gpu("AMD", f"AMD GPU {architecture}", architecture=architecture))
     return gpus
 

@@ -1,4 +1,4 @@
-"""Whether the installed torch can use this machine's GPU, and if not, why and how to fix it."""
+"""Diagnoses why the installed torch cannot use this machine's GPU, and suggests a fix."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class UnusedGpu:
 
 @dataclass(frozen=True, slots=True)
 class InstalledTorch:
-    """What the installed torch was built for."""
+    """The build configuration of the installed torch."""
 
     version: str
     cuda: int | None = None
@@ -48,7 +48,7 @@ class InstalledTorch:
 
 
 def has_kernels_for(index: int | None) -> bool:
-    """Whether torch has code for a CUDA or ROCm device; ``torch.cuda.is_available`` does not check this."""
+    """Return whether torch has kernels for a CUDA or ROCm device. ``torch.cuda.is_available`` does not check this."""
     architectures = torch.cuda.get_arch_list()
     if torch.version.hip:
         own = torch.cuda.get_device_properties(index).gcnArchName.partition(":")[0]
@@ -57,7 +57,7 @@ def has_kernels_for(index: int | None) -> bool:
 
 
 def find_unused_gpu() -> UnusedGpu | None:
-    """Explain why torch cannot use a GPU. None if there is none, or if the user has hidden them all."""
+    """Explain why torch cannot use a GPU. Returns None if there is no GPU or the user has hidden them all."""
     if any(os.environ.get(name) in ("", "-1") for name in _VISIBILITY_VARIABLES):
         return None
     installed = InstalledTorch(
@@ -70,13 +70,13 @@ def find_unused_gpu() -> UnusedGpu | None:
 
 
 def diagnose(gpus: Sequence[Gpu], installed: InstalledTorch) -> UnusedGpu | None:
-    """Why ``installed`` does not use ``gpus``. Of several, it describes the one that is easiest to put to use."""
+    """Explain why ``installed`` does not use ``gpus``. If there are several, pick the one that is easiest to fix."""
     build = choose_build(gpus)
-    found = []
+    diagnoses = []
     for gpu in sorted(gpus, key=lambda gpu: build_for(gpu) != build):
         why, fix = _diagnose(gpu, installed)
-        found.append(UnusedGpu(f"the {gpu.name} is not used", why, fix))
-    return min(found, key=lambda unused: not unused.fix, default=None)
+        diagnoses.append(UnusedGpu(f"the {gpu.name} is not used", why, fix))
+    return min(diagnoses, key=lambda unused: not unused.fix, default=None)
 
 
 def _diagnose(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
@@ -96,7 +96,7 @@ def _diagnose(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
 
 
 def _diagnose_driver(gpu: Gpu) -> tuple[str, str]:
-    """No build runs with this driver."""
+    """Diagnose a card whose driver is too old for any build."""
     needed = DRIVER_MIN[13 if gpu.capability and gpu.capability >= BLACKWELL else 12]
     if gpu.capability is None and (gpu.driver or 0) >= needed:
         return "its driver reports no compute capability", "check the driver: nvidia-smi"
@@ -109,7 +109,7 @@ def _diagnose_driver(gpu: Gpu) -> tuple[str, str]:
 
 
 def _diagnose_build(gpu: Gpu, build: str, installed: InstalledTorch) -> tuple[str, str]:
-    """``build`` would run on this NVIDIA card and its driver."""
+    """Diagnose an NVIDIA card that ``build`` would support with its current driver."""
     assert gpu.driver is not None
     assert gpu.capability is not None
     name, install = f"torch {installed.version}", f"pip install {pip_arguments(build)}"
@@ -143,10 +143,10 @@ def _diagnose_amd(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
 
 def _supports(architectures: Sequence[str], capability: tuple[int, int]) -> bool:
     """Binary code (sm_XY) runs on later cards of the same major version, PTX (compute_XY) on all later cards."""
-    parsed = [found for each in architectures if (found := re.match(r"(sm|compute)_(\d+)(\d)", each))]
+    parsed = [match for each in architectures if (match := re.match(r"(sm|compute)_(\d+)(\d)", each))]
     return not parsed or any(
         (int(major), int(minor)) <= capability and (kind == "compute" or int(major) == capability[0])
-        for kind, major, minor in (found.groups() for found in parsed)
+        for kind, major, minor in (match.groups() for match in parsed)
     )
 
 

@@ -1,7 +1,4 @@
-"""What weights are worth on what is held out of a task.
-
-Owns the two measures that people read, loss and accuracy, alike for every mode of training. Changes nothing.
-"""
+"""Held-out loss and accuracy, computed the same way in every training mode."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from gossamer.training.inner.tasks import Task
 
 @torch.inference_mode()
 def held_out_loss(task: Task, weights: dict[str, Tensor], bytes_max: int | None) -> float:
-    """Mean loss in fp32 over what is held out, or about ``bytes_max`` of it: nats per target, whatever that is."""
+    """Return the mean fp32 cross-entropy per target over the held-out data, or about ``bytes_max`` of it."""
     total, count = 0.0, 0
     for inputs, targets in task.held_out(bytes_max):
         logits = functional_call(task.model, weights, (inputs,))
@@ -29,10 +26,10 @@ def held_out_loss(task: Task, weights: dict[str, Tensor], bytes_max: int | None)
 
 @torch.inference_mode()
 def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
-    """The share of held-out targets that are found likeliest."""
-    right, count = 0, 0
+    """Return the top-1 accuracy over the held-out targets."""
+    correct, count = 0, 0
     for inputs, targets in task.held_out(None):
         logits = functional_call(task.model, weights, (inputs,))
-        right += int((logits.argmax(-1) == targets).sum())
+        correct += int((logits.argmax(-1) == targets).sum())
         count += int((targets != NOT_LEARNED).sum())
-    return right / count
+    return correct / count

@@ -1,7 +1,6 @@
-"""How a model is run where memory is short: a batch in pieces, and activations computed twice.
+"""Micro-batching and activation checkpointing.
 
-Owns both ways; when they are used is decided in ``training.inner.memory_plan``. Neither changes what is learned,
-but for rounding.
+``training.inner.memory_plan`` decides when to use them. Neither changes the result, apart from rounding.
 """
 
 from __future__ import annotations
@@ -19,32 +18,32 @@ from gossamer.training.models.packed_inputs import PackedInputs
 
 
 def in_pieces(batch: Batch, rows: int | None) -> Iterator[Batch]:
-    """``batch`` as batches of at most ``rows`` rows; None: as it is."""
+    """Split ``batch`` into micro-batches of at most ``rows`` rows. With None, yield it whole."""
     inputs, targets = batch
     packed = isinstance(inputs, PackedInputs)
     count = len(inputs.tokens if packed else inputs)
     if rows is None or count <= rows:
         yield batch
     elif packed and inputs.places is not None:
-        yield from _pieces_with_places(inputs, targets, rows)
+        yield from _split_sparse_targets(inputs, targets, rows)
     else:
         for start in range(0, count, rows):
             part = slice(start, start + rows)
             yield _rows_of(inputs, part) if packed else inputs[part], targets[part]
 
 
-def _pieces_with_places(inputs: PackedInputs, targets: torch.Tensor, rows: int) -> Iterator[Batch]:
-    """Targets are those of the places, which ascend."""
+def _split_sparse_targets(inputs: PackedInputs, targets: torch.Tensor, rows: int) -> Iterator[Batch]:
+    """Split a batch that has targets only at the ascending positions ``inputs.logit_indices``."""
     assert inputs.places is not None
     count, length = inputs.tokens.shape
     starts = range(0, count, rows)
     firsts = torch.tensor([start * length for start in starts], device=inputs.places.device)
     bounds = [*torch.searchsorted(inputs.places, firsts).tolist(), len(inputs.places)]
     for index, start in enumerate(starts):
-        learned = slice(bounds[index], bounds[index + 1])
-        if learned.start < learned.stop:
-            piece = _rows_of(inputs, slice(start, start + rows))
-            yield piece._replace(places=inputs.places[learned] - start * length), targets[learned]
+        selected = slice(bounds[index], bounds[index + 1])
+        if selected.start < selected.stop:
+            micro_batch = _rows_of(inputs, slice(start, start + rows))
+            yield micro_batch._replace(places=inputs.places[selected] - start * length), targets[selected]
 
 
 def _rows_of(inputs: PackedInputs, rows: slice) -> PackedInputs:
@@ -53,17 +52,17 @@ def _rows_of(inputs: PackedInputs, rows: slice) -> PackedInputs:
 
 
 def in_one_shape(batch: Batch) -> Batch:
-    """``batch`` with a target for every token: a compiled model is compiled anew for each number of targets."""
+    """Pad the targets to one per token, because ``torch.compile`` recompiles for each new number of targets."""
     inputs, targets = batch
     if not isinstance(inputs, PackedInputs) or inputs.places is None:
         return batch
-    everywhere = targets.new_full((inputs.tokens.numel(),), NOT_LEARNED)
-    everywhere[inputs.places] = targets
-    return inputs._replace(places=None), everywhere.view_as(inputs.tokens)
+    dense = targets.new_full((inputs.tokens.numel(),), NOT_LEARNED)
+    dense[inputs.places] = targets
+    return inputs._replace(places=None), dense.view_as(inputs.tokens)
 
 
 def checkpoint_layers(model: nn.Module) -> None:
-    """Let each layer of ``model`` keep its inputs alone, and compute the rest again on the way back."""
+    """Enable activation checkpointing: each layer stores only its inputs and recomputes the rest for backward."""
     lists = (module for module in model.modules() if isinstance(module, nn.ModuleList))
     layers = max(lists, key=lambda layers: sum(parameter.numel() for parameter in layers.parameters()))
     for layer in layers:

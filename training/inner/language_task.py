@@ -1,10 +1,7 @@
-"""A causal language model of transformers learns to tell the next token of a text, of an answer or of a completion.
+"""Next-token prediction with a Hugging Face causal language model, in every training mode.
 
-Owns the task of Hugging Face models, in every mode of training: the model, wholly trained or with adapters, and the way
-from documents to its inputs. Losses are per token that is learned. Holds no training state.
-
-Relies on: ``training.tokens.dataset`` for what is held out and for the order of documents,
-``training.tokens.tokenization`` for which of their tokens are learned.
+The task combines the model, with or without adapters, and its tokenized data. Losses are averaged over the
+tokens in the loss mask. It holds no training state.
 """
 
 from __future__ import annotations
@@ -30,15 +27,13 @@ from gossamer.training.tokens.dataset import Packed, TokenData
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 EVALUATION_LOGITS = 1 << 25
-"""Numbers in the logits of one forward pass of an evaluation: 128 MiB."""
+"""Limit on the logits of one evaluation forward pass, in elements (128 MiB)."""
 
 FEW_LEARNED = 0.875
-"""Below this share of learned tokens, the others get no logits."""
+"""If a smaller fraction of a batch's tokens is in the loss mask, logits are computed only for those tokens."""
 
 
 class LanguageTask(TunedModel):
-    """A Hugging Face model, and documents as its tokens."""
-
     unit = "token"
 
     def __init__(
@@ -53,9 +48,9 @@ class LanguageTask(TunedModel):
         folder: Path | None = None,
         base_dtype: BaseDtype = "fp32",
     ) -> None:
-        """``folder`` has the files of weights; without it, what the model's weights are means nothing yet.
+        """Load the weights from ``folder``. Without it, they are placeholders until the caller writes them.
 
-        Raises PretrainedError for a model that cannot be used, and DataError where there is too little to learn.
+        Raises PretrainedError for an unusable model and DataError if there is too little data.
         """
         model = spec.model
         assert isinstance(model, HuggingFaceSpec)
@@ -83,61 +78,61 @@ class LanguageTask(TunedModel):
         self._device = device
 
     def batch(self, number: int) -> Batch:
-        """Documents in rows, and the token that follows each."""
         return self._tensors(self._batches.at(number))
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
-        """What is held out, in rows like those of a batch."""
         vocabulary = self._tokenizer.get_vocab_size()
         rows = max(1, EVALUATION_LOGITS // (self.spec.context * vocabulary))
-        pieces = self._held_out(context=self.spec.context, rows=rows)
+        batches = self._held_out(context=self.spec.context, rows=rows)
         if bytes_max is not None and bytes_max < self.held_out_bytes:
-            pieces = _first(list(pieces), bytes_max / self.held_out_bytes)
-        return map(self._tensors, pieces)
+            batches = _first_rows(list(batches), bytes_max / self.held_out_bytes)
+        return map(self._tensors, batches)
 
     @torch.inference_mode()
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """``count`` bytes that the model writes, or fewer of a model whose tokens mean nothing; the same call gives the
-        same bytes. ``temperature`` 0 takes the likeliest token."""
+        """Generate ``count`` bytes deterministically. A ``temperature`` of 0 decodes greedily.
+
+        Returns fewer bytes if the model's tokens decode to nothing.
+        """
         generator = torch.Generator().manual_seed(self._seed)
         text = prompt.decode(errors="replace") or "\n"
-        # A tokenizer may drop a lone line break; something has to come first.
+        # A tokenizer may drop a lone newline, but the model needs at least one token.
         tokens = self._tokenizer.encode(text, add_special_tokens=False).ids or [0]
-        begun = len(self._text(tokens))
+        prompt_bytes = len(self._text(tokens))
         for _ in range(count):
             window_BT = torch.tensor([tokens[-self.spec.context :]], device=self._device)
             last = torch.tensor([window_BT.shape[1] - 1], device=self._device)
             logits_1V = functional_call(self.model, weights, (PackedInputs(window_BT, places=last),))
             tokens.append(drawn_symbol(logits_1V[0].float().cpu(), temperature, generator))
-            if len(self._text(tokens)) >= begun + count:
+            if len(self._text(tokens)) >= prompt_bytes + count:
                 break
-        return self._text(tokens)[begun:][:count]
+        return self._text(tokens)[prompt_bytes:][:count]
 
     def _text(self, tokens: list[int]) -> bytes:
         text: str = self._tokenizer.decode(tokens, skip_special_tokens=False)
         return text.encode()
 
     def _tensors(self, packed: Packed) -> Batch:
-        learned = packed.targets != NOT_LEARNED
+        mask = packed.targets != NOT_LEARNED
         targets, places = packed.targets, None
-        if learned.mean() < FEW_LEARNED:
-            targets = targets[learned]
-            places = on_device(learned.ravel().nonzero()[0], self._device)
+        if mask.mean() < FEW_LEARNED:
+            targets = targets[mask]
+            places = on_device(mask.ravel().nonzero()[0], self._device)
         tokens, positions = (on_device(part, self._device).long() for part in packed[:2])
         return PackedInputs(tokens, positions, places), on_device(targets, self._device)
 
 
 def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:
-    """What the section ``data`` of a spec calls its source."""
+    """Return the ``source`` tag of a spec's data section."""
     source: Literal["stdlib", "text", "jsonl"] = data.__struct_config__.tag
     return source
 
 
-def _first(pieces: list[Packed], share: float) -> Iterator[Packed]:
-    """About ``share`` of the rows of ``pieces``, one at least."""
-    left = max(1, round(share * sum(len(piece.tokens) for piece in pieces)))
-    for piece in pieces:
+def _first_rows(batches: list[Packed], share: float) -> Iterator[Packed]:
+    """Yield about the first ``share`` of the rows of ``batches``, and at least one row."""
+    left = max(1, round(share * sum(len(batch.tokens) for batch in batches)))
+    for batch in batches:
         if left <= 0:
             return
-        yield Packed(piece.tokens[:left], piece.positions[:left], piece.targets[:left])
-        left -= len(piece.tokens)
+        yield Packed(batch.tokens[:left], batch.positions[:left], batch.targets[:left])
+        left -= len(batch.tokens)

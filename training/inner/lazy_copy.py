@@ -1,7 +1,7 @@
-"""Copies of vectors as they are at one moment, made while training goes on.
+"""Point-in-time copies of vectors, made concurrently with training.
 
-Between two changes of the weights lies most of a training step, which only reads them. So a copy is made beside it, and
-whoever must not change them under it first copies what is left.
+Most of a training step only reads the weights, so another thread can copy them meanwhile. Before changing the
+weights, the writer finishes any copies that are still pending.
 """
 
 from __future__ import annotations
@@ -13,47 +13,48 @@ from collections.abc import Iterable, Iterator
 
 from torch import Tensor
 
-STRETCH = 1 << 22
-"""Values copied at a time: who comes to help waits no longer than for these."""
+COPY_BLOCK = 1 << 22
+"""Elements copied per lock acquisition. This bounds how long another thread waits to take part."""
 
 
 class Copying:
-    """``pairs``: room, and what is to be copied there as it is now."""
+    """A pending copy of each ``(destination, source)`` pair."""
 
     def __init__(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
-        self._left = deque(_stretches(pairs))
-        self._at_it = threading.Lock()
+        self._remaining = deque(_blocks(pairs))
+        self._lock = threading.Lock()
 
     def finish(self) -> None:
-        """Return once all is copied. May be called by several threads."""
-        while self._left:
-            with self._at_it:
-                if self._left:
-                    room, values = self._left[0]
-                    room.copy_(values)
-                    self._left.popleft()  # Only now: what is not in the list any more may be changed.
+        """Block until everything is copied. Several threads may call this at once."""
+        while self._remaining:
+            with self._lock:
+                if self._remaining:
+                    destination, values = self._remaining[0]
+                    destination.copy_(values)
+                    # Pop only after copying: a writer may change a block once it leaves the queue.
+                    self._remaining.popleft()
 
 
 class Copyings:
-    """Those of one owner of vectors, for as long as anybody waits for them. Used by one thread at a time."""
+    """Weak references to the pending copies of one writer's vectors. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._begun: list[weakref.ref[Copying]] = []
+        self._pending: list[weakref.ref[Copying]] = []
 
     def begin(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Copying:
-        """One more, of which nothing is copied yet."""
-        copying = Copying(pairs)
-        self._begun = [*(begun for begun in self._begun if begun()), weakref.ref(copying)]
-        return copying
+        """Register a copy without starting it."""
+        copy = Copying(pairs)
+        self._pending = [*(ref for ref in self._pending if ref()), weakref.ref(copy)]
+        return copy
 
     def finish(self) -> None:
-        """Return once all are done."""
-        while self._begun:
-            if copying := self._begun.pop()():
-                copying.finish()
+        """Complete every copy that is still referenced."""
+        while self._pending:
+            if copy := self._pending.pop()():
+                copy.finish()
 
 
-def _stretches(pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[tuple[Tensor, Tensor]]:
-    for room, values in pairs:
-        for start in range(0, len(values), STRETCH):
-            yield room[start : start + STRETCH], values[start : start + STRETCH]
+def _blocks(pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[tuple[Tensor, Tensor]]:
+    for destination, values in pairs:
+        for start in range(0, len(values), COPY_BLOCK):
+            yield destination[start : start + COPY_BLOCK], values[start : start + COPY_BLOCK]

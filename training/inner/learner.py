@@ -1,9 +1,9 @@
-"""What a node trains, as the node sees it: counters, flat weights in fragments, steps, a loss and a saved state.
+"""The interface between a node and the model that it trains.
 
-Owns the seam between a node and what learns in it, and what every learner demands of the values it is given. In life
-that is ``training.inner.trainer``; a simulation may hand in anything whose weights are a flat vector. A learner
-never waits, never looks at a clock and knows no peers. It is not thread-safe: the node calls one method at a time,
-except ``read`` and what ``reading`` and ``snapshot`` return, which may run beside the others.
+The production implementation is ``training.inner.trainer.Trainer``; simulations may substitute anything whose
+weights are a flat vector. A learner never blocks on I/O, reads a clock or deals with peers. It is not
+thread-safe: the node calls one method at a time. The exceptions are ``read`` and the objects returned by
+``lazy_read`` and ``snapshot``, which may be used concurrently with training.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from gossamer.training.outer.rebasing import Anchor, Origin
 from gossamer.training.spec.run_spec import RunSpec
 
 Snapshot = Iterable[Data]
-"""A saved state, to be read once, part by part; each is good until the next one is asked for."""
+"""A checkpoint as a one-shot stream of parts. Each part is valid only until the next is requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class SliceReport:
-    """What a slice of inner steps did; ``loss`` is their mean training loss."""
+    """The result of ``run_slice``. ``loss`` is the mean training loss."""
 
     steps: int
     tokens: int
@@ -38,41 +38,41 @@ class Learner(Protocol):
     """One node's model in training. Weights are flat fp32 CPU tensors in the order of ``layout``."""
 
     stage: tuple[int, int]
-    """The steps that the run is between: the learning rate follows it where this learner is faster or slower."""
+    """The range of steps that the swarm is in. It clamps the learning-rate schedule of a faster or slower learner."""
 
     is_wanted: Callable[[], bool]
-    """Whether somebody waits for the weights; asked while steps are taken."""
+    """Returns True if another task is waiting for the weights. Polled between steps."""
 
     @property
     def spec(self) -> RunSpec:
-        """The run."""
+        """The run spec."""
 
     @property
     def step(self) -> int:
-        """Inner steps since the beginning of the run."""
+        """Inner steps taken since the start of the run."""
 
     @property
     def tokens(self) -> int:
-        """What was learned from since the beginning of the run: the weight of this learner in a merge."""
+        """Tokens trained on since the start of the run. They determine this learner's weight in a merge."""
 
     @property
     def layout(self) -> ParameterLayout:
-        """Where each tensor lies in the weights, and how they are cut into fragments."""
+        """The layout of the flat weights and their fragments."""
 
     @property
     def device(self) -> torch.device:
-        """Where the steps are computed."""
+        """The device that training runs on."""
 
     def run_slice(self, steps: int) -> SliceReport:
-        """Take ``steps`` inner steps, or fewer, but one at least, where somebody waits for the weights."""
+        """Take ``steps`` inner steps. Stops early, after at least one step, if ``should_yield`` returns True."""
 
     def read(self, fragment: int | None = None) -> Tensor:
-        """A copy of the live weights, or of one fragment of them."""
+        """Return a copy of the live weights, or of one fragment."""
 
     def reading(self) -> Callable[[], Tensor]:
-        """The live weights as they are now, for whoever calls what is returned: once or more, and beside training.
+        """Start a lazy copy of the live weights. Returns a thread-safe, repeatable callable that completes it.
 
-        Steps that are taken before the first call has returned may be in them, or in parts of them.
+        Parts of the copy may include steps taken before the first call returns.
         """
 
     def add(self, fragment: int | None, delta: Tensor) -> None:
@@ -82,24 +82,26 @@ class Learner(Protocol):
         """Replace the live weights. Raises ValueError unless every element is finite."""
 
     def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
-        """Put the live weights from ``start`` on onto ``anchor``, as many as it has, and what they have beyond ``base``
-        on top; None: nothing. All are finite."""
+        """Set ``live <- global_weights + (live - base)`` for the slice at ``start`` that ``global_weights`` covers.
+
+        If ``base`` is None, local progress is discarded. All inputs must be finite.
+        """
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        """Held-out loss of the live weights, or of ``values``; ``bytes_max`` bounds the data it reads."""
+        """Return the held-out loss of the live weights, or of ``values``, on at most about ``bytes_max`` of data."""
 
     def save(self) -> bytes:
-        """Everything needed to go on."""
+        """Return a checkpoint with everything needed to resume."""
 
     def snapshot(self) -> Snapshot:
-        """The same as of now, for whoever reads it: beside training, too."""
+        """Capture a checkpoint now, as a stream that another thread may read while training continues."""
 
     def load(self, data: bytes) -> None:
-        """Go on from what ``save`` returned. Raises CheckpointError, and changes nothing, unless all of it is sound."""
+        """Restore a checkpoint. If any of it is invalid, raise CheckpointError and change nothing."""
 
 
 def check_values(values: Tensor, count: int) -> None:
-    """Raise ValueError unless ``values`` is what may enter weights: ``count`` elements, all of them finite."""
+    """Raise ValueError unless ``values`` has exactly ``count`` elements, all finite."""
     if values.shape != (count,):
         raise ValueError(f"shape {tuple(values.shape)}, expected ({count},)")
     if not all_finite(values):

@@ -1,12 +1,10 @@
-"""How a model is run so that it fits the machine, and whether it can be.
+"""Decides whether and how a model fits in a device's memory.
 
-Owns every decision that follows from a model's size and the machine: what a frozen model is held in, whether steps are
-computed in bf16, whether activations are computed twice, and how many rows of a batch are worked on at once. None of
-them changes what is learned, but for rounding. Everything here is arithmetic on plain numbers, so a model can be
-refused before it is downloaded.
+A plan sets the dtype of a frozen base model, bf16 autocast, activation checkpointing and the micro-batch
+size. None of these changes the result, apart from rounding. Planning needs only the model's dimensions, so a
+model that is too large is rejected before it is downloaded.
 
-Memory is estimated from what was measured of GPT-2, Llama and the GPT of ``training.models.gpt``, a little to the
-safe side.
+The estimates are slightly conservative and come from measurements of GPT-2, Llama and the built-in GPT.
 """
 
 from __future__ import annotations
@@ -28,86 +26,87 @@ BasePrecision: TypeAlias = Literal["auto", "fp32", "bf16", "4bit"]
 CheckpointActivations: TypeAlias = Literal["auto", "on", "off"]
 
 MEMORY_SHARE = 0.9
-"""Of the free memory may be used."""
+"""Fraction of the free memory that a plan may use."""
 
 TOKENS_AT_ONCE = 512
-"""More in a piece of a batch make a processor no quicker. With fewer, steps slow down, and computing activations twice
-to make room is worth it."""
+"""Target tokens per micro-batch. More do not speed up a CPU. Fewer slow steps down enough that activation
+checkpointing pays off.
+"""
 
 DTYPE_BYTES: dict[BaseDtype, float] = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
-"""Of a frozen parameter."""
+"""Bytes per frozen parameter."""
 
 TRAINED_BYTES = 16
-"""Of a trained parameter: weight, gradient and two vectors of the optimizer, in fp32."""
+"""Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
 
 REDUCED_COPY_BYTES = 2
-"""More of a trained parameter while a step is computed in bf16."""
+"""Extra bytes per trainable parameter under bf16 autocast."""
 
 SWARM_BYTES = 24
-"""Of a trained parameter, in the machine's own memory: anchor, momentum, what is owed, and copies during a merge."""
+"""Host bytes per trainable parameter: global weights, outer momentum, error-feedback residual and merge buffers."""
 
 ACTIVATION_BYTES = {False: 112, True: 80}
-"""Kept for the way back, of each layer, token and unit of width: in fp32, and in bf16."""
+"""Bytes saved for backward per layer, token and unit of width, keyed by whether autocast is on."""
 
 LAYER_INPUT_BYTES = 4
-"""What is left of that where activations are computed twice."""
+"""Replaces ``ACTIVATION_BYTES`` under activation checkpointing."""
 
 LOGIT_BYTES = {False: 20, True: 24}
-"""Of each token and symbol of the vocabulary: logits, their logarithms and gradients, at the worst moment."""
+"""Peak bytes per token and vocabulary entry (logits, log-probabilities, gradients), keyed by autocast."""
 
 CONTEXT_MIN = 64
-"""No shorter context is recommended."""
+"""The shortest context that an error message suggests."""
 
 ADAPTERS_SHARE = 100
-"""One parameter in so many is trained with usual adapters."""
+"""Typical ratio of base-model parameters to adapter parameters."""
 
 
 class FitError(GossamerError):
-    """A model that cannot be trained on this machine, or not as its owner wants."""
+    """The model cannot be trained on this machine with the given settings."""
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What is trained, in numbers."""
+    """The dimensions of a training job."""
 
     parameters: int
     trained: int
-    """As many as there are, or the adapters'."""
+    """Trainable parameters: all of them, or only the adapters'."""
     layers: int
     width: int
     vocabulary: int
     context: int
     batch: int
-    """Rows of a batch."""
+    """Sequences per batch."""
     pretrained: bool = False
-    """Whether it is a Hugging Face model, which could be given adapters."""
+    """True for a Hugging Face model, which could use adapters."""
 
     @property
     def frozen(self) -> int:
-        """Parameters of the model below adapters."""
+        """The number of frozen base-model parameters; 0 without adapters."""
         return self.parameters if self.trained < self.parameters else 0
 
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """How a model is run here."""
+    """The execution settings for one model on one device."""
 
     base_dtype: BaseDtype
-    """What a frozen model is held in."""
+    """The dtype of a frozen base model."""
     autocast: bool
-    """Whether matrices are multiplied in bf16."""
+    """True if matrix multiplications run in bf16."""
     checkpoint_activations: bool
     compile: bool
     rows: int
-    """Rows of a batch that are worked on at once."""
+    """Sequences per micro-batch."""
     summary: str
-    """All of this in a sentence."""
+    """A one-line description for the user."""
 
 
 def work_of(spec: RunSpec, config: str | None = None) -> Work | None:
-    """The work of a run; ``config`` is the text of a Hugging Face model's. None for an MLP, which fits everywhere.
+    """Return the run's workload, or None for an MLP, which always fits.
 
-    Raises PretrainedError for a config of no use.
+    ``config`` is the text of a Hugging Face model's config. Raises PretrainedError if it is unusable.
     """
     model = spec.model
     if isinstance(model, MlpSpec):
@@ -122,14 +121,14 @@ def work_of(spec: RunSpec, config: str | None = None) -> Work | None:
             context=model.context,
             batch=spec.train.batch,
         )
-    assert config is not None, "a Hugging Face model is known by its config"
-    sketch = huggingface.look(config, model.context)
+    assert config is not None, "a Hugging Face model needs its config"
+    info = huggingface.look(config, model.context)
     return Work(
-        parameters=sketch.parameters,
-        trained=_count_trained(config, model, sketch.parameters),
-        layers=sketch.layers,
-        width=sketch.width,
-        vocabulary=sketch.vocabulary,
+        parameters=info.parameters,
+        trained=_count_trained(config, model, info.parameters),
+        layers=info.layers,
+        width=info.width,
+        vocabulary=info.vocabulary,
         context=model.context,
         batch=spec.train.batch,
         pretrained=True,
@@ -151,23 +150,23 @@ def fit_to(
     base_precision: BasePrecision = "auto",
     checkpoint_activations: CheckpointActivations = "auto",
 ) -> Fit:
-    """How ``work`` is done on ``machine``; ``reduced`` is whether the run allows bf16, the rest is its owner's choice.
+    """Plan how to run ``work`` on ``machine``. Raises FitError if it does not fit.
 
-    Raises FitError where it cannot be done.
+    ``allow_bf16`` comes from the run spec; the other options are the user's settings.
     """
     if base_precision == "4bit" and machine.device != "cuda":
         raise FitError(
-            f"a model cannot be held in 4 bits on the device {machine.device}",
-            why="the library that does it, bitsandbytes, is used on NVIDIA GPUs only",
+            f"4-bit quantization is not available on the device {machine.device}",
+            why="it uses bitsandbytes, which is supported only on NVIDIA GPUs",
             fix="set base_precision = auto in config.toml",
         )
     draft = _draft(machine, work, reduced=reduced, base_precision=base_precision)
-    ways = {"auto": (False, True), "on": (True,), "off": (False,)}[checkpoint_activations]
-    plans = [replace(draft, checkpoint_activations=way) for way in ways]
+    options = {"auto": (False, True), "on": (True,), "off": (False,)}[checkpoint_activations]
+    plans = [replace(draft, checkpoint_activations=option) for option in options]
     enough = min(work.batch, -(-TOKENS_AT_ONCE // work.context))
-    # A processor's memory is its owner's too. Models from nothing are small, and their batches stay whole.
-    wanted = enough if machine.device == "cpu" and work.pretrained else work.batch
-    plans = [replace(plan, rows=min(wanted, _rows_that_fit(machine, work, plan))) for plan in plans]
+    # On a CPU, leave memory for the user's other programs. Built-in models are small, so keep their batches whole.
+    rows_max = enough if machine.device == "cpu" and work.pretrained else work.batch
+    plans = [replace(plan, rows=min(rows_max, _rows_that_fit(machine, work, plan))) for plan in plans]
     chosen = next((plan for plan in plans if plan.rows >= enough), max(plans, key=lambda plan: plan.rows))
     if chosen.rows == 0:
         raise _too_large(machine, work, plans[-1])
@@ -176,15 +175,15 @@ def fit_to(
 
 
 def _draft(machine: Machine, work: Work, *, reduced: bool, base_precision: BasePrecision) -> Fit:
-    """What does not depend on memory. A processor without instructions for bf16 takes 90 times as long with it."""
-    quick = reduced and machine.fast_bf16
-    held: BaseDtype = "fp32"
+    """Choose the dtypes. bf16 is 90 times slower on a CPU that lacks bf16 instructions."""
+    use_bf16 = reduced and machine.fast_bf16
+    dtype: BaseDtype = "fp32"
     if work.frozen:
         chosen: dict[BasePrecision, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
-        held = chosen.get(base_precision, "bf16" if quick else "fp32")
+        dtype = chosen.get(base_precision, "bf16" if use_bf16 else "fp32")
     return Fit(
-        base_dtype=held,
-        autocast=quick and (machine.device == "cuda" or held != "fp32"),
+        base_dtype=dtype,
+        autocast=use_bf16 and (machine.device == "cuda" or dtype != "fp32"),
         checkpoint_activations=False,
         compile=False,
         rows=work.batch,
@@ -193,18 +192,18 @@ def _draft(machine: Machine, work: Work, *, reduced: bool, base_precision: BaseP
 
 
 def memory_needed(machine: Machine, work: Work, fit: Fit) -> int:
-    """Bytes on the device that ``work`` takes when it is done so: what lasts, and the largest piece of a batch."""
-    return _lasting(machine, work, fit) + fit.rows * _row(work, fit)
+    """Return the estimated peak device memory in bytes: persistent state plus one micro-batch."""
+    return _persistent_bytes(machine, work, fit) + fit.rows * _row_bytes(work, fit)
 
 
-def _lasting(machine: Machine, work: Work, fit: Fit) -> int:
+def _persistent_bytes(machine: Machine, work: Work, fit: Fit) -> int:
     trained = TRAINED_BYTES + (REDUCED_COPY_BYTES if fit.autocast else 0)
     if machine.device != "cuda":
         trained += SWARM_BYTES
     return int(work.frozen * DTYPE_BYTES[fit.base_dtype]) + work.trained * trained
 
 
-def _row(work: Work, fit: Fit) -> int:
+def _row_bytes(work: Work, fit: Fit) -> int:
     one_layer = work.width * ACTIVATION_BYTES[fit.autocast]
     layers = one_layer * work.layers
     if fit.checkpoint_activations:
@@ -213,37 +212,37 @@ def _row(work: Work, fit: Fit) -> int:
 
 
 def _rows_that_fit(machine: Machine, work: Work, fit: Fit) -> int:
-    left = int(machine.memory * MEMORY_SHARE) - _lasting(machine, work, fit)
-    return max(0, min(work.batch, left // _row(work, fit)))
+    left = int(machine.memory * MEMORY_SHARE) - _persistent_bytes(machine, work, fit)
+    return max(0, min(work.batch, left // _row_bytes(work, fit)))
 
 
 def _summary(machine: Machine, work: Work, fit: Fit) -> str:
     parts = [f"{_count(work.parameters)} parameters on {machine.device}"]
     if work.frozen:
-        parts.append(f"{_count(work.trained)} trained in adapters, the rest held in {fit.base_dtype}")
+        parts.append(f"{_count(work.trained)} trained in adapters, the rest frozen in {fit.base_dtype}")
     if fit.autocast:
         parts.append("computed in bf16")
     if fit.rows < work.batch:
-        parts.append(f"{fit.rows} of {work.batch} rows at once")
+        parts.append(f"micro-batches of {fit.rows} out of {work.batch} sequences")
     if fit.checkpoint_activations:
-        parts.append("activations computed twice to save memory")
+        parts.append("activation checkpointing")
     if fit.compile:
         parts.append("compiled")
     needed = _gib(memory_needed(machine, work, fit))
-    return f"{', '.join(parts)}: about {needed} of the {_gib(machine.memory)} that are free"
+    return f"{', '.join(parts)}: about {needed} of {_gib(machine.memory)} free"
 
 
 def _too_large(machine: Machine, work: Work, fit: Fit) -> FitError:
     needed = memory_needed(machine, work, replace(fit, rows=1))
     return FitError(
-        f"this model does not fit: to train it takes about {_gib(needed)} of memory",
-        why=f"{_gib(machine.memory)} are free on the device {machine.device}",
+        f"this model does not fit: training it needs about {_gib(needed)} of memory",
+        why=f"{_gib(machine.memory)} is free on the device {machine.device}",
         fix=next(_remedies(machine, work, fit), "choose a smaller model, or a machine with more memory"),
     )
 
 
 def _remedies(machine: Machine, work: Work, fit: Fit) -> Iterator[str]:
-    """What would help, the least trouble first."""
+    """Yield the changes that would make the model fit, least disruptive first."""
 
     def fits(changed: Work, base_dtype: BaseDtype = fit.base_dtype) -> bool:
         saving = replace(fit, base_dtype=base_dtype, checkpoint_activations=True)
@@ -256,9 +255,9 @@ def _remedies(machine: Machine, work: Work, fit: Fit) -> Iterator[str]:
         yield four_bits
     adapted = replace(work, trained=work.parameters // ADAPTERS_SHARE)
     if work.pretrained and not work.frozen:
-        held: BaseDtype = "bf16" if machine.fast_bf16 else "fp32"
-        if fits(adapted, held):
-            yield "train adapters (LoRA) in place of the whole model: add the section [model.lora] to the run spec"
+        dtype: BaseDtype = "bf16" if machine.fast_bf16 else "fp32"
+        if fits(adapted, dtype):
+            yield "train adapters (LoRA) instead of the whole model: add the section [model.lora] to the run spec"
         elif machine.device == "cuda" and fits(adapted, "nf4"):
             yield f"train adapters (LoRA): add the section [model.lora] to the run spec, and {four_bits}"
     context = work.context // 2

@@ -1,7 +1,7 @@
-"""Muon's step (Jordan et al. 2024): the momentum of a matrix made orthogonal, so that it moves in all directions alike.
+"""Newton-Schulz orthogonalization for Muon (Jordan et al. 2024).
 
-Owns the Newton-Schulz iteration, which brings the singular values of a matrix close to 1 without finding them. Equal
-shapes are worked on together. Holds no state: momentum and learning rates are those of ``training.inner.optimizers``.
+The iteration moves a matrix's singular values close to 1 without computing an SVD. Matrices of equal shape
+are batched. The optimizer state is in ``training.inner.optimizers``.
 
 Shape suffixes: N matrices, R rows, C columns, R <= C.
 """
@@ -15,25 +15,25 @@ import torch
 from torch import Tensor
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""Of x, x^3 and x^5, which singular values go through in an iteration."""
+"""Coefficients of x, x^3 and x^5 in the polynomial that each iteration applies to the singular values."""
 
 ITERATIONS = 5
 
 NORM_MIN = 1e-7
-"""A matrix with a smaller norm is not stretched further, so that zero stays zero."""
+"""Lower clamp on the norm that a matrix is divided by, so that a zero matrix stays zero."""
 
 ELEMENTS_AT_ONCE = 1 << 24
-"""Numbers in a batch of matrices, unless one has more: bounds the memory that a step needs."""
+"""Elements per batch of matrices, to bound memory. A larger matrix is processed alone."""
 
 
 @torch.no_grad()
 def orthogonalise_(matrices: Sequence[Tensor]) -> None:
-    """Replace each matrix by an almost orthogonal one with the same singular vectors."""
-    alike: dict[torch.Size, list[Tensor]] = defaultdict(list)
+    """Replace each matrix in place with a nearly orthogonal one that has the same singular vectors."""
+    by_shape: dict[torch.Size, list[Tensor]] = defaultdict(list)
     for matrix in matrices:
         wide_RC = matrix.mT if matrix.shape[0] > matrix.shape[1] else matrix
-        alike[wide_RC.shape].append(wide_RC)
-    for shape, group in alike.items():
+        by_shape[wide_RC.shape].append(wide_RC)
+    for shape, group in by_shape.items():
         count = max(1, ELEMENTS_AT_ONCE // shape.numel())
         for start in range(0, len(group), count):
             batch = group[start : start + count]
@@ -42,7 +42,7 @@ def orthogonalise_(matrices: Sequence[Tensor]) -> None:
 
 
 def _newton_schulz(x_NRC: Tensor) -> Tensor:
-    """In bf16 on CUDA, whose precision is enough, and in fp32 where bf16 may be slow."""
+    """Iterate in bf16 on CUDA, where that is fast and precise enough, and in fp32 elsewhere."""
     x_NRC = x_NRC / torch.linalg.matrix_norm(x_NRC, keepdim=True).clamp(min=NORM_MIN)
     if x_NRC.is_cuda:
         return _iterate(x_NRC.bfloat16())
@@ -60,8 +60,11 @@ def _iterate(x_NRC: Tensor) -> Tensor:
 
 
 def _iterate_squares(x_NRC: Tensor) -> Tensor:
-    """The same from fewer products where matrices are wide: all steps are polynomials in the first x x^T, and are
-    multiplied with each other before x. This needs fp32."""
+    """Like ``_iterate``, but cheaper for wide matrices. Requires fp32.
+
+    Every step is a polynomial in the initial x x^T, so the small square steps are multiplied together before
+    they are applied to x.
+    """
     first, third, fifth = COEFFICIENTS
     square_NRR = x_NRC @ x_NRC.mT
     steps_NRR = None

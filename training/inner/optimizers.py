@@ -1,11 +1,9 @@
-"""How a gradient becomes a step, and the learning rate of each step.
+"""Inner optimizers and the learning-rate schedule.
 
-Owns the registry of optimizers. Their state is flat fp32 vectors in layout order, like the weights, so that a
-checkpoint is a handful of vectors. Decay acts on the weights themselves (Loshchilov, Hutter, arXiv 1711.05101), and
-only on those of kind weight and embedding.
-
-Relies on: gradients are finite and clipped (``training.inner.trainer``), so that no step makes a weight that is
-not finite.
+Optimizer state consists of flat fp32 vectors in layout order, like the weights, so a checkpoint is just a few
+vectors. Weight decay is decoupled (Loshchilov and Hutter, arXiv 1711.05101) and applies only to weight
+matrices and embeddings. The trainer supplies finite, clipped gradients, so a step cannot make a weight
+non-finite.
 """
 
 from __future__ import annotations
@@ -24,34 +22,34 @@ from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec, OptimizerSpec, SgdSpec
 
 MOMENTUM_MIN = 1e-30
-"""Momentum of a smaller size becomes zero."""
+"""Smaller momentum values are flushed to zero."""
 
 EPSILON = 1e-8
-"""Added to the root of AdamW's mean of squares: torch's default."""
+"""AdamW's epsilon; torch's default."""
 
 _DECAYED = ("weight", "embedding")
 
 
 class Optimizer(Protocol):
-    """Changes the live weights by the gradient."""
+    """Updates the live weights in place from the gradient."""
 
     state: dict[str, Tensor]
-    """The vectors of a checkpoint, by name: in layout order, of all weights or of those that have such a state."""
+    """The vectors to checkpoint, by name. Each is in layout order and covers the weights that have that state."""
 
     def take_step(self, rate: float) -> None:
-        """Change the weights by the gradient at this learning rate. The gradient may be used up."""
+        """Take one step with learning rate ``rate``. May overwrite the gradient."""
 
     def resume(self, step: int) -> None:
-        """Go on from ``step`` with the ``state`` of then."""
+        """Set the step count after ``state`` was restored from a checkpoint."""
 
     def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
-        """Why finite vectors of the right length cannot be a state of this optimizer; None if they can."""
+        """Return why ``state`` is invalid, or None. The caller has already checked lengths and finiteness."""
 
 
 def build_optimizer(
     spec: OptimizerSpec, layout: ParameterLayout, live: Tensor, gradient: Tensor
 ) -> Optimizer:
-    """The optimizer of a model whose parameters and gradients are views of flat ``live`` and ``gradient``."""
+    """Build the optimizer for a model whose parameters and gradients are views of ``live`` and ``gradient``."""
     if isinstance(spec, AdamWSpec):
         return AdamW(spec, layout.spans, live, gradient)
     if isinstance(spec, MuonSpec):
@@ -60,9 +58,10 @@ def build_optimizer(
 
 
 class AdamW:
-    """Torch's fused AdamW on the ``spans`` of flat vectors, in stretches that decay alike.
+    """Torch's fused AdamW over the ``spans`` of flat vectors.
 
-    Torch's own class is not used: making one imports torch's compiler, two seconds and 70 MB of every daemon.
+    This calls the functional API because constructing ``torch.optim.AdamW`` imports torch's compiler, which
+    would cost every daemon two seconds and 70 MB.
     """
 
     def __init__(
@@ -72,22 +71,22 @@ class AdamW:
         mean, square = (live.new_zeros(_size(spans)) for _ in range(2))
         self.state = {"adam_mean": mean, "adam_square": square}
         self._decaying, self._others = (
-            _Stretches.of(spans, live, gradient, mean, square, decayed=decayed) for decayed in (True, False)
+            _ParameterGroup.of(spans, live, gradient, mean, square, decayed=decayed)
+            for decayed in (True, False)
         )
 
     def take_step(self, rate: float) -> None:
-        """One step of AdamW."""
         self._move(self._decaying, rate, self._spec.weight_decay)
         self._move(self._others, rate, 0.0)
 
-    def _move(self, stretches: _Stretches, rate: float, decay: float) -> None:
+    def _move(self, group: _ParameterGroup, rate: float, decay: float) -> None:
         adamw(
-            stretches.live,
-            stretches.gradient,
-            stretches.mean,
-            stretches.square,
+            group.live,
+            group.gradient,
+            group.mean,
+            group.square,
             [],
-            stretches.steps,
+            group.steps,
             fused=True,
             amsgrad=False,
             beta1=self._spec.beta1,
@@ -99,25 +98,24 @@ class AdamW:
         )
 
     def resume(self, step: int) -> None:
-        """Correct the moments' bias as at ``step``."""
+        """Set the step count used for bias correction."""
         for steps in (*self._decaying.steps, *self._others.steps):
             steps.fill_(float(step))
 
     def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
-        """A mean of squares is never negative."""
         return "adam_square has a negative element" if bool((state["adam_square"] < 0).any()) else None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Stretches:
-    """The stretches of four vectors that decay, or those that do not: views, in flat-vector order."""
+class _ParameterGroup:
+    """Views of the contiguous blocks that use weight decay, or of those that do not, in flat-vector order."""
 
     live: list[Tensor]
     gradient: list[Tensor]
     mean: list[Tensor]
     square: list[Tensor]
     steps: list[Tensor]
-    """Steps taken, which torch counts for each stretch."""
+    """Step counters; torch keeps one per block."""
 
     @classmethod
     def of(
@@ -129,30 +127,33 @@ class _Stretches:
         square: Tensor,
         *,
         decayed: bool,
-    ) -> _Stretches:
-        """``mean`` and ``square`` hold the ``spans`` alone, ``live`` and ``gradient`` all weights."""
-        places = [(whole, own) for whole, own, decays in _stretches(spans) if decays is decayed]
+    ) -> _ParameterGroup:
+        """``live`` and ``gradient`` cover all weights; ``mean`` and ``square`` cover only ``spans``."""
+        slices = [(full, local) for full, local, decays in _blocks(spans) if decays is decayed]
         return cls(
-            [live[whole] for whole, _ in places],
-            [gradient[whole] for whole, _ in places],
-            [mean[own] for _, own in places],
-            [square[own] for _, own in places],
-            [live.new_zeros(()) for _ in places],
+            [live[full] for full, _ in slices],
+            [gradient[full] for full, _ in slices],
+            [mean[local] for _, local in slices],
+            [square[local] for _, local in slices],
+            [live.new_zeros(()) for _ in slices],
         )
 
 
-def _stretches(spans: Sequence[TensorSpan]) -> Iterator[tuple[slice, slice, bool]]:
-    """Neighbours among ``spans`` that decay alike: their place in a vector of all weights, that in one of ``spans``
-    alone, and whether they decay."""
+def _blocks(spans: Sequence[TensorSpan]) -> Iterator[tuple[slice, slice, bool]]:
+    """Join adjacent spans with the same decay setting into blocks.
+
+    Yields each block's slice of the full vector, its slice of a vector that holds only ``spans``, and whether
+    it decays.
+    """
     first, start = 0, 0
     for last, span in enumerate(spans, 1):
         decays = span.kind in _DECAYED
         following = spans[last] if last < len(spans) else None
         if following and following.start == span.stop and (following.kind in _DECAYED) is decays:
             continue
-        whole = slice(spans[first].start, span.stop)
-        stop = start + whole.stop - whole.start
-        yield whole, slice(start, stop), decays
+        full = slice(spans[first].start, span.stop)
+        stop = start + full.stop - full.start
+        yield full, slice(start, stop), decays
         first, start = last, stop
 
 
@@ -161,7 +162,7 @@ def _size(spans: Sequence[TensorSpan]) -> int:
 
 
 class Muon:
-    """Muon for matrices that are no embeddings, AdamW for the rest, whose rate follows that of the matrices."""
+    """Muon for weight matrices and AdamW for everything else, with a shared learning-rate schedule."""
 
     def __init__(self, spec: MuonSpec, layout: ParameterLayout, live: Tensor, gradient: Tensor) -> None:
         matrices = [span for span in layout.spans if _is_matrix(span)]
@@ -170,31 +171,29 @@ class Muon:
         self._adamw = AdamW(spec, others, live, gradient)
         self._momentum = live.new_zeros(_size(matrices))
         self.state = {"muon_momentum": self._momentum, **self._adamw.state}
-        self._stretches = [(gradient[whole], self._momentum[own]) for whole, own, _ in _stretches(matrices)]
+        self._blocks = [(gradient[full], self._momentum[local]) for full, local, _ in _blocks(matrices)]
         self._live, self._gradient = (
             [vector[span.start : span.stop].view(span.shape) for span in matrices]
             for vector in (live, gradient)
         )
 
     def take_step(self, rate: float) -> None:
-        """One step of each."""
         self._adamw.take_step(rate * self._spec.adamw_learning_rate / self._spec.learning_rate)
-        for gradient, momentum in self._stretches:
+        for gradient, momentum in self._blocks:
             momentum.lerp_(gradient, 1 - self._spec.momentum)
             torch.hardshrink(momentum, MOMENTUM_MIN, out=momentum)
-            gradient.lerp_(momentum, self._spec.momentum)  # Nesterov's look ahead
+            gradient.lerp_(momentum, self._spec.momentum)  # Nesterov look-ahead
         orthogonalise_(self._gradient)
         for weight, step in zip(self._live, self._gradient, strict=True):
-            # A tall matrix is given longer steps, so that its outputs change as much as those of a square one.
-            stretch = math.sqrt(max(1.0, weight.shape[0] / weight.shape[1]))
-            weight.mul_(1 - rate * self._spec.weight_decay).add_(step, alpha=-rate * stretch)
+            # Scale up the step of a tall matrix so that its outputs change as much as a square matrix's.
+            scale = math.sqrt(max(1.0, weight.shape[0] / weight.shape[1]))
+            weight.mul_(1 - rate * self._spec.weight_decay).add_(step, alpha=-rate * scale)
 
     def resume(self, step: int) -> None:
-        """Go on with AdamW; Muon does not depend on the step."""
+        """Only the AdamW part depends on the step count."""
         self._adamw.resume(step)
 
     def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
-        """What AdamW finds; any finite momentum can be."""
         return self._adamw.fault_of(state)
 
 
@@ -219,25 +218,23 @@ class Sgd:
                     self._decay[span.start : span.stop] = spec.weight_decay
 
     def take_step(self, rate: float) -> None:
-        """One step: a few passes over flat vectors."""
         self._momentum.mul_(self._spec.momentum).add_(self._gradient)
-        # The momentum of a unit that stopped learning would halve its way down to denormal numbers, with which a
-        # processor reckons ten times slower, and stay there.
+        # The momentum of a dead unit would otherwise decay into denormals and stay there. CPUs process those
+        # ten times more slowly.
         torch.hardshrink(self._momentum, MOMENTUM_MIN, out=self._momentum)
         if self._decay is not None:
             self._live.addcmul_(self._live, self._decay, value=-rate)
         self._live.add_(self._momentum, alpha=-rate)
 
     def resume(self, step: int) -> None:
-        """Nothing depends on the step."""
+        """SGD does not depend on the step count."""
 
     def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
-        """Any finite momentum can be."""
         return None
 
 
 def learning_rate(spec: OptimizerSpec, steps: int, step: int) -> float:
-    """The rate of 0-based ``step`` of ``steps``: a linear warm-up, then a cosine to ``min_rate_fraction``."""
+    """Return the rate for 0-based ``step`` of ``steps``: linear warm-up, then cosine decay."""
     if step < spec.warmup_steps:
         return spec.learning_rate * (step + 1) / spec.warmup_steps
     progress = min(1.0, (step - spec.warmup_steps) / max(1, steps - spec.warmup_steps))
@@ -246,10 +243,10 @@ def learning_rate(spec: OptimizerSpec, steps: int, step: int) -> float:
 
 
 def rate_in_run(spec: OptimizerSpec, steps: int, step: int, stage: tuple[int, int]) -> float:
-    """The rate of a member's ``step`` while the run is at ``stage``, between two of its steps.
+    """Return a member's learning rate at its own ``step``, clamped to the swarm's step range ``stage``.
 
-    Members of one speed have the rate of their own step. Faster and slower ones follow the run, so that all settle
-    together; but each warms up by itself.
+    Members that are faster or slower than the swarm follow the swarm's schedule, so that all decay together.
+    Each member still completes its own warm-up.
     """
     first, last = stage
     rate = learning_rate(spec, steps, min(max(step, first), last))

@@ -1,7 +1,8 @@
-"""A device against arithmetic: a small product and its gradients, compared with the same in fp64 on the CPU.
+"""Checks a device by comparing a small matrix product and its gradients with an fp64 result from the CPU.
 
-Owns the inputs, which are the same everywhere. ``python -m gossamer.training.inner.self_test DEVICE`` prints the
-outcome as JSON, in a process of its own, since a broken driver takes the process along that wakes it.
+The inputs are the same on every machine. ``python -m gossamer.training.inner.self_test DEVICE`` prints the
+result as JSON. It runs as a separate process because a broken driver can crash the process that initializes
+it.
 """
 
 from __future__ import annotations
@@ -19,28 +20,26 @@ ROWS, INNER, COLUMNS = 64, 256, 96
 
 
 class SelfTest(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it."""
-
     device: str
     name: str
-    """What its maker calls it."""
+    """The vendor's name for the device."""
     error: float
-    """The largest difference over the largest value; infinite where anything is not finite."""
+    """The largest absolute error relative to the largest value, or infinity if any result is not finite."""
     seconds: float
 
 
 def self_test(device: torch.device) -> SelfTest:
-    """Compute on ``device``. Raises whatever torch raises."""
+    """Run the test on ``device``. Torch's exceptions propagate."""
     generator = torch.Generator().manual_seed(0)
     left = torch.randn(ROWS, INNER, generator=generator)
     right = torch.randn(INNER, COLUMNS, generator=generator)
-    began_s = time.perf_counter()
-    tried = [tensor.cpu().double() for tensor in _product_and_gradients(left.to(device), right.to(device))]
-    seconds = time.perf_counter() - began_s
+    start_s = time.perf_counter()
+    actual = [tensor.cpu().double() for tensor in _product_and_gradients(left.to(device), right.to(device))]
+    seconds = time.perf_counter() - start_s
     exact = _product_and_gradients(left.double(), right.double())
     errors = [
         float((a - b).abs().max() / b.abs().max()) if bool(a.isfinite().all()) else float("inf")
-        for a, b in zip(tried, exact, strict=True)
+        for a, b in zip(actual, exact, strict=True)
     ]
     return SelfTest(device=str(device), name=_name(device), error=max(errors), seconds=seconds)
 
@@ -56,7 +55,7 @@ def _name(device: torch.device) -> str:
 
 
 def main() -> None:
-    """Test the device that the command line names."""
+    """Test the device given on the command line."""
     try:
         result = self_test(resolve_device(sys.argv[1]))
         outcome: object = {"result": result, "unused": unused_gpu(sys.argv[1])}

@@ -1,8 +1,8 @@
-"""What there is to learn: a model, batches of inputs and targets for it, and what it is measured on.
+"""Tasks: a model together with its training batches and held-out data.
 
-Owns the registries of models and data: the one place where a kind in a run spec becomes an object. Every task is one
-of classification, of the next byte or token or of an example, so that loss and accuracy mean the same in all of them
-(``training.inner.trainer``). Holds no training state: a batch is a pure function of its number.
+This is the only place that turns the model and data kinds of a run spec into objects. Every task is
+classification (of the next byte, the next token or an example), so all share one loss and one accuracy. Tasks
+hold no training state: a batch is a pure function of its number.
 """
 
 from __future__ import annotations
@@ -29,49 +29,49 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec
 
 EVALUATION_TOKENS = 4096
-"""Tokens in one forward pass of an evaluation; bounds its memory."""
+"""Tokens per evaluation forward pass, to bound memory."""
 
 EVALUATION_ACTIVATIONS = 1 << 22
-"""Numbers in the widest layer in one forward pass of an evaluation of an MLP."""
+"""Limit on the activations of an MLP's widest layer in one evaluation forward pass."""
 
 Data: TypeAlias = Corpus | LabelledData | DataPlace
 
 
 class TaskError(GossamerError):
-    """The task of a run has no use for what was asked."""
+    """The run's task does not support the requested operation."""
 
 
 class Task(Protocol):
-    """A model and what it learns."""
+    """A model and its data."""
 
     @property
     def model(self) -> nn.Module:
-        """On the device of the task, as are its batches."""
+        """The model, on the same device as the batches."""
 
     unit: str
-    """What a target is, and a token of this task: a ``byte`` or a ``token`` of text, or an ``example``."""
+    """The unit of one target: ``byte``, ``token`` or ``example``."""
     batch_tokens: int
-    """Targets in a batch, at most."""
+    """The largest number of targets in a batch."""
     summary: str
-    """What is learned from, in one line; empty where there is nothing to say."""
+    """A one-line description of the training data. May be empty."""
     held_out_bytes: int
     held_out_digest: bytes
-    """Tells whether two nodes evaluate on the same bytes."""
+    """Equal on two nodes if they evaluate on the same data."""
 
     def batch(self, number: int) -> Batch:
-        """Batch ``number``, of which it is a pure function."""
+        """Return batch ``number``. The same number always gives the same batch."""
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
-        """All that is held out, or about ``bytes_max`` of it, in pieces."""
+        """Yield the held-out data in batches: all of it, or about ``bytes_max``."""
 
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """``count`` bytes that the model writes after ``prompt``. Raises TaskError if it writes none."""
+        """Generate ``count`` bytes after ``prompt``. Raises TaskError if the model does not generate text."""
 
 
 def load_data(spec: RunSpec, place: DataPlace | Path | None) -> Data:
-    """What ``spec`` says is learned from; ``place`` is where this node's own lies. Raises DataError.
+    """Load the data that ``spec`` asks for from this node's ``place``. Raises DataError.
 
-    A model with a tokenizer of its own reads them itself, so for it this is their place.
+    A Hugging Face task reads and tokenizes the files itself, so for it this returns just the location.
     """
     if not isinstance(place, DataPlace):
         place = DataPlace(place)
@@ -94,11 +94,11 @@ def build_task(
     folder: Path | None = None,
     base_dtype: BaseDtype = "fp32",
 ) -> Task:
-    """What ``spec`` asks to learn from ``part`` of ``data``.
+    """Build the task for ``part`` of ``data``. Raises DataError if there is too little data.
 
-    ``seed`` decides the batches, ``generator`` the initial weights. A Hugging Face model has no initial weights of its
-    own: ``pretrained`` is what it is made of, and its weights lie in ``folder`` unless they are written into it later.
-    Below adapters they are held in ``base_dtype``. Raises DataError where there is too little data.
+    ``seed`` determines the batches and ``generator`` the initial weights. A Hugging Face model is instead
+    built from ``pretrained``, and its weights are loaded from ``folder`` or written later by the caller. With
+    adapters, the frozen weights use ``base_dtype``.
     """
     if isinstance(spec.model, HuggingFaceSpec):
         assert isinstance(data, DataPlace), "a model with a tokenizer reads its data itself"
@@ -121,7 +121,7 @@ def build_task(
 
 
 class TextTask:
-    """A byte-level GPT learns to tell the next byte."""
+    """Next-byte prediction with the built-in GPT."""
 
     def __init__(
         self,
@@ -156,16 +156,14 @@ class TextTask:
         )
 
     def batch(self, number: int) -> Batch:
-        """Windows of the training text, and the same one byte further on."""
         return self._windows.batch(number)
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
-        """The held-out text as windows that follow each other."""
         return self._windows.held_out(bytes_max)
 
     @torch.inference_mode()
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """What the model writes; the same call gives the same bytes. ``temperature`` 0 takes the likeliest byte."""
+        """Generate text deterministically. A ``temperature`` of 0 decodes greedily."""
         generator = torch.Generator().manual_seed(self._seed)
         text = list(prompt or b"\n")
         for _ in range(count):
@@ -176,7 +174,7 @@ class TextTask:
 
 
 class LabelledTask:
-    """An MLP learns to tell the class of an example."""
+    """Classification of labelled examples with the built-in MLP."""
 
     def __init__(
         self,
@@ -204,11 +202,9 @@ class LabelledTask:
         self._rows = EVALUATION_ACTIVATIONS // max(model.widths)
 
     def batch(self, number: int) -> Batch:
-        """Examples and their classes."""
         return self._tensors(self._batches.at(number))
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
-        """The held-out examples in their order."""
         count = len(self._held_out)
         if bytes_max is not None:
             count = min(count, max(1, bytes_max // self._held_out.example_bytes))
@@ -216,11 +212,10 @@ class LabelledTask:
             yield self._tensors(self._held_out.take(slice(start, min(count, start + self._rows))))
 
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Refused: there is no text in this task."""
         raise TaskError(
-            "this run's model writes no text",
-            why="it tells the classes of examples",
-            fix="measure it instead: gossamer eval",
+            "this run's model cannot generate text",
+            why="it is a classifier",
+            fix="evaluate it instead: gossamer eval",
         )
 
     def _tensors(self, examples: Examples) -> Batch:

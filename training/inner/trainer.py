@@ -1,14 +1,14 @@
-"""The inner loop of one node: the only writer of its live weights.
+"""A node's inner training loop, which is the only writer of its live weights.
 
-Owns the weights, the gradient, the optimizer and the counters; what is learned is a ``training.inner.tasks`` Task.
-Weights, gradient and the optimizer's state are flat fp32 vectors in layout order, and the parameters that are
-trained are views of them, so a fragment is read or changed with one copy. Parameters that need no gradient stay as
-the task made them. Not thread-safe: the caller runs one method at a time. It never waits, never looks at a clock
-and knows no peers.
+Weights, gradient and optimizer state are flat fp32 vectors in layout order. Trainable parameters are views
+into them, so a fragment can be read or written with one copy. Frozen parameters stay where the task put them.
+``training.inner.learner`` describes the interface and its threading rules.
 
-Invariants: no non-finite value enters the weights, neither from a gradient nor from a caller. On the CPU, with the
-same number of threads, a trainer loaded from a checkpoint goes on bit for bit as if it had never stopped; for
-large models that holds where no step was taken while it was written (``Trainer.snapshot``).
+Invariants:
+
+* No non-finite value enters the weights, from either a gradient or a caller.
+* On a CPU with the same thread count, resuming from a checkpoint is bit-identical to never having stopped.
+  For large models this holds only if no step ran while the checkpoint was written (see ``Trainer.snapshot``).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from gossamer.training.spec.run_spec import RunSpec
 
 CHECKPOINT_FORMAT = "2"
 LARGE_WEIGHTS_BYTES = 128 << 20
-"""To copy more weights, or their optimizer's state, may take longer than a step: no step waits for that."""
+"""Above this size a copy of the weights or optimizer state can outlast a step, so steps do not wait for copies."""
 
 log = structlog.get_logger()
 
@@ -53,15 +53,15 @@ Counter = Annotated[int, Meta(ge=0, le=2**62)]
 
 
 class DeviceError(GossamerError):
-    """The device asked for does not exist on this machine."""
+    """The requested device is missing or unusable on this machine."""
 
 
 class CheckpointError(GossamerError):
-    """Checkpoint bytes that are damaged, or of another run or model."""
+    """The checkpoint is corrupt, or belongs to another run or model."""
 
 
 class _Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """The metadata of a checkpoint; safetensors knows only strings."""
+    """Checkpoint metadata. safetensors stores every field as a string."""
 
     format: str
     run: str
@@ -71,7 +71,7 @@ class _Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Trainer:
-    """One node's model in training (``training.inner.learner``). ``step`` and ``tokens`` count since the run began."""
+    """The production ``Learner``. ``step`` and ``tokens`` count from the start of the run."""
 
     def __init__(
         self,
@@ -85,11 +85,11 @@ class Trainer:
         task: Task | None = None,
         fit: Fit | None = None,
     ) -> None:
-        """``part = (k, n)`` trains on the k-th of n parts.
+        """With ``part = (k, n)``, train on the k-th of n parts of the data.
 
-        ``task``, made for ``device``, is trained in place of one that is built here from ``data`` and ``part``.
-        ``fit`` says how it is run on this machine; without it a batch is worked on at once, on CUDA in bf16. Raises
-        DeviceError for a device this machine lacks and DataError where there is too little data.
+        If ``task`` is given, it must be on ``device`` and replaces the task built from ``data`` and ``part``.
+        ``fit`` is the memory plan; without one, batches are processed whole, in bf16 on CUDA. Raises
+        DeviceError for a missing device and DataError if there is too little data.
         """
         self.spec = spec
         self.device = resolve_device(device)
@@ -112,7 +112,7 @@ class Trainer:
         self._gradient = torch.zeros_like(self._live)
         self._bind()
         self._optimizer = build_optimizer(spec.optimizer, self.layout, self._live, self._gradient)
-        self._copyings = Copyings()
+        self._pending_copies = Copyings()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
         self._rows = fit.rows if fit else None
         self._autocast = (
@@ -125,7 +125,7 @@ class Trainer:
             self._compile()
 
     def _bind(self) -> None:
-        """Make trained parameters and their gradients views of the flat vectors."""
+        """Make the trainable parameters and their gradients views of the flat vectors."""
         live, gradient = self.layout.views(self._live), self.layout.views(self._gradient)
         for name, parameter in self._model.named_parameters():
             if parameter.requires_grad:
@@ -135,79 +135,79 @@ class Trainer:
 
     @property
     def unit(self) -> str:
-        """What ``tokens`` counts and a loss is per: ``byte`` or ``example``."""
+        """The unit of ``tokens`` and of losses: ``byte``, ``token`` or ``example``."""
         return self.task.unit
 
     # --- training -------------------------------------------------------------------------------------------------
 
     def run_slice(self, steps: int) -> SliceReport:
-        """Take ``steps`` inner steps, or fewer where somebody waits for the weights.
+        """Take ``steps`` inner steps, or fewer if ``should_yield`` returns True.
 
-        The loss is read back once, at the end, so that a GPU is kept busy.
+        The loss is read back only at the end, to avoid stalling a GPU.
         """
         loss = torch.zeros((), device=self.device)
-        learned = torch.zeros((), device=self.device, dtype=torch.int64)
+        targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
         taken = 0
         while taken < steps and not (taken and self.is_wanted()):
-            step_loss, step_learned = self._take_step()
+            step_loss, step_targets = self._take_step()
             loss += step_loss
-            learned += step_learned
+            targets_count += step_targets
             taken += 1
-        tokens = int(learned)
+        tokens = int(targets_count)
         self.tokens += tokens
         return SliceReport(taken, tokens, loss.item() / max(1, tokens))
 
     def _take_step(self) -> tuple[Tensor, Tensor]:
-        """Learn from the mean over all targets of the step's batches; their summed loss, and how many they are."""
+        """Take one step on the mean loss over all accumulated batches. Return the summed loss and the target count."""
         self._gradient.zero_()
         loss = torch.zeros((), device=self.device)
-        learned = torch.zeros((), device=self.device, dtype=torch.int64)
-        share = learned
+        targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
+        divisor = targets_count
         for index in range(self._accumulate):
             batch = self.task.batch(self.step * self._accumulate + index)
-            learned = learned + (batch[1] != NOT_LEARNED).sum()
+            targets_count = targets_count + (batch[1] != NOT_LEARNED).sum()
             if index == 0:
-                share = learned.clamp(min=1)
-            for piece in in_pieces(batch, self._rows):
-                loss += self._add_gradient(piece, share)
+                divisor = targets_count.clamp(min=1)
+            for micro_batch in in_pieces(batch, self._rows):
+                loss += self._add_gradient(micro_batch, divisor)
         if self._accumulate > 1:
-            self._gradient.mul_(share / learned.clamp(min=1))
+            self._gradient.mul_(divisor / targets_count.clamp(min=1))
         self._clip()
         self._before_update()
         self._optimizer.take_step(
             rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
         )
         self.step += 1
-        return loss, learned
+        return loss, targets_count
 
     def _before_update(self) -> None:
-        """Copies of a small model are of one step."""
+        """Finish pending copies of a small model, so that each reflects a single step."""
         if not self._is_large:
-            self._copyings.finish()
+            self._pending_copies.finish()
 
     @property
     def _is_large(self) -> bool:
         return self._live.nbytes > LARGE_WEIGHTS_BYTES
 
-    def _add_gradient(self, batch: Batch, share: Tensor) -> Tensor:
-        """Add the gradient of the loss of all targets, divided by ``share``; that loss, not divided."""
+    def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
+        """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
         inputs, targets = batch if self._forward is self._model else in_one_shape(batch)
         with torch.autocast(self.device.type, torch.bfloat16) if self._autocast else contextlib.nullcontext():
             logits = self._forward(inputs)
         loss = F.cross_entropy(
             logits.flatten(0, -2).float(), targets.flatten(), ignore_index=NOT_LEARNED, reduction="sum"
         )
-        del logits  # The way back has no use for them, and they are large.
-        (loss / share).backward()  # type: ignore[no-untyped-call]
+        del logits  # Backward does not need them, and they are large.
+        (loss / divisor).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
     def _compile(self) -> None:
-        """Compile the model, if that works here: a first pass, there and back, tells."""
+        """Compile the model, and fall back to eager mode if a trial forward and backward pass fails."""
         self._forward = torch.compile(self._model)
-        piece = next(in_pieces(self.task.batch(0), self._rows))
+        micro_batch = next(in_pieces(self.task.batch(0), self._rows))
         try:
-            self._add_gradient(piece, torch.ones((), device=self.device))
-        except Exception as error:  # Compilers fail in many ways, and none of them must stop a node.
+            self._add_gradient(micro_batch, torch.ones((), device=self.device))
+        except Exception as error:  # Compilers fail in many ways, and none should stop the node.
             self._forward = self._model
             log.warning(
                 "torch.compile does not work here: training without it",
@@ -215,11 +215,11 @@ class Trainer:
             )
 
     def _clip(self) -> None:
-        """Scale the gradient to at most ``clip_norm``; one whose norm is not finite becomes zero."""
+        """Clip the gradient's norm to ``clip_norm``, and zero the gradient if its norm is not finite."""
         clip_norm = self.spec.optimizer.clip_norm
         norm = torch.linalg.vector_norm(self._gradient)
         if self.device.type != "cpu":
-            # Without asking the device, which would wait for it.
+            # Avoid reading the norm back, which would synchronize with the device.
             self._gradient.mul_((clip_norm / norm).clamp_(max=1.0))
             self._gradient.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
         elif not math.isfinite(norm_here := norm.item()):
@@ -230,39 +230,36 @@ class Trainer:
     # --- weights --------------------------------------------------------------------------------------------------
 
     def read(self, fragment: int | None = None) -> Tensor:
-        """A CPU copy of the live weights, or of one fragment of them: flat fp32 in layout order."""
+        """Return a flat fp32 CPU copy of the live weights, or of one fragment."""
         return self._slot(fragment).to("cpu", copy=True)
 
     def reading(self) -> Callable[[], Tensor]:
-        """The live weights as they are now, for whoever calls what is returned: once or more, and beside training.
+        """Start a lazy copy of the live weights. Returns a thread-safe, repeatable callable that completes it.
 
-        Those of a large model may have some steps more in them, each stretch as many as were taken when it was read.
+        For a large model, each block of the copy includes the steps taken before that block was copied.
         """
         values = room_for(self.layout.total)
-        copying = self._copyings.begin([(values, self._live)])
+        copy = self._pending_copies.begin([(values, self._live)])
 
         def read() -> Tensor:
-            copying.finish()
+            copy.finish()
             return values
 
         return read
 
     def add(self, fragment: int | None, delta: Tensor) -> None:
-        """Add ``delta`` to the live weights, or to one fragment. Raises ValueError unless every element is finite."""
         slot = self._slot(fragment)
         check_values(delta, slot.numel())
-        self._copyings.finish()
+        self._pending_copies.finish()
         slot.add_(delta.to(self.device))
 
     def write(self, values: Tensor) -> None:
-        """Replace the live weights. Raises ValueError unless every element is finite."""
         check_values(values, self.layout.total)
-        self._copyings.finish()
+        self._pending_copies.finish()
         self._live.copy_(values)
 
     def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
-        """Put the live weights from ``start`` on onto ``anchor``, and what they have beyond ``base`` on top."""
-        self._copyings.finish()
+        self._pending_copies.finish()
         rebase(self._live[start : start + len(anchor)], anchor, base)
 
     def _slot(self, fragment: int | None) -> Tensor:
@@ -271,14 +268,14 @@ class Trainer:
     # --- use ------------------------------------------------------------------------------------------------------
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        """Held-out loss of the live weights, or of flat ``values``, in fp32: nats per byte of text, or per example.
+        """Return the held-out loss of the live weights, or of flat ``values``, per ``unit``.
 
-        Reads the same on every node that has the same held out: all that the spec allows, or ``bytes_max`` of it.
+        Nodes with the same held-out data evaluate on the same subset: as much as the spec allows, or ``bytes_max``.
         """
         return held_out_loss(self.task, self._weights(values), bytes_max)
 
     def accuracy(self, values: Tensor | None = None) -> float:
-        """The share of held-out targets, bytes or examples, that the live weights, or ``values``, find likeliest."""
+        """Return the held-out top-1 accuracy of the live weights, or of ``values``."""
         return held_out_accuracy(self.task, self._weights(values))
 
     @torch.inference_mode()
@@ -288,14 +285,15 @@ class Trainer:
     # --- checkpoints ----------------------------------------------------------------------------------------------
 
     def save(self) -> bytes:
-        """Everything needed to go on: weights, the optimizer's state and the counters, as safetensors."""
+        """Return the weights, optimizer state and counters as safetensors."""
         return b"".join(map(bytes, self.snapshot()))
 
     def snapshot(self) -> Snapshot:
-        """The same as of now, for whoever reads it: beside training, too.
+        """Capture a checkpoint now, as a stream that another thread may read while training continues.
 
-        Of a large model it may hold some steps more than it counts, and the optimizer's state is read where it lies.
-        That is of running means, and AdamW's squares are read last: they know of every gradient that its means know of.
+        For a large model, the weights may be a few steps ahead of the recorded step, and the optimizer state
+        is read in place. This is safe because the state consists of moving averages and AdamW's second moment
+        is read last, so it includes every gradient that the first moment does.
         """
         progress = _Progress(
             format=CHECKPOINT_FORMAT,
@@ -306,17 +304,16 @@ class Trainer:
         )
         vectors = self._vectors()
         copies = {name: room_for(len(vectors[name])) for name in (["weights"] if self._is_large else vectors)}
-        copying = self._copyings.begin((room, vectors[name]) for name, room in copies.items())
+        copy = self._pending_copies.begin((buffer, vectors[name]) for name, buffer in copies.items())
         vectors |= copies
 
         def parts() -> Iterator[bytes | memoryview]:
-            copying.finish()
+            copy.finish()
             yield from safetensors_parts(vectors, _as_text(progress))
 
         return parts()
 
     def load(self, data: bytes) -> None:
-        """Go on from what ``save`` returned. Raises CheckpointError, and changes nothing, unless all of it is sound."""
         try:
             vectors, metadata = read_safetensors(data)
             progress = msgspec.convert(metadata, _Progress, strict=False)
@@ -327,7 +324,7 @@ class Trainer:
             self._run.hex(),
             self.layout.digest.hex(),
         ):
-            raise bad_checkpoint("it is of another run, model or version")
+            raise bad_checkpoint("it belongs to another run, model or version")
         own = self._vectors()
         if vectors.keys() != own.keys():
             raise bad_checkpoint(f"it holds {', '.join(sorted(vectors)) or 'nothing'}")
@@ -340,7 +337,7 @@ class Trainer:
                 raise bad_checkpoint(f"{name}: {error}") from error
         if fault := self._optimizer.fault_of(vectors):
             raise bad_checkpoint(fault)
-        self._copyings.finish()
+        self._pending_copies.finish()
         for name, vector in vectors.items():
             own[name].copy_(vector)
         self.step, self.tokens = progress.step, progress.tokens
@@ -351,7 +348,7 @@ class Trainer:
 
 
 def resolve_device(name: str) -> torch.device:
-    """The device ``name`` means here: ``auto``, ``cpu``, ``cuda``, ``cuda:N`` or ``mps``. Raises DeviceError."""
+    """Resolve ``auto``, ``cpu``, ``cuda``, ``cuda:N`` or ``mps`` to a device. Raises DeviceError."""
     if name == "auto":
         if torch.cuda.is_available() and has_kernels_for(None):
             return torch.device("cuda")
@@ -361,33 +358,33 @@ def resolve_device(name: str) -> torch.device:
         "cuda": torch.cuda.device_count(),
         "mps": int(torch.backends.mps.is_available()),
     }
-    asked = re.fullmatch(r"(cpu|cuda|mps)(?::([0-9]{1,3}))?", name)
-    found = ", ".join(f"{count} {kind}" for kind, count in present.items() if count) + " found"
-    exists = asked is not None and int(asked[2] or 0) < present[asked[1]]
-    if asked is not None and asked[1] == "cuda":
-        is_unusable = not torch.cuda.is_available() or (exists and not has_kernels_for(int(asked[2] or 0)))
+    match = re.fullmatch(r"(cpu|cuda|mps)(?::([0-9]{1,3}))?", name)
+    available = ", ".join(f"{count} {kind}" for kind, count in present.items() if count) + " found"
+    exists = match is not None and int(match[2] or 0) < present[match[1]]
+    if match is not None and match[1] == "cuda":
+        is_unusable = not torch.cuda.is_available() or (exists and not has_kernels_for(int(match[2] or 0)))
         if is_unusable and (unused := find_unused_gpu()):
             raise DeviceError(
                 f"cannot train on {name}",
-                why=f"{found}; {unused.what}: {unused.why}",
+                why=f"{available}; {unused.what}: {unused.why}",
                 fix=f"{unused.fix}    or pass --device cpu" if unused.fix else "pass --device cpu",
             )
     if not exists:
         raise DeviceError(
             f"there is no device {name} here",
-            why=found,
+            why=available,
             fix="set device = auto in config.toml, or pass --device cpu",
         )
     return torch.device(name)
 
 
 def unused_gpu(device: str) -> UnusedGpu | None:
-    """The GPU that the setting ``device = "auto"`` passes over for the CPU, if there is one."""
+    """Return the GPU that ``device = "auto"`` skips in favour of the CPU, if any."""
     return find_unused_gpu() if device == "auto" and resolve_device(device).type == "cpu" else None
 
 
 def init_generator(spec: RunSpec, peer: str) -> torch.Generator:
-    """What decides the initial weights of ``peer``."""
+    """Return the random generator for the initial weights of ``peer``."""
     author = peer if spec.init == "per-peer" else ""
     seed = blake3(f"gossamer/init/{spec.seed}/{author}".encode()).digest(length=8)
     return torch.Generator().manual_seed(int.from_bytes(seed, "little") >> 1)
@@ -398,10 +395,10 @@ def _as_text(progress: _Progress) -> dict[str, str]:
 
 
 def bad_checkpoint(reason: str) -> CheckpointError:
-    """The error for checkpoint bytes that are of no use, and why."""
+    """Return the error for an unusable checkpoint."""
     return CheckpointError(
-        f"cannot go on from this checkpoint: {reason}",
+        f"cannot resume from this checkpoint: {reason}",
         why="training must not continue from weights that may be damaged",
-        fix="run the version of gossamer that wrote it; or move the run's folder checkpoints away, and the node goes on"
-        " from the last merged model, and takes its steps anew",
+        fix="run the version of gossamer that wrote it, or move the run's checkpoints folder away to restart from the"
+        " last merged model and repeat this node's steps",
     )

@@ -1,10 +1,7 @@
-"""The weights that a run in one-byte mode starts from, as bytes that every node agrees on.
+"""The canonical serialization of the base weights that a run starts from in one-byte mode.
 
-Owns their canonical form, all tensors in fp32, little-endian, one after the other in the order of their names, and the
-way from a safetensors file to it. Nothing is converted: a checkpoint of another dtype has to be made fp32 by whoever
-knows what it is, since all nodes must come to the same bits.
-
-Relies on: ``training.serialization`` for reading safetensors, which may be anyone's.
+Tensors are fp32, little-endian and concatenated in name order. Other dtypes are rejected, not converted,
+because all nodes must start from identical bits.
 """
 
 from __future__ import annotations
@@ -23,11 +20,11 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 
 class BaseError(GossamerError):
-    """Base weights that are missing, unreadable or not those of the run."""
+    """The base weights are missing, unreadable or do not match the run."""
 
 
 def base_to_bytes(weights: Mapping[str, Tensor]) -> bytes:
-    """The canonical bytes of fp32 ``weights``."""
+    """Serialize fp32 ``weights`` in canonical form."""
     return b"".join(
         weights[name].detach().cpu().contiguous().view(-1).numpy().astype("<f4").tobytes()
         for name in sorted(weights)
@@ -35,10 +32,10 @@ def base_to_bytes(weights: Mapping[str, Tensor]) -> bytes:
 
 
 def base_from_bytes(data: bytes, shapes: Shapes) -> dict[str, Tensor]:
-    """The weights of a model of ``shapes`` whose canonical bytes are ``data``. Raises BaseError."""
+    """Parse canonical bytes into weights with the given ``shapes``. Raises BaseError."""
     sizes = {name: math.prod(shape) for name, shape in shapes.items()}
     if len(data) != 4 * sum(sizes.values()):
-        raise _unusable(f"{len(data):,} bytes, the model takes {4 * sum(sizes.values()):,}")
+        raise _unusable(f"{len(data):,} bytes, but the model needs {4 * sum(sizes.values()):,}")
     values = torch.frombuffer(bytearray(data), dtype=torch.float32)
     weights, start = {}, 0
     for name in sorted(sizes):
@@ -50,7 +47,7 @@ def base_from_bytes(data: bytes, shapes: Shapes) -> dict[str, Tensor]:
 
 
 def load_base(path: Path, shapes: Shapes) -> dict[str, Tensor]:
-    """The weights in a safetensors file, such as ``gossamer export`` writes. Raises BaseError."""
+    """Load weights from a safetensors file, such as ``gossamer export`` writes. Raises BaseError."""
     try:
         weights, _ = read_safetensors(path.read_bytes())
     except OSError as error:
@@ -63,9 +60,9 @@ def load_base(path: Path, shapes: Shapes) -> dict[str, Tensor]:
 
 
 def fault_of(weights: Mapping[str, Tensor], shapes: Shapes) -> str:
-    """Why ``weights`` cannot be the base of a model of ``shapes``; empty when they can."""
+    """Return why ``weights`` do not fit a model with these ``shapes``, or "" if they do."""
     for name in sorted(weights.keys() ^ shapes.keys()):
-        return f"the base {'lacks' if name in shapes else 'has a tensor'} {name}"
+        return f"the base {'lacks' if name in shapes else 'has an unexpected tensor'} {name}"
     for name, shape in shapes.items():
         if tuple(weights[name].shape) != shape:
             return f"{name} has shape {tuple(weights[name].shape)} in the base, {shape} in the model"
@@ -77,13 +74,13 @@ def fault_of(weights: Mapping[str, Tensor], shapes: Shapes) -> str:
 
 
 def shapes_of(model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
-    """The shapes of a model's parameters by name, tied ones once."""
+    """Return the shapes of a model's parameters by name, listing tied parameters once."""
     return {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
 
 
 def _unusable(reason: str) -> BaseError:
     return BaseError(
         f"cannot start from these weights: {reason}",
-        why="all nodes of a run start from the same bits",
+        why="all nodes of a run must start from identical weights",
         fix="export them from the run that trained them: gossamer export --out base.safetensors",
     )

@@ -1,7 +1,7 @@
-"""The chat template of a model: how a conversation becomes one text, and which parts of it the assistant says.
+"""Chat templates, which turn a conversation into text and locate the assistant's messages in it.
 
-Owns the choice of the template and of the special tokens that it is given, the plain template of models that have none,
-and the process that renders (``training.models.template_process``), which is ended when a template takes too long.
+This module picks a model's template and special tokens, and provides a plain template for models without one.
+Rendering runs in a subprocess (``training.models.template_process``) that is killed if it takes too long.
 """
 
 from __future__ import annotations
@@ -38,83 +38,83 @@ PLAIN_TEMPLATE = """\
 {{- 'Assistant:' }}
 {%- endif %}
 """
-"""For models without one: ``User: ...`` and ``Assistant: ...`` in lines, which need no token that a model lacks."""
+"""The fallback template: ``User: ...`` and ``Assistant: ...`` lines, which need no extra special tokens."""
 
 TEMPLATE_CHARS_MAX = 1 << 20
 CONVERSATIONS_AT_ONCE = 256
 MESSAGES_AT_ONCE = 1 << 20
-"""That are rendered at most for one request, which takes a second or two; a longer conversation is alone in its own."""
+"""Limit on the messages rendered per request, about a second or two of work. A longer conversation is sent alone."""
 TIMEOUT_S = 60.0
-"""For so many messages."""
+"""Timeout per ``MESSAGES_AT_ONCE`` messages."""
 REPLY_BYTES_MAX = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
 class ChatTemplate:
-    """A template and what it is given beside messages."""
+    """A Jinja chat template and its variables."""
 
     text: str
     special_tokens: Mapping[str, str]
-    """Texts of the tokens by the names that templates know them by, such as ``eos_token``."""
+    """Token text by template variable name, such as ``eos_token``."""
     is_own: bool
-    """Whether the model brought it."""
+    """True if the template came with the model."""
 
     @classmethod
-    def of(cls, beside: Mapping[str, str], *, end: str | None) -> ChatTemplate:
-        """That of a model with these files beside its config, which names ``end`` as the end of a text.
+    def of(cls, extra_files: Mapping[str, str], *, end: str | None) -> ChatTemplate:
+        """Return the template of a model with these extra files. ``end`` is the end-of-text token from its config.
 
         Raises PretrainedError.
         """
-        settings = json.loads(beside.get("tokenizer_config.json", "{}"))
-        named = json.loads(beside.get("special_tokens_map.json", "{}")) | settings
+        settings = json.loads(extra_files.get("tokenizer_config.json", "{}"))
+        named = json.loads(extra_files.get("special_tokens_map.json", "{}")) | settings
         named = {"eos_token": end} | named
         tokens = {name: _text_of(token) for name, token in named.items() if name.endswith("_token")}
-        own = beside.get(TEMPLATE_FILE) or _default_of(settings.get("chat_template"))
+        own = extra_files.get(TEMPLATE_FILE) or _default_of(settings.get("chat_template"))
         if len(own) > TEMPLATE_CHARS_MAX:
             raise unusable(
                 "the chat template",
-                f"it has {len(own):,} characters, at most {TEMPLATE_CHARS_MAX:,} are read",
-                fix=f"write a shorter one to {TEMPLATE_FILE} beside the model",
+                f"it has {len(own):,} characters; the limit is {TEMPLATE_CHARS_MAX:,}",
+                fix=f"write a shorter one to {TEMPLATE_FILE} in the model's directory",
             )
         return cls(own or PLAIN_TEMPLATE, {name: text for name, text in tokens.items() if text}, bool(own))
 
 
 class Renderer:
-    """Renders conversations by one template. Close it when there are no more."""
+    """Renders conversations with one template. Call ``close`` when done."""
 
     def __init__(self, template: ChatTemplate, *, ends: Sequence[str]) -> None:
-        """``ends``: the special tokens of the model, one of which ends each turn."""
+        """``ends`` are the model's special tokens, any of which may end a turn."""
         self._template = template
         self._ends = list(ends)
         self._process: subprocess.Popen[bytes] | None = None
 
     def render(self, conversations: Sequence[Conversation]) -> list[Rendered]:
-        """Each of them as text. Raises DataError for one that the template refuses."""
-        return [one for some in _portions(conversations) for one in self._rendered(some)]
+        """Render each conversation. Raises DataError if the template rejects one."""
+        return [item for batch in _batches(conversations) for item in self._render_batch(batch)]
 
     def close(self) -> None:
-        """End the process, if there is one."""
+        """Stop the subprocess, if it is running."""
         if self._process is not None:
             self._process.kill()
             self._process.communicate()
             self._process = None
 
-    def _rendered(self, conversations: Sequence[Conversation]) -> list[Rendered]:
+    def _render_batch(self, conversations: Sequence[Conversation]) -> list[Rendered]:
         limit_s = TIMEOUT_S * max(1.0, sum(map(_messages_for, conversations)) / MESSAGES_AT_ONCE)
         request = Request(
             template=self._template.text,
             special_tokens=dict(self._template.special_tokens),
             ends=self._ends,
-            conversations=[[message._asdict() for message in one.messages] for one in conversations],
+            conversations=[[message._asdict() for message in item.messages] for item in conversations],
         )
         reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)
         if not reply.endswith(b"\n"):
             self.close()
             raise DataError(
-                "the model's chat template does not come to an end",
+                "the model's chat template did not finish",
                 why=f"it took more than {limit_s:.0f} s or {template_process.MEMORY_BYTES >> 30} GiB for "
                 f"{len(conversations)} conversations",
-                fix=f"repair {TEMPLATE_FILE} beside the model, or take texts in place of messages",
+                fix=f"repair {TEMPLATE_FILE} in the model's directory, or train on text instead of messages",
             )
         answer: Refused | list[Rendered] = msgspec.json.decode(reply, type=Refused | list[Rendered])
         if isinstance(answer, Refused):
@@ -122,13 +122,13 @@ class Renderer:
             raise RefusedDocument(
                 f"the model's chat template refuses a conversation: {answer.why[:300]}",
                 why=f"its roles are {', '.join(roles[:8])}{', ...' if len(roles) > 8 else ''}",
-                fix="change the data to roles that the model knows, such as user and assistant in turn",
+                fix="change the data to roles that the model knows, such as alternating user and assistant",
             )
         return answer
 
     def _ask(self, request: bytes, limit_s: float) -> bytes:
-        """The line that the process answers; less than a line when it took too long."""
-        process = self._process = self._process or _started()
+        """Send a request and return the reply line. The line is incomplete if the subprocess timed out or died."""
+        process = self._process = self._process or _start_process()
         assert process.stdin is not None
         assert process.stdout is not None
         timer = threading.Timer(limit_s, process.kill)
@@ -142,30 +142,30 @@ class Renderer:
             timer.cancel()
 
 
-def _portions(conversations: Sequence[Conversation]) -> Iterator[list[Conversation]]:
-    """All of them, in order, as many at a time as one request may have."""
-    some: list[Conversation] = []
+def _batches(conversations: Sequence[Conversation]) -> Iterator[list[Conversation]]:
+    """Split the conversations, in order, into batches that fit in one request."""
+    batch: list[Conversation] = []
     messages = 0
     for conversation in conversations:
         more = _messages_for(conversation)
-        if some and (len(some) == CONVERSATIONS_AT_ONCE or messages + more > MESSAGES_AT_ONCE):
-            yield some
-            some, messages = [], 0
-        some.append(conversation)
+        if batch and (len(batch) == CONVERSATIONS_AT_ONCE or messages + more > MESSAGES_AT_ONCE):
+            yield batch
+            batch, messages = [], 0
+        batch.append(conversation)
         messages += more
-    if some:
-        yield some
+    if batch:
+        yield batch
 
 
 def _messages_for(conversation: Conversation) -> int:
-    """What a template has to write for it: all that comes before an answer once more for each."""
+    """Estimate the messages rendered for a conversation: its prefix is rendered again for every answer."""
     return len(conversation.messages) ** 2
 
 
-def _started() -> subprocess.Popen[bytes]:
-    # Found where this very package is, whatever lies in the current folder.
+def _start_process() -> subprocess.Popen[bytes]:
+    # Import this same package, whatever the current directory contains.
     packages = str(Path(gossamer.__file__).parents[1])
-    process = subprocess.Popen(  # noqa: S603 - this very program
+    process = subprocess.Popen(  # noqa: S603 - runs our own module
         [sys.executable, "-P", "-m", template_process.__name__],
         env=os.environ | {"PYTHONPATH": packages, "OPENBLAS_NUM_THREADS": "1"},
         stdin=subprocess.PIPE,
@@ -177,16 +177,16 @@ def _started() -> subprocess.Popen[bytes]:
         process.communicate()
         raise DataError(
             "the process that renders chat templates did not start",
-            why=f"it ended with {process.returncode}",
-            fix=f"see what it says: {shlex.quote(sys.executable)} -m {template_process.__name__}",
+            why=f"it exited with status {process.returncode}",
+            fix=f"run it to see the error: {shlex.quote(sys.executable)} -m {template_process.__name__}",
         )
     return process
 
 
 def _default_of(template: Any) -> str:
-    """The template that a tokenizer's settings have: one, or the one called ``default`` of several."""
+    """Return the template from a tokenizer config. Of several, return the one named ``default``."""
     if isinstance(template, list):
-        named = {one.get("name"): one.get("template") for one in template if isinstance(one, dict)}
+        named = {item.get("name"): item.get("template") for item in template if isinstance(item, dict)}
         template = named.get("default")
     return template if isinstance(template, str) else ""
 

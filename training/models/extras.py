@@ -1,7 +1,8 @@
-"""How the libraries are installed that only runs of Hugging Face models need: the extra ``huggingface``."""
+"""The command that installs the ``huggingface`` extra."""
 
 INSTALL = (
     "pip install 'huggingface_hub>=1.31' 'jinja2>=3.1.6' 'peft>=0.22' 'tokenizers>=0.22' 'transformers>=5.23'"
 )
-"""By their names: for ``gossamer[huggingface]`` pip would go through everything that gossamer needs once more, and
-compile what scripts/requirements.py spares."""
+"""Lists the packages by name. ``pip install gossamer[huggingface]`` would resolve all dependencies again and
+compile the ones that scripts/requirements.py avoids.
+"""

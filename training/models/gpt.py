@@ -1,6 +1,4 @@
-"""A byte-level GPT: pre-norm blocks, causal attention, tied embeddings, learned positions.
-
-Owns the architecture and its initial weights. Never owns training state, and knows nothing of fragments.
+"""A byte-level GPT: pre-norm blocks, causal attention, tied embeddings and learned positions.
 
 Shape suffixes: B sequences, T positions, D width, H heads, K width per head, V vocabulary.
 """
@@ -39,7 +37,7 @@ class Attention(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention and a four times wider MLP, each normalised first and added to the residual stream."""
+    """A pre-norm transformer block with a 4x MLP."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -56,7 +54,7 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """The model of a run; ``generator`` (on the CPU) decides its initial weights."""
+    """``generator``, a CPU generator, determines the initial weights."""
 
     def __init__(self, spec: GptSpec, generator: torch.Generator) -> None:
         super().__init__()
@@ -68,7 +66,7 @@ class GPT(nn.Module):
         self._initialise(generator)
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
-        """Logits (B, T, V) of the byte after each of up to ``context`` bytes (int64)."""
+        """Return next-byte logits (B, T, V) for int64 sequences of up to ``context`` bytes."""
         positions_TD = self.positions.weight[: tokens_BT.shape[1]]
         x_BTD = self.tokens(tokens_BT) + positions_TD
         for block in self.blocks:
@@ -77,11 +75,11 @@ class GPT(nn.Module):
 
     @torch.no_grad()
     def _initialise(self, generator: torch.Generator) -> None:
-        """Uniform weights of standard deviation 0.02; less for the projections that add to the residual stream.
+        """Draw uniform weights with standard deviation 0.02, scaled down for the residual projections.
 
-        Uniform, not normal: torch draws uniform numbers as integers over 2^24, and one subtraction and one
-        multiplication keep them the same bits on every processor, which its normal draws are not. So a shared
-        initialisation needs no file.
+        Torch's uniform samples are integers divided by 2^24, so after one subtraction and one multiplication
+        they are bit-identical on every CPU. Its normal samples are not. Uniform weights therefore let all
+        nodes share an initialization without sending a file.
         """
         residual_scale = 1 / math.sqrt(2 * len(self.blocks))
         for name, parameter in self.named_parameters():
@@ -91,5 +89,5 @@ class GPT(nn.Module):
             std = INIT_STD * (
                 residual_scale if name.endswith(("attention.out.weight", "down.weight")) else 1.0
             )
-            drawn = torch.rand(parameter.shape, generator=generator)
-            parameter.copy_(drawn.sub_(0.5).mul_(2 * math.sqrt(3.0) * std))
+            uniform = torch.rand(parameter.shape, generator=generator)
+            parameter.copy_(uniform.sub_(0.5).mul_(2 * math.sqrt(3.0) * std))

@@ -1,12 +1,12 @@
-"""What the library transformers makes of a config: a model, or a sketch of one without weights.
+"""Builds and inspects Hugging Face models from their configs.
 
-Owns the only imports of transformers and tokenizers. Both are of the extra ``huggingface``, and imported when a run
-asks for such a model and not before. What a config asks for is checked here on the device ``meta``, which holds no
-weights, so before any are downloaded.
+transformers and tokenizers belong to the ``huggingface`` extra and are imported lazily. Configs are validated
+on the ``meta`` device, so a model can be rejected before its weights are downloaded.
 
-Never runs code that comes with a model: configs are JSON for architectures that transformers itself ships. Never asks
-the network for anything: every call here is given a config and weights and no name that could be looked up. It sets no
-variable that says so, because ``node.model.hub`` downloads by huggingface_hub in the same process.
+Remote code is never run: only architectures that ship with transformers are accepted. Nothing here uses the
+network, because every call passes a config and weights instead of a model name. The offline environment
+variables are deliberately not set, because ``node.model.hub`` downloads with huggingface_hub in the same
+process.
 """
 
 from __future__ import annotations
@@ -30,45 +30,44 @@ NEWER_LIBRARY = "pip install --upgrade transformers"
 OTHER_MODEL = "choose another model"
 
 LAYERS_MAX = 512
-"""A config that asks for more is refused before anything is built."""
+"""Configs with more layers are rejected before anything is built."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sketch:
-    """What is known of a model by its config alone."""
+    """Facts about a model that follow from its config alone."""
 
     architecture: str
-    """Its class in transformers."""
+    """The class name in transformers."""
     parameters: int
-    """Tied ones once."""
+    """The parameter count, with tied tensors counted once."""
     layers: int
     width: int
-    """Numbers that a layer hands to the next for each token."""
+    """The hidden size."""
     vocabulary: int
-    """Tokens that it knows."""
     positions: int | None
-    """Tokens that it sees at once; None where nothing limits them."""
+    """The maximum context length, or None if there is no limit."""
     _model: Any = field(repr=False, compare=False)
-    """On the device ``meta``."""
+    """The model on the ``meta`` device."""
 
     def trained(self, adapters: LoraSpec | UnsetType) -> int:
-        """Parameters that are trained: all, or those of ``adapters``. Raises PretrainedError where none would fit."""
+        """Return the number of trainable parameters. Raises PretrainedError if ``adapters`` do not fit the model."""
         return self.parameters if adapters is UNSET else lora.count_trained(self._model, adapters)
 
 
 def look(config: str, context: int) -> Sketch:
-    """What the text of a config.json makes, for a run that shows it ``context`` tokens at once.
+    """Inspect the text of a config.json for a run with ``context`` tokens per sequence.
 
-    Raises PretrainedError for whatever cannot be trained here: no causal language model, code of its own, quantised, an
-    architecture that is not known, too short a context.
+    Raises PretrainedError if the model is not a causal language model, needs remote code, is quantized, has
+    an unknown architecture, or does not support that context length.
     """
     model = build(canonical_config(config, "the config of this model"), torch.device("meta"))
     fields = model.config.get_text_config()
     positions = getattr(fields, "max_position_embeddings", None)
     if positions and context > positions:
         raise PretrainedError(
-            f"this run's model sees {positions:,} tokens at once, and model.context is {context:,}",
-            why="it has no places for more",
+            f"this run's model supports at most {positions:,} tokens, but model.context is {context:,}",
+            why="it has no position embeddings beyond that",
             fix=f"set model.context to at most {positions} in the run spec",
         )
     embeddings = model.get_input_embeddings()
@@ -84,52 +83,49 @@ def look(config: str, context: int) -> Sketch:
 
 
 def build(config: str, device: torch.device) -> Any:
-    """The model of a config in canonical form with random fp32 weights, or on the device ``meta`` with none.
-
-    Raises PretrainedError.
-    """
+    """Build the model of a canonical config, with random fp32 weights or none on ``meta``. Raises PretrainedError."""
     transformers = libraries()[0]
     fields = json.loads(config)
-    named = ", ".join(map(str, fields.get("architectures") or ())) or fields["model_type"]
+    architectures = ", ".join(map(str, fields.get("architectures") or ())) or fields["model_type"]
     if fields["model_type"] not in transformers.CONFIG_MAPPING:
         raise PretrainedError(
-            f"transformers {transformers.__version__} knows no {fields['model_type']}",
+            f"transformers {transformers.__version__} does not support {fields['model_type']}",
             why="that is the architecture of this model, and code that comes with a model is never run",
             fix=f"{NEWER_LIBRARY}    or {OTHER_MODEL}",
         )
     try:
-        made = transformers.CONFIG_MAPPING[fields["model_type"]].from_dict(fields)
-        layers = getattr(made.get_text_config(), "num_hidden_layers", 0)
+        model_config = transformers.CONFIG_MAPPING[fields["model_type"]].from_dict(fields)
+        layers = getattr(model_config.get_text_config(), "num_hidden_layers", 0)
         if layers > LAYERS_MAX:
             raise unusable(
-                "the config", f"it has {layers:,} layers, at most {LAYERS_MAX} are allowed", fix=OTHER_MODEL
+                "the config", f"it has {layers:,} layers; the limit is {LAYERS_MAX}", fix=OTHER_MODEL
             )
-        if type(made) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
-            raise _not_causal(named)
+        if type(model_config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+            raise _not_causal(architectures)
         with device:
             model = transformers.AutoModelForCausalLM.from_config(
-                made, dtype=torch.float32, trust_remote_code=False
+                model_config, dtype=torch.float32, trust_remote_code=False
             )
     except GossamerError:
         raise
-    except Exception as error:  # Whatever a config makes transformers stumble over.
+    except Exception as error:  # A bad config can make transformers raise anything.
         raise unusable("the config", first_line(error), fix=f"{NEWER_LIBRARY}    or {OTHER_MODEL}") from error
     if type(model).__name__ not in (fields.get("architectures") or ()):
-        # Its weights may be those of, say, a classifier, or were never meant to look back only.
-        raise _not_causal(named)
+        # The weights may belong to a classifier, for example, or to a bidirectional model.
+        raise _not_causal(architectures)
     parameters = {name for name, _ in model.named_parameters(remove_duplicate=False)}
     for name in sorted(model.state_dict().keys() - parameters):
-        reason = f"it has a state besides its weights, {name}, which nobody would send"
+        reason = f"it has state besides its weights ({name}), which would not be synchronized"
         raise unusable("the model", reason, fix=OTHER_MODEL)
     return model
 
 
 def four_bits(dtype: torch.dtype) -> Any:
-    """How transformers holds a frozen model in 4 bits and computes in ``dtype``. Raises PretrainedError."""
+    """Return the config that loads a frozen model in 4 bits and computes in ``dtype``. Raises PretrainedError."""
     if importlib.util.find_spec("bitsandbytes") is None:
         raise PretrainedError(
-            "this model is to be held in 4 bits, and the library for that is not installed",
-            why="bitsandbytes is for NVIDIA GPUs, and no part of gossamer",
+            "4-bit quantization needs bitsandbytes, which is not installed",
+            why="it works only on NVIDIA GPUs, so gossamer does not install it",
             fix="pip install bitsandbytes",
         )
     return libraries()[0].BitsAndBytesConfig(
@@ -141,24 +137,25 @@ def four_bits(dtype: torch.dtype) -> Any:
 
 
 def open_tokenizer(text: str, vocabulary: int | None) -> Any:
-    """The tokenizer of a tokenizer.json, of the library tokenizers. Raises PretrainedError.
+    """Load a tokenizer from the text of a tokenizer.json. Raises PretrainedError.
 
-    Where the model knows so many tokens, special ones beyond them are taken for the text that they are: some models of
-    text have a tokenizer that also serves one of images."""
+    Special tokens with ids beyond the model's ``vocabulary`` are removed, so they are tokenized as ordinary
+    text. Some text models share their tokenizer with a multimodal model.
+    """
     tokenizers = libraries()[1]
     try:
         tokenizer = tokenizers.Tokenizer.from_str(text)
         added = tokenizer.get_added_tokens_decoder().items()
-        spare = {
+        unknown = {
             token.content for number, token in added if token.special and number >= (vocabulary or math.inf)
         }
-        if spare:
+        if unknown:
             fields = json.loads(text)
             fields["added_tokens"] = [
-                token for token in fields["added_tokens"] if token["content"] not in spare
+                token for token in fields["added_tokens"] if token["content"] not in unknown
             ]
             tokenizer = tokenizers.Tokenizer.from_str(json.dumps(fields))
-    except Exception as error:  # The library raises nothing more precise.
+    except Exception as error:  # The library raises plain Exception.
         raise unusable("the tokenizer", str(error)) from error
     tokenizer.no_truncation()
     tokenizer.no_padding()
@@ -166,14 +163,14 @@ def open_tokenizer(text: str, vocabulary: int | None) -> Any:
 
 
 def libraries() -> tuple[Any, Any]:
-    """Transformers and tokenizers. Raises PretrainedError where they are missing."""
+    """Import and return transformers and tokenizers. Raises PretrainedError if they are missing."""
     try:
         import tokenizers
         import transformers
     except ImportError as error:
         raise PretrainedError(
-            "this run learns a Hugging Face model, and the libraries for that are not installed",
-            why=f"they are an extra of gossamer ({error})",
+            "this run trains a Hugging Face model, but the required libraries are not installed",
+            why=f"they are an optional extra of gossamer ({error})",
             fix=INSTALL,
         ) from error
     transformers.utils.logging.set_verbosity_error()
@@ -182,13 +179,13 @@ def libraries() -> tuple[Any, Any]:
 
 
 def first_line(error: Exception) -> str:
-    """What an error of a library says, in one line."""
+    """Return the type and first line of a library's exception."""
     return f"{type(error).__name__}: {error}".splitlines()[0]
 
 
-def _not_causal(named: str) -> PretrainedError:
+def _not_causal(architectures: str) -> PretrainedError:
     return PretrainedError(
-        f"this model is no causal language model: its config names {named}",
-        why="what is trained here tells the next token from those before it",
-        fix="name the directory of one, such as GPT2LMHeadModel or LlamaForCausalLM: --base DIRECTORY",
+        f"this model is not a causal language model: its config names {architectures}",
+        why="gossamer trains models that predict the next token",
+        fix="pass the directory of one, such as GPT2LMHeadModel or LlamaForCausalLM: --base DIRECTORY",
     )

@@ -1,11 +1,8 @@
-"""Low-rank adapters in a model of transformers, by the library peft.
+"""LoRA adapters for transformers models, built with peft.
 
-Owns where adapters go and what they begin with. A is drawn from whole numbers that a hash gives, so that all members of
-a run begin with the same bits on every processor, and B is zero, so that the model begins as it was. The rest of the
-model is frozen.
-
-Relies on: peft for the layers, the names of their parameters and the format of its files. It is imported when a run
-asks for adapters and not before.
+A is initialized from hash-derived integers, so all members start from identical bits on any CPU. B starts at
+zero, so the adapted model initially equals the base model, which is frozen. peft provides the layers, the
+parameter names and the file format, and is imported lazily.
 """
 
 from __future__ import annotations
@@ -26,31 +23,34 @@ from gossamer.training.models.pretrained_config import PretrainedError
 from gossamer.training.spec.models import LoraSpec
 
 ADAPTER = "default"
-"""What peft calls an adapter that has no other name."""
+"""peft's name for an unnamed adapter."""
 
 ALL_LINEAR = "all-linear"
 
 _ADAPTED = re.compile(r"\.(base_layer|lora_[AB])\b")
-"""What lies within an adapted layer."""
+"""Matches the submodules of an adapted layer."""
 
 
 def add_adapters(model: Any, lora: LoraSpec, *, seed: int) -> None:
-    """Put adapters into ``model`` and freeze everything else. Raises PretrainedError where none would fit."""
+    """Add adapters to ``model`` and freeze the rest. Raises PretrainedError if a target layer does not exist."""
     peft = _library()
     model.requires_grad_(False)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # It says that it sets fan_in_fan_out for Conv1D, as it should.
+        # peft warns when it sets fan_in_fan_out for Conv1D, which is correct.
+        warnings.simplefilter("ignore")
         peft.inject_adapter_in_model(adapter_config(model, lora), model, ADAPTER, low_cpu_mem_usage=True)
     for name, layer in _adapted(model):
         device = layer.get_base_layer().weight.device
         a, b = layer.lora_A[ADAPTER], layer.lora_B[ADAPTER]
-        drawn = a.weight if device.type == "meta" else _drawn(f"gossamer/lora/{seed}/{name}", a.weight.shape)
-        a.weight = nn.Parameter(drawn.to(device), requires_grad=not lora.freeze_a)
+        initial = (
+            a.weight if device.type == "meta" else _initial_a(f"gossamer/lora/{seed}/{name}", a.weight.shape)
+        )
+        a.weight = nn.Parameter(initial.to(device), requires_grad=not lora.freeze_a)
         b.weight = nn.Parameter(torch.zeros(b.weight.shape, device=device))
 
 
 def adapter_config(model: Any, lora: LoraSpec) -> Any:
-    """What peft writes beside adapters. Raises PretrainedError where they would not fit."""
+    """Return peft's config for the adapters. Raises PretrainedError if a target layer does not exist."""
     return _library().LoraConfig(
         r=lora.rank,
         lora_alpha=lora.alpha,
@@ -63,20 +63,20 @@ def adapter_config(model: Any, lora: LoraSpec) -> Any:
 
 
 def count_trained(model: Any, lora: LoraSpec) -> int:
-    """Parameters of the adapters that would be trained in ``model``, which may be on the device ``meta``."""
+    """Return the number of trainable adapter parameters. ``model`` may be on the ``meta`` device."""
     targets = _targets(model, lora.target_modules)
     sides = 0
     for name, module in _linear_layers(model):
         if name.rpartition(".")[2] in targets:
-            out, into = module.weight.shape
+            fan_out, fan_in = module.weight.shape
             if _is_transposed(module):
-                out, into = into, out
-            sides += out if lora.freeze_a else into + out
+                fan_out, fan_in = fan_in, fan_out
+            sides += fan_out if lora.freeze_a else fan_in + fan_out
     return lora.rank * sides
 
 
 def added_weights(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """What the adapters of ``model``, as ``trained`` has them, add to its weights: by name, in fp32, on the CPU."""
+    """Yield each adapted weight's name and its fp32 CPU delta, using the adapter values in ``trained``."""
     for name, layer in _adapted(model):
         a, b = (
             trained.get(f"{name}.{part}.{ADAPTER}.weight", getattr(layer, part)[ADAPTER].weight)
@@ -87,7 +87,7 @@ def added_weights(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[s
 
 
 def peft_weights(model: Any, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """All adapters of ``model``, as ``trained`` has them, by the names that peft gives them in its files."""
+    """Return all adapter tensors, with values from ``trained``, under the names used in peft's files."""
     weights = {
         name: trained.get(name, parameter)
         for name, parameter in model.named_parameters()
@@ -96,21 +96,21 @@ def peft_weights(model: Any, trained: Mapping[str, Tensor]) -> dict[str, Tensor]
     return {f"base_model.model.{name.replace(f'.{ADAPTER}.', '.')}": each for name, each in weights.items()}
 
 
-def _targets(model: Any, asked: str) -> set[str]:
-    """The last names of the layers that get adapters. Raises PretrainedError for one that no layer has."""
-    there = {name.rpartition(".")[2] for name, _ in _linear_layers(model)}
-    wanted = there if asked == ALL_LINEAR else {name for name in asked.split(",") if name}
-    for name in sorted(wanted - there) or ([] if wanted else [asked]):
+def _targets(model: Any, requested: str) -> set[str]:
+    """Return the final name components of the layers to adapt. Raises PretrainedError for an unknown name."""
+    available = {name.rpartition(".")[2] for name, _ in _linear_layers(model)}
+    wanted = available if requested == ALL_LINEAR else {name for name in requested.split(",") if name}
+    for name in sorted(wanted - available) or ([] if wanted else [requested]):
         raise PretrainedError(
             f"no layer of this model is called {name}",
-            why=f"adapters go into linear layers, and it has {', '.join(sorted(there)) or 'none'}",
+            why=f"adapters attach to linear layers, and this model has {', '.join(sorted(available)) or 'none'}",
             fix=f'set model.lora.target_modules to some of these, or to "{ALL_LINEAR}"',
         )
     return wanted
 
 
 def _linear_layers(model: Any) -> Iterator[tuple[str, Any]]:
-    """Those by which layers mix features, adapted or not; the output head is none of them."""
+    """Yield the linear layers, adapted or not, except the output head."""
     head = model.get_output_embeddings()
     for name, module in model.named_modules():
         if hasattr(module, "lora_A"):
@@ -124,7 +124,7 @@ def _is_linear(module: nn.Module) -> bool:
 
 
 def _is_transposed(module: nn.Module) -> bool:
-    """Whether it is the Conv1D of transformers, a linear layer whose weight is (inputs, outputs)."""
+    """Return whether ``module`` is transformers' Conv1D, a linear layer whose weight is (inputs, outputs)."""
     return type(module).__name__ == "Conv1D"
 
 
@@ -132,8 +132,8 @@ def _adapted(model: nn.Module) -> Iterator[tuple[str, Any]]:
     return ((name, module) for name, module in model.named_modules() if hasattr(module, "lora_A"))
 
 
-def _drawn(key: str, shape: torch.Size) -> Tensor:
-    """Uniform numbers within 1 / sqrt(inputs), as peft's are; each is rounded once, so alike everywhere."""
+def _initial_a(key: str, shape: torch.Size) -> Tensor:
+    """Return uniform values in +-1 / sqrt(inputs), like peft's. Each is rounded once, so it is identical everywhere."""
     outputs, inputs = shape
     words = np.frombuffer(blake3(key.encode()).digest(length=4 * outputs * inputs), "<u4")
     odd = (words >> 8).astype(np.int32) * 2 - ((1 << 24) - 1)
@@ -146,8 +146,8 @@ def _library() -> Any:
         import peft
     except ImportError as error:
         raise PretrainedError(
-            "this run trains adapters, and the library for that is not installed",
-            why=f"it is of an extra of gossamer ({error})",
+            "this run trains adapters, but peft is not installed",
+            why=f"it is an optional extra of gossamer ({error})",
             fix=INSTALL,
         ) from error
     return peft

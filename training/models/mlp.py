@@ -1,6 +1,4 @@
-"""A multi-layer perceptron: linear layers with relu or tanh between them.
-
-Owns the architecture and its initial weights. Never owns training state, and knows nothing of fragments.
+"""A multi-layer perceptron with ReLU or tanh activations.
 
 Shape suffixes: B examples, D features, C classes.
 """
@@ -17,7 +15,7 @@ from gossamer.training.spec.models import MlpSpec
 
 
 class MLP(nn.Module):
-    """The model of a run; ``generator`` (on the CPU) decides its initial weights."""
+    """``generator``, a CPU generator, determines the initial weights."""
 
     def __init__(self, spec: MlpSpec, generator: torch.Generator) -> None:
         super().__init__()
@@ -27,7 +25,7 @@ class MLP(nn.Module):
         self._initialise(linears, generator)
 
     def forward(self, x_BD: Tensor) -> Tensor:
-        """Logits (B, C) of the classes of examples (fp32)."""
+        """Return class logits (B, C) for fp32 examples."""
         *hidden, last = self.blocks
         for block in hidden:
             x_BD = self.activation(block(x_BD))
@@ -36,12 +34,12 @@ class MLP(nn.Module):
 
     @torch.no_grad()
     def _initialise(self, linears: list[nn.Linear], generator: torch.Generator) -> None:
-        """Uniform weights of variance 2 / (fan_in + fan_out) (Glorot, Bengio 2010), zero biases.
+        """Draw uniform weights with variance 2 / (fan_in + fan_out) (Glorot and Bengio 2010), and zero the biases.
 
-        The same bits on every processor, for the reason that ``training.models.gpt`` gives.
+        They are bit-identical on every CPU; see ``GPT._initialise``.
         """
         for linear in linears:
-            drawn = torch.rand(linear.weight.shape, generator=generator)
+            uniform = torch.rand(linear.weight.shape, generator=generator)
             bound = math.sqrt(6 / sum(linear.weight.shape))
-            linear.weight.copy_(drawn.sub_(0.5).mul_(2 * bound))
+            linear.weight.copy_(uniform.sub_(0.5).mul_(2 * bound))
             linear.bias.zero_()

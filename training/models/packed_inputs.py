@@ -1,13 +1,12 @@
-"""What a causal language model of transformers is shown, and what it answers, as one argument and one tensor.
+"""Adapts a transformers causal language model to take one packed-batch argument and return only logits.
 
-Owns the way between a task's batches and the calling convention of transformers: documents that share a row are kept
-apart, no cache is made, and the output head, whose matrix product is a third of a small model's work, is asked only
-where something is learned.
+Documents that share a sequence are isolated from each other, and no KV cache is built. The output head, a
+third of a small model's compute, runs only for tokens in the loss mask. This assumes that anything after the
+head, such as logit capping, is element-wise.
 
-Relies on: transformers lets no token see one of another document where positions do not go on by one and neither a mask
-nor a cache is given, but for the architectures in ``ASKS_FOR_MASK``. The few that take no positions, such as Bloom and
-Mamba, see a row as one text. What a model does behind its output head, such as capping logits, it does element by
-element.
+Given neither a mask nor a cache, transformers stops attention wherever the position ids restart. The
+architectures in ``NEEDS_EXPLICIT_MASK`` do not, and get a mask instead. The few that take no position ids,
+such as Bloom and Mamba, treat a sequence as one document.
 """
 
 from __future__ import annotations
@@ -19,32 +18,34 @@ import torch
 from torch import Tensor, nn
 
 ASKS_FOR_MASK = {"biogpt", "falcon", "opt", "xglm"}
-"""Types of models that take positions for places alone."""
+"""Model types that do not infer document boundaries from position ids."""
 
 
 class PackedInputs(NamedTuple):
-    """Rows of tokens that may hold several documents each."""
+    """Token sequences that may each hold several documents."""
 
     tokens: Tensor
-    """(rows, length)."""
+    """Shape (rows, length)."""
     positions: Tensor | None = None
-    """The same shape, from 0 again at each document; None: one document a row."""
+    """Position ids of the same shape, restarting at 0 for each document. None means one document per row."""
     places: Tensor | None = None
-    """Those of the flattened rows whose logits are wanted, (n,); None: all."""
+    """Indices (n,) into the flattened tokens for which logits are needed. None means all."""
 
 
 def take_packed_inputs(model: nn.Module) -> None:
-    """Let ``model``, one of transformers, take a PackedInputs or tokens alone, and give logits and nothing else:
-    (rows, length, vocabulary), or (n, vocabulary) for n places."""
-    # Hooks and no module around it: parameters keep the names that transformers knows them by.
-    _Convention(model)
+    """Make a transformers model accept a ``PackedInputs`` or a token tensor, and return only logits.
+
+    The logits are (rows, length, vocabulary), or (n, vocabulary) for n ``logit_indices``.
+    """
+    # Hooks, unlike a wrapper module, preserve the parameter names that transformers expects.
+    _PackedInputHooks(model)
 
 
-class _Convention:
+class _PackedInputHooks:
     def __init__(self, model: nn.Module) -> None:
-        self._places: Tensor | None = None
-        self._knows_positions = "position_ids" in inspect.signature(model.forward).parameters
-        self._asks_for_mask = cast(Any, model).config.model_type in ASKS_FOR_MASK
+        self._logit_indices: Tensor | None = None
+        self._takes_positions = "position_ids" in inspect.signature(model.forward).parameters
+        self._needs_mask = cast(Any, model).config.model_type in ASKS_FOR_MASK
         model.register_forward_pre_hook(self._arguments, with_kwargs=True)
         head = model.get_output_embeddings()  # type: ignore[operator]
         if isinstance(head, nn.Module):
@@ -53,26 +54,26 @@ class _Convention:
 
     def _arguments(self, model: nn.Module, args: tuple[Any, ...], _: object) -> tuple[Any, dict[str, Any]]:
         inputs = args[0] if isinstance(args[0], PackedInputs) else PackedInputs(args[0])
-        self._places = inputs.places
-        given = {"input_ids": inputs.tokens, "use_cache": False}
-        if inputs.positions is not None and self._knows_positions:
-            given["position_ids"] = inputs.positions
-            if self._asks_for_mask:
+        self._logit_indices = inputs.places
+        kwargs = {"input_ids": inputs.tokens, "use_cache": False}
+        if inputs.positions is not None and self._takes_positions:
+            kwargs["position_ids"] = inputs.positions
+            if self._needs_mask:
                 embeddings = model.get_input_embeddings()  # type: ignore[operator]
-                given["attention_mask"] = _documents_apart(inputs.positions, embeddings.weight.dtype)
-        return (), given
+                kwargs["attention_mask"] = _document_mask(inputs.positions, embeddings.weight.dtype)
+        return (), kwargs
 
     def _select(self, _head: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        return args if self._places is None else (_at(self._places, args[0]), *args[1:])
+        return args if self._logit_indices is None else (_at(self._logit_indices, args[0]), *args[1:])
 
     def _logits(self, _model: nn.Module, _args: object, output: Any) -> Tensor:
         logits: Tensor = output.logits
-        places, self._places = self._places, None
+        places, self._logit_indices = self._logit_indices, None
         return _at(places, logits) if places is not None and logits.dim() == 3 else logits
 
 
-def _documents_apart(positions_BT: Tensor, dtype: torch.dtype) -> Tensor:
-    """What is added to attention, (rows, 1, length, length), so that tokens see those before them in their document."""
+def _document_mask(positions_BT: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return an additive causal attention mask (rows, 1, length, length) that keeps documents separate."""
     document_BT = (positions_BT == 0).cumsum(1)
     seen_BTT = (document_BT[:, :, None] == document_BT[:, None, :]).tril()
     hidden = torch.zeros_like(seen_BTT, dtype=dtype).masked_fill(~seen_BTT, torch.finfo(dtype).min)

@@ -1,13 +1,11 @@
-"""A Hugging Face model but for its weights: what every node must have to build it, as one shard.
+"""Everything that a node needs to build a Hugging Face model, except the weights, serialized as one blob.
 
-Owns the files of a model's directory that are read here, and the form in which they travel: config, tokenizer, what
-lies beside them (chat template, special tokens, generation config), and the list of its files of weights where the run
-names them one by one. A spec names the shard by its hash, so that whoever joins needs no directory.
+The blob holds the config, the tokenizer and the extra files (chat template, special tokens, generation
+config). It also lists the weight files if the run transfers them individually. The run spec identifies the
+blob by hash, so a joining node needs no local copy of the model.
 
-In the shard, what lies beside is a key of the config, because nodes of gossamer 0.1.0 take a config and a tokenizer and
-nothing else. A shard that such a node wrote has no such key, and ``without_beside`` gives its form.
-
-Relies on: ``training.models.huggingface`` for what a config means.
+The extra files are stored under a key of the config, because gossamer 0.1.0 accepts only a config and a
+tokenizer. Blobs written by that version lack the key; ``without_extra_files`` reproduces their form.
 """
 
 from __future__ import annotations
@@ -49,15 +47,15 @@ BESIDE = (
     "special_tokens_map.json",
     "tokenizer_config.json",
 )
-"""What else is kept of a directory, where it is there: all that programs need to chat with the model."""
+"""Optional files that are kept from a model directory, because programs need them to chat with the model."""
 
 BESIDE_KEY = "gossamer"
-"""Of the config in a shard."""
+"""The config key that holds the extra files in the blob."""
 
 PIECE_BYTES = 64 << 20
-"""Files of weights travel in shards of this size, the last one shorter."""
+"""Weight files are transferred in segments of this size, one blob each. The last may be shorter."""
 
-_ABOUT_THE_MACHINE = frozenset(
+_MACHINE_KEYS = frozenset(
     {
         "auto_map",
         "name_or_path",
@@ -69,24 +67,24 @@ _ABOUT_THE_MACHINE = frozenset(
         "_name_or_path",
     }
 )
-"""Keys of the files beside that name code, or places on somebody's machine."""
+"""Keys in the extra files that refer to code or to the machine that saved them."""
 
 
 class WeightsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A safetensors file of a model, and the shards that it is made of."""
+    """A safetensors file of a model, and the segments that it consists of."""
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*\.safetensors\Z", max_length=128)]
     size: Annotated[int, Meta(ge=8, le=1 << 46)]
     pieces: tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")], ...]
-    """Their roots, hex, in order."""
+    """The segments' root hashes in hex, in order."""
 
     def __post_init__(self) -> None:
         if len(self.pieces) != -(-self.size // PIECE_BYTES):
-            raise ValueError(f"{self.name} has {self.size:,} bytes in {len(self.pieces):,} pieces")
+            raise ValueError(f"{self.name} has {self.size:,} bytes in {len(self.pieces):,} segments")
 
 
 class _Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The shard."""
+    """The wire format of the blob."""
 
     config: str
     tokenizer: str
@@ -95,172 +93,172 @@ class _Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 @dataclass(frozen=True, slots=True)
 class Pretrained:
-    """What a model is, but for its weights: ``config`` and ``tokenizer`` are JSON, the config in canonical form."""
+    """A model without its weights. ``config`` (in canonical form) and ``tokenizer`` are JSON text."""
 
     config: str
     tokenizer: str
     beside: Mapping[str, str] = field(default_factory=dict)
-    """Texts by file name, of those in ``BESIDE``."""
+    """The text of each of the ``EXTRA_FILES`` that the model has, by file name."""
     weights: tuple[WeightsFile, ...] = ()
-    """Empty where the weights travel as one shard (``training.models.base_weights``)."""
+    """Empty if the weights are sent as a single blob (``training.models.base_weights``)."""
 
-    # --- files ----------------------------------------------------------------------------------------------------
+    # --- files -------------------------------------------------------------------------------------------------------
 
     @classmethod
     def read(cls, directory: Path) -> Pretrained:
-        """That of a model that was saved to ``directory``, without its weights. Raises PretrainedError."""
+        """Read a saved model's files, except the weights. Raises PretrainedError."""
         if not directory.is_dir():
             raise PretrainedError(
                 f"{directory} is not a directory",
                 why="a Hugging Face model is a directory with its config, its tokenizer and its weights",
-                fix="name the directory that save_pretrained wrote: --base DIRECTORY",
+                fix="pass the directory that save_pretrained wrote: --base DIRECTORY",
             )
         texts = {
             CONFIG: _read_text(
                 directory / CONFIG,
-                why="it says what the model is",
-                fix="name the directory that save_pretrained wrote",
+                why="it describes the model's architecture",
+                fix="pass the directory that save_pretrained wrote",
             ),
             TOKENIZER: _read_text(
                 directory / TOKENIZER,
-                why="all nodes cut text into the same tokens, and only this form of a tokenizer is the same everywhere",
+                why="all nodes must tokenize identically, and only this tokenizer format guarantees that",
                 fix="write it: AutoTokenizer.from_pretrained(DIRECTORY).save_pretrained(DIRECTORY), in Python",
             ),
         }
         for name in BESIDE:
             if (directory / name).is_file():
                 texts[name] = _read_text(
-                    directory / name, why="it belongs to the model", fix="repair it, or take it away"
+                    directory / name, why="it belongs to the model", fix="repair it, or remove it"
                 )
-        found = cls.of(texts, origin=f"{directory}")
-        if len(found.to_bytes()) > MODEL_FILES_BYTES_MAX:
+        pretrained = cls.of(texts, origin=f"{directory}")
+        if len(pretrained.to_bytes()) > MODEL_FILES_BYTES_MAX:
             raise PretrainedError(
-                f"{CONFIG}, {TOKENIZER} and what lies beside them in {directory} have {len(found.to_bytes()):,} bytes",
-                why=f"they are sent to everybody who joins: at most {MODEL_FILES_BYTES_MAX:,}",
+                f"{CONFIG}, {TOKENIZER} and related files in {directory} have {len(pretrained.to_bytes()):,} bytes",
+                why=f"they are sent to every node that joins; the limit is {MODEL_FILES_BYTES_MAX:,}",
                 fix="choose a model with a smaller vocabulary",
             )
-        return found
+        return pretrained
 
     @classmethod
     def of(cls, texts: Mapping[str, str], *, origin: str) -> Pretrained:
-        """That of the texts by file name, as they lie in a directory; other names are ignored. Raises
-        PretrainedError."""
-        config, packed = _unpacked(canonical_config(texts[CONFIG], f"{origin}/{CONFIG}"))
-        beside = packed | {name: texts[name] for name in BESIDE if name in texts}
-        cleaned = {name: _cleaned(name, text, origin) for name, text in sorted(beside.items())}
+        """Build from file contents by name, ignoring unknown names. Raises PretrainedError."""
+        config, embedded = _split_config(canonical_config(texts[CONFIG], f"{origin}/{CONFIG}"))
+        extra = embedded | {name: texts[name] for name in BESIDE if name in texts}
+        cleaned = {name: _cleaned(name, text, origin) for name, text in sorted(extra.items())}
         return cls(config, texts[TOKENIZER], cleaned)
 
     def files(self) -> dict[str, bytes]:
-        """By name, what programs want beside the weights to make a model of them."""
+        """Return the files, by name, that programs need in addition to the weights to load the model."""
         texts = {CONFIG: self.config, TOKENIZER: self.tokenizer, **self.beside}
         return {name: text.encode() for name, text in texts.items()}
 
     def weights_in(self, directory: Path) -> list[Path]:
-        """The files of its weights in ``directory``. Raises PretrainedError where there are none."""
+        """Return the paths of the weight files in ``directory``. Raises PretrainedError if there are none."""
         if self.weights:
             return [directory / file.name for file in self.weights]
         return pretrained_weights.checkpoint_files(directory)
 
-    # --- the shard ------------------------------------------------------------------------------------------------
+    # --- serialization -----------------------------------------------------------------------------------------------
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Pretrained:
-        """What ``to_bytes`` gave, which may come from anyone. Raises PretrainedError."""
-        origin = "what this run names as its model"
+        """Parse the untrusted output of ``to_bytes``. Raises PretrainedError."""
+        origin = "this run's model files"
         try:
             files = cbor.decode(data, _Files, bytes_max=MODEL_FILES_BYTES_MAX)
         except MalformedMessage as error:
             raise unusable(origin, error.what, fix=ASK_MEMBERS) from error
         if canonical_config(files.config, "the config of this run") != files.config:
             raise unusable("the config of this run", "it is not in canonical form", fix=ASK_MEMBERS)
-        config, beside = _unpacked(files.config)
-        for name, text in beside.items():
+        config, extra = _split_config(files.config)
+        for name, text in extra.items():
             if name not in BESIDE or _cleaned(name, text, origin) != text:
-                reason = f"{name[:80]} has no place there, or is not in canonical form"
+                reason = f"{name[:80]} is unexpected or not in canonical form"
                 raise unusable(origin, reason, fix=ASK_MEMBERS)
         weights = () if files.weights is UNSET else files.weights
         if len({file.name for file in weights}) != len(weights):
-            raise unusable(origin, "two of its files have one name", fix=ASK_MEMBERS)
-        return cls(config, files.tokenizer, beside, weights)
+            raise unusable(origin, "two of its files have the same name", fix=ASK_MEMBERS)
+        return cls(config, files.tokenizer, extra, weights)
 
     def to_bytes(self) -> bytes:
-        """The shard that a spec names."""
+        """Return the blob whose hash is in the run spec."""
         config = self.config
         if self.beside:
             config = as_json(json.loads(config) | {BESIDE_KEY: dict(self.beside)})
         return cbor.encode(_Files(config=config, tokenizer=self.tokenizer, weights=self.weights or UNSET))
 
     def without_beside(self) -> Pretrained:
-        """Config and tokenizer alone, as gossamer 0.1.0 read a directory."""
+        """Return only the config and tokenizer, as gossamer 0.1.0 read them."""
         return replace(self, beside={})
 
-    # --- the model ------------------------------------------------------------------------------------------------
+    # --- the model ---------------------------------------------------------------------------------------------------
 
     def open_tokenizer(self) -> Any:
-        """The tokenizer, of the library tokenizers. Raises PretrainedError."""
+        """Load the tokenizer. Raises PretrainedError."""
         vocabulary = json.loads(self.config).get("vocab_size")
         return huggingface.open_tokenizer(self.tokenizer, vocabulary if isinstance(vocabulary, int) else None)
 
     def shapes(self) -> Shapes:
-        """The shapes of its parameters by name, tied ones once. Raises PretrainedError."""
+        """Return the parameter shapes by name, listing tied parameters once. Raises PretrainedError."""
         return shapes_of(huggingface.build(self.config, torch.device("meta")))
 
     def check(self, *, parameters: int, context: int) -> None:
-        """Raise PretrainedError unless this makes a model of so many ``parameters`` that sees ``context`` tokens at
-        once and knows all that the tokenizer makes."""
-        sketch = huggingface.look(self.config, context)
-        if sketch.parameters != parameters:
+        """Raise PretrainedError unless the model has this parameter count, supports ``context`` and fits its
+        tokenizer.
+        """
+        info = huggingface.look(self.config, context)
+        if info.parameters != parameters:
             raise unusable(
                 "the config of this run",
-                f"it makes {sketch.parameters:,} parameters, the run has {parameters:,}",
-                fix="take the version of transformers that the other members have; there: gossamer doctor",
+                f"it yields {info.parameters:,} parameters, but the run has {parameters:,}",
+                fix="install the other members' version of transformers; they can see it with: gossamer doctor",
             )
-        self.check_tokenizer(sketch.vocabulary)
+        self.check_tokenizer(info.vocabulary)
 
     def check_tokenizer(self, vocabulary: int) -> None:
-        """Raise PretrainedError unless a model with such a ``vocabulary`` knows all that the tokenizer makes."""
+        """Raise PretrainedError if the tokenizer has token ids outside a model ``vocabulary`` of this size."""
         largest = max(self.open_tokenizer().get_vocab().values(), default=-1)
         if not 0 <= largest < vocabulary:
             raise PretrainedError(
-                f"the tokenizer makes tokens up to number {largest:,}, the model knows {vocabulary:,}",
-                why="the two must have been made for each other",
+                f"the tokenizer has token ids up to {largest:,}, but the model's vocabulary is {vocabulary:,}",
+                why="the tokenizer must belong to the model",
                 fix=f"put the model's own {TOKENIZER} beside its {CONFIG}",
             )
 
     def build_model(self) -> nn.Module:
-        """The model in fp32, without dropout, which takes a PackedInputs; what its weights are means nothing."""
+        """Build the fp32 model with placeholder weights and no dropout. It takes ``PackedInputs``."""
         model: nn.Module = huggingface.build(self.config, torch.device("cpu")).eval()
         take_packed_inputs(model)
         return model
 
     def read_weights(self, directory: Path) -> dict[str, Tensor]:
-        """The weights in ``directory`` by name, in fp32, tied ones once. Raises PretrainedError."""
+        """Load the weights in ``directory`` as fp32, by name, listing tied ones once. Raises PretrainedError."""
         model = pretrained_weights.load(self.config, self.weights_in(directory), dtype=torch.float32)
         return {name: parameter.detach() for name, parameter in model.named_parameters()}
 
 
-def _unpacked(config: str) -> tuple[str, dict[str, str]]:
-    """A config in canonical form without what travelled in it, and that."""
+def _split_config(config: str) -> tuple[str, dict[str, str]]:
+    """Split a canonical config into the config proper and the extra files stored in it."""
     fields = json.loads(config)
-    beside = fields.pop(BESIDE_KEY, None)
-    if beside is None:
+    extra = fields.pop(BESIDE_KEY, None)
+    if extra is None:
         return config, {}
-    if not isinstance(beside, dict) or not all(isinstance(text, str) for text in beside.values()):
-        raise unusable("the config", f"its key {BESIDE_KEY} is no table of texts", fix=ASK_MEMBERS)
-    return as_json(fields), beside
+    if not isinstance(extra, dict) or not all(isinstance(text, str) for text in extra.values()):
+        raise unusable("the config", f"its key {BESIDE_KEY} is not a mapping of strings", fix=ASK_MEMBERS)
+    return as_json(fields), extra
 
 
 def _cleaned(name: str, text: str, origin: str) -> str:
-    """A file beside the config without what is about somebody's machine. Raises PretrainedError."""
+    """Remove the machine-specific keys from an extra file. Raises PretrainedError."""
     if not name.endswith(".json"):
         return text
     try:
         fields = json.loads(text)
         if not isinstance(fields, dict):
-            raise ValueError("no table of keys")
+            raise ValueError("expected an object")
     except (ValueError, RecursionError) as error:
         raise unusable(f"{origin}/{name}", f"it is not JSON: {error}", fix=COPY_AGAIN) from error
-    return as_json({key: value for key, value in fields.items() if key not in _ABOUT_THE_MACHINE})
+    return as_json({key: value for key, value in fields.items() if key not in _MACHINE_KEYS})
 
 
 def _read_text(file: Path, *, why: str, fix: str) -> str:
@@ -270,7 +268,7 @@ def _read_text(file: Path, *, why: str, fix: str) -> str:
         if len(data) > MODEL_FILES_BYTES_MAX:
             raise PretrainedError(
                 f"{file} is longer than {MODEL_FILES_BYTES_MAX:,} bytes",
-                why="it is sent to everybody who joins",
+                why="it is sent to every node that joins",
                 fix="choose a model with a smaller vocabulary",
             )
         return data.decode()

@@ -1,7 +1,6 @@
-"""The config of a Hugging Face model as text that all nodes agree on.
+"""The canonical form of a Hugging Face config, and the errors for unusable models.
 
-Owns its canonical form, the keys that make a model unusable here, and the errors about models. Knows no library: what
-a config means is ``training.models.huggingface``'s.
+This module treats a config as plain JSON. ``training.models.huggingface`` interprets it.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from gossamer.common.errors import GossamerError
 
 CONFIG = "config.json"
 
-SAVE_ANEW = "save the model anew with the installed version of transformers, and name that directory: --base DIRECTORY"
-COPY_AGAIN = "copy or download the model again, and name its directory: --base DIRECTORY"
+SAVE_ANEW = "save the model again with the installed transformers, and pass that directory: --base DIRECTORY"
+COPY_AGAIN = "copy or download the model again, and pass its directory: --base DIRECTORY"
 ASK_MEMBERS = "ask the members of the run which model it is    or for an invite to another run"
-"""Where a model came from others, and not from a directory here."""
+"""The fix for a model that came from peers instead of a local directory."""
 
-_HOW_IT_WAS_RUN = frozenset(
+_RUNTIME_KEYS = frozenset(
     {
         "attn_implementation",
         "dtype",
@@ -30,80 +29,83 @@ _HOW_IT_WAS_RUN = frozenset(
         "transformers_version",
     }
 )
-"""Keys that say how and by whom a model was run, not what it computes. Some make transformers fetch code."""
+"""Keys that describe how a model was run, not what it computes. Some make transformers download code."""
 
 _REFUSED = {
     "auto_map": (
-        "brings code of its own",
+        "needs custom code",
         "a node never runs code that comes with a model",
         "choose a model of an architecture that transformers ships, such as Llama, Qwen or GPT-2",
     ),
     "quantization_config": (
         "is quantised",
         "training needs its weights in fp32, bf16 or fp16",
-        "choose the repository or folder with the weights from which it was quantised",
+        "choose the repository or folder with the original, unquantised weights",
     ),
 }
 
 
 class PretrainedError(GossamerError):
-    """A Hugging Face model that cannot be used here: missing files, another kind of model, or no transformers."""
+    """A Hugging Face model cannot be used: files are missing, its type is unsupported, or a library is missing."""
 
 
 def canonical_config(text: str, origin: str) -> str:
-    """The config in ``text``, without what says nothing about the model, in one form. Raises PretrainedError."""
+    """Return the config in canonical form, without keys that do not affect the model. Raises PretrainedError."""
     try:
-        fields = _essence(_without_spare_code(json.loads(text)))
+        fields = _without_runtime_keys(_without_redundant_code(json.loads(text)))
     except (ValueError, RecursionError) as error:
         raise unusable(origin, f"it is not JSON: {error}", fix=COPY_AGAIN) from error
     if not isinstance(fields, dict) or not isinstance(fields.get("model_type"), str):
-        raise unusable(origin, "it names no model_type", fix="name a directory that save_pretrained wrote")
+        raise unusable(origin, "it has no model_type", fix="pass a directory that save_pretrained wrote")
     return as_json(fields)
 
 
 def as_json(fields: dict[str, Any]) -> str:
-    """``fields`` in the one form that hashes are made of."""
+    """Serialize ``fields`` in the canonical form that is hashed."""
     return json.dumps(fields, sort_keys=True, indent=2) + "\n"
 
 
 def unusable(what: str, reason: str, *, fix: str = SAVE_ANEW) -> PretrainedError:
-    """The error for a part of a model that is damaged, or does not fit the rest."""
+    """Return the error for a part of a model that is corrupt or inconsistent with the rest."""
     return PretrainedError(
         f"cannot use {what}: {reason}",
-        why="all nodes of a run build the same model and start it from the same bits",
+        why="all nodes of a run must build the same model with identical weights",
         fix=fix,
     )
 
 
 def unreadable(file: Path, error: OSError) -> PretrainedError:
-    """The error for a file that the disk refuses."""
+    """Return the error for a file that cannot be read."""
     return unusable(
-        str(file), error.strerror or str(error), fix=f"see whose it is: ls -l {shlex.quote(str(file))}"
+        str(file),
+        error.strerror or str(error),
+        fix=f"check its owner and permissions: ls -l {shlex.quote(str(file))}",
     )
 
 
-def _without_spare_code(fields: Any) -> Any:
-    """``fields`` without the name of code that came with a model, where transformers may have its class by now.
+def _without_redundant_code(fields: Any) -> Any:
+    """Drop ``auto_map`` if it names the same class as ``architectures``, which transformers may ship by now.
 
-    That code is never run: whoever builds the model refuses it where transformers has no such class."""
+    The custom code is never run: building the model fails if transformers lacks the class.
+    """
     code = fields.get("auto_map") if isinstance(fields, dict) else None
-    named = code.get("AutoModelForCausalLM") if isinstance(code, dict) else None
-    if isinstance(named, str) and [named.rpartition(".")[2]] == fields.get("architectures"):
+    class_name = code.get("AutoModelForCausalLM") if isinstance(code, dict) else None
+    if isinstance(class_name, str) and [class_name.rpartition(".")[2]] == fields.get("architectures"):
         return {key: value for key, value in fields.items() if key != "auto_map"}
     return fields
 
 
-def _essence(value: Any) -> Any:
-    """``value`` without the keys, at any depth, that are not the model; those that cannot be used are refused."""
+def _without_runtime_keys(value: Any) -> Any:
+    """Recursively drop the runtime keys from ``value``. Raises PretrainedError for an unsupported key."""
     if isinstance(value, list):
-        return [_essence(item) for item in value]
+        return [_without_runtime_keys(item) for item in value]
     if not isinstance(value, dict):
         return value
     for key, (what, why, fix) in _REFUSED.items():
         if value.get(key):
             raise PretrainedError(f"this model {what}: its config has the key {key}", why=why, fix=fix)
     return {
-        key: _essence(item)
+        key: _without_runtime_keys(item)
         for key, item in value.items()
-        if key not in _HOW_IT_WAS_RUN and key not in _REFUSED and not key.startswith("_")
+        if key not in _RUNTIME_KEYS and key not in _REFUSED and not key.startswith("_")
     }

@@ -1,11 +1,8 @@
-"""The weights of a Hugging Face model in a directory: which files hold them, and the way into a model.
+"""Loads the weights of a Hugging Face model from one or more safetensors files.
 
-Owns the reading of checkpoints, in one file or many. Files are mapped into memory and never read whole: a tensor that
-is wanted as it is stored stays in its file, so that processes on one machine share it, and another is converted
-once.
-
-Relies on: safetensors for headers, which may be anyone's; transformers for the names that its versions gave to tensors,
-and for tying.
+Files are memory-mapped. A tensor that already has the requested dtype stays file-backed, so processes on one
+machine share it; others are converted once. safetensors validates the untrusted headers, and transformers
+handles legacy tensor names and weight tying.
 """
 
 from __future__ import annotations
@@ -30,24 +27,24 @@ from gossamer.training.models.pretrained_config import (
 
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
-"""Names the files of a checkpoint in parts."""
+"""Lists the files of a sharded checkpoint."""
 
 INDEX_BYTES_MAX = 64 << 20
 
 CPU = torch.device("cpu")
 
 _DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
-"""What weights may be stored in; masks and the like are left out."""
+"""The dtypes accepted as weights. Other tensors, such as masks, are ignored."""
 
 
 def checkpoint_files(directory: Path) -> list[Path]:
-    """The files that hold the weights in ``directory``, by name. Raises PretrainedError where there are none."""
+    """Return the weight files in ``directory``, sorted by name. Raises PretrainedError if there are none."""
     if (directory / WEIGHTS).is_file():
         return [directory / WEIGHTS]
     if not (directory / INDEX).is_file():
         raise PretrainedError(
             f"there is no {WEIGHTS} in {directory}",
-            why="weights are read from safetensors and from nothing else: older formats can carry code",
+            why="only safetensors files are read, because older formats can carry code",
             fix="write it: AutoModelForCausalLM.from_pretrained(DIRECTORY).save_pretrained(DIRECTORY), in Python",
         )
     try:
@@ -59,20 +56,20 @@ def checkpoint_files(directory: Path) -> list[Path]:
 
 
 def names_in_index(index: bytes) -> list[str]:
-    """The files of a checkpoint in parts, by what its index says. Raises ValueError."""
+    """Return the file names in a sharded checkpoint's index. Raises ValueError."""
     if len(index) > INDEX_BYTES_MAX:
         raise ValueError(f"longer than {INDEX_BYTES_MAX:,} bytes")
     try:
         names = sorted(set(json.loads(index)["weight_map"].values()))
         if any(Path(name).name != name or not name.endswith(".safetensors") for name in names):
-            raise ValueError("it names files elsewhere, or of another kind")
+            raise ValueError("it lists files in other directories, or files that are not safetensors")
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"it maps no weights to files: {error}") from error
+        raise ValueError(f"it has no valid weight_map: {error}") from error
     return names
 
 
 def stored_dtype(files: Sequence[Path]) -> torch.dtype:
-    """What most of the weights in ``files`` are stored in. Raises PretrainedError."""
+    """Return the dtype of most of the weights in ``files``. Raises PretrainedError."""
     sizes: dict[torch.dtype, int] = {}
     with contextlib.ExitStack() as opened:
         for part in _opened(files, opened).values():
@@ -89,24 +86,24 @@ def load(
     device: torch.device = CPU,
     quantised: bool = False,
 ) -> Any:
-    """The model of ``config`` with the weights in ``files``, held on ``device`` as ``dtype``, or in 4 bits.
+    """Load the model onto ``device`` as ``dtype``, or in 4 bits if ``quantised``.
 
-    Raises PretrainedError unless they are exactly the weights of that model.
+    Raises PretrainedError unless ``files`` hold exactly the weights that ``config`` describes.
     """
-    how: dict[str, Any] = {} if device == CPU else {"device_map": {"": device}}
+    options: dict[str, Any] = {} if device == CPU else {"device_map": {"": device}}
     if quantised:
-        how["quantization_config"] = huggingface.four_bits(dtype)
+        options["quantization_config"] = huggingface.four_bits(dtype)
     where = f"the weights in {files[0].parent}"
-    sketch = huggingface.build(config, torch.device("meta"))
+    skeleton = huggingface.build(config, torch.device("meta"))
     with contextlib.ExitStack() as opened:
         try:
-            model, info = type(sketch).from_pretrained(
+            model, info = type(skeleton).from_pretrained(
                 None,
-                config=sketch.config,
+                config=skeleton.config,
                 state_dict=_opened(files, opened),
                 dtype=dtype,
                 output_loading_info=True,
-                **how,
+                **options,
             )
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
             raise unusable(where, huggingface.first_line(error)) from error
@@ -118,12 +115,12 @@ def load(
 
 
 def _opened(files: Sequence[Path], opened: contextlib.ExitStack) -> dict[str, Any]:
-    """The tensors of all ``files`` by name, none of them read yet."""
+    """Return lazy slices of all tensors in ``files``, by name."""
     tensors: dict[str, Any] = {}
     for file in files:
         try:
-            held = opened.enter_context(safe_open(file, framework="pt", device="cpu"))
-            parts = {name: held.get_slice(name) for name in held.keys()}  # noqa: SIM118 - it is no mapping
+            handle = opened.enter_context(safe_open(file, framework="pt", device="cpu"))
+            parts = {name: handle.get_slice(name) for name in handle.keys()}  # noqa: SIM118 - not a mapping
         except OSError as error:
             raise unreadable(file, error) from error
         except SafetensorError as error:

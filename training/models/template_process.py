@@ -1,14 +1,15 @@
-"""Renders conversations by a model's chat template, as a process of its own.
+"""The subprocess that renders chat templates.
 
-A template is a program in the language Jinja, and may come from the network. The library transformers renders it in a
-sandbox, out of which it cannot reach; this process is what bounds its memory, and what
-``training.models.chat_templates`` can end when it takes too long. It imports no torch, so it is there within a second.
+A template is a Jinja program and may come from the network. transformers sandboxes it; this process
+additionally limits its memory, and ``training.models.chat_templates`` can kill it on a timeout. It does not
+import torch, so it starts within a second.
 
-Owns the search for the assistant's words in what a template wrote. A template that marks them by ``{% generation %}``
-is believed. Otherwise an answer begins where the prompt for it ends, which the template writes too, and ends with the
-first special token behind its words.
+It also locates the assistant's answers in the rendered text. ``{% generation %}`` markers are used if the
+template has them. Otherwise an answer starts where its generation prompt ends, and ends with the first
+special token after its content.
 
-Reads one Request as a line of JSON after the other, and answers each with a line: a list of Rendered, or a Refused.
+Each line of stdin is a JSON ``RenderRequest``. Each reply is one line: a list of ``Rendered``, or a
+``RenderFailure``.
 """
 
 from __future__ import annotations
@@ -23,28 +24,26 @@ from typing import Any
 import msgspec
 
 MEMORY_BYTES = 1 << 30
-"""That a template may take, where the system can bound it."""
+"""Memory limit for a template, on systems that can enforce it."""
 
 LENGTHENED = 16
 OVERHEAD_CHARS = 1 << 20
-"""A template may write this many times what was said, and so much more."""
+"""A template's output may be ``EXPANSION_MAX`` times as long as the messages, plus this many characters."""
 
 READY = b"ready\n"
-"""Is written first."""
+"""Written once at startup."""
 
 _MARKED = re.compile(r"\{%-?\s*generation\s*-?%\}")
-_ANYTHING = "gossamer"
-"""Stands for an answer."""
+_PLACEHOLDER = "gossamer"
+"""Placeholder for an answer's content."""
 
 Messages = list[dict[str, str]]
 
 
 class Request(msgspec.Struct, frozen=True):
-    """Conversations to render."""
-
     template: str
     special_tokens: dict[str, str]
-    """By the names that templates know them by, such as ``eos_token``."""
+    """Token text by template variable name, such as ``eos_token``."""
     ends: list[str]
     """Tokens that may end a turn."""
     conversations: list[Messages]
@@ -55,22 +54,22 @@ class Rendered(msgspec.Struct, frozen=True, array_like=True):
 
     text: str
     answers: list[tuple[int, int]]
-    """Where in it the assistant's words begin, and where the token that ends them does."""
+    """The character range of each answer, including its end-of-turn token."""
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """The template would not render a conversation."""
+    """The template failed on the conversation with this index."""
 
     conversation: int
     why: str
 
 
 def main() -> None:
-    """Answer until there are no more requests."""
+    """Serve requests until stdin closes."""
     from transformers.utils import chat_template_utils
 
-    # What day it is would make other tokens of the same conversation tomorrow.
-    chat_template_utils.datetime = _OneDay
+    # Freeze the date, or a template that prints it would tokenize differently every day.
+    chat_template_utils.datetime = _FixedDate
     _bound_memory()
     sys.stdout.buffer.write(READY)
     sys.stdout.buffer.flush()
@@ -81,9 +80,9 @@ def main() -> None:
         sys.stdout.buffer.flush()
 
 
-class _OneDay(datetime):
+class _FixedDate(datetime):
     @classmethod
-    def now(cls, tz: tzinfo | None = None) -> _OneDay:
+    def now(cls, tz: tzinfo | None = None) -> _FixedDate:
         return cls(2026, 1, 1, tzinfo=tz)
 
 
@@ -94,19 +93,19 @@ def _bound_memory() -> None:
         pages = int(Path("/proc/self/statm").read_text().split()[0])
     except (ImportError, OSError):
         return
-    most = pages * resource.getpagesize() + MEMORY_BYTES
-    resource.setrlimit(resource.RLIMIT_AS, (most, most))
+    limit = pages * resource.getpagesize() + MEMORY_BYTES
+    resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 
 
 def _answer(request: Request, render: Any) -> list[Rendered] | Refused:
-    found = []
+    results = []
     template = _Template(request, render)
     for number, messages in enumerate(request.conversations):
         try:
-            found.append(template.rendered(messages))
-        except Exception as error:  # Whatever a template stumbles over.
+            results.append(template.rendered(messages))
+        except Exception as error:  # A template can raise anything.
             return Refused(number, str(error) or type(error).__name__)
-    return found
+    return results
 
 
 class _Template:
@@ -114,16 +113,16 @@ class _Template:
         self._request = request
         self._render = render
         self._prompts: bool | None = None
-        """Whether the template writes a prompt for an answer, once that is known."""
+        """True if the template writes a generation prompt; None until that is known."""
         self._end = re.compile(
             "|".join(map(re.escape, sorted(request.ends, key=len, reverse=True))) or r"(?!)"
         )
 
     def rendered(self, messages: Messages) -> Rendered:
-        """``messages`` as text, and where the assistant speaks. Raises whatever the template raises."""
+        """Render ``messages`` and locate the answers. The template's exceptions propagate."""
         if _MARKED.search(self._request.template):
             text, marks = self._text(messages, return_assistant_tokens_mask=True)
-            return Rendered(text, [(start, self._behind(text, start, end)) for start, end in marks])
+            return Rendered(text, [(start, self._with_end_token(text, start, end)) for start, end in marks])
         text, _ = self._text(messages)
         return Rendered(text, list(self._answers(messages, text)))
 
@@ -132,50 +131,52 @@ class _Template:
         for number, message in enumerate(messages):
             if message["role"] != "assistant":
                 continue
-            words = message["content"].strip()
+            content = message["content"].strip()
             start = self._start(messages[:number], text)
             if start < end:
-                start = text.find(words, end)
+                start = text.find(content, end)
             if start < 0:
-                raise ValueError("it leaves out what the assistant says")
-            spoken = text.find(words, start)
-            end = self._turn_end(messages[: number + 1], text, start if spoken < 0 else spoken + len(words))
+                raise ValueError("it omits the assistant's message")
+            content_start = text.find(content, start)
+            end = self._turn_end(
+                messages[: number + 1], text, start if content_start < 0 else content_start + len(content)
+            )
             yield start, end
 
     def _start(self, before: Messages, text: str) -> int:
-        """Where in ``text`` the assistant's answer to ``before`` begins; -1 where that cannot be told."""
+        """Return the offset in ``text`` of the answer that follows ``before``, or -1 if it cannot be determined."""
         prompt = self._text(before, add_generation_prompt=True)[0] if before else ""
         if self._prompts is None and before:
             self._prompts = prompt != self._text(before)[0]
         if before and self._prompts and text.startswith(prompt):
             return len(prompt)
-        # A template without prompts writes something in front of an answer too; and the prompt of a model that reasons
-        # begins a thought, which answers as people store them lack.
-        written = self._text([*before, {"role": "assistant", "content": _ANYTHING}])[0]
-        written = written[: written.rfind(_ANYTHING)]
+        # Fall back to rendering a placeholder answer. A template without a generation prompt still writes a
+        # prefix, and a reasoning model's prompt opens a thinking block that stored answers lack.
+        written = self._text([*before, {"role": "assistant", "content": _PLACEHOLDER}])[0]
+        written = written[: written.rfind(_PLACEHOLDER)]
         return len(written) if text.startswith(written) else -1
 
-    def _turn_end(self, messages: Messages, text: str, behind: int) -> int:
-        """Where the last of ``messages`` ends, a token for that included. Its words end at ``behind``."""
-        if found := self._end.match(text, behind):
-            return found.end()
+    def _turn_end(self, messages: Messages, text: str, content_end: int) -> int:
+        """Return the end of the last message, including its end-of-turn token. Its content ends at ``content_end``."""
+        if match := self._end.match(text, content_end):
+            return match.end()
         until, _ = self._text(messages)
         limit = len(until) if text.startswith(until) else len(text)
-        found = self._end.search(text, behind, limit)
-        return found.end() if found else limit
+        match = self._end.search(text, content_end, limit)
+        return match.end() if match else limit
 
-    def _behind(self, text: str, start: int, end: int) -> int:
-        """Behind the token that ends a turn, where a template's mark stops short of it."""
-        found = None if self._end.search(text, start, end) else self._end.match(text, end)
-        return found.end() if found else end
+    def _with_end_token(self, text: str, start: int, end: int) -> int:
+        """Extend a marked answer to include the end-of-turn token, if the marker stops just before it."""
+        match = None if self._end.search(text, start, end) else self._end.match(text, end)
+        return match.end() if match else end
 
-    def _text(self, messages: Messages, **how: bool) -> tuple[str, list[tuple[int, int]]]:
+    def _text(self, messages: Messages, **options: bool) -> tuple[str, list[tuple[int, int]]]:
         texts, marks = self._render(
-            [messages], chat_template=self._request.template, **how, **self._request.special_tokens
+            [messages], chat_template=self._request.template, **options, **self._request.special_tokens
         )
-        most = LENGTHENED * sum(len(message["content"]) for message in messages) + OVERHEAD_CHARS
-        if len(texts[0]) > most:
-            raise ValueError(f"it writes {len(texts[0]):,} characters, at most {most:,} are allowed")
+        limit = LENGTHENED * sum(len(message["content"]) for message in messages) + OVERHEAD_CHARS
+        if len(texts[0]) > limit:
+            raise ValueError(f"it writes {len(texts[0]):,} characters; the limit is {limit:,}")
         return texts[0], marks[0] if marks else []
 
 

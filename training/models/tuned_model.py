@@ -1,4 +1,4 @@
-"""A Hugging Face model as a run trains it: wholly, or by adapters. Knows nothing of what there is to learn."""
+"""A Hugging Face model prepared for full fine-tuning or for LoRA, independent of any data."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 
 BaseDtype: TypeAlias = Literal["fp32", "bf16", "nf4"]
-"""What a frozen model is held in, below its adapters."""
+"""The dtype of the frozen base model under adapters."""
 
 
 class TunedModel:
-    """``pretrained``, with the adapters that ``spec`` asks for."""
+    """A pretrained model with the adapters that the run spec asks for."""
 
     def __init__(
         self,
@@ -33,30 +33,30 @@ class TunedModel:
         folder: Path | None = None,
         base_dtype: BaseDtype = "fp32",
     ) -> None:
-        """``folder`` has the files of weights; without it, what the model's weights are means nothing yet.
+        """Load the weights from ``folder``. Without it, they are placeholders until the caller writes them.
 
-        Raises PretrainedError for a model that cannot be used.
+        Raises PretrainedError for an unusable model.
         """
         assert isinstance(spec.model, HuggingFaceSpec)
         self.spec = spec.model
         self.pretrained = pretrained
         self.folder = folder
         self.has_plain_template = isinstance(spec.data, JsonlDataSpec) and not template.is_own
-        """Whether it learns conversations in the form of ``training.models.chat_templates.PLAIN_TEMPLATE``."""
+        """True if conversations are rendered with the fallback ``PLAIN_TEMPLATE``."""
         self.chats = template.is_own or self.has_plain_template
-        """Whether it answers messages."""
-        self.model = self._built(spec.seed, device, base_dtype)
+        """True if the model has a chat template, its own or the fallback."""
+        self.model = self._build(spec.seed, device, base_dtype)
 
-    def _built(self, seed: int, device: torch.device, base_dtype: BaseDtype) -> Any:
+    def _build(self, seed: int, device: torch.device, base_dtype: BaseDtype) -> Any:
         if self.folder is None:
             return self.pretrained.build_model().to(device)
-        held = "fp32" if self.spec.lora is UNSET else base_dtype
+        storage = "fp32" if self.spec.lora is UNSET else base_dtype
         model = pretrained_weights.load(
             self.pretrained.config,
             self.pretrained.weights_in(self.folder),
-            dtype=torch.float32 if held == "fp32" else torch.bfloat16,
+            dtype=torch.float32 if storage == "fp32" else torch.bfloat16,
             device=device,
-            quantised=held == "nf4",
+            quantised=storage == "nf4",
         )
         if self.spec.lora is not UNSET:
             lora.add_adapters(model, self.spec.lora, seed=seed)

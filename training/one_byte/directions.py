@@ -1,14 +1,12 @@
-"""Random directions that every peer regenerates from a key: one sign, +1 or -1, for each parameter.
+"""Random +-1 (Rademacher) directions that every peer regenerates from a key.
 
-Owns the generator of one-byte mode (docs/PROTOCOL.md, "Directions"): SplitMix64 (Steele, Lea, Flood, "Fast splittable
-pseudorandom number generators", OOPSLA 2014): a Weyl sequence through a 64-bit finalizer, here Stafford's mix 13. Start
-and step of the sequence both come from the key, so that no two directions run along the same stretch of one sequence.
-Only additions, multiplications, shifts and masks of 64-bit integers: the same bits on every CPU and GPU. Any word is a
-pure function of its key and number, so a slice of a direction needs nothing of the rest.
+The generator is SplitMix64 (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA
+2014): a Weyl sequence passed through a 64-bit finalizer, here Stafford's mix 13. See docs/PROTOCOL.md,
+"Directions". The key sets both the start and the step of the sequence, so different directions do not
+overlap. Only 64-bit integer operations are used, so the bits are the same on every CPU and GPU. Each word
+depends only on the key and its index, so any slice can be generated on its own.
 
-On a CPU compiled arithmetic (``training.kernels``) makes the same signs where they are used, when it is there.
-
-Never knows what a direction is used for, nor how parameters are numbered (``training.one_byte.integer_state``).
+On a CPU, the compiled kernels generate the same signs on the fly if they are available.
 
 Shape suffixes: R directions, W words, N = 64 W signs.
 """
@@ -28,16 +26,16 @@ from gossamer.training import kernels
 SIGNS_PER_WORD = 64
 
 KEY_CONTEXT = "gossamer one-byte directions 1"
-"""Domain of the keys: no other hash of the protocol can give one."""
+"""Domain separator, so that no other hash in the protocol can yield a key."""
 
 WORDS_AT_ONCE = 4096
-"""Words of a direction that are made at once: its signs take 256 KiB, and 1 MiB in fp32."""
+"""Words of a direction generated at a time. Their signs take 256 KiB, or 1 MiB in fp32."""
 
 Key = tuple[int, int]
-"""Start and step of the sequence, as signed 64-bit integers; the step is odd."""
+"""The start and step of the sequence, as signed 64-bit integers. The step is odd."""
 
 Further: TypeAlias = Callable[[Tensor, int, float, Tensor], None]
-"""Takes weights, the word that they begin with, a step, and where to write them that much further along a direction."""
+"""``perturb(weights, first_word, step, out)`` writes ``weights + step * direction`` to ``out``."""
 
 
 def _signed(word: int) -> int:
@@ -50,21 +48,23 @@ _LOW_BIT_OF_BYTES = 0x0101010101010101
 
 
 class KeySequence:
-    """The keys of one log's directions. ``log`` is whatever names the log: its bytes are hashed with ``run``."""
+    """Derives the direction keys of one probe log from the run id and the log's name."""
 
     def __init__(self, run: bytes, log: bytes) -> None:
-        """``run`` has 32 bytes, so that no two pairs of names run into one another."""
+        """``run`` must have exactly 32 bytes, so that ``run + log`` is unambiguous."""
         self._key = blake3(run + log, derive_key_context=KEY_CONTEXT).digest()
 
     def key(self, number: int) -> Key:
-        """The key of direction ``number``, below 2^64."""
+        """Return the key of direction ``number``, which must be below 2^64."""
         digest = blake3(number.to_bytes(8, "little"), key=self._key).digest(length=16)
         start, step = (int.from_bytes(half, "little", signed=True) for half in (digest[:8], digest[8:]))
         return start, step | 1
 
 
 def direction_words(keys: Sequence[Key], first: int, count: int, device: torch.device) -> Tensor:
-    """Words ``first`` to ``first + count`` of each direction: int64 (R, W). Word w holds signs 64 w to 64 w + 63."""
+    """Return ``count`` words of each direction from word ``first``, as int64 (R, W). Word w holds signs 64 w
+    to 64 w + 63.
+    """
     starts, steps = torch.tensor(keys, dtype=torch.int64).view(-1, 2).to(device).unbind(1)
     z_RW = torch.arange(first + 1, first + count + 1, device=device) * steps[:, None] + starts[:, None]
     z_RW.bitwise_xor_(_shifted_right(z_RW, 30)).mul_(_MIX_1)
@@ -73,42 +73,42 @@ def direction_words(keys: Sequence[Key], first: int, count: int, device: torch.d
 
 
 def signs_of(words_RW: Tensor) -> Tensor:
-    """The signs in words: int8 (R, 64 W), +1 where the bit is clear and -1 where it is set.
+    """Expand words to int8 signs (R, 64 W): +1 for a clear bit and -1 for a set bit.
 
-    Sign 8 i + j of a word is bit 8 j + i of it: so the signs come out of a few operations on whole words, eight in each
-    result, and a little-endian machine has them in order.
+    Sign 8 i + j of a word is its bit 8 j + i. With this order, each whole-word operation yields eight signs
+    that are already in sequence on a little-endian machine.
     """
     shifts = torch.arange(8, device=words_RW.device)
     bits = (words_RW[..., None] >> shifts).bitwise_and_(_LOW_BIT_OF_BYTES)
-    # Byte by byte, without a carry: 0 becomes 1, and 1 becomes 255, which is -1.
+    # In each byte, without carries: 0 becomes 1, and 1 becomes 255, which is -1.
     return bits.mul_(0xFE).bitwise_xor_(_LOW_BIT_OF_BYTES).view(torch.int8).flatten(-2)
 
 
 def made_in_place(device: torch.device) -> bool:
-    """Whether compiled arithmetic goes along directions on ``device``, so that nobody needs their signs."""
+    """Return whether the compiled kernels handle ``device``, so that signs need not be materialized."""
     return device.type == "cpu" and kernels.available()
 
 
 def along(key: Key, words: int, device: torch.device) -> Further:
-    """What takes weights on ``device`` along the direction of ``key``, of which they begin with any of ``words``."""
+    """Return a function that perturbs weights on ``device`` along the first ``words`` words of ``key``'s direction."""
     if made_in_place(device):
-        return partial(_further, key)
-    # The words of a direction take a 32nd of the weights, its signs a quarter: these are made some at a time.
-    return partial(_further_in_torch, direction_words([key], 0, words, device))
+        return partial(_perturb, key)
+    # The words take 1/32 of the weights' memory but the signs take 1/4, so signs are expanded in chunks.
+    return partial(_perturb_in_torch, direction_words([key], 0, words, device))
 
 
-def _further(key: Key, weights: Tensor, first: int, step: float, out: Tensor) -> None:
+def _perturb(key: Key, weights: Tensor, first: int, step: float, out: Tensor) -> None:
     kernels.perturb(weights, key, first, step, out=out)
 
 
-def _further_in_torch(words: Tensor, weights: Tensor, first: int, step: float, out: Tensor) -> None:
+def _perturb_in_torch(words: Tensor, weights: Tensor, first: int, step: float, out: Tensor) -> None:
     for at in range(0, len(weights) // SIGNS_PER_WORD, WORDS_AT_ONCE):
-        some = slice(at * SIGNS_PER_WORD, (at + WORDS_AT_ONCE) * SIGNS_PER_WORD)
-        into = out[some]
-        into.copy_(signs_of(words[:, first + at : first + at + WORDS_AT_ONCE])[0, : len(into)])
-        torch.add(weights[some], into, alpha=step, out=into)
+        chunk = slice(at * SIGNS_PER_WORD, (at + WORDS_AT_ONCE) * SIGNS_PER_WORD)
+        target = out[chunk]
+        target.copy_(signs_of(words[:, first + at : first + at + WORDS_AT_ONCE])[0, : len(target)])
+        torch.add(weights[chunk], target, alpha=step, out=target)
 
 
 def _shifted_right(words: Tensor, bits: int) -> Tensor:
-    """A logical shift: torch's own repeats the sign of a negative integer."""
+    """Shift right logically. Torch's shift is arithmetic and would copy the sign bit."""
     return (words >> bits).bitwise_and_((1 << (64 - bits)) - 1)

@@ -1,15 +1,13 @@
-"""The weights of one-byte mode: whole numbers on a grid, moved by adding and subtracting whole numbers.
+"""Fixed-point weights for one-byte mode.
 
-Owns the state (docs/PROTOCOL.md, "The state"): one int32 for each trained parameter, in units of a power of two that
-belongs to its tensor. The base weights are rounded onto the grid once. A move adds its coefficient, times the sign that
-its direction has there, modulo 2^32. Whole numbers commute, associate and can be taken back, so the state depends on
-which moves were made and on nothing else: not on their order, nor on how they were grouped, nor on a move that came and
-went. Float weights derive from the state and never the reverse.
+Each trained parameter is an int32 in units of a per-tensor power of two (docs/PROTOCOL.md, "The state"). The
+base weights are rounded to this grid once. A move adds its coefficient times its direction's sign, modulo
+2^32. Integer addition is commutative, associative and invertible, so the state depends only on the set of
+applied moves, whatever their order or grouping, and a move can be undone exactly. Float weights are derived
+from the state, never the reverse.
 
-Never knows where moves come from, nor which are valid.
-
-Relies on: sums of whole numbers below 2^24 are exact in fp32 in any order, so that a matrix product may make them; and
-on int32 as two's complement, wherever torch runs.
+The torch implementation assumes two's-complement int32. It sums moves with an fp32 matrix product, which is
+exact in any order as long as the sums stay below 2^24.
 """
 
 from __future__ import annotations
@@ -35,31 +33,34 @@ from gossamer.training.one_byte.directions import (
 )
 
 MAGNITUDE_BITS = 27
-"""The largest base weight of a tensor is below 2^27 units: fine enough for the smallest move, with room to grow
-eightfold before the warning and sixteenfold before it wraps."""
+"""A tensor's largest base weight is below 2^27 units. That resolves the smallest move, and lets weights grow
+8-fold before the warning and 16-fold before they wrap.
+"""
 
 EXPONENT_MAX = 62
 WARNING_SIZE = 1 << 30
-"""A state that comes this far is half-way to wrapping."""
+"""Half-way to int32 overflow."""
 
 MOVES_AT_ONCE = 64
 BLOCK_WORDS = 8192
-"""Words of all directions that are made at once: their signs take 2 MiB in fp32, which stay in a core's cache."""
+"""Words generated at a time across all directions. Their signs take 2 MiB in fp32 and fit in a core's cache."""
 
 BLOCK_WORDS_EACH = 4096
-"""Words of one direction that are made at once: its signs take 1 MiB in int32."""
+"""Words generated at a time per direction. Their signs take 1 MiB in int32."""
 
 FEW_MOVES = 8
-"""So many are added one after the other sooner than by a matrix product."""
+"""Up to this many moves, adding them one by one is faster than a matrix product."""
 
 _LIMB_BITS = 11
 _LIMBS = 3
-"""Coefficients modulo 2^32 in parts so small that 2^13 of them add up below 2^24, and that TF32 holds each."""
+"""Coefficients (modulo 2^32) are split into limbs that fit in TF32, and of which 2^13 sum to less than 2^24."""
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One record, as the state sees it: a direction, the byte, and the rate at its clock (``byte_code.rate_units``)."""
+    """One probe's effect on the state: its direction, its byte, and the rate at its clock
+    (``byte_code.rate_units``).
+    """
 
     key: Key
     byte: int
@@ -68,7 +69,7 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class GridSpan:
-    """One tensor: ``start`` to ``stop`` of the flat state, a parameter being its number there times 2^-exponent."""
+    """One tensor's range in the flat state. A parameter equals its integer times 2^-exponent."""
 
     name: str
     shape: tuple[int, ...]
@@ -78,7 +79,7 @@ class GridSpan:
 
 
 class Grid:
-    """Where the trained tensors lie in the flat state, sorted by name, each beginning with a word of its directions."""
+    """The layout of the flat state: trained tensors sorted by name, each aligned to a 64-element direction word."""
 
     def __init__(self, spans: Sequence[GridSpan]) -> None:
         self.spans = tuple(spans)
@@ -86,10 +87,7 @@ class Grid:
 
     @classmethod
     def under(cls, weights: Mapping[str, Tensor]) -> Grid:
-        """The grid of base ``weights``, of which it is a pure function.
-
-        Raises ValueError for what is not finite, or too large.
-        """
+        """Compute the grid for base ``weights``. Raises ValueError if a weight is non-finite or too large."""
         spans = []
         start = 0
         for name, tensor in sorted(weights.items()):
@@ -100,18 +98,18 @@ class Grid:
 
     @property
     def size(self) -> int:
-        """Elements of the flat state, the gaps after tensors included."""
+        """The number of elements in the flat state, including alignment padding."""
         return self.words * SIGNS_PER_WORD
 
     @cached_property
     def digest(self) -> bytes:
-        """BLAKE3 of the table: equal exactly where equal numbers mean the same weights."""
+        """BLAKE3 hash of the grid. Two states are comparable exactly if their grids' digests are equal."""
         rows = (f"{span.name} {'x'.join(map(str, span.shape))} {span.exponent}\n" for span in self.spans)
         return blake3("".join(rows).encode()).digest()
 
     @cached_property
     def runs(self) -> tuple[tuple[int, int, int], ...]:
-        """Neighbours of one exponent: (first word, word after the last, exponent)."""
+        """Ranges of adjacent tensors that share an exponent, as (first word, end word, exponent)."""
         runs: list[tuple[int, int, int]] = []
         for span in self.spans:
             first, end = span.start // SIGNS_PER_WORD, -(-span.stop // SIGNS_PER_WORD)
@@ -121,7 +119,7 @@ class Grid:
         return tuple(runs)
 
     def runs_within(self, first: int, end: int) -> Iterator[tuple[int, int, int]]:
-        """Those of ``runs`` that lie in words ``first`` to ``end``, cut off there."""
+        """Yield the ``runs`` that overlap words ``first`` to ``end``, clipped to that range."""
         at = bisect_right(self.runs, first, key=lambda run: run[1])
         while at < len(self.runs) and self.runs[at][0] < end:
             start, stop, exponent = self.runs[at]
@@ -129,12 +127,12 @@ class Grid:
             at += 1
 
     def views(self, values: Tensor) -> dict[str, Tensor]:
-        """The named, shaped tensors of a flat vector of this grid: views."""
+        """Return shaped views into a flat vector of this grid, by parameter name."""
         return {span.name: values[span.start : span.stop].view(span.shape) for span in self.spans}
 
 
 class IntegerState:
-    """The numbers of one node: int32 (``grid.size``), on any device."""
+    """A node's fixed-point weights: an int32 vector of ``grid.size`` elements, on any device."""
 
     def __init__(self, grid: Grid, values: Tensor) -> None:
         self.grid = grid
@@ -142,7 +140,7 @@ class IntegerState:
 
     @classmethod
     def rounded(cls, weights: Mapping[str, Tensor], device: torch.device) -> IntegerState:
-        """Base weights (fp32) on their grid, halves to even."""
+        """Round fp32 base weights to their grid, ties to even."""
         grid = Grid.under(weights)
         state = cls(grid, torch.zeros(grid.size, dtype=torch.int32, device=device))
         views = grid.views(state.values)
@@ -152,15 +150,15 @@ class IntegerState:
         return state
 
     def add(self, moves: Sequence[Move], table: ByteTable = "log") -> None:
-        """Make all of ``moves``, in whatever order."""
+        """Apply ``moves``. Their order does not matter."""
         self._move(moves, table, 1)
 
     def subtract(self, moves: Sequence[Move], table: ByteTable = "log") -> None:
-        """Take all of ``moves`` back, whatever came after them."""
+        """Undo ``moves``, regardless of what was applied after them."""
         self._move(moves, table, -1)
 
-    def _move(self, moves: Sequence[Move], table: ByteTable, sense: int) -> None:
-        for keys, coefficients in self._grouped(moves, table, sense):
+    def _move(self, moves: Sequence[Move], table: ByteTable, sign: int) -> None:
+        for keys, coefficients in self._grouped(moves, table, sign):
             if not made_in_place(self.values.device):
                 self._move_in_torch(keys, coefficients)
                 continue
@@ -187,39 +185,39 @@ class IntegerState:
                         slot.add_(limb_N, alpha=1 << _LIMB_BITS * i)
 
     def _grouped(
-        self, moves: Sequence[Move], table: ByteTable, sense: int
+        self, moves: Sequence[Move], table: ByteTable, sign: int
     ) -> Iterator[tuple[list[Key], dict[int, list[int]]]]:
-        """Keys, some at a time, each once, and their coefficients for every exponent of the grid."""
+        """Yield batches of distinct keys, with their summed coefficients for each exponent of the grid."""
         exponents = {exponent for _, _, exponent in self.grid.runs}
         sums: dict[Key, dict[int, int]] = {}
         for move in moves:
-            into = sums.setdefault(move.key, dict.fromkeys(exponents, 0))
+            totals = sums.setdefault(move.key, dict.fromkeys(exponents, 0))
             for exponent in exponents:
-                into[exponent] += sense * coefficient(move.byte, move.rate, exponent, table)
+                totals[exponent] += sign * coefficient(move.byte, move.rate, exponent, table)
         keys = list(sums)
         for start in range(0, len(keys), MOVES_AT_ONCE):
-            some = keys[start : start + MOVES_AT_ONCE]
-            yield some, {exponent: [sums[key][exponent] for key in some] for exponent in exponents}
+            batch = keys[start : start + MOVES_AT_ONCE]
+            yield batch, {exponent: [sums[key][exponent] for key in batch] for exponent in exponents}
 
     def derive(self, weights: Tensor) -> None:
-        """Write the float weights into flat fp32 ``weights``: rounded to the nearest, halves to even, everywhere."""
+        """Write the state to flat fp32 ``weights``. Rounds to nearest, ties to even, on every device."""
         weights.copy_(self.values)
         for first, end, exponent in self.grid.runs:
             weights[first * SIGNS_PER_WORD : end * SIGNS_PER_WORD].mul_(math.ldexp(1.0, -exponent))
 
     def digest(self) -> bytes:
-        """BLAKE3 of the grid and every number, little-endian: the state hash."""
+        """Return the state hash: BLAKE3 of the grid and all little-endian integers."""
         hasher = blake3(self.grid.digest)
         for part in self._parts():
             hasher.update(part)
         return hasher.digest()
 
     def to_bytes(self) -> bytes:
-        """Every number, little-endian, the tensors sorted by name."""
+        """Return all integers, little-endian, with tensors sorted by name."""
         return b"".join(self._parts())
 
     def take(self, data: bytes) -> None:
-        """Become the state that ``to_bytes`` gave. Raises ValueError for one of another size."""
+        """Load the output of ``to_bytes``. Raises ValueError if the size is wrong."""
         if len(data) != 4 * sum(span.stop - span.start for span in self.grid.spans):
             raise ValueError(f"{len(data)} bytes are not a state of this model")
         numbers = torch.frombuffer(bytearray(data), dtype=torch.int32)
@@ -235,9 +233,9 @@ class IntegerState:
             yield values[span.start : span.stop].numpy().data.cast("B")
 
     def largest(self) -> int:
-        """The largest absolute value: beyond ``WARNING_SIZE`` the run should end before it wraps."""
-        least, most = torch.aminmax(self.values)
-        return max(-int(least), int(most))
+        """Return the largest magnitude. Above ``WARNING_SIZE``, the run should end before the state wraps."""
+        low, high = torch.aminmax(self.values)
+        return max(-int(low), int(high))
 
 
 def _exponent(name: str, tensor: Tensor) -> int:
@@ -246,19 +244,17 @@ def _exponent(name: str, tensor: Tensor) -> int:
         raise ValueError(f"{name} has an element that is not finite")
     bits = math.frexp(largest)[1] if largest else 0
     if bits > MAGNITUDE_BITS:
-        raise ValueError(
-            f"{name} has an element of {largest:g}, and a state holds none of 2^{MAGNITUDE_BITS} or more"
-        )
+        raise ValueError(f"{name} has an element of {largest:g}; magnitudes must be below 2^{MAGNITUDE_BITS}")
     return max(0, min(EXPONENT_MAX, MAGNITUDE_BITS - bits))
 
 
 def _limbs(coefficients: Sequence[int], device: torch.device) -> Tensor:
-    """fp32 (limbs, R): the coefficients modulo 2^32, lowest bits first."""
+    """Split coefficients modulo 2^32 into fp32 limbs (limbs, R), least significant first."""
     mask = (1 << _LIMB_BITS) - 1
     rows = [[(c % (1 << 32)) >> (_LIMB_BITS * i) & mask for c in coefficients] for i in range(_LIMBS)]
     return torch.tensor(rows, dtype=torch.float32).to(device)
 
 
 def _wrapped(value: int) -> int:
-    """``value`` modulo 2^32, as an int32."""
+    """Wrap ``value`` to the int32 range."""
     return (value + (1 << 31)) % (1 << 32) - (1 << 31)

@@ -1,11 +1,9 @@
-"""A model that learns from bytes: its state, what its own batches say about directions, and what records do to it.
+"""The learner of one-byte mode: makes probes on local data and applies everyone's probes to the weights.
 
-Owns one node's integer state, the float weights that derive from it, and the probes on its own data. The state is a
-pure function of the base weights and the set of records that were applied, whoever made them and in whatever order they
-came (``training.one_byte.integer_state``); probing never touches it. Not thread-safe: the caller runs one method
-at a time. It never waits, never looks at a clock and knows no peers, only the names of logs.
-
-Relies on: a record is applied once, and taken back only after that.
+The integer state is a pure function of the base weights and the set of applied probes, regardless of their
+author or order (``training.one_byte.integer_state``). Making a probe does not change it. The caller must
+apply each probe once, undo it only after applying it, and call one method at a time. The learner never blocks
+on I/O, reads a clock or deals with peers; it knows probe logs only by name.
 """
 
 from __future__ import annotations
@@ -41,14 +39,14 @@ from gossamer.training.spec.sections import OneByteSpec
 CHECKPOINT_FORMAT = "one-byte-1"
 
 POOL = b"pool"
-"""Stands in the place of a log for the directions that all share; no log has so short a name."""
+"""The log name used for the shared pool of directions. Real log names are longer."""
 
 SEQUENCES_KEPT = 4096
-"""Logs whose keys need not be derived again."""
+"""The most logs whose key sequences are cached."""
 
 
 class _Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """The metadata of a checkpoint; safetensors knows only strings."""
+    """Checkpoint metadata. safetensors stores every field as a string."""
 
     format: str
     run: str
@@ -60,84 +58,85 @@ class _Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class RecordRun:
-    """Consecutive records of one log, made at one clock."""
+    """Consecutive probes of one log that share a clock."""
 
     log: bytes
     first: int
-    """Sequence number of the first."""
+    """Sequence number of the first probe."""
     clock: int
     records: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Probed:
-    """What a step of probes gave: a byte for each, and the mean of the losses they saw."""
+    """The result of one step: a byte per probe, and the mean loss over the forward passes."""
 
     records: bytes
     loss: float
 
 
 class RecordLearner(Protocol):
-    """What a node in one-byte mode trains, as the node sees it. In life that is OneByteLearner."""
+    """The interface between a one-byte node and its model. ``OneByteLearner`` implements it in production."""
 
     @property
     def spec(self) -> RunSpec:
-        """The run."""
+        """The run spec."""
 
     step: int
-    """Minibatches probed on since the beginning of the run."""
+    """Minibatches probed since the start of the run."""
 
     @property
     def tokens(self) -> int:
-        """What they held."""
+        """Tokens in those minibatches."""
 
     def probe(self, log: bytes, first: int) -> Probed:
-        """Probe the next minibatch: ``probes`` records, from number ``first`` of ``log`` on. Applies none of them."""
+        """Make ``one_byte.probes`` probes on the next minibatch, numbered from ``first`` in ``log``. Applies none."""
 
     def apply(self, come: Sequence[RecordRun], gone: Sequence[RecordRun] = ()) -> None:
-        """Let the records of ``come`` move the weights, and take back those of ``gone``."""
+        """Apply the probes in ``added`` and undo those in ``removed``."""
 
     def size_of(self, run: RecordRun) -> float:
-        """How far ``run`` moves each weight, all its steps together: step sizes times projected gradients."""
+        """Return the total distance that ``run`` moves each weight: the sum of step size times gradient magnitude."""
 
     def state_without(self, gone: Sequence[RecordRun]) -> bytes:
-        """The state as it would be without the records of ``gone``: every number, little-endian."""
+        """Return the serialized state as it would be without the probes in ``removed``."""
 
     def take_state(self, state: bytes) -> None:
-        """Go on from a state that ``state_without`` gave, here or elsewhere. Raises ValueError."""
+        """Load a state from ``state_without``, possibly another node's. Raises ValueError."""
 
     @property
     def base_hash(self) -> bytes:
-        """BLAKE3 of what ``state_without`` gives when no record is left."""
+        """BLAKE3 hash of the serialized state with no probes applied."""
 
     def digest(self) -> bytes:
-        """The state hash, 32 bytes."""
+        """Return the 32-byte state hash."""
 
     def weights(self) -> dict[str, Tensor]:
-        """The weights as they are now, by name: views, of which nothing may be changed."""
+        """Return read-only views of the current weights, by name."""
 
     def evaluate(self, *, bytes_max: int | None = None) -> float:
-        """Held-out loss of the weights."""
+        """Return the held-out loss."""
 
     def save(self, applied: str) -> bytes:
-        """Everything needed to go on; ``applied`` says which records the state holds."""
+        """Return a checkpoint. ``applied`` is stored with it and describes which probes the state contains."""
 
     def applied_in(self, data: bytes) -> str:
-        """What was said to ``save``, which returned ``data``. Raises CheckpointError for bytes that are of no use."""
+        """Return the ``applied`` string of a checkpoint. Raises CheckpointError if the checkpoint is invalid."""
 
     def count_on(self, data: bytes) -> None:
-        """Take up the counters alone of what ``save`` returned. Raises CheckpointError."""
+        """Restore only the step and token counters from a checkpoint. Raises CheckpointError."""
 
     def load(self, data: bytes) -> None:
-        """Go on from what ``save`` returned. Raises CheckpointError, and changes nothing, unless all of it is sound."""
+        """Restore a checkpoint. If any of it is invalid, raise CheckpointError and change nothing."""
 
 
 class OneByteLearner:
-    """One node's model in one-byte mode. ``step`` counts the minibatches it has probed on since the run began."""
+    """The production ``ProbeLearner``."""
 
     def __init__(self, spec: RunSpec, task: Task, *, run: bytes, base: Mapping[str, Tensor]) -> None:
-        """``base``: fp32 weights of the model, by name. Raises ValueError when they are not those of it, or none is
-        trained."""
+        """``base`` holds fp32 weights by name. Raises ValueError if they do not fit the model or nothing is
+        trainable.
+        """
         assert isinstance(spec.one_byte, OneByteSpec)
         self.spec = spec
         self.step = 0
@@ -153,7 +152,7 @@ class OneByteLearner:
             raise ValueError(fault)
         trained = {name: base[name] for name in parameters if self._is_trained(name)}
         if not trained:
-            raise ValueError(f"no parameter has a name like {', '.join(self._one_byte.trained)}")
+            raise ValueError(f"no parameter name matches {', '.join(self._one_byte.trained)}")
         device = next(iter(parameters.values())).device
         self.state = IntegerState.rounded(trained, device)
         self.base_hash = blake3(self.state.to_bytes()).digest()
@@ -171,10 +170,9 @@ class OneByteLearner:
     def _is_trained(self, name: str) -> bool:
         return any(fnmatch.fnmatchcase(name, pattern) for pattern in self._one_byte.trained)
 
-    # --- records --------------------------------------------------------------------------------------------------
+    # --- probes ------------------------------------------------------------------------------------------------------
 
     def probe(self, log: bytes, first: int) -> Probed:
-        """Probe the next minibatch: ``probes`` records, from number ``first`` of ``log`` on. Applies none of them."""
         inputs, targets = self.task.batch(self.step)
         losses: list[float] = []
 
@@ -198,13 +196,11 @@ class OneByteLearner:
         )
 
     def apply(self, come: Sequence[RecordRun], gone: Sequence[RecordRun] = ()) -> None:
-        """Let the records of ``come`` move the weights, and take back those of ``gone``."""
         self.state.add([move for run in come for move in self._moves(run)], self._one_byte.table)
         self.state.subtract([move for run in gone for move in self._moves(run)], self._one_byte.table)
         self.state.derive(self._weights)
 
     def size_of(self, run: RecordRun) -> float:
-        """How far ``run`` moves each weight, all its steps together: step sizes times projected gradients."""
         spec = self._one_byte
         halved = math.ldexp(spec.step_size, -bisect_right(spec.halvings, run.clock))
         return halved * sum(abs(decode(byte, spec.clip, spec.table)) for byte in run.records)
@@ -224,43 +220,37 @@ class OneByteLearner:
             sequence = self._sequences[log] = KeySequence(self._run, log)
         if not self._one_byte.pool:
             return sequence.key(number)
-        # A log goes through the pool in an order of its own: which direction it takes is as random as its keys.
+        # Each log picks from the pool in its own pseudo-random order, derived from its keys.
         start = sequence.key(number)[0] % (1 << 64)
         return self._pool.key(start % self._one_byte.pool)
 
     def digest(self) -> bytes:
-        """The state hash, 32 bytes: of everything that the records decide, and nothing else."""
         return self.state.digest()
 
     def state_without(self, gone: Sequence[RecordRun]) -> bytes:
-        """The state as it would be without the records of ``gone``: every number, little-endian."""
         state = IntegerState(self.state.grid, self.state.values.clone())
         state.subtract([move for run in gone for move in self._moves(run)], self._one_byte.table)
         return state.to_bytes()
 
     def take_state(self, state: bytes) -> None:
-        """Go on from a state that ``state_without`` gave, here or elsewhere. Raises ValueError."""
         self.state.take(state)
         self.state.derive(self._weights)
 
-    # --- use ------------------------------------------------------------------------------------------------------
+    # --- evaluation --------------------------------------------------------------------------------------------------
 
     def weights(self) -> dict[str, Tensor]:
-        """The weights that the model has now, by name: views, of which nothing may be changed."""
         return {name: parameter.data for name, parameter in self.task.model.named_parameters()}
 
     def evaluate(self, *, bytes_max: int | None = None) -> float:
-        """Held-out loss of the weights, in fp32."""
         return held_out_loss(self.task, self.weights(), bytes_max)
 
     def accuracy(self) -> float:
-        """The share of held-out targets that the weights find likeliest."""
+        """Return the held-out top-1 accuracy."""
         return held_out_accuracy(self.task, self.weights())
 
-    # --- checkpoints ----------------------------------------------------------------------------------------------
+    # --- checkpoints -------------------------------------------------------------------------------------------------
 
     def save(self, applied: str) -> bytes:
-        """The state and the counters, as safetensors; ``applied`` says which records the state holds."""
         progress = _Progress(
             format=CHECKPOINT_FORMAT,
             run=self._run.hex(),
@@ -273,16 +263,13 @@ class OneByteLearner:
         return save({"state": self.state.values.cpu()}, metadata=metadata)
 
     def applied_in(self, data: bytes) -> str:
-        """What was said to ``save``, which returned ``data``. Raises CheckpointError for bytes that are of no use."""
         return self._read(data)[0].applied
 
     def count_on(self, data: bytes) -> None:
-        """Take up the counters alone of what ``save`` returned. Raises CheckpointError."""
         progress, _ = self._read(data)
         self.step, self.tokens = progress.step, progress.tokens
 
     def load(self, data: bytes) -> None:
-        """Go on from what ``save`` returned. Raises CheckpointError, and changes nothing, unless all of it is sound."""
         progress, values = self._read(data)
         self.state.values.copy_(values)
         self.state.derive(self._weights)
@@ -296,7 +283,7 @@ class OneByteLearner:
             raise bad_checkpoint(str(error)) from error
         expected = (CHECKPOINT_FORMAT, self._run.hex(), self.state.grid.digest.hex())
         if (progress.format, progress.run, progress.grid) != expected:
-            raise bad_checkpoint("it is of another run, base or version")
+            raise bad_checkpoint("it belongs to another run, base or version")
         values = tensors.get("state")
         if values is None or values.dtype != torch.int32 or values.shape != self.state.values.shape:
             raise bad_checkpoint("it holds no state of this model")
@@ -314,10 +301,10 @@ def build_one_byte_task(
     threads: int | None,
     pretrained: Pretrained | None = None,
 ) -> Task:
-    """What a node learns in one-byte mode; arguments and errors are those of ``training.inner.trainer.Trainer``.
+    """Build the task for one-byte mode. Arguments and errors are as for ``Trainer``.
 
-    Its model has the initial weights that all nodes draw alike, but for a Hugging Face model, made of ``pretrained``:
-    that one's weights mean nothing before the base is in it.
+    Built-in models get the initial weights that all nodes share. A Hugging Face model is built from
+    ``pretrained``, and its weights are placeholders until the base is loaded.
     """
     if threads is not None:
         torch.set_num_threads(threads)

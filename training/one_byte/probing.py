@@ -1,17 +1,14 @@
-"""The slope of a loss along a random direction, from two forward passes.
+"""Estimates the slope of the loss along a random direction from two forward passes.
 
-Owns simultaneous perturbation (Spall, "Multivariate stochastic approximation using a simultaneous perturbation gradient
-approximation", IEEE Trans. Automatic Control 37, 1992; for language models: Malladi et al., arXiv 2305.17333):
+This is simultaneous perturbation (Spall, "Multivariate stochastic approximation using a simultaneous
+perturbation gradient approximation", IEEE Trans. Automatic Control 37, 1992; for language models, Malladi et
+al., arXiv 2305.17333):
 
-    p = (L(w + epsilon z) - L(w - epsilon z)) / (2 epsilon),   z of signs.
+    p = (L(w + epsilon z) - L(w - epsilon z)) / (2 epsilon),   z a vector of signs.
 
-The weights themselves are never written: each layer is perturbed in a scratch copy as the forward pass comes to it, so
-a probe needs the memory of the largest layer and of what belongs to no layer, and has nothing to undo.
-
-Never draws a direction or a batch itself, and knows no records.
-
-Relies on: layers are the members of ModuleLists, each called once in a forward pass and reading its parameters only
-then.
+The weights are never modified. Each layer is perturbed into a scratch buffer just before its forward pass, so
+there is nothing to undo, and the extra memory is the largest layer plus the parameters outside any layer. A
+layer is a member of a ``ModuleList``. It must run once per forward pass and read its parameters only then.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ from gossamer.training.one_byte.integer_state import Grid, GridSpan
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """Parameters that are perturbed together, in neighbouring words: one layer, or the rest (``layer`` is None)."""
+    """Adjacent parameters that are perturbed together: those of one layer, or those outside any (``layer`` is None)."""
 
     layer: nn.Module | None
     spans: tuple[GridSpan, ...]
@@ -46,12 +43,12 @@ class _Group:
 
     @property
     def size(self) -> int:
-        """Elements of a scratch copy."""
+        """The number of elements in its scratch buffer."""
         return (self.end - self.first) * SIGNS_PER_WORD
 
 
 class Prober:
-    """Probes one model, whose trained parameters are views of flat ``weights`` (fp32, in the order of ``grid``)."""
+    """Probes a model whose trained parameters are views of the flat fp32 ``weights``, in ``grid`` order."""
 
     def __init__(self, model: nn.Module, grid: Grid, weights: Tensor) -> None:
         self._grid = grid
@@ -60,7 +57,7 @@ class Prober:
         self._groups = _groups(model, grid)
         layers = max((group.size for group in self._groups if group.layer is not None), default=0)
         shared = torch.empty(layers, device=weights.device)
-        """One layer at a time is perturbed: the forward pass has left the one before."""
+        """All layers share one buffer, because only one layer runs at a time."""
         self._scratch = [
             torch.empty(group.size, device=weights.device) if group.layer is None else shared[: group.size]
             for group in self._groups
@@ -68,17 +65,17 @@ class Prober:
 
     @torch.no_grad()
     def slope(self, loss: Callable[[], Tensor], key: Key, epsilon: float) -> float:
-        """The central difference of ``loss``, which runs the model, along the direction of ``key``."""
-        further = along(key, self._grid.words, self._weights.device)
-        above, below = (self._loss_at(loss, further, step) for step in (epsilon, -epsilon))
+        """Return the central difference of ``loss``, which runs the model, along the direction of ``key``."""
+        shift = along(key, self._grid.words, self._weights.device)
+        above, below = (self._loss_at(loss, shift, step) for step in (epsilon, -epsilon))
         return (above - below) / (2 * epsilon)
 
-    def _loss_at(self, loss: Callable[[], Tensor], further: Further, step: float) -> float:
-        """``loss`` with the weights ``step`` further along the direction."""
+    def _loss_at(self, loss: Callable[[], Tensor], shift: Further, step: float) -> float:
+        """Evaluate ``loss`` with the weights shifted by ``step`` along the direction."""
         hooks = []
         try:
             for group, scratch in zip(self._groups, self._scratch, strict=True):
-                perturb = functools.partial(self._perturb, group, scratch, further, step)
+                perturb = functools.partial(self._perturb, group, scratch, shift, step)
                 if group.layer is None:
                     perturb()
                 else:
@@ -91,10 +88,10 @@ class Prober:
                 self._parameters[name].data = view
 
     def _perturb(
-        self, group: _Group, scratch: Tensor, further: Further, step: float, *_of_the_hook: object
+        self, group: _Group, scratch: Tensor, shift: Further, step: float, *_hook_args: object
     ) -> None:
         weights = self._weights[group.first * SIGNS_PER_WORD : group.end * SIGNS_PER_WORD]
-        further(weights, group.first, step, scratch)
+        shift(weights, group.first, step, scratch)
         for span in group.spans:
             start = span.start - group.spans[0].start
             values = scratch[start : start + math.prod(span.shape)]
@@ -102,21 +99,21 @@ class Prober:
 
 
 def _groups(model: nn.Module, grid: Grid) -> list[_Group]:
-    """Every span of ``grid`` once, in its order: with the layer that it belongs to and nothing else does."""
+    """Group the spans of ``grid``, in order, by the layer that exclusively owns them."""
     layers = [layer for parent in model.modules() if isinstance(parent, nn.ModuleList) for layer in parent]
     inside = {id(module) for layer in layers for module in layer.modules()}
     outside = [module for module in model.modules() if id(module) not in inside]
-    homes: dict[int, set[nn.Module | None]] = {}
+    owners: dict[int, set[nn.Module | None]] = {}
     for layer in layers:
         for parameter in layer.parameters():
-            homes.setdefault(id(parameter), set()).add(layer)
+            owners.setdefault(id(parameter), set()).add(layer)
     for module in outside:
         for parameter in module.parameters(recurse=False):
-            homes.setdefault(id(parameter), set()).add(None)
+            owners.setdefault(id(parameter), set()).add(None)
     parameters = dict(model.named_parameters())
 
     def layer_of(span: GridSpan) -> nn.Module | None:
-        found = homes[id(parameters[span.name])]
-        return next(iter(found)) if len(found) == 1 else None
+        candidates = owners[id(parameters[span.name])]
+        return next(iter(candidates)) if len(candidates) == 1 else None
 
     return [_Group(layer, tuple(spans)) for layer, spans in itertools.groupby(grid.spans, key=layer_of)]

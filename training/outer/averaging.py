@@ -1,8 +1,8 @@
-"""The exact arithmetic of a global merge: the same inputs give the same bits on every processor.
+"""Deterministic weighted averaging and weight hashing: equal inputs give identical bits on every CPU.
 
-Owns the weighted average and the hash of weights. It uses only fp64 multiplications, additions and one division per
-element, each a separate operation in the order of the inputs: fused forms (``alpha=``, ``lerp``, ``addcmul``) and
-reductions round differently from one processor to the next.
+The average uses only separate fp64 multiplications and additions, in input order, and one division per
+element. Fused operations (``alpha=``, ``lerp``, ``addcmul``) and reductions are avoided because their
+rounding varies between CPUs.
 """
 
 from __future__ import annotations
@@ -18,32 +18,33 @@ from gossamer.training import kernels
 from gossamer.training.kernels import Values, plain
 
 CHUNK = 1 << 15
-"""Elements averaged at a time; two fp64 buffers of this many stay in a processor's cache."""
+"""Elements averaged at a time, so that two fp64 buffers fit in the CPU cache."""
 
 WEIGHT_SUM_MAX = 1 << 53
-"""Integers up to here are exact in fp64."""
+"""The largest total weight that fp64 represents exactly."""
 
 
 class Averaged(NamedTuple):
-    """An average, and how far what went in agrees: measured, so that its last digits depend on the processor."""
+    """An average, with statistics on how well its inputs agree. The statistics' last digits depend on the CPU."""
 
     values: Tensor
     along: Sequence[float]
-    """The product of each input with the sum of all, each times its factor; 0 where no factors were given."""
+    """Each input's dot product with the factor-weighted sum of all inputs; zeros if no factors were given."""
     square: float
-    """Of that sum."""
+    """The squared norm of that sum."""
 
 
 def weighted_average(inputs: Sequence[tuple[Tensor, int]]) -> Tensor:
-    """The average of ``averaged`` alone, of tensors that need not lie in one stretch of memory."""
+    """Return the deterministic weighted average of tensors, which need not be contiguous."""
     return averaged([(values.contiguous(), weight) for values, weight in inputs]).values
 
 
 def averaged(inputs: Sequence[tuple[Values, int]], factors: Sequence[float] = ()) -> Averaged:
-    """sum(weight * values) / sum(weight), rounded once to fp32, for flat fp32 CPU values of one length.
+    """Compute sum(weight * values) / sum(weight) for flat CPU vectors, rounded once to fp32.
 
-    The inputs are added in the order given, which the caller makes canonical. A weight is a positive count, here of
-    tokens since the parent merge. Raises ValueError without inputs, for unequal shapes or for weights out of range.
+    Inputs are added in the given order, so the caller must make it canonical. Weights are positive integers:
+    tokens since the parent merge. ``factors`` enables the agreement statistics. Raises ValueError for no
+    inputs, unequal lengths or weights out of range.
     """
     weight_sum = sum(weight for _, weight in inputs)
     if not inputs or min(weight for _, weight in inputs) < 1 or weight_sum > WEIGHT_SUM_MAX:
@@ -81,7 +82,7 @@ def _agreement(parts: Sequence[Tensor], factors: Sequence[float]) -> tuple[Seque
 
 
 def weights_hash(*parts: Tensor) -> bytes:
-    """BLAKE3, 32 bytes, of the little-endian bytes of flat fp32 values, which may come in several parts."""
+    """Return the 32-byte BLAKE3 hash of the concatenated little-endian bytes of flat fp32 ``parts``."""
     hasher = blake3()
     for values in parts:
         hasher.update(values.contiguous().view(torch.uint8).numpy().data)

@@ -1,17 +1,16 @@
-"""Mixing one's own fragment with those of peers, and refusing what must not be mixed.
+"""Gossip mixing rules, and sanity checks on the weights that peers send.
 
-Owns the mixing rules and the bounds on a peer's values. Pure functions of flat fp32 CPU tensors; never changes its
-inputs, and knows no peers.
+All functions take flat fp32 CPU tensors and leave their inputs unchanged. The rules are:
 
-* ``mean``: the plain average over the set, own values included.
-* ``variance_corrected``: the same average, each of its tensors then stretched about its own mean until its variance
-  is the mean variance of the tensors that went in (Tian, Al-Ars, Kitsak, Hofstee, arXiv 2404.04616, their target over
-  the whole set). Averaging k independently initialised models shrinks the variance up to k times, and signals with
-  it; for models that are already alike the gain is 1. Normalisation tensors and scalars are averaged only, and no gain
-  exceeds sqrt(k), what k uncorrelated models need.
+* ``mean``: the plain average of the node's own weights and its peers'.
+* ``variance_corrected``: the same average, with each tensor then scaled about its mean until its variance
+  equals the mean variance of the inputs (Tian, Al-Ars, Kitsak and Hofstee, arXiv 2404.04616; here the target
+  covers all inputs). Averaging k independently initialized models shrinks the variance, and with it the
+  activations, by up to a factor of k. The gain is 1 for similar models and is capped at sqrt(k), the gain
+  that k uncorrelated models need. Normalization tensors and scalars are only averaged.
 
-Both are invariant under permutation of the set, bit for bit: the models are added, tensor by tensor, in ascending
-order of (variance, mean), which depends on their values alone.
+Both rules are bit-for-bit invariant to the order of the inputs, because each tensor is summed in ascending
+order of (variance, mean).
 """
 
 from __future__ import annotations
@@ -29,42 +28,44 @@ from gossamer.training.moments import Moments, moments_of, moments_of_each
 from gossamer.training.spec.sections import MixingRuleName
 
 EPSILON = 1e-12
-"""Added to both variances before their ratio is taken, so that constant tensors have a gain of 1."""
+"""Added to both variances before dividing them, so that constant tensors get a gain of 1."""
 
 EXCESS_MAX = 10.0
-"""A peer's norm or variance may be at most this many times one's own."""
+"""The largest allowed ratio of a peer's norm or variance to the local one."""
 
 RMS_FLOOR = 1e-3
-"""Tensors of our own that are smaller than this on average (a fresh bias) are compared as if they were this large."""
+"""Lower bound on the local RMS in that comparison, so that a near-zero tensor does not reject every peer."""
 
 ZERO_RMS_FLOOR = 3e-2
-"""The same of those that every run begins at zero: who is five times slower has next to nothing there yet."""
+"""The floor for zero-initialized tensors, which are still nearly zero on a node that is five times slower."""
 
 BEGINNER_RMS_FLOOR = 3.0
-"""The same for a beginner, whose initial weights are no measure: well above what trained weights come to."""
+"""The floor for a node that is warming up. Its weights are no reference yet, so this is well above trained weights."""
 
 BEGINNER_TOKENS_SHARE = 0.1
-"""A beginner, to somebody else, is who has trained on less than this share of the other's tokens."""
+"""A node is warming up, relative to a peer, if it has trained on less than this fraction of the peer's tokens."""
 
 CHUNK = 1 << 16
-"""Elements mixed at a time: few enough for a processor's cache."""
+"""Elements mixed at a time, sized for the CPU cache."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MixResult:
-    """A mixed fragment. Ratios are variance over the mean variance of the set, averaged over corrected elements."""
+    """A mixed fragment. Each ratio is output variance over mean input variance, averaged over the corrected
+    elements.
+    """
 
     values: Tensor
     variance_ratio_before: float
-    """Of the plain average: 1 for alike models, 1/k for k uncorrelated ones."""
+    """The ratio of the plain average: 1 for identical models, 1/k for k uncorrelated ones."""
     variance_ratio_after: float
     gain_max: float
-    """The largest stretch of a tensor; 1 under ``mean``."""
+    """The largest gain applied to any tensor; 1 under ``mean``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Why a peer's values are not used: a short code, and words for a log."""
+    """The reason for rejecting a peer's values: a short code and a log message."""
 
     code: str
     text: str
@@ -73,7 +74,7 @@ class Refused:
 def mix(
     rule: MixingRuleName, own: Tensor, others: Sequence[Tensor], spans: Sequence[TensorSpan]
 ) -> MixResult:
-    """Mix ``own`` with ``others``, flat fp32 of one length, whose tensors lie as ``spans`` say.
+    """Mix ``own`` with ``others``, flat fp32 vectors laid out as ``spans``.
 
     Every input must have passed ``check_peer_values``.
     """
@@ -81,23 +82,23 @@ def mix(
 
 
 def mix_measured(rule: MixingRuleName, own: Measured, *others: Measured) -> MixResult:
-    """The same for values that were measured when they were checked."""
+    """Like ``mix``, but reuse the moments that were computed during validation."""
     models = (own, *others)
     values = torch.empty_like(own.values)
     measured, ratio_before, ratio_after, gain_max = 0, 0.0, 0.0, 1.0
-    for number, span in enumerate(own.spans):
+    for index, span in enumerate(own.spans):
         mixed = values[span.start : span.stop]
-        ordered = sorted(models, key=lambda model: model.moments[number])
+        ordered = sorted(models, key=lambda model: model.moments[index])
         _average([model.values[span.start : span.stop] for model in ordered], out=mixed)
         if span.kind in ("norm", "scalar"):
             continue
-        target = math.fsum(model.moments[number].variance for model in models) / len(models)
+        target = math.fsum(model.moments[index].variance for model in models) / len(models)
         before = moments_of(mixed)
         ratio = (before.variance + EPSILON) / (target + EPSILON)
         gain = 1.0
         if rule == "variance_corrected":
             gain = min(math.sqrt(1 / ratio), math.sqrt(len(models)))
-            _stretch(mixed, about=before.mean, gain=gain)
+            _rescale(mixed, centre=before.mean, gain=gain)
         size = span.stop - span.start
         measured += size
         ratio_before += size * ratio
@@ -109,7 +110,7 @@ def mix_measured(rule: MixingRuleName, own: Measured, *others: Measured) -> MixR
 
 
 def decoded(codec: Codec, data: bytes | memoryview, count: int) -> Tensor | Refused:
-    """The values that a peer sent, finite all of them, or what is wrong with its bytes."""
+    """Decode a peer's bytes into finite values, or return the reason for rejecting them."""
     try:
         return codec.decode(data, count)
     except ValueError as error:
@@ -117,13 +118,13 @@ def decoded(codec: Codec, data: bytes | memoryview, count: int) -> Tensor | Refu
 
 
 def refusal(error: ValueError) -> Refused:
-    """What a codec found wrong with a peer's bytes."""
+    """Convert a codec's error to a rejection."""
     return Refused("non-finite" if isinstance(error, NotFinite) else "shape", str(error))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Measured:
-    """Flat fp32 values, and the moments of each of their tensors, which lie as ``spans`` say."""
+    """Flat fp32 values with the moments of each tensor in ``spans``."""
 
     values: Tensor
     spans: Sequence[TensorSpan]
@@ -131,15 +132,14 @@ class Measured:
 
     @classmethod
     def of(cls, values: Tensor, spans: Sequence[TensorSpan]) -> Measured:
-        """Measure ``values``."""
         return cls(values, spans, moments_of_each(values, spans))
 
     def check(self, theirs: Tensor, *, beginner: bool = False) -> Measured | Refused:
-        """``theirs``, measured, when it may be mixed with these, one's own; otherwise what is wrong with it.
+        """Validate a peer's values against these local ones. Return them with their moments, or a rejection.
 
-        Refuses another shape, any non-finite element, a fragment whose norm, and a tensor whose norm or variance, is
-        more than 10 times one's own. The variance of normalisation tensors is not compared: they start constant.
-        ``beginner``: own weights that have hardly been trained are compared as if they had.
+        Rejects a wrong shape, a non-finite element, and a fragment norm, tensor norm or tensor variance more
+        than 10 times the local one. The variance of normalization tensors is not compared, because they start
+        constant. With ``warming_up``, the local weights are assumed to be at least as large as trained ones.
         """
         if theirs.shape != self.values.shape:
             return Refused("shape", f"{tuple(theirs.shape)} values, expected {tuple(self.values.shape)}")
@@ -147,18 +147,18 @@ class Measured:
         refused = self.excess(measured.moments, beginner=beginner)
         if refused is None:
             return measured
-        # Whatever is not finite is out of all proportion too, so that mostly nothing has to be looked at once more.
+        # Non-finite values always fail the magnitude check, so only rejected values need this extra pass.
         return refused if all_finite(theirs) else Refused("non-finite", "an element is not finite")
 
     def excess(self, theirs: Sequence[Moments], *, beginner: bool = False) -> Refused | None:
-        """The same for values of which only the moments are known: whether they are out of all proportion."""
+        """Apply the magnitude checks of ``check`` to precomputed moments."""
         own_square_sum = their_square_sum = 0.0
         for span, mine, peer in zip(self.spans, self.moments, theirs, strict=True):
             size = span.stop - span.start
             floor = ZERO_RMS_FLOOR if span.kind == "bias" or ".lora_B." in span.name else RMS_FLOOR
             floor_square = (BEGINNER_RMS_FLOOR if beginner else floor) ** 2
             mine_square, peer_square = mine.square, peer.square
-            # Written so that an overflow to infinity or NaN is refused too.
+            # Negated so that NaN and infinity are rejected too.
             if not peer_square <= EXCESS_MAX**2 * max(mine_square, floor_square):
                 return Refused("norm", f"the norm of {span.name} is more than {EXCESS_MAX:g} times ours")
             if span.kind != "norm" and not peer.variance <= EXCESS_MAX * max(mine.variance, floor_square):
@@ -175,7 +175,7 @@ class Measured:
 def check_peer_values(
     own: Tensor, theirs: Tensor, spans: Sequence[TensorSpan], *, beginner: bool = False
 ) -> Refused | None:
-    """What is wrong with a single peer's values beside one's own; None when they may be mixed."""
+    """Return the reason for rejecting one peer's values, or None if they can be mixed."""
     checked = Measured.of(own, spans).check(theirs, beginner=beginner)
     return checked if isinstance(checked, Refused) else None
 
@@ -189,6 +189,6 @@ def _average(models: Sequence[Tensor], *, out: Tensor) -> None:
         total.div_(len(models))
 
 
-def _stretch(values: Tensor, *, about: float, gain: float) -> None:
+def _rescale(values: Tensor, *, centre: float, gain: float) -> None:
     for start in range(0, len(values), CHUNK):
-        values[start : start + CHUNK].mul_(gain).add_(about * (1 - gain))
+        values[start : start + CHUNK].mul_(gain).add_(centre * (1 - gain))

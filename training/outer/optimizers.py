@@ -1,17 +1,14 @@
-"""Outer steps: where a model goes from what its members came to by themselves.
+"""Outer optimizers: Nesterov (DiLoCo) and pairwise steps (NoLoCo, experimental).
 
-Owns the arithmetic between two merges: from the parent that all started from and what they came to on average, the next
-parent and the momentum. Pure functions of flat fp32 CPU tensors, each operation by itself and in one order, so that all
-who hold the same inputs come to the same bits; inputs are never changed.
+These are pure functions of flat fp32 CPU tensors. They use unfused operations in a fixed order, so all
+members compute identical bits from equal inputs.
 
-With Delta the parent minus the average, the pseudo-gradient:
+With the pseudo-gradient Delta = parent - average, where parent is the previous global weights:
 
-* ``nesterov``: m <- mu m + Delta; parent <- parent - eta (Delta + mu m) (DiLoCo, Douillard et al., arXiv 2311.08105).
-  eta = 1 and mu = 0 is federated averaging, bit for bit.
-* ``pair_step``: no parent that all share; members meet in groups, and the momentum, each one's own, pulls them together
-  (NoLoCo, Kolehmainen et al., arXiv 2506.10911, equation 2).
-
-Never knows who the members are, nor how values travelled.
+* ``nesterov``: m <- mu m + Delta; parent <- parent - eta (Delta + mu m) (Douillard et al., arXiv 2311.08105).
+  With eta = 1 and mu = 0 this is federated averaging, bit for bit.
+* ``pair_step``: there are no global weights. Members meet in small groups, and each one's own momentum pulls
+  it towards the others (Kolehmainen et al., arXiv 2506.10911, equation 2).
 """
 
 from __future__ import annotations
@@ -26,10 +23,10 @@ from torch import Tensor
 def nesterov(
     parent: Tensor, average: Tensor, momentum: Tensor, *, rate: float, memory: float
 ) -> tuple[Tensor, Tensor]:
-    """The next parent and the next momentum; ``rate`` is eta, ``memory`` mu.
+    """Return the new global weights and momentum. ``rate`` is eta and ``momentum_factor`` is mu.
 
-    parent - eta (Delta + mu m) is worked out as average + (1 - eta) Delta - eta mu m, which is the average itself where
-    eta is 1 and mu 0.
+    The step is computed as average + (1 - eta) Delta - eta mu m, which gives exactly the average for eta = 1,
+    mu = 0.
     """
     delta = parent - average
     momentum = (momentum * memory).add_(delta)
@@ -38,7 +35,7 @@ def nesterov(
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Side:
-    """What one member of a group brings: where it started this outer step, and where its inner steps took it."""
+    """One member's weights before and after the inner steps since its last pair step."""
 
     start: Tensor
     end: Tensor
@@ -47,10 +44,10 @@ class Side:
 def pair_step(
     own: Side, group: Sequence[Side], momentum: Tensor, *, rate: float, memory: float
 ) -> tuple[Tensor, Tensor]:
-    """Where a member of ``group`` goes on from, and its momentum; ``rate`` is beta and gamma, ``memory`` alpha.
+    """Return one member's new weights and momentum. ``rate`` is beta and gamma; ``momentum_factor`` is alpha.
 
-    d <- alpha d + beta mean(end - start) - gamma (start - mean start); next <- start + d. ``group`` is in an order that
-    all of it share, own side included.
+    d <- alpha d + beta mean(end - start) - gamma (start - mean start); next <- start + d. ``group`` includes
+    ``own``, and all its members must list it in the same order.
     """
     starts, ends = torch.zeros_like(own.start), torch.zeros_like(own.start)
     for side in group:
@@ -64,16 +61,17 @@ def pair_step(
 
 
 def pair_contraction(*, rate: float, memory: float, group: int = 2) -> float:
-    """By what the variance between members changes in a ``pair_step`` of random groups; above 1 they drift apart.
+    """Return the factor by which a ``pair_step`` in random groups scales the variance between members.
 
-    The largest eigenvalue of the recursion for the second moments of distance and momentum, without any gradient. With
-    groups of two a memory of 0.9 holds together only up to a rate of 0.37, one of 0.5 up to 1.49.
+    Members drift apart if it exceeds 1. It is the largest eigenvalue of the gradient-free recursion for the
+    second moments of distance and momentum. For pairs, a momentum of 0.9 is stable up to a rate of 0.37, and
+    0.5 up to 1.49.
     """
-    apart = 1.0 - 1.0 / group
+    retained = 1.0 - 1.0 / group
     g, m = rate, memory
-    # Rows: what the next E e^2, E e d and E d^2 are of the present ones. Of a random group, e less its mean keeps
-    # `apart` of its variance.
-    moved = torch.tensor([g * g * apart, -2 * m * g * apart, m * m], dtype=torch.float64)
-    crossed = moved + torch.tensor([-g * apart, m, 0.0], dtype=torch.float64)
-    distance = crossed + torch.tensor([1.0 - g * apart, m, 0.0], dtype=torch.float64)
+    # The rows give the next E[e^2], E[e d] and E[d^2] in terms of the current ones. Subtracting a random
+    # group's mean from e leaves the fraction `retained` of its variance.
+    moved = torch.tensor([g * g * retained, -2 * m * g * retained, m * m], dtype=torch.float64)
+    crossed = moved + torch.tensor([-g * retained, m, 0.0], dtype=torch.float64)
+    distance = crossed + torch.tensor([1.0 - g * retained, m, 0.0], dtype=torch.float64)
     return float(torch.linalg.eigvals(torch.stack([distance, crossed, moved])).abs().max())

@@ -1,8 +1,7 @@
-"""One piece of a merge: what members told of it is judged and summed, and leads from one state to the next.
+"""Validates and averages the contributions to one partition of a merge, and applies the resulting update.
 
-Functions of bytes and flat fp32 CPU tensors. They work a stretch at a time, so that beside what goes in and what
-comes out hardly any memory is taken, however large the piece. What members told is read twice: each by itself, to be
-judged, then side by side, to be added up.
+Everything is processed block by block, so memory use beyond the inputs and outputs does not grow with the
+partition. Contributions are read twice: one at a time for validation, then together for averaging.
 """
 
 from __future__ import annotations
@@ -29,18 +28,18 @@ from gossamer.training.pooled_tensors import room_for
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Input:
-    """What one member told."""
+    """One member's contribution to a partition."""
 
     data: Data
-    """Its weights, or the way to them from the anchor."""
+    """The encoded weights or pseudo-gradient."""
     weight: int
     beginner: bool
-    """Whether our weights may be no measure for its own."""
+    """True if the local weights are too little trained to be a reference for this member's."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """An input that must not be averaged."""
+    """A rejected input: its index and the reason."""
 
     number: int
     refused: Refused
@@ -48,55 +47,56 @@ class Fault:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Step:
-    """Where an update leads to from the state before it."""
+    """The result of applying an update to the previous state."""
 
     state: NextState
     sound: bool
-    """Whether it is finite, and in proportion to our weights."""
+    """True if the new weights are finite and comparable in magnitude to the local ones."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Sum:
-    """What inputs come to, in the form that they have."""
+    """The average of the inputs, in the same encoding."""
 
     data: Data
     codec: BlockCodec
     inputs: Sequence[tuple[Encoded, int]]
-    """With their weights: what the codec has left out follows from them, and they are far smaller than that."""
+    """The inputs and their weights. They are much smaller than the compression error, which is recomputed from them."""
 
 
 class Debt:
-    """What the sums that one owner made of a piece of ``count`` values have left out, which goes into its next one."""
+    """An owner's accumulated compression error for a partition of ``count`` values. It is added to the next sum."""
 
     def __init__(self, count: int) -> None:
         self._count = count
         self._values: Tensor | None = None
-        self._counted: deque[Sum] = deque()
+        self._committed: deque[Sum] = deque()
 
-    def add(self, made: Sum) -> None:
-        """That sum, which was made with this debt, is the one that counts. Takes no time."""
-        self._counted.append(made)
+    def add(self, result: Sum) -> None:
+        """Record that ``result``, which included this residual, was committed. The work is deferred to ``values``."""
+        self._committed.append(result)
 
     def values(self) -> Tensor | None:
-        """As of now, brought up to date in place; None where nothing was ever left out. For one thread alone."""
-        while self._counted:
-            made = self._counted.popleft()
+        """Update the residual in place and return it, or None if there is none yet. Call from one thread only."""
+        while self._committed:
+            result = self._committed.popleft()
             if self._values is None:
                 self._values = room_for(self._count).zero_()
-            told = Encoded(made.codec, made.data, self._count)
+            sent = Encoded(result.codec, result.data, self._count)
             for at in stretches(self._count):
-                average = averaged([(one.part(at), weight) for one, weight in made.inputs]).values
-                owed = self._values[at]
-                without(owed.add_(average), told.part(at), out=owed)
+                average = averaged([(item.part(at), weight) for item, weight in result.inputs]).values
+                residual = self._values[at]
+                without(residual.add_(average), sent.part(at), out=residual)
         return self._values
 
 
 class Summing:
-    """The inputs of one sum, in its order, which were judged one by one.
+    """Validates the inputs of one partition and averages them in the given order.
 
-    ``anchor``: what they tell the way from, None where they are weights. ``measure``: our weights. The input with the
-    number ``own`` is judged first, lest a broken node take all others for broken. ``compared``: whether they are judged
-    by each other, too.
+    ``global_weights`` is the base of the pseudo-gradients, or None if the inputs are full weights.
+    ``measure`` is the local weights, used as the reference. Input ``own`` is validated first, so that a
+    broken node blames itself and not its peers. With ``compared``, inputs are also checked against each other
+    for outliers.
     """
 
     def __init__(
@@ -115,80 +115,82 @@ class Summing:
         self.measure = measure
         self._compared = compared
         self._count = len(measure.values)
-        self._told: dict[int, Encoded] = {}
+        self._contributions: dict[int, Encoded] = {}
         self._norms = [0.0] * len(inputs)
-        self.fault = self._judge(own)
-        """The first that was found."""
+        self.fault = self._validate(own)
+        """The first rejected input, if any."""
 
-    def _judge(self, own: int) -> Fault | None:
+    def _validate(self, own: int) -> Fault | None:
         for number in sorted(range(len(self._inputs)), key=lambda number: number != own):
             try:
-                told = self._told[number] = Encoded(self._codec, self._inputs[number].data, self._count)
-                found = self._norm(told, beginner=self._inputs[number].beginner)
+                contribution = self._contributions[number] = Encoded(
+                    self._codec, self._inputs[number].data, self._count
+                )
+                outcome = self._norm(contribution, beginner=self._inputs[number].beginner)
             except ValueError as error:
-                found = refusal(error)
-            if isinstance(found, Refused):
-                return Fault(number, found)
-            self._norms[number] = found
+                outcome = refusal(error)
+            if isinstance(outcome, Refused):
+                return Fault(number, outcome)
+            self._norms[number] = outcome
         if self._compared:
-            found_by_norm = out_of_proportion(self._norms, [each.weight for each in self._inputs])
-            return next((Fault(*one) for one in found_by_norm.items()), None)
+            outliers = out_of_proportion(self._norms, [each.weight for each in self._inputs])
+            return next((Fault(*item) for item in outliers.items()), None)
         return None
 
-    def _norm(self, told: Encoded, *, beginner: bool) -> float | Refused:
-        """That of what was told, or what is wrong with the weights that it leads to. Raises ValueError."""
-        squares = None if self._anchor is None else told.squares()
-        if squares is not None and self._must_fit(squares, beginner=beginner):
+    def _norm(self, contribution: Encoded, *, beginner: bool) -> float | Refused:
+        """Return the input's norm, or reject it if the weights it implies are too large. Raises ValueError."""
+        squares = None if self._anchor is None else contribution.squares()
+        if squares is not None and self._passes_by_bound(squares, beginner=beginner):
             return math.sqrt(squares.sum().item())
         spans = self.measure.spans
         tally = Tally(spans)
         for at in stretches(self._count):
             if self._anchor is None:
-                tally.add(plain(told.part(at)))
+                tally.add(plain(contribution.part(at)))
             else:
-                tally.add(self._anchor[at], told.part(at))
+                tally.add(self._anchor[at], contribution.part(at))
         moments = tally.moments()
-        of_weights = sum(
-            (span.stop - span.start) * one.square for span, one in zip(spans, moments, strict=True)
+        weights_square = sum(
+            (span.stop - span.start) * item.square for span, item in zip(spans, moments, strict=True)
         )
-        square = of_weights if self._anchor is None else tally.square_less
+        square = weights_square if self._anchor is None else tally.square_less
         return self.measure.excess(moments, beginner=beginner) or math.sqrt(square)
 
     @cached_property
-    def _moments_of_anchor(self) -> Sequence[Moments]:
+    def _global_moments(self) -> Sequence[Moments]:
         assert self._anchor is not None
         return Measured.of(self._anchor, self.measure.spans).moments
 
-    def _must_fit(self, squares: Tensor, *, beginner: bool) -> bool:
-        """Whether weights are in proportion wherever a way from the anchor leads whose blocks have ``squares``."""
-        most, blocks = [], squares.numpy()
-        for span, moments in zip(self.measure.spans, self._moments_of_anchor, strict=True):
+    def _passes_by_bound(self, squares: Tensor, *, beginner: bool) -> bool:
+        """Return whether any pseudo-gradient with these per-block ``squares`` must pass the magnitude check."""
+        bounds, blocks = [], squares.numpy()
+        for span, moments in zip(self.measure.spans, self._global_moments, strict=True):
             square = blocks[span.start // BLOCK : -(-span.stop // BLOCK)].sum().item()
-            most.append(moments.within(math.sqrt(square / (span.stop - span.start))))
-        return self.measure.excess(most, beginner=beginner) is None
+            bounds.append(moments.within(math.sqrt(square / (span.stop - span.start))))
+        return self.measure.excess(bounds, beginner=beginner) is None
 
     def averages(self) -> Iterator[tuple[slice, Tensor]]:
-        """Their weighted average, a stretch at a time. ``fault`` is known to the end only once all were taken."""
+        """Yield the weighted average block by block. ``fault`` is final only once the iterator is exhausted."""
         directions = Directions(self._norms if self._compared else [])
         for at in stretches(self._count):
-            parts = [(told.part(at), weight) for told, weight in self._weighted()]
+            parts = [(contribution.part(at), weight) for contribution, weight in self._weighted()]
             average = averaged(parts, directions.factors)
             directions.add(average)
             yield at, average.values
-        self.fault = next((Fault(*one) for one in directions.opposed().items()), None)
+        self.fault = next((Fault(*item) for item in directions.opposed().items()), None)
 
     def _weighted(self) -> list[tuple[Encoded, int]]:
-        return [(self._told[number], each.weight) for number, each in enumerate(self._inputs)]
+        return [(self._contributions[number], each.weight) for number, each in enumerate(self._inputs)]
 
-    def sum(self, owed: Tensor | None) -> Sum | Fault:
-        """The average; where it is one of ways, together with what was ``owed`` before."""
+    def sum(self, residual: Tensor | None) -> Sum | Fault:
+        """Encode the average. For pseudo-gradients, add the error-feedback ``residual`` first."""
         if self.fault is not None:
             return self.fault
-        due = self.averages()
+        blocks = self.averages()
         if self._anchor is not None:
-            # Where nothing is owed 0 is added all the same, which makes 0 of -0: owners must come to the same bytes.
-            due = ((at, values.add_(0.0 if owed is None else owed[at])) for at, values in due)
-        data = encoded(self._codec, due, self._count)
+            # Add 0 even without a residual: it turns -0 into 0, and all owners must produce identical bytes.
+            blocks = ((at, values.add_(0.0 if residual is None else residual[at])) for at, values in blocks)
+        data = encoded(self._codec, blocks, self._count)
         return self.fault or Sum(data, self._codec, self._weighted())
 
 
@@ -201,9 +203,9 @@ def followed(
     beginner: bool,
     show: Callable[[int, memoryview], None],
 ) -> Step | Refused:
-    """Where an update leads to, or what is wrong with its bytes.
+    """Apply an encoded update to ``before``, or return why its bytes are invalid.
 
-    ``show(start, data)`` is given the bytes of that state part by part, while they are in the cache.
+    ``on_block(offset, data)`` receives the bytes of the new state block by block, while they are in the cache.
     """
     count, tally = len(before.anchor), Tally(measure.spans)
     try:
@@ -213,5 +215,5 @@ def followed(
             show(4 * (count + at.start), memory_of(part.momentum))
     except ValueError as error:
         return refusal(error)
-    # Momentum that is not finite leaves no anchor that is, and such an anchor is out of all proportion.
+    # Non-finite momentum makes the weights non-finite, and those fail the magnitude check.
     return Step(state, measure.excess(tally.moments(), beginner=beginner) is None)

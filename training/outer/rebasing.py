@@ -1,7 +1,7 @@
-"""Live weights are put on a new anchor, and keep what was learned since: ``live <- anchor + (live - base)``.
+"""Rebases the live weights on new global weights, keeping local progress: ``live <- global + (live - base)``.
 
-Training stands still meanwhile. So neither anchor nor base has to be worked out before: on the CPU all of it is one
-pass over memory.
+Training is paused during a rebase. Both operands may therefore be lazy, so that on the CPU a single pass over
+memory computes them and updates the weights.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gossamer.training.outer.state import OuterState
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Difference:
-    """``values - less``, not yet worked out."""
+    """A lazy ``values - subtrahend``."""
 
     values: Tensor
     less: Values
@@ -25,22 +25,22 @@ class Difference:
 
 Anchor = Tensor | OuterStep
 Origin = Tensor | Difference
-"""Weights from which progress is reckoned."""
+"""The weights that local progress is measured from."""
 
 
 def worked_out(weights: Anchor | Origin) -> Tensor:
-    """The values themselves."""
+    """Evaluate lazy weights into a tensor."""
     if isinstance(weights, OuterStep):
         return OuterState.empty(len(weights)).become(weights).anchor
     return without(weights.values, weights.less) if isinstance(weights, Difference) else weights
 
 
 def rebase(live: Tensor, anchor: Anchor, base: Origin | None) -> None:
-    """Change ``live``, which may be on any device; without a ``base`` it keeps nothing."""
+    """Rebase ``live`` in place, on any device. If ``base`` is None, local progress is discarded."""
     if base is None:
         live.copy_(worked_out(anchor))
     elif isinstance(anchor, OuterStep) and live.is_cpu and kernels.available():
-        values, less = (base.values, base.less) if isinstance(base, Difference) else (base, None)
-        kernels.rebase(live, anchor, values, less)
+        values, subtrahend = (base.values, base.less) if isinstance(base, Difference) else (base, None)
+        kernels.rebase(live, anchor, values, subtrahend)
     else:
         live.sub_(worked_out(base).to(live.device)).add_(worked_out(anchor).to(live.device))

@@ -1,12 +1,12 @@
-"""What members hold alike between two merges, and how little has to travel from one to the next.
+"""The outer optimizer state that all members share, and how an update advances it.
 
-Owns the state of a Nesterov outer step, anchor and momentum, as bytes that are hashed and fetched, and the way from one
-state to the next by an update: the members' average pseudo-gradient, in a codec. Everybody decodes the same bytes and
-takes the same step, so states stay equal bit for bit however much the codec leaves out. What it leaves out is not lost:
-a member keeps it in its live weights, as a distance from the anchor of which the next contribution tells again, and an
-owner adds it to its next sum (``training.outer.partition_sums``).
+The state is the global weights and the outer momentum, serialized so that it can be hashed and fetched. An
+update is the members' average pseudo-gradient in a codec. Every member decodes the same bytes and takes the
+same step, so states stay bit-identical however lossy the codec is.
 
-Relies on: ``training.outer.optimizers`` for the step. Never knows who the members are.
+Error feedback recovers the compression error. A member keeps its own error in its live weights, where it
+becomes part of the next pseudo-gradient. An owner adds the error of its sum to its next sum
+(``training.outer.partition_sums``).
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ from gossamer.training.pooled_tensors import room_for
 from gossamer.training.spec.sections import NesterovSpec, OuterSpec, PairsSpec, PlainOuterSpec
 
 CHUNK = 1 << 15
-"""Values that a step is taken with at a time, so that what is in between stays in the cache."""
+"""Elements per torch step, so that intermediate results stay in the cache."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class OuterState:
-    """The anchor of a piece of the model, and the momentum with which it moves; flat fp32 CPU tensors."""
+    """The global weights and outer momentum of one partition, as flat fp32 CPU tensors."""
 
     anchor: Tensor
     momentum: Tensor
     passed: float = 0.0
-    """The share of the run's merge points that lie behind it: of all members alike, but not in its bytes."""
+    """Fraction of the run's merge points that have passed. Equal on all members, but not serialized."""
     memory: Tensor | None = None
-    """Both vectors, one after the other, where they lie so."""
+    """The buffer that holds both vectors back to back, if they share one."""
 
     @classmethod
     def empty(cls, count: int) -> OuterState:
-        """Room for ``count`` values of each, in one stretch of memory."""
+        """Allocate an uninitialized state of ``count`` values in one buffer."""
         memory = room_for(2 * count)
         return cls(memory[:count], memory[count:], memory=memory)
 
     def become(self, step: OuterStep, tally: Tally | None = None) -> OuterState:
-        """Fill this room with what ``step`` comes to; ``tally`` counts the anchor."""
+        """Overwrite this state with the result of ``step``, and feed the new weights to ``tally``."""
         if kernels.available():
             kernels.nesterov(step, self.anchor, self.momentum, None if tally is None else tally.counter)
             return self
@@ -74,77 +74,77 @@ class OuterState:
         return self
 
     def anchor_at(self, at: slice) -> Tensor:
-        """A stretch of its anchor."""
         return self.anchor[at]
 
     def part(self, at: slice) -> OuterState:
-        """Some of its values: a view."""
+        """Return a view of a slice of the state."""
         return OuterState(self.anchor[at], self.momentum[at], self.passed)
 
     def parts(self) -> Iterator[tuple[slice, OuterState]]:
-        """All of them, a stretch at a time."""
+        """Yield views of the state, block by block."""
         return ((at, self.part(at)) for at in stretches(len(self.anchor)))
 
     def whole(self) -> OuterState:
-        """Itself."""
+        """Return ``self``, for symmetry with ``LazyOuterState``."""
         return self
 
 
 class NextState:
-    """The state that ``update`` leads to from ``before``, which takes no memory until it is wanted whole.
+    """The result of applying ``update`` to ``before``, computed on demand. Thread-safe.
 
-    It can be hashed, judged and put under the live weights without that. Once it is whole it lets go of ``before``, so
-    a model goes from one state to the next with a piece to spare. May be used by several threads.
+    It can be hashed, validated and rebased onto without allocating it. ``materialize`` releases ``before``,
+    so advancing a whole model needs only one partition of spare memory.
     """
 
     def __init__(self, updates: Updates, before: OuterState, update: Encoded) -> None:
         self._updates = updates
-        self._known: OuterState | tuple[OuterState, Encoded] = before, update
-        self._working = threading.Lock()
+        self._state: OuterState | tuple[OuterState, Encoded] = before, update
+        self._lock = threading.Lock()
 
     def parts(self, tally: Tally) -> Iterator[tuple[slice, OuterState]]:
-        """Of one that is not whole yet, a stretch at a time, each good until the next is asked for.
+        """Yield the state block by block, before it is materialized. Each block is valid only until the next.
 
-        ``tally`` counts the anchor. Raises ValueError as the update's bytes do."""
-        assert not isinstance(self._known, OuterState)
-        before, update = self._known
-        room = None
+        Feeds the weights to ``tally``. Raises ValueError if the update's bytes are invalid.
+        """
+        assert not isinstance(self._state, OuterState)
+        before, update = self._state
+        scratch = None
         for at, part in before.parts():
-            if room is None or len(room.anchor) != len(part.anchor):
-                room = OuterState.empty(len(part.anchor))
-            room.become(self._updates.step(part, update.part(at)), tally)
-            yield at, room
+            if scratch is None or len(scratch.anchor) != len(part.anchor):
+                scratch = OuterState.empty(len(part.anchor))
+            scratch.become(self._updates.step(part, update.part(at)), tally)
+            yield at, scratch
 
     def anchor_at(self, at: slice) -> Tensor | OuterStep:
-        """A stretch of its anchor, or the step that leads there."""
-        if isinstance(known := self._known, OuterState):
-            return known.anchor[at]
-        before, update = known
+        """Return one block of the global weights, or the deferred step that yields it."""
+        if isinstance(state := self._state, OuterState):
+            return state.anchor[at]
+        before, update = state
         return self._updates.step(before.part(at), update.part(at))
 
     def whole(self) -> OuterState:
-        """In memory of its own."""
-        with self._working:
-            if not isinstance(self._known, OuterState):
-                before, update = self._known
+        """Compute the state into its own buffer, once."""
+        with self._lock:
+            if not isinstance(self._state, OuterState):
+                before, update = self._state
                 after = OuterState.empty(len(before.anchor))
                 for at, part in before.parts():
                     after.part(at).become(self._updates.step(part, update.part(at)))
-                self._known = after
-            return self._known
+                self._state = after
+            return self._state
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WholeState:
-    """The state of a whole model, piece by piece, in the memory of the shards that hold it."""
+    """The outer state of the whole model, by partition. It shares memory with the blobs that store it."""
 
     pieces: tuple[OuterState | NextState, ...]
     passed: float = 0.0
-    """As of an OuterState."""
+    """See ``OuterState.passed``."""
 
     @classmethod
     def at_rest(cls, parts: Sequence[Tensor]) -> WholeState:
-        """That of weights which no merge has moved yet."""
+        """Return the state before any merge: the given weights and zero momentum."""
         pieces = tuple(OuterState.empty(len(part)) for part in parts)
         for piece, part in zip(pieces, parts, strict=True):
             piece.anchor.copy_(part)
@@ -152,21 +152,21 @@ class WholeState:
         return cls(pieces)
 
     def piece(self, number: int) -> OuterState:
-        """One of them, worked out if it was not: no work for an event loop."""
+        """Return one partition's state. May materialize it, so do not call this on the event loop."""
         return replace(self.pieces[number].whole(), passed=self.passed)
 
     def anchors(self) -> list[Tensor]:
-        """Those of all pieces, worked out likewise."""
+        """Return the global weights of every partition, materializing them if necessary."""
         return [piece.whole().anchor for piece in self.pieces]
 
     @property
     def anchor(self) -> Tensor:
-        """Flat weights of the whole model: a copy, as large as all pieces."""
+        """A flat copy of the whole model's global weights."""
         return torch.cat(self.anchors())
 
 
 def updates_of(spec: OuterSpec) -> Updates | None:
-    """How a run's merges move by updates; None where each averages weights."""
+    """Return the run's outer optimizer, or None if its merges just average weights."""
     match spec:
         case PlainOuterSpec() | PairsSpec():
             return None
@@ -175,41 +175,42 @@ def updates_of(spec: OuterSpec) -> Updates | None:
 
 
 def streams(spec: OuterSpec) -> bool:
-    """Whether merges move one fragment each, in turn."""
+    """Return whether each merge covers only one fragment, in rotation."""
     return isinstance(spec, NesterovSpec) and spec.streaming
 
 
 def merge_pieces(layout: ParameterLayout, spec: OuterSpec) -> Pieces:
-    """How a run's merges share out a model of that ``layout``."""
+    """Return the partitions that a run's merges use for ``layout``."""
     return Pieces.of(layout, streaming=streams(spec), states=updates_of(spec) is not None)
 
 
 def state_bytes(count: int) -> int:
-    """How long a state of ``count`` values is: the anchor, then the momentum, fp32 both."""
+    """Return the serialized size of a state of ``count`` values: fp32 weights, then fp32 momentum."""
     return FP32.size_bytes(2 * count)
 
 
 def encode_state(state: OuterState) -> bytes | memoryview:
-    """A state as bytes: those that it lies in, where it lies in one stretch."""
+    """Serialize a state, without copying if it occupies one buffer."""
     if state.memory is None:
         return bytes_of(state.anchor, state.momentum)
     return memory_of(state.memory)
 
 
 def decode_state(data: Data, count: int) -> OuterState | Refused:
-    """A state, or weights alone, which are a state at rest; or what is wrong with the bytes."""
-    at_rest = len(data) == FP32.size_bytes(count)
-    values = decoded(FP32, data, count if at_rest else 2 * count)
+    """Decode a state, or return why the bytes are invalid. Weights alone decode to a state with zero momentum."""
+    weights_only = len(data) == FP32.size_bytes(count)
+    values = decoded(FP32, data, count if weights_only else 2 * count)
     if isinstance(values, Refused):
         return values
-    return OuterState(values[:count], torch.zeros(count) if at_rest else values[count:])
+    return OuterState(values[:count], torch.zeros(count) if weights_only else values[count:])
 
 
 @dataclass(frozen=True, slots=True)
 class Updates:
-    """Merges by pseudo-gradients; ``rate`` and ``memory`` as in ``outer_steps.nesterov``.
+    """The Nesterov outer optimizer and the codec of its pseudo-gradients.
 
-    Steps grow to them from the plain average over ``warmup``, a share of the run's merge points.
+    ``rate`` and ``momentum_factor`` ramp up from plain averaging over the first ``warmup`` fraction of the
+    merge points.
     """
 
     codec: BlockCodec
@@ -218,15 +219,15 @@ class Updates:
     warmup: float = 0.0
 
     def decode(self, data: bytes, count: int) -> Tensor | Refused:
-        """The values of an update, or what is wrong with it."""
+        """Decode an update, or return why it is invalid."""
         return decoded(self.codec, data, count)
 
     def apply(self, state: OuterState, delta: Values) -> OuterState:
-        """The state after the members' average pseudo-gradient, at a point that its caller knows."""
+        """Return the state after one step on the average pseudo-gradient ``delta``. The caller must set ``passed``."""
         return OuterState.empty(len(state.anchor)).become(self.step(state, delta))
 
     def step(self, before: OuterState, delta: Values) -> OuterStep:
-        """The same, not yet worked out."""
-        grown = min(1.0, before.passed / self.warmup) if self.warmup else 1.0
-        rate, memory = 1.0 + (self.rate - 1.0) * grown, self.memory * grown
+        """Return the same step as ``apply``, without computing it yet."""
+        ramp = min(1.0, before.passed / self.warmup) if self.warmup else 1.0
+        rate, memory = 1.0 + (self.rate - 1.0) * ramp, self.memory * ramp
         return OuterStep(before.anchor, delta, before.momentum, rate, memory)

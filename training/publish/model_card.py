@@ -1,6 +1,6 @@
-"""The README.md of a model that a run has trained, as the Hugging Face hub shows it.
+"""The model card (README.md) of a trained model, in the format of the Hugging Face Hub.
 
-Owns its form: front matter in YAML, then Markdown. What people typed, such as names of files, stays text in both.
+User-supplied text, such as file names, is escaped in both the YAML front matter and the Markdown.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from gossamer.training.spec.models import HuggingFaceSpec
 
 TAG = "gossamer"
 
-_SPEAKS = re.compile(r"([\\`*_{}\[\]<>#|~&$@]|:(?! ))")
-"""What Markdown and HTML read as more than text. A colon starts a link or an emoji only if no space follows."""
+_SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&$@]|:(?! ))")
+"""Characters that are special in Markdown or HTML. A colon starts a link or an emoji only if no space follows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCard:
-    """What there is to say about a model beside its files."""
+    """The facts about a run that its model card shows."""
 
     run: str
-    """Its name."""
+    """The run's name."""
     run_id: str
     data: str
-    """What was learned from, in one line."""
+    """A one-line description of the training data."""
     tokens: int
-    """That were learned."""
+    """Tokens trained on by all members."""
     loss_before: float | None = None
-    """Held out, in nats per token; None where nobody has measured it."""
+    """Held-out loss per token, or None if it was not measured."""
     loss_after: float | None = None
 
 
 def write_card(card: ModelCard, model: HuggingFaceSpec, *, adapter: bool, chats: bool) -> str:
-    """The text of the README.md; ``chats``: whether the model has a chat template."""
+    """Return the text of the README.md. ``chats`` is true if the model has a chat template."""
     example = _PEFT_EXAMPLE if adapter else _CHAT_EXAMPLE if chats else _TEXT_EXAMPLE
     front = "\n".join(_front_matter(model, adapter=adapter))
     rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model))
@@ -45,7 +45,7 @@ def write_card(card: ModelCard, model: HuggingFaceSpec, *, adapter: bool, chats:
 {front}
 ---
 
-# {_plain(card.run)}
+# {_escaped(card.run)}
 
 {"A LoRA adapter" if adapter else "A language model"}, trained by a swarm of Gossamer nodes.
 
@@ -89,25 +89,25 @@ def _front_matter(model: HuggingFaceSpec, *, adapter: bool) -> Iterator[str]:
 
 
 def _facts(card: ModelCard, model: HuggingFaceSpec) -> Iterator[tuple[str, str]]:
-    base = "a model from a folder" if model.name is UNSET else _plain(model.name)
+    base = "a model from a folder" if model.name is UNSET else _escaped(model.name)
     yield "Base model", base if model.revision is UNSET else f"{base}, revision {model.revision}"
     if model.lora is not UNSET:
         yield "Adapters", f"rank {model.lora.rank}, alpha {model.lora.alpha:g}"
-    yield "Run", f"{_plain(card.run)}, {_plain(card.run_id)}"
-    yield "Data of the exporting member", _plain(card.data)
-    yield "Tokens learned by all members", f"{card.tokens:,}"
+    yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
+    yield "Data of the exporting member", _escaped(card.data)
+    yield "Training tokens of all members", f"{card.tokens:,}"
     for name, loss in (("before", card.loss_before), ("after", card.loss_after)):
         if loss is not None:
-            yield f"Held-out loss {name}", f"{loss:.4f} nats per token"
+            yield f"Held-out loss {name}", f"{loss:.4f} per token"
 
 
-def _plain(text: str) -> str:
-    """``text`` so that Markdown shows it as it is, in one line."""
-    return _SPEAKS.sub(r"\\\1", _printable(text)).replace("www.", r"www\.")
+def _escaped(text: str) -> str:
+    """Escape ``text`` so that Markdown shows it literally, on one line."""
+    return _SPECIAL.sub(r"\\\1", _printable(text)).replace("www.", r"www\.")
 
 
 def _quoted(text: str) -> str:
-    """``text`` as YAML has it, which reads strings of JSON."""
+    """Quote ``text`` for YAML, which accepts JSON strings."""
     return json.dumps(_printable(text), ensure_ascii=False)
 
 

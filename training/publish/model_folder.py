@@ -1,10 +1,9 @@
-"""The result of a run as a directory that does what the model did from which the run began.
+"""Exports a trained model as a directory that loads like the model the run started from.
 
-Owns which files are written and their names: weights, config, tokenizer with its chat template, generation config and a
-card; for a run that trains adapters these alone, as peft loads them, or the whole model with them folded in. A folder
-that holds anything else is left alone, and one with an earlier result changes only once all of the new one is written.
-
-Relies on: transformers and peft for the formats of their files.
+The directory holds the weights, config, tokenizer, chat template, generation config and model card. A LoRA
+run exports either the adapters in peft's format or the full model with the adapters merged in. A directory
+with unrelated files is never touched, and an earlier export is replaced only once the new one is fully
+written.
 """
 
 from __future__ import annotations
@@ -32,22 +31,20 @@ from gossamer.training.publish.model_card import TAG, ModelCard, write_card
 
 CARD = "README.md"
 FILE_BYTES = "4GB"
-"""Of weights at most, before they are parted."""
+"""Weights are sharded into files of at most this size."""
 
-_BEGUN = ".writing"
-"""A folder in the folder, with what is not whole yet."""
+_STAGING = ".writing"
+"""The staging subdirectory for an export in progress."""
 
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 
 
 class ModelFolderError(GossamerError):
-    """A result that cannot be written where, or as, somebody wants it."""
+    """The model cannot be exported to that location or in that form."""
 
 
 @dataclass(frozen=True, slots=True)
 class WrittenModel:
-    """What was written."""
-
     kind: Literal["model", "adapter"]
     folder: Path
     bytes: int
@@ -62,44 +59,44 @@ def write_model(
     card: ModelCard,
     dtype: torch.dtype | None = None,
 ) -> WrittenModel:
-    """Write the model of ``task`` with trained ``weights`` to ``folder``: adapters alone, if it has some and is not to
-    be ``merged``.
+    """Export the model of ``task`` with the trained ``weights`` to ``folder``.
 
-    A whole model is stored as ``dtype``; None: as the one that it was made of. Raises GossamerError, and OSError.
+    A LoRA model exports only its adapters unless ``merged``. A full model is stored as ``dtype``, by default
+    the base model's. Raises GossamerError or OSError.
     """
     if not isinstance(task, TunedModel):
         raise ModelFolderError(
             "this run's model is written to a file, not to a directory",
-            why="a directory is the form of Hugging Face models",
-            fix="name a file: gossamer export --out model.safetensors",
+            why="only Hugging Face models are exported as directories",
+            fix="pass a file: gossamer export --out model.safetensors",
         )
-    _check_place(folder)
+    _check_destination(folder)
     check_spares_base(folder, task)
     adapter = task.spec.lora is not UNSET and not merged
-    begun = folder / _BEGUN
-    shutil.rmtree(begun, ignore_errors=True)
-    begun.mkdir(parents=True)
+    staging = folder / _STAGING
+    shutil.rmtree(staging, ignore_errors=True)
+    staging.mkdir(parents=True)
     try:
         for name, data in files_beside(task).items():
             if not adapter or name != CONFIG:
-                (begun / name).write_bytes(data)
+                (staging / name).write_bytes(data)
         if adapter:
-            _write_adapter(begun, task, weights)
+            _write_adapter(staging, task, weights)
         else:
-            _write_whole(begun, task, weights, dtype)
+            _write_full_model(staging, task, weights, dtype)
         text = write_card(card, task.spec, adapter=adapter, chats=task.chats)
-        (begun / CARD).write_text(text, encoding="utf-8")
-        for file in begun.iterdir():  # safetensors makes files that only their owner can read.
-            shutil.copymode(begun / CARD, file)
-        size = sum(file.stat().st_size for file in begun.iterdir())
-        _replace(folder, begun)
+        (staging / CARD).write_text(text, encoding="utf-8")
+        for file in staging.iterdir():  # safetensors creates files that only their owner can read.
+            shutil.copymode(staging / CARD, file)
+        size = sum(file.stat().st_size for file in staging.iterdir())
+        _replace(folder, staging)
     finally:
-        shutil.rmtree(begun, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
     return WrittenModel("adapter" if adapter else "model", folder, size)
 
 
 def files_beside(task: Task | TunedModel) -> dict[str, bytes]:
-    """By name, what has to lie beside a file with the weights of ``task``, so that programs can load it."""
+    """Return the files, by name, that programs need next to the weights to load the model."""
     if not isinstance(task, TunedModel):
         return {}
     files = task.pretrained.files()
@@ -125,7 +122,7 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
     save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
 
 
-def _write_whole(
+def _write_full_model(
     folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None
 ) -> None:
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
@@ -137,51 +134,51 @@ def _write_whole(
         tensors = {name: parameter.detach() for name, parameter in base.named_parameters()}
         for name, added in lora.added_weights(task.model, weights):
             tensors[name] = (tensors[name].float() + added).to(dtype)
-    sketch = huggingface.build(task.pretrained.config, torch.device("meta"))
+    skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
     written = {file: file.read_bytes() for file in folder.iterdir()}
-    sketch.save_pretrained(folder, state_dict=tensors, max_shard_size=FILE_BYTES)
-    # It writes what this version of transformers makes of the config. Programs get what the model came with.
+    skeleton.save_pretrained(folder, state_dict=tensors, max_shard_size=FILE_BYTES)
+    # save_pretrained rewrites the config files for this version of transformers. Restore the originals.
     for file, data in written.items():
         file.write_bytes(data)
     fields = json.loads(task.pretrained.config) | {"dtype": _DTYPE_NAMES[dtype]}
     (folder / CONFIG).write_text(as_json(fields), encoding="utf-8")
 
 
-# --- the folder -------------------------------------------------------------------------------------------------------
+# --- the directory ----------------------------------------------------------------------------------------------------
 
 
 def check_spares_base(out: Path, task: TunedModel) -> None:
-    """Raise ModelFolderError where writing to ``out`` would change the model that the run started from."""
+    """Raise ModelFolderError if writing to ``out`` would overwrite the run's base model."""
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
     if any(file.resolve().is_relative_to(out.resolve()) for file in files):
         raise ModelFolderError(
-            f"{out} is what this run started from",
+            f"{out} holds the model that this run started from",
             why="the node reads it again whenever it starts, and whenever it merges adapters into it",
-            fix="name another place: gossamer export --out PATH",
+            fix="choose another path: gossamer export --out PATH",
         )
 
 
-def _check_place(folder: Path) -> None:
-    """Raise ModelFolderError unless ``folder`` is empty, missing, or has an earlier result."""
+def _check_destination(folder: Path) -> None:
+    """Raise ModelFolderError unless ``folder`` is missing, empty or an earlier export."""
     if not folder.exists():
         return
     if folder.is_dir():
-        others = [file.name for file in folder.iterdir() if file.name != _BEGUN]
+        others = [file.name for file in folder.iterdir() if file.name != _STAGING]
         if not others or (CARD in others and f"\n- {TAG}\n" in (folder / CARD).read_text(errors="replace")):
             return
     raise ModelFolderError(
-        f"{folder} has something else in it" if folder.is_dir() else f"{folder} is a file",
-        why="a model is written to a folder of its own, so that nothing of yours is lost",
-        fix="name a new folder: gossamer export --out FOLDER",
+        f"{folder} contains other files" if folder.is_dir() else f"{folder} is a file",
+        why="a model is written to its own folder, so that none of your files are overwritten",
+        fix="choose a new folder: gossamer export --out FOLDER",
     )
 
 
-def _replace(folder: Path, begun: Path) -> None:
-    """Put what was written in the place of an earlier result."""
+def _replace(folder: Path, staging: Path) -> None:
+    """Replace an earlier export with the staged files."""
     for file in folder.iterdir():
         if file.is_file() and (file.suffix == ".safetensors" or file.name in _ALL_BUT_WEIGHTS):
             file.unlink()
-    for file in begun.iterdir():
+    for file in staging.iterdir():
         file.replace(folder / file.name)
 
 

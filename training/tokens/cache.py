@@ -1,9 +1,8 @@
-"""Tokens on disk, made once and mapped into memory, so that there may be more of them than memory holds.
+"""An on-disk, memory-mapped token cache, so that data sets can exceed RAM.
 
-Owns the files: a folder for each state of the data and each way to make tokens of them, which gets its name when it is
-complete. What is damaged, or made of data that have changed since, is removed. Never knows what tokens stand for.
-
-Relies on: flock, which the kernel releases when a process dies, however it dies.
+There is one directory per version of the data and set of tokenizer options. It is renamed into place only
+when complete. Corrupt and stale directories are removed. Processes are serialized by flock, which the kernel
+releases however a process dies.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from gossamer.training.data.documents import DataError, Encoded
 from gossamer.training.data.read_report import log, shown
 
 CHECKED_BYTES_MAX = 1 << 30
-"""Of each file, whose hash is checked when it is opened."""
+"""Only this much of each file is hashed to verify it when it is opened."""
 
 UNFINISHED = ".unfinished"
 
@@ -36,34 +35,34 @@ Integers = NDArray[np.int64]
 
 
 class About(msgspec.Struct, frozen=True):
-    """What is known of the documents beside their tokens."""
+    """Metadata of a tokenized data set."""
 
     vocabulary: int
     train: int
-    """So many documents are learned from; those behind them are held out."""
+    """The number of training documents. The held-out documents follow them."""
     held_out_bytes: int
     held_out_digest: str
     summary: str
 
 
-class _Seal(msgspec.Struct, frozen=True):
+class _Metadata(msgspec.Struct, frozen=True):
     about: About
     digest: str
 
 
 class TokenFiles:
-    """Documents as tokens, one behind the other."""
+    """The concatenated tokens of all documents."""
 
     def __init__(self, folder: Path, about: About) -> None:
         self.about = about
         self.tokens: Tokens = np.memmap(folder / "tokens", np.min_scalar_type(about.vocabulary - 1), "r")
         self.learned: NDArray[np.bool_] = np.memmap(folder / "learned", np.bool_, "r")
-        """Whether a token is told from those before it; never the first one of a document."""
+        """True for each token that is a prediction target. Always False for a document's first token."""
         self.starts, self.lengths = np.fromfile(folder / "documents", np.int64).reshape(2, -1)
 
 
 class TokenWriter:
-    """Writes documents, whose tokens need not fit into memory."""
+    """Streams tokenized documents to disk."""
 
     def __init__(self, folder: Path, vocabulary: int) -> None:
         self._folder = folder
@@ -73,18 +72,18 @@ class TokenWriter:
         self._learned = (folder / "learned").open("wb")
         self._lengths = array("q")
         self.tokens = 0
-        """Written so far."""
+        """Tokens written so far."""
 
     def add(self, document: Encoded) -> bool:
-        """Write ``document``, if anything is learned of it."""
+        """Write ``document`` and return True, or skip it and return False if it has no prediction targets."""
         learned = document.learned.astype(np.bool_)
         learned[:1] = False
         if not learned.any():
             return False
         if not 0 <= int(document.tokens.min()) <= int(document.tokens.max()) < self._vocabulary:
             raise DataError(
-                f"the tokenizer gives tokens beyond the {self._vocabulary:,} that it says it has",
-                why="they would be taken for others",
+                f"the tokenizer produced token ids beyond its vocabulary of {self._vocabulary:,}",
+                why="they would be stored as different tokens",
                 fix="use the tokenizer that belongs to the model",
             )
         self._tokens.write(document.tokens.astype(self._dtype).tobytes())
@@ -94,8 +93,8 @@ class TokenWriter:
         return True
 
     def close(self, order: Integers, about: About) -> None:
-        """Complete the files; documents are listed in ``order``."""
-        # What follows the last token is looked at, as what follows any other.
+        """Finish the files, indexing the documents in ``order``."""
+        # Append a sentinel, because batching reads one position past every token.
         self._tokens.write(np.zeros(1, self._dtype).tobytes())
         self._learned.write(b"\0")
         self._tokens.close()
@@ -103,21 +102,23 @@ class TokenWriter:
         lengths = np.frombuffer(self._lengths, np.int64)
         starts = np.cumsum(lengths) - lengths
         np.stack([starts[order], lengths[order]]).tofile(self._folder / "documents")
-        seal = _Seal(about, _digest(self._folder))
-        (self._folder / "about.json").write_bytes(msgspec.json.encode(seal))
+        metadata = _Metadata(about, _digest(self._folder))
+        (self._folder / "about.json").write_bytes(msgspec.json.encode(metadata))
 
 
 def cached(
     cache: Path | None, *, data: bytes, state: bytes, options: bytes, make: Callable[[Path], None]
 ) -> TokenFiles:
-    """The files that ``make`` writes into a folder, or wrote there before from the same ``data`` in the same ``state``
-    with the same ``options``. Without ``cache`` they go when nobody uses them any more. Raises DataError."""
+    """Return the cached token files for this ``data``, ``state`` and ``options``, calling ``make`` on a miss.
+
+    Without ``cache``, the files are temporary and deleted when the result is garbage-collected. Raises DataError.
+    """
     names = [blake3(part).hexdigest()[:16] for part in (data, state, options)]
     if cache:
-        return _kept(cache, names, make)
+        return _open_or_make(cache, names, make)
     folder = Path(tempfile.mkdtemp(prefix="gossamer-tokens-"))
     try:
-        files = _kept(folder, names, make)
+        files = _open_or_make(folder, names, make)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
@@ -125,60 +126,60 @@ def cached(
     return files
 
 
-def _kept(cache: Path, names: list[str], make: Callable[[Path], None]) -> TokenFiles:
-    home = cache / "-".join(names)
+def _open_or_make(cache: Path, names: list[str], make: Callable[[Path], None]) -> TokenFiles:
+    entry = cache / "-".join(names)
     try:
         cache.mkdir(parents=True, exist_ok=True)
-        with _alone(cache):
-            if (files := _opened(home)) is None:
-                _clean(cache, home, names)
-                _make(home, make)
-                files = _opened(home)
+        with _locked(cache):
+            if (files := _try_open(entry)) is None:
+                _clean(cache, entry, names)
+                _make(entry, make)
+                files = _try_open(entry)
     except OSError as error:
         raise DataError(
-            f"cannot keep tokens in {shown(cache)}: {error.strerror or error}",
-            why="they take about as much room as the text that they are made of",
-            fix="make room there, or learn from less text",
+            f"cannot store tokens in {shown(cache)}: {error.strerror or error}",
+            why="they take about as much space as the text itself",
+            fix="free some disk space there, or train on less text",
         ) from error
-    assert files, "what was just written can be read"
+    assert files, "files that were just written must be readable"
     return files
 
 
-def _make(home: Path, make: Callable[[Path], None]) -> None:
-    unfinished = home.with_name(home.name + UNFINISHED)
+def _make(entry: Path, make: Callable[[Path], None]) -> None:
+    unfinished = entry.with_name(entry.name + UNFINISHED)
     unfinished.mkdir()
     try:
         make(unfinished)
-        unfinished.rename(home)
+        unfinished.rename(entry)
     except BaseException:
         shutil.rmtree(unfinished, ignore_errors=True)
         raise
 
 
-def _opened(home: Path) -> TokenFiles | None:
-    """The files in ``home``, or None where there are none that are whole."""
+def _try_open(entry: Path) -> TokenFiles | None:
+    """Open the files in ``entry``, or return None if they are missing or corrupt."""
     try:
-        seal = msgspec.json.decode((home / "about.json").read_bytes(), type=_Seal)
-        if _digest(home) == seal.digest:
-            return TokenFiles(home, seal.about)
-        log.warning("tokens on disk are damaged, and made anew", folder=str(home))
+        metadata = msgspec.json.decode((entry / "about.json").read_bytes(), type=_Metadata)
+        if _digest(entry) == metadata.digest:
+            return TokenFiles(entry, metadata.about)
+        log.warning("the token cache is damaged and will be rebuilt", folder=str(entry))
     except (OSError, ValueError, msgspec.DecodeError):
         pass
     return None
 
 
-def _clean(cache: Path, home: Path, names: list[str]) -> None:
-    """Remove what was begun, what is damaged, and what was made of the same data in another state."""
+def _clean(cache: Path, entry: Path, names: list[str]) -> None:
+    """Remove unfinished entries, the corrupt ``entry``, and entries for other versions of the same data."""
     for folder in cache.iterdir():
         parts = folder.name.split("-")
         stale = len(parts) == 3 and parts[0] == names[0] and parts[1] != names[1]
-        if stale or folder == home or folder.suffix == UNFINISHED:
+        if stale or folder == entry or folder.suffix == UNFINISHED:
             shutil.rmtree(folder, ignore_errors=True)
 
 
 @contextlib.contextmanager
-def _alone(cache: Path) -> Iterator[None]:
-    """While no other process makes tokens there."""
+def _locked(cache: Path) -> Iterator[None]:
+    """Hold the cache's lock, which excludes other processes."""
     with (cache / "lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -188,10 +189,10 @@ def _alone(cache: Path) -> Iterator[None]:
         yield
 
 
-def _digest(home: Path) -> str:
+def _digest(entry: Path) -> str:
     digest = blake3(max_threads=blake3.AUTO)
     for name in ("tokens", "learned", "documents"):
-        path = home / name
+        path = entry / name
         digest.update(path.stat().st_size.to_bytes(8, "little"))
         digest.update(np.memmap(path, np.uint8, "r")[:CHECKED_BYTES_MAX].data)
     return digest.hexdigest()

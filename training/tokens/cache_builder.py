@@ -1,9 +1,6 @@
-"""The way from documents to tokens on disk.
+"""Tokenizes documents in batches and writes them to the token cache.
 
-Owns which documents become tokens, in what order and how many at once. Those that are held out beyond what is measured
-on never do.
-
-Relies on: ``training.data.held_out`` for the split, ``training.tokens.cache`` for the files.
+Held-out documents beyond the evaluation budget are never tokenized.
 """
 
 from __future__ import annotations
@@ -35,69 +32,69 @@ from gossamer.training.tokens.cache import About, TokenWriter
 
 DOCUMENTS_AT_ONCE = 1024
 BYTES_AT_ONCE = 2 << 20
-"""Text that becomes tokens at once: tokenizers hold all that they are given several times over."""
+"""Text tokenized at a time. Tokenizers need several times the size of their input in memory."""
 
 
 class _Part(NamedTuple):
-    """A document to learn from, or one to measure on."""
+    """A training or held-out document."""
 
     key: int
-    """By which documents are ordered."""
+    """Sort key."""
     document: Document
     text: bytes
     held_out: bool
 
 
 def write_tokens(
-    own: OwnData | None, account: Account, encoder: Encoder, held_out_bytes: int, folder: Path
+    own: OwnData | None, report: Account, encoder: Encoder, held_out_bytes: int, folder: Path
 ) -> None:
-    """Write all documents into ``folder``: those that are learned from, then those that are measured on.
+    """Tokenize ``own``, or the standard library if it is None, into ``folder``: training documents, then held-out.
 
-    They are those of ``own``, or of the standard library. Raises DataError where there is too little to learn.
+    Raises DataError if there is too little text.
     """
     if own is None:
         train, held = standard_library()
         parts, count, size = _standard_parts(train, held), len(train) + len(held), sum(map(len, train))
         share = 1 / HELD_OUT_SHARE
     else:
-        split = Split.of(_watched(own.documents(account)))
+        split = Split.of(_with_progress(own.documents(report)))
         parts, count, size = _own_parts(own, split, held_out_bytes), len(split.keys), split.train_bytes
         share = split.held_out_share
-    patient = _PatientEncoder(encoder, account, count)
+    tolerant = _TolerantEncoder(encoder, report, count)
     writer = TokenWriter(folder, encoder.vocabulary)
     held_out: list[_Part] = []
-    keys = _write_train(parts, held_out, patient, writer, Progress("making tokens", size))
-    learned = writer.tokens
-    measured, text = _measured(sorted(held_out, key=lambda part: part.key), held_out_bytes)
-    held_count = sum(writer.add(document) for _, document in patient.encode(measured))
+    keys = _write_train(parts, held_out, tolerant, writer, Progress("making tokens", size))
+    train_tokens = writer.tokens
+    measured, text = _evaluated(sorted(held_out, key=lambda part: part.key), held_out_bytes)
+    held_count = sum(writer.add(document) for _, document in tolerant.encode(measured))
     if not len(keys) or not held_count:
         raise DataError(
-            f"there is too little text: {learned:,} tokens to learn from, {writer.tokens - learned:,} to measure on",
-            why="a token is learned from those before it in its document",
+            f"there is too little text: {train_tokens:,} tokens to train on, {writer.tokens - train_tokens:,} held out",
+            why="a token is predicted from the earlier tokens of its document",
             fix="add longer documents",
         )
-    told = f"{learned:,} tokens to learn from, {share:.0%} of the text held out"
+    sizes = f"{train_tokens:,} tokens to learn from, {share:.0%} of the text held out"
     about = About(
         vocabulary=encoder.vocabulary,
         train=len(keys),
         held_out_bytes=len(text),
         held_out_digest=blake3(text).hexdigest(),
-        summary=account.summary(told) if own else f"the sources of Python's standard library: {told}",
+        summary=report.summary(sizes) if own else f"the sources of Python's standard library: {sizes}",
     )
     writer.close(np.concatenate([np.argsort(keys, kind="stable"), len(keys) + np.arange(held_count)]), about)
 
 
-class _PatientEncoder:
-    """An encoder that leaves out the documents which a chat template refuses, as long as these are few."""
+class _TolerantEncoder:
+    """An encoder that skips documents rejected by the chat template, as long as they are few."""
 
-    def __init__(self, encoder: Encoder, account: Account, count: int) -> None:
-        """``count``: documents there are, or more."""
+    def __init__(self, encoder: Encoder, report: Account, count: int) -> None:
+        """``count`` is an upper bound on the number of documents."""
         self._encoder = encoder
-        self._account = account
+        self._report = report
         self._refused_max = count // BROKEN_SHARE
 
     def encode(self, parts: list[_Part]) -> list[tuple[_Part, Encoded]]:
-        """Each document with its tokens. Raises DataError when too many are refused."""
+        """Return each accepted document with its tokens. Raises DataError if too many are rejected."""
         try:
             return list(zip(parts, self._encoder.encode([part.document for part in parts]), strict=True))
         except RefusedDocument:
@@ -107,18 +104,18 @@ class _PatientEncoder:
             if not self._refused_max:
                 raise
         self._refused_max -= 1
-        self._account.leave_out(LeftOut.REFUSED)
+        self._report.leave_out(LeftOut.REFUSED)
         return []
 
 
 def _write_train(
     parts: Iterator[_Part],
     held_out: list[_Part],
-    encoder: _PatientEncoder,
+    encoder: _TolerantEncoder,
     writer: TokenWriter,
     progress: Progress,
 ) -> NDArray[np.uint64]:
-    """Write what is learned from, add the rest to ``held_out``, and return the keys of what was written."""
+    """Write the training documents and return their keys. Append the others to ``held_out``."""
     keys = array("Q")
     while batch := _batch(parts, held_out):
         keys.extend(part.key for part, document in encoder.encode(batch) if writer.add(document))
@@ -146,28 +143,30 @@ def _standard_parts(train: list[bytes], held_out: list[bytes]) -> Iterator[_Part
 
 
 def _own_parts(own: OwnData, split: Split, held_out_bytes: int) -> Iterator[_Part]:
-    """What was cut from one document and follows each other is one again, where it is learned from."""
+    """Yield the user's documents, rejoining consecutive training passages of the same document."""
     measured = split.measured(held_out_bytes)
 
-    def fate(numbered: tuple[int, Piece]) -> tuple[int, bool]:
+    def group_key(numbered: tuple[int, Piece]) -> tuple[int, bool]:
         return numbered[1].source, bool(split.train[numbered[0]])
 
-    for (_, learned), group in groupby(split.pieces(own.documents(Account())), fate):
-        if not learned:
+    for (_, is_train), group in groupby(split.pieces(own.documents(Account())), group_key):
+        if not is_train:
             yield from (
-                _Part(one.key, one.document, one.text, True) for number, one in group if measured[number]
+                _Part(passage.key, passage.document, passage.text, True)
+                for number, passage in group
+                if measured[number]
             )
             continue
-        pieces = [piece for _, piece in group]
-        document = pieces[0].document
-        if len(pieces) > 1:
-            texts = [piece.document for piece in pieces if isinstance(piece.document, Text)]
+        passages = [passage for _, passage in group]
+        document = passages[0].document
+        if len(passages) > 1:
+            texts = [passage.document for passage in passages if isinstance(passage.document, Text)]
             document = Text("".join(text.text for text in texts), ends=texts[-1].ends)
-        yield _Part(pieces[0].key, document, b"".join(piece.text for piece in pieces), False)
+        yield _Part(passages[0].key, document, b"".join(passage.text for passage in passages), False)
 
 
-def _measured(parts: list[_Part], bytes_max: int) -> tuple[list[_Part], bytes]:
-    """The first ``parts`` up to ``bytes_max`` of text, and that text. Only text is cut for it."""
+def _evaluated(parts: list[_Part], bytes_max: int) -> tuple[list[_Part], bytes]:
+    """Return the first ``parts`` up to ``bytes_max`` of text, and that text. Only plain text is truncated to fit."""
     measured: list[_Part] = []
     left = bytes_max
     for part in parts:
@@ -180,7 +179,7 @@ def _measured(parts: list[_Part], bytes_max: int) -> tuple[list[_Part], bytes]:
     return measured, b"".join(part.text for part in parts)[:bytes_max]
 
 
-def _watched(documents: Iterable[Document]) -> Iterator[Document]:
+def _with_progress(documents: Iterable[Document]) -> Iterator[Document]:
     progress = Progress("reading data")
     for document in documents:
         progress.add(len(plain(document)))

@@ -1,10 +1,7 @@
-"""What a model with a tokenizer learns from: documents as tokens, in rows of a context's length.
+"""The tokenized data set of a Hugging Face model: documents packed into fixed-length sequences.
 
-Owns the batches, and when tokens have to be made anew. What is held out is decided by text, before any of it is cut
-into tokens, so that all models of a text are measured on the same part of it.
-
-Relies on: ``training.tokens.cache_builder`` and ``training.tokens.cache`` for the tokens,
-``training.tokens.packing`` for which document lies in which row.
+The held-out split is made on the text before tokenization, so models with different tokenizers are evaluated
+on the same text.
 """
 
 from __future__ import annotations
@@ -29,22 +26,21 @@ from gossamer.training.tokens.cache_builder import write_tokens
 from gossamer.training.tokens.packing import Integers, Rows, cut, pack, stretches
 
 FORMAT = b"2"
-"""Changes when the same data give other tokens than before."""
+"""Cache version. Bump it when the same data would yield different tokens."""
 
 
 class Packed(NamedTuple):
-    """Rows of whole documents, one after another, padded at their ends."""
+    """Sequences of concatenated documents, padded at the end. Every array has shape (rows, context)."""
 
     tokens: NDArray[np.int32]
-    """(rows, context)"""
     positions: NDArray[np.int32]
-    """(rows, context): they count from 0 at the start of each document, and at that of the padding."""
+    """Position ids, restarting at 0 for each document and for the padding."""
     targets: NDArray[np.int64]
-    """(rows, context): the next token, or NOT_LEARNED in a prompt, at the end of a document and in padding."""
+    """The next token, or ``IGNORE_INDEX`` in a prompt, at the end of a document and in padding."""
 
 
 class PackedBatches:
-    """Batches of rows, each a pure function of (``seed``, batch number): all rows in one order, then in another."""
+    """Batches of packed sequences, reshuffled every epoch. Each is a pure function of ``seed`` and its number."""
 
     def __init__(self, files: TokenFiles, rows: Rows, *, context: int, batch: int, seed: bytes) -> None:
         self._files = files
@@ -55,11 +51,10 @@ class PackedBatches:
         self._orders: dict[int, Integers] = {}
 
     def __len__(self) -> int:
-        """Rows there are."""
+        """Return the number of sequences."""
         return len(self._rows)
 
     def at(self, number: int) -> Packed:
-        """Batch ``number``."""
         places = np.arange(number * self._batch, (number + 1) * self._batch)
         epochs, places = np.divmod(places, len(self))
         return self._packed(
@@ -67,24 +62,30 @@ class PackedBatches:
         )
 
     def once(self) -> Iterator[Packed]:
-        """Every row once; the last batch may be smaller."""
+        """Yield every sequence once. The last batch may be smaller."""
         order = self._order(0)
         for start in range(0, len(order), self._batch):
             yield self._packed(order[start : start + self._batch])
 
     def _order(self, epoch: int) -> Integers:
-        """Of all rows in an epoch. A batch reaches into two epochs at most, or has every row of those between."""
+        """Return an epoch's permutation. Only two are cached: a batch that spans more epochs uses those
+        between in full.
+        """
         if epoch not in self._orders:
-            for known in [known for known in self._orders if known < epoch - 1 or known > epoch]:
-                del self._orders[known]
+            for cached_epoch in [
+                cached_epoch
+                for cached_epoch in self._orders
+                if cached_epoch < epoch - 1 or cached_epoch > epoch
+            ]:
+                del self._orders[cached_epoch]
             self._orders[epoch] = np.argsort(drawn(self._key, epoch, len(self)), kind="stable")
         return self._orders[epoch]
 
     def _packed(self, rows: Integers) -> Packed:
-        first, pieces = self._rows.edges[rows], np.diff(self._rows.edges)[rows]
-        chosen = stretches(first, pieces)
+        first, span_counts = self._rows.edges[rows], np.diff(self._rows.edges)[rows]
+        chosen = stretches(first, span_counts)
         lengths = self._rows.lengths[chosen]
-        used = np.add.reduceat(lengths, np.cumsum(pieces) - pieces)
+        used = np.add.reduceat(lengths, np.cumsum(span_counts) - span_counts)
         places = np.repeat(np.arange(len(rows)), used), stretches(np.zeros_like(used), used)
         source = stretches(self._rows.starts[chosen], lengths)
 
@@ -100,14 +101,14 @@ class PackedBatches:
 
 
 class TokenData:
-    """Documents as tokens, in two disjoint parts."""
+    """Tokenized documents, split into training and held-out data."""
 
     def __init__(self, files: TokenFiles) -> None:
         self._files = files
         self.summary = files.about.summary
         self.held_out_bytes = files.about.held_out_bytes
         self.held_out_digest = bytes.fromhex(files.about.held_out_digest)
-        """Tells whether two nodes evaluate on the same text."""
+        """Equal on two nodes if they evaluate on the same text."""
 
     @classmethod
     def prepare(
@@ -118,12 +119,12 @@ class TokenData:
         *,
         held_out_bytes: int,
     ) -> TokenData:
-        """The documents of ``source`` as tokens of ``encoder``, of which at most about ``held_out_bytes`` are measured
-        on. They are made when the data, or how tokens are made of them, have changed since the last time.
+        """Tokenize the documents of ``source``, or reuse the cache if neither data nor tokenizer has changed.
 
-        Raises DataError."""
-        account = Account()
-        own = None if source == "stdlib" else OwnData(source, place, account)
+        Evaluation uses at most about ``held_out_bytes`` of text. Raises DataError.
+        """
+        report = Account()
+        own = None if source == "stdlib" else OwnData(source, place, report)
         files = own.files if own else standard_library_files()
         options = (FORMAT, encoder.digest, encoder.vocabulary, held_out_bytes)
         return cls(
@@ -132,15 +133,17 @@ class TokenData:
                 data=source.encode() + (os.fsencode(place.path.resolve()) if place.path else b""),
                 state=_state_of(files),
                 options=msgspec.msgpack.encode(options),
-                make=partial(write_tokens, own, account, encoder, held_out_bytes),
+                make=partial(write_tokens, own, report, encoder, held_out_bytes),
             )
         )
 
     def batches(
         self, *, part: tuple[int, int] | None, context: int, batch: int, seed: bytes
     ) -> PackedBatches:
-        """Batches of the training documents, or of the k-th of n disjoint shares of them for ``part = (k, n)``.
-        Raises DataError where there is nothing to learn."""
+        """Return batches of the training documents, or for ``part = (k, n)`` of the k-th of n disjoint shares.
+
+        Raises DataError if there are no prediction targets.
+        """
         documents = slice(self._files.about.train)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
         if part is not None:
@@ -148,7 +151,7 @@ class TokenData:
         return self._batches(starts, lengths, context=context, batch=batch, seed=seed)
 
     def held_out(self, *, context: int, rows: int) -> Iterator[Packed]:
-        """All that is held out, ``rows`` rows at a time, so mixed that the first ones are a fair sample."""
+        """Yield the held-out data, ``rows`` sequences at a time, shuffled so that any prefix is a fair sample."""
         documents = slice(self._files.about.train, None)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
         return self._batches(starts, lengths, context=context, batch=rows, seed=b"held out").once()
@@ -156,24 +159,27 @@ class TokenData:
     def _batches(
         self, starts: Integers, lengths: Integers, *, context: int, batch: int, seed: bytes
     ) -> PackedBatches:
-        starts, lengths = cut(*self._shorter_prompts(starts, lengths, context), context)
+        starts, lengths = cut(*self._truncate_prompts(starts, lengths, context), context)
         learned = self._files.learned[starts + 1]
         for index in np.flatnonzero(~learned):
             learned[index] = self._files.learned[starts[index] + 1 : starts[index] + lengths[index] + 1].any()
         if not learned.any():
             raise DataError(
-                "there is no token to learn",
+                "there are no tokens to train on",
                 why="this node's share of the data is empty, or has prompts only",
-                fix="add text, or take a larger part of it",
+                fix="add text, or use a larger part of it",
             )
         rows = pack(starts[learned], lengths[learned], context)
         return PackedBatches(self._files, rows, context=context, batch=batch, seed=seed)
 
-    def _shorter_prompts(
+    def _truncate_prompts(
         self, starts: Integers, lengths: Integers, context: int
     ) -> tuple[Integers, Integers]:
-        """Documents longer than a row without what is furthest from the first answer, so that half a row in front of it
-        is left, or more where the rest has room for that: an answer is learned from its question."""
+        """Truncate long prompts from the left, so that an answer shares a sequence with the end of its prompt.
+
+        Applies to documents longer than ``context``. At least half a sequence of prompt is kept, or more if
+        the rest of the document leaves space.
+        """
         starts, lengths = starts.copy(), lengths.copy()
         for index in np.flatnonzero((lengths > context) & ~self._files.learned[starts + 1]):
             prompt = int(self._files.learned[starts[index] : starts[index] + lengths[index]].argmax())
@@ -184,7 +190,7 @@ class TokenData:
 
 
 def _share(starts: Integers, lengths: Integers, k: int, n: int) -> tuple[Integers, Integers]:
-    """The k-th of n stretches with about as many tokens. Only documents longer than a quarter of one are cut for it."""
+    """Return the k-th of n shares with about equal token counts. Only documents above a quarter share are cut."""
     starts, lengths = cut(starts, lengths, max(1, int(lengths.sum()) // (4 * n)))
     middles = np.cumsum(lengths) - lengths / 2
     inside = slice(*np.searchsorted(middles, [lengths.sum() * (k - 1) / n, lengths.sum() * k / n]))

@@ -1,8 +1,6 @@
-"""Documents of any length as rows of one length.
+"""Packs documents of any length into fixed-length sequences, using best-fit decreasing.
 
-Owns which piece of which document lies in which row. Rows end where documents end: each takes the longest piece that
-still fits (best fit, decreasing), and only documents longer than a row are cut. A pure function of lengths, which
-never sees a token.
+Only documents longer than a sequence are cut. Packing works on spans (start and length) and never reads tokens.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ Integers = NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rows:
-    """Row r is made of the pieces ``edges[r]`` to ``edges[r + 1]``, each a stretch of tokens."""
+    """Packed sequences. Sequence r consists of the spans ``edges[r]`` to ``edges[r + 1]``."""
 
     starts: Integers
     lengths: Integers
@@ -30,20 +28,20 @@ class Rows:
 
 
 def stretches(starts: Integers, lengths: Integers) -> Integers:
-    """The numbers from each start on, so many as its length."""
+    """Return the concatenation of ``arange(start, start + length)`` over all spans."""
     before = np.cumsum(lengths) - lengths
     return np.repeat(starts - before, lengths) + np.arange(lengths.sum())
 
 
 def cut(starts: Integers, lengths: Integers, context: int) -> tuple[Integers, Integers]:
-    """Starts and lengths of the pieces, at most ``context`` long, that stretches of tokens are cut into."""
+    """Cut spans into spans of at most ``context`` tokens, and return their starts and lengths."""
     counts = -(-lengths // context)
     offsets = stretches(np.zeros_like(counts), counts) * context
     return np.repeat(starts, counts) + offsets, np.minimum(np.repeat(lengths, counts) - offsets, context)
 
 
 def pack(starts: Integers, lengths: Integers, context: int) -> Rows:
-    """Pieces, each 1 to ``context`` long, in as few rows of ``context`` as best fit finds."""
+    """Pack spans of 1 to ``context`` tokens into sequences of ``context`` tokens."""
     row_of = _rows_of(lengths, context)
     order = np.argsort(row_of, kind="stable")
     sizes = np.bincount(row_of)
@@ -51,52 +49,52 @@ def pack(starts: Integers, lengths: Integers, context: int) -> Rows:
 
 
 def _rows_of(lengths: Integers, context: int) -> Integers:
-    """The row of each piece. Pieces of one length are placed at once, as are rows with the same room left."""
+    """Return each span's sequence. Spans of equal length, and sequences with equal free space, are handled in bulk."""
     row_of = np.zeros(len(lengths), np.int64)
     order = np.argsort(-lengths, kind="stable")
     edges = np.flatnonzero(np.diff(lengths[order], prepend=0, append=0))
-    rooms = _Rooms(context)
+    free = _FreeSpace(context)
     for start, end in pairwise(edges):
-        pieces = order[start:end]
-        length = int(lengths[pieces[0]])
-        while len(pieces):
-            room, rows = rooms.take(length, len(pieces))
-            each = room // length
-            placed = min(len(pieces), each * len(rows))
-            row_of[pieces[:placed]] = np.repeat(rows, each)[:placed]
-            pieces = pieces[placed:]
-            rooms.put(room - each * length, rows[:-1])
-            rooms.put(room - (placed - each * (len(rows) - 1)) * length, rows[-1:])
+        spans = order[start:end]
+        length = int(lengths[spans[0]])
+        while len(spans):
+            capacity, rows = free.take(length, len(spans))
+            per_row = capacity // length
+            placed = min(len(spans), per_row * len(rows))
+            row_of[spans[:placed]] = np.repeat(rows, per_row)[:placed]
+            spans = spans[placed:]
+            free.put(capacity - per_row * length, rows[:-1])
+            free.put(capacity - (placed - per_row * (len(rows) - 1)) * length, rows[-1:])
     return row_of
 
 
-class _Rooms:
-    """Rows by the room that is left in them."""
+class _FreeSpace:
+    """Sequences indexed by their remaining free space."""
 
     def __init__(self, context: int) -> None:
         self._context = context
-        self._begun = 0
-        self._rooms: list[int] = []
+        self._opened = 0
+        self._capacities: list[int] = []
         self._rows: dict[int, Integers] = {}
 
     def take(self, length: int, count: int) -> tuple[int, Integers]:
-        """The rows with the least room that fits ``length``, as many as ``count`` pieces need, and that room."""
-        place = bisect_left(self._rooms, length)
-        if place == len(self._rooms):
-            rows = np.arange(self._begun, self._begun - (-count // (self._context // length)))
-            self._begun += len(rows)
+        """Take enough sequences for ``count`` spans from the smallest capacity that fits ``length``. Return both."""
+        index = bisect_left(self._capacities, length)
+        if index == len(self._capacities):
+            rows = np.arange(self._opened, self._opened - (-count // (self._context // length)))
+            self._opened += len(rows)
             return self._context, rows
-        room = self._rooms.pop(place)
-        rows = self._rows.pop(room)
-        needed = -(-count // (room // length))
-        self.put(room, rows[needed:])
-        return room, rows[:needed]
+        capacity = self._capacities.pop(index)
+        rows = self._rows.pop(capacity)
+        needed = -(-count // (capacity // length))
+        self.put(capacity, rows[needed:])
+        return capacity, rows[:needed]
 
-    def put(self, room: int, rows: Integers) -> None:
-        if not room or not len(rows):
+    def put(self, capacity: int, rows: Integers) -> None:
+        if not capacity or not len(rows):
             return
-        if room in self._rows:
-            self._rows[room] = np.concatenate([self._rows[room], rows])
+        if capacity in self._rows:
+            self._rows[capacity] = np.concatenate([self._rows[capacity], rows])
         else:
-            self._rows[room] = rows
-            insort(self._rooms, room)
+            self._rows[capacity] = rows
+            insort(self._capacities, capacity)

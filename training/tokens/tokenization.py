@@ -1,8 +1,9 @@
-"""Documents as the tokens of a model, and which of them it learns.
+"""Tokenizes documents and computes their loss masks.
 
-Owns the rules: of a text all is learned, of a completion what follows the prompt, of a conversation what the assistant
-says; and the token that ends each, unless it was cut there. Tokens are those that the model sees when it is used: a
-text begins with the token that its tokenizer puts there, and a conversation is what its chat template writes.
+The loss covers all of a text, the completion after a prompt, and the assistant's messages in a conversation.
+It includes the end token, which is omitted if the text was cut. Tokens match what the model sees at
+inference: a text starts with the tokenizer's prefix tokens, and a conversation is rendered by the chat
+template.
 """
 
 from __future__ import annotations
@@ -22,31 +23,31 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.template_process import Rendered
 
 RULES = "2"
-"""Changes whenever the same document would give other tokens than before."""
+"""Version of these rules. Bump it when the same document would yield different tokens."""
 
-PIECE_CHARS = 32 << 10
-"""Text that is cut into tokens at once: tokenizers hold all that they are given several times over."""
-PIECES_AT_ONCE = 256
+CHUNK_CHARS = 32 << 10
+"""Text tokenized at a time. Tokenizers need several times the size of their input in memory."""
+CHUNKS_AT_ONCE = 256
 
 Tokens = NDArray[np.int32]
 
 
 class _Marked(NamedTuple):
-    """A text, and the parts of it that are learned, in characters."""
+    """A text and the character ranges that the loss covers."""
 
     text: str
     learned: Sequence[tuple[int, int]]
     begins: bool
-    """Whether the tokens in front of a text belong to it; a chat template writes them itself."""
+    """True to prepend the tokenizer's prefix tokens. A chat template writes them itself."""
     ends: bool
-    """The same of the token behind it."""
+    """True to append the end token."""
 
 
 class ModelEncoder:
-    """The tokenizer and the chat template of one model (``training.data.documents.Encoder``)."""
+    """The ``Encoder`` of a Hugging Face model: its tokenizer and chat template."""
 
     def __init__(self, pretrained: Pretrained) -> None:
-        """Raises PretrainedError for a tokenizer or a template that cannot be used."""
+        """Raises PretrainedError if the tokenizer or template is unusable."""
         self.tokenizer = pretrained.open_tokenizer()
         self.template = ChatTemplate.of(pretrained.beside, end=_named_end(pretrained.config, self.tokenizer))
         self._begin = self._tokens_before_text()
@@ -58,21 +59,18 @@ class ModelEncoder:
         self._digest = blake3(json.dumps(parts, sort_keys=True).encode()).digest()
 
     def close(self) -> None:
-        """No more conversations follow."""
+        """Stop the template subprocess."""
         self._renderer.close()
 
     @property
     def digest(self) -> bytes:
-        """BLAKE3 of all that tokens depend on."""
         return self._digest
 
     @functools.cached_property
     def vocabulary(self) -> int:
-        """Tokens are numbers below this."""
         return 1 + max(self.tokenizer.get_vocab().values(), default=-1)
 
     def encode(self, documents: Sequence[Document]) -> list[Encoded]:
-        """The tokens of each document. Raises DataError for a conversation that the chat template refuses."""
         conversations = [document for document in documents if isinstance(document, Conversation)]
         rendered = iter(self._renderer.render(conversations))
         marked = [
@@ -82,10 +80,10 @@ class ModelEncoder:
         return list(self._encoded(marked))
 
     def _encoded(self, texts: Sequence[_Marked]) -> Iterator[Encoded]:
-        pieces = [(text, start, end) for text in texts for start, end in _pieces(text.text)]
-        encoded = self._piecewise(pieces)
+        chunks = [(text, start, end) for text in texts for start, end in _chunks(text.text)]
+        encoded = self._encode_chunks(chunks)
         for text in texts:
-            parts = [next(encoded) for _ in _pieces(text.text)]
+            parts = [next(encoded) for _ in _chunks(text.text)]
             if text.begins:
                 parts.insert(0, _all(self._begin, learned=False))
             if text.ends:
@@ -95,21 +93,21 @@ class ModelEncoder:
                 np.concatenate([part.learned for part in parts] or [np.empty(0, np.bool_)]),
             )
 
-    def _piecewise(self, pieces: Sequence[tuple[_Marked, int, int]]) -> Iterator[Encoded]:
-        for first in range(0, len(pieces), PIECES_AT_ONCE):
-            some = pieces[first : first + PIECES_AT_ONCE]
-            found = self.tokenizer.encode_batch(
-                [marked.text[start:end] for marked, start, end in some], add_special_tokens=False
+    def _encode_chunks(self, chunks: Sequence[tuple[_Marked, int, int]]) -> Iterator[Encoded]:
+        for first in range(0, len(chunks), CHUNKS_AT_ONCE):
+            batch = chunks[first : first + CHUNKS_AT_ONCE]
+            encodings = self.tokenizer.encode_batch(
+                [marked.text[start:end] for marked, start, end in batch], add_special_tokens=False
             )
-            for (marked, start, _), piece in zip(some, found, strict=True):
-                yield Encoded(np.array(piece.ids, np.int32), _learned(marked, start, piece))
+            for (marked, start, _), chunk in zip(batch, encodings, strict=True):
+                yield Encoded(np.array(chunk.ids, np.int32), _loss_mask(marked, start, chunk))
 
     def _tokens_before_text(self) -> Tokens:
-        """What the tokenizer puts in front of every text, such as ``<s>``."""
+        """Return the tokens that the tokenizer prepends to every text, such as ``<s>``."""
         bare = self.tokenizer.encode("a", add_special_tokens=False).ids
-        whole = self.tokenizer.encode("a", add_special_tokens=True).ids
-        before = next((n for n in range(len(whole)) if whole[n : n + len(bare)] == bare), 0)
-        return np.array(whole[:before], np.int32)
+        full = self.tokenizer.encode("a", add_special_tokens=True).ids
+        before = next((n for n in range(len(full)) if full[n : n + len(bare)] == bare), 0)
+        return np.array(full[:before], np.int32)
 
     @property
     def _end_text(self) -> str:
@@ -121,7 +119,7 @@ class ModelEncoder:
 
 
 def _named_end(config: str, tokenizer: Any) -> str | None:
-    """The token that a config calls the end of a text, by its number; the first of several."""
+    """Return the text of the config's ``eos_token_id``, or of the first if it lists several."""
     number = json.loads(config).get("eos_token_id")
     if isinstance(number, list):
         number = next(iter(number), None)
@@ -132,19 +130,19 @@ def _named_end(config: str, tokenizer: Any) -> str | None:
 def _marked(document: Text | Completion) -> _Marked:
     if isinstance(document, Text):
         return _Marked(document.text, [(0, len(document.text))], begins=True, ends=document.ends)
-    whole = document.prompt + document.completion
-    return _Marked(whole, [(len(document.prompt), len(whole))], begins=True, ends=True)
+    full = document.prompt + document.completion
+    return _Marked(full, [(len(document.prompt), len(full))], begins=True, ends=True)
 
 
 def _conversation(rendered: Rendered) -> _Marked:
     return _Marked(rendered.text, rendered.answers, begins=False, ends=False)
 
 
-def _learned(marked: _Marked, start: int, piece: Any) -> NDArray[np.bool_]:
-    """Which tokens of a piece, which begins at ``start``, have a character that is learned."""
+def _loss_mask(marked: _Marked, start: int, chunk: Any) -> NDArray[np.bool_]:
+    """Return the loss mask of a chunk at offset ``start``: True for tokens that overlap a covered range."""
     if marked.learned == [(0, len(marked.text))]:
-        return np.ones(len(piece.ids), np.bool_)
-    begins, ends = (np.array(piece.offsets, np.int64).reshape(-1, 2) + start).T
+        return np.ones(len(chunk.ids), np.bool_)
+    begins, ends = (np.array(chunk.offsets, np.int64).reshape(-1, 2) + start).T
     learned = np.zeros(len(begins), np.bool_)
     for first, last in marked.learned:
         learned |= (begins < last) & (ends > first)
@@ -155,11 +153,11 @@ def _all(tokens: Tokens, *, learned: bool) -> Encoded:
     return Encoded(tokens, np.full(len(tokens), learned))
 
 
-def _pieces(text: str) -> Iterator[tuple[int, int]]:
-    """Where ``text`` is cut: behind line breaks, where tokens seldom run across, unless a line is too long."""
+def _chunks(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the ranges to tokenize separately. Cuts after line breaks if possible, because tokens rarely span them."""
     start = 0
     while start < len(text):
-        end = start + PIECE_CHARS
+        end = start + CHUNK_CHARS
         if end < len(text):
             end = text.rfind("\n", start, end) + 1 or end
         yield start, min(end, len(text))

@@ -1,4 +1,4 @@
-"""Every codec comes back to what it promises, for any values, and takes nothing that no encoder makes."""
+"""Every codec meets its error bound for any values and rejects invalid bytes."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ COUNTS = [0, 1, 2, 15, 16, 17, 255, 257, 1023, 1025, BLOCK - 1, BLOCK, BLOCK + 1
 every_codec = pytest.mark.parametrize("codec", CODECS, ids=repr)
 
 
-def some(count: int, seed: int = 0, scale: float = 1.0) -> Tensor:
+def random_values(count: int, seed: int = 0, scale: float = 1.0) -> Tensor:
     return torch.randn(count, generator=torch.Generator().manual_seed(seed)) * scale
 
 
 @st.composite
 def values(draw: st.DrawFn) -> Tensor:
-    """Of any size that an update may have, the smallest and the largest floats among them."""
+    """Vectors of any magnitude, from subnormal to nearly the largest float."""
     count = draw(st.sampled_from(COUNTS[1:]))
     scale = draw(st.sampled_from([1e-44, 1e-30, 1e-3, 1.0, 1e30, 3e37]))
-    flat = some(count, draw(st.integers(0, 1000)), scale)
+    flat = random_values(count, draw(st.integers(0, 1000)), scale)
     flat[draw(st.integers(0, count - 1))] = draw(st.floats(-1.0, 1.0, width=32)) * scale
     flat[: draw(st.integers(0, count))] *= draw(st.sampled_from([0.0, 1e-3, 1.0]))
     return flat
@@ -52,8 +52,8 @@ def values(draw: st.DrawFn) -> Tensor:
 
 @every_codec
 @pytest.mark.parametrize("count", COUNTS)
-def test_the_size_follows_from_the_number_of_values_alone(codec: Codec, count: int) -> None:
-    for flat in (torch.zeros(count), some(count), some(count, scale=1e-40)):
+def test_encoded_size_depends_only_on_the_count(codec: Codec, count: int) -> None:
+    for flat in (torch.zeros(count), random_values(count), random_values(count, scale=1e-40)):
         data = codec.encode(flat)
         assert len(data) == codec.size_bytes(count)
         back = codec.decode(data, count)
@@ -63,8 +63,8 @@ def test_the_size_follows_from_the_number_of_values_alone(codec: Codec, count: i
 
 @every_codec
 @given(flat=values())
-def test_what_comes_back_is_sent_again_as_the_same(codec: Codec, flat: Tensor) -> None:
-    """Whoever passes on what it decoded changes nothing: the forms have one reading, and it is a fixed point."""
+def test_decoded_values_are_a_fixed_point(codec: Codec, flat: Tensor) -> None:
+    """Re-encoding decoded values does not change them."""
     back = codec.decode(codec.encode(flat), len(flat))
     assert torch.isfinite(back).all()
     again = codec.decode(codec.encode(back), len(flat))
@@ -84,22 +84,22 @@ def test_bf16_rounds_to_nearest_even(flat: Tensor) -> None:
 
 
 @given(flat=values(), block=st.sampled_from([64, 1024]))
-def test_int8_is_off_by_half_a_step_at_most(flat: Tensor, block: int) -> None:
+def test_int8_error_is_at_most_half_a_step(flat: Tensor, block: int) -> None:
     codec = Int8(block)
     back = codec.decode(codec.encode(flat), len(flat))
-    for part, came in zip(flat.split(block), back.split(block), strict=True):
-        assert (part - came).abs().max() <= part.abs().max() / 254 * (1 + 1e-5) + 1e-36
+    for part, decoded in zip(flat.split(block), back.split(block), strict=True):
+        assert (part - decoded).abs().max() <= part.abs().max() / 254 * (1 + 1e-5) + 1e-36
 
 
 @given(flat=values(), block=st.sampled_from([32, 256]))
-def test_e3m0_is_off_by_a_third_at_most_or_next_to_nothing(flat: Tensor, block: int) -> None:
+def test_e3m0_error_is_at_most_a_third_or_negligible(flat: Tensor, block: int) -> None:
     codec = E3M0(block)
     back = codec.decode(codec.encode(flat), len(flat))
-    for part, came in zip(flat.split(block), back.split(block), strict=True):
+    for part, decoded in zip(flat.split(block), back.split(block), strict=True):
         largest = part.abs().max()
         bound = torch.maximum(part.abs() / 3, largest / 64 * 0.75) * (1 + 1e-5) + 1e-36
-        assert ((part - came).abs() <= bound).all()
-        assert (part * came >= 0).all(), "no sign changes"
+        assert ((part - decoded).abs() <= bound).all()
+        assert (part * decoded >= 0).all(), "no sign changes"
 
 
 def test_e3m0_sends_its_own_levels_exactly() -> None:
@@ -118,16 +118,16 @@ def test_e3m0_rounds_up_from_half_way(value: float, becomes: float) -> None:
 
 
 @given(flat=values(), block=st.sampled_from([32, 256]))
-def test_nf2_leaves_out_less_than_there_was(flat: Tensor, block: int) -> None:
+def test_nf2_error_is_smaller_than_the_input(flat: Tensor, block: int) -> None:
     codec = NF2(block)
     back = codec.decode(codec.encode(flat), len(flat))
-    for part, came in zip(flat.double().split(block), back.double().split(block), strict=True):
-        assert (part - came).norm() <= part.norm() * (1 + 1e-5) + 1e-36
-        assert (part * came >= 0).all(), "no sign changes"
+    for part, decoded in zip(flat.double().split(block), back.double().split(block), strict=True):
+        assert (part - decoded).norm() <= part.norm() * (1 + 1e-5) + 1e-36
+        assert (part * decoded >= 0).all(), "no sign changes"
 
 
-def test_nf2_loses_an_eighth_of_normal_values() -> None:
-    flat = some(100_000)
+def test_nf2_loses_an_eighth_of_the_variance_of_normal_values() -> None:
+    flat = random_values(100_000)
     back = NF2().decode(NF2().encode(flat), len(flat))
     assert (flat - back).square().mean() == pytest.approx(0.1175, abs=0.003)
 
@@ -136,16 +136,16 @@ def test_nf2_loses_an_eighth_of_normal_values() -> None:
 def test_top_k_keeps_the_largest_of_each_block(flat: Tensor, one_in: int) -> None:
     codec = TopK(one_in)
     back = codec.decode(codec.encode(flat), len(flat))
-    for part, came in zip(flat.split(BLOCK), back.split(BLOCK), strict=True):
-        kept = -(-len(part) // one_in)
-        places = sorted(range(len(part)), key=lambda place: (-part[place].abs().item(), place))[:kept]
+    for part, decoded in zip(flat.split(BLOCK), back.split(BLOCK), strict=True):
+        count_kept = -(-len(part) // one_in)
+        places = sorted(range(len(part)), key=lambda place: (-part[place].abs().item(), place))[:count_kept]
         left_out = torch.ones(len(part), dtype=torch.bool)
         left_out[places] = False
-        assert not came[left_out].any()
-        assert ((came - part)[places].abs() <= part.abs().max() / 14 * (1 + 1e-5) + 1e-36).all()
+        assert not decoded[left_out].any()
+        assert ((decoded - part)[places].abs() <= part.abs().max() / 14 * (1 + 1e-5) + 1e-36).all()
 
 
-def test_of_equal_values_top_k_keeps_the_first() -> None:
+def test_top_k_breaks_ties_by_position() -> None:
     flat = torch.ones(BLOCK)
     flat[::2] = -1.0
     back = TopK(64).decode(TopK(64).encode(flat), BLOCK)
@@ -153,7 +153,7 @@ def test_of_equal_values_top_k_keeps_the_first() -> None:
     assert torch.equal(back[:64], flat[:64])
 
 
-def test_places_at_both_ends_of_a_block_survive() -> None:
+def test_top_k_encodes_the_first_and_last_index_of_a_block() -> None:
     flat = torch.zeros(2 * BLOCK)
     flat[[0, BLOCK - 1, BLOCK, 2 * BLOCK - 1]] = torch.tensor([1.0, -2.0, 3.0, -4.0])
     back = TopK(BLOCK // 2).decode(TopK(BLOCK // 2).encode(flat), 2 * BLOCK)
@@ -163,8 +163,8 @@ def test_places_at_both_ends_of_a_block_survive() -> None:
 @pytest.mark.parametrize("codec", [Int8(), E3M0(), NF2(), TopK()], ids=repr)
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf")])
 @pytest.mark.parametrize("place", [0, BLOCK + 4])
-def test_what_is_not_finite_has_no_form_in_few_bits(codec: Codec, value: float, place: int) -> None:
-    flat = some(BLOCK + 5)
+def test_quantizers_reject_non_finite_values(codec: Codec, value: float, place: int) -> None:
+    flat = random_values(BLOCK + 5)
     flat[place] = value
     with pytest.raises(NotFinite):
         codec.encode(flat)
@@ -172,7 +172,7 @@ def test_what_is_not_finite_has_no_form_in_few_bits(codec: Codec, value: float, 
 
 @pytest.mark.parametrize("codec", [FP32, BF16], ids=repr)
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), 3.4e38])
-def test_and_where_it_has_one_nobody_takes_it(codec: Codec, value: float) -> None:
+def test_plain_codecs_reject_non_finite_values_when_decoding(codec: Codec, value: float) -> None:
     """3.4e38 is infinite in bf16, and finite in fp32."""
     data = codec.encode(torch.tensor([1.0, value]))
     if codec is FP32 and value == 3.4e38:
@@ -184,8 +184,8 @@ def test_and_where_it_has_one_nobody_takes_it(codec: Codec, value: float) -> Non
 
 @every_codec
 @pytest.mark.parametrize("count", [1, 17, BLOCK + 1])
-def test_any_other_length_is_refused(codec: Codec, count: int) -> None:
-    data = codec.encode(some(count))
+def test_wrong_length_is_rejected(codec: Codec, count: int) -> None:
+    data = codec.encode(random_values(count))
     for other in (b"", data[:-1], data + b"\0", data * 2):
         with pytest.raises(ValueError, match="expected"):
             codec.decode(other, count)
@@ -193,7 +193,7 @@ def test_any_other_length_is_refused(codec: Codec, count: int) -> None:
 
 @every_codec
 @given(data=st.data())
-def test_any_bytes_are_refused_or_come_to_finite_values(codec: Codec, data: st.DataObject) -> None:
+def test_arbitrary_bytes_are_rejected_or_decode_to_finite_values(codec: Codec, data: st.DataObject) -> None:
     count = data.draw(st.sampled_from([1, 17, 300]))
     size = codec.size_bytes(count)
     packed = data.draw(st.binary(min_size=size, max_size=size))
@@ -223,13 +223,13 @@ def test_any_bytes_are_refused_or_come_to_finite_values(codec: Codec, data: st.D
         (TopK(2), struct.pack("<fHH", 3e38, 0, 1), 4),
     ],
 )
-def test_what_no_encoder_makes_is_refused(codec: Codec, data: bytes, count: int) -> None:
+def test_invalid_encodings_are_rejected(codec: Codec, data: bytes, count: int) -> None:
     with pytest.raises(ValueError):
         codec.decode(data, count)
 
 
 @every_codec
-def test_decoded_values_are_nobodys_memory(codec: Codec) -> None:
+def test_decoded_values_do_not_alias_the_input(codec: Codec) -> None:
     data = bytearray(codec.encode(torch.ones(40)))
     before = bytes(data)
     codec.decode(data, 40).add_(1)
@@ -244,10 +244,10 @@ def test_zeros_stay_zeros() -> None:
 @given(
     floats=st.lists(st.floats(width=32) | st.sampled_from([LARGEST, -LARGEST, math.nan, math.inf, -math.inf]))
 )
-def test_finite_is_what_every_element_is(floats: list[float]) -> None:
+def test_all_finite_matches_an_elementwise_check(floats: list[float]) -> None:
     assert all_finite(torch.tensor(floats)) == all(map(math.isfinite, floats))
 
 
-def test_a_sum_that_overflows_does_not_make_its_terms_infinite() -> None:
+def test_all_finite_tolerates_an_overflowing_sum() -> None:
     assert all_finite(torch.full((1000,), LARGEST))
     assert not all_finite(torch.tensor([LARGEST, LARGEST, math.inf, -math.inf]))

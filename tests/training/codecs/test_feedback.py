@@ -1,4 +1,4 @@
-"""Error feedback: nothing is lost, old debts fade, and descent by large values alone comes to the optimum."""
+"""Error feedback loses nothing, and lets top-k descent converge."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ from gossamer.training.kernels import plain
 LOSSY: list[Codec] = [E3M0(), NF2(), TopK()]
 
 
-def some(count: int, seed: int) -> Tensor:
+def random_values(count: int, seed: int) -> Tensor:
     return torch.randn(count, generator=torch.Generator().manual_seed(seed))
 
 
 @pytest.mark.parametrize("codec", LOSSY, ids=repr)
-def test_what_was_sent_and_what_is_owed_are_what_came_in(codec: Codec) -> None:
-    owed, total, sent = torch.zeros(5000), torch.zeros(5000), torch.zeros(5000)
+def test_sent_plus_residual_equals_the_input(codec: Codec) -> None:
+    residual, total, sent = torch.zeros(5000), torch.zeros(5000), torch.zeros(5000)
     for round_ in range(20):
-        update = some(5000, round_)
+        update = random_values(5000, round_)
         total += update
-        data, values, owed = encode_with(codec, update, owed)
-        told = plain(values)
-        torch.testing.assert_close(told, codec.decode(data, 5000), rtol=0, atol=0)
-        sent += told
-    torch.testing.assert_close(sent + owed, total, rtol=0, atol=2e-5)
+        data, values, residual = encode_with(codec, update, residual)
+        decoded = plain(values)
+        torch.testing.assert_close(decoded, codec.decode(data, 5000), rtol=0, atol=0)
+        sent += decoded
+    torch.testing.assert_close(sent + residual, total, rtol=0, atol=2e-5)
 
 
-def test_an_exact_codec_owes_nothing() -> None:
-    assert not encode_with(FP32, some(100, 0), torch.zeros(100)).owed.any()
+def test_lossless_codec_has_no_residual() -> None:
+    assert not encode_with(FP32, random_values(100, 0), torch.zeros(100)).owed.any()
 
 
-def test_inputs_stay_as_they_are_so_that_a_lost_broadcast_can_be_sent_again() -> None:
-    values, before = some(300, 0), some(300, 1)
+def test_inputs_are_unchanged_so_encoding_can_be_repeated() -> None:
+    values, before = random_values(300, 0), random_values(300, 1)
     copies = values.clone(), before.clone()
     first = encode_with(E3M0(), values, before)
     assert torch.equal(values, copies[0])
@@ -49,31 +49,31 @@ def test_inputs_stay_as_they_are_so_that_a_lost_broadcast_can_be_sent_again() ->
     assert torch.equal(first.owed, again.owed)
 
 
-def test_what_cannot_be_sent_is_refused() -> None:
+def test_non_finite_values_are_rejected() -> None:
     with pytest.raises(ValueError, match="not finite"):
         encode_with(E3M0(), torch.tensor([1.0, float("inf")]), torch.zeros(2))
 
 
 def descend(codec: Codec, *, feedback: bool) -> float:
-    """Least squares in 256 dimensions of four workers that want different things; how far from the optimum it ends.
+    """Run least squares in 256 dimensions on four workers with different optima, and return the relative error.
 
-    Without feedback the workers' largest values cancel each other for ever, and the small ones are never sent.
+    Without feedback, the workers' largest values cancel forever and the small ones are never sent.
     """
-    targets = [3 * some(256, seed) for seed in range(4)]
+    targets = [3 * random_values(256, seed) for seed in range(4)]
     best = torch.stack(targets).mean(0)
-    owed = [torch.zeros(256) for _ in targets]
+    residuals = [torch.zeros(256) for _ in targets]
     x = torch.zeros(256)
     for _ in range(300):
         step = torch.zeros(256)
         for member, target in enumerate(targets):
-            data, _, left = encode_with(codec, x - target, owed[member])
+            data, _, left = encode_with(codec, x - target, residuals[member])
             step += codec.decode(data, 256)
             if feedback:
-                owed[member] = left
+                residuals[member] = left
         x -= 0.03 * step / len(targets)
     return ((x - best).norm() / best.norm()).item()
 
 
-def test_without_feedback_top_k_never_arrives_and_with_it_it_does() -> None:
+def test_top_k_converges_only_with_error_feedback() -> None:
     assert descend(TopK(one_in=8), feedback=True) < 0.1
     assert descend(TopK(one_in=8), feedback=False) > 0.5

@@ -1,4 +1,4 @@
-"""Values that are encoded and read a stretch at a time are those that they are as a whole."""
+"""Encoding and decoding block by block gives the same result as doing it all at once."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from gossamer.training.codecs.streaming import Encoded, encoded, encoded_differe
 from gossamer.training.kernels import plain
 from gossamer.training.spec.sections import UpdateWire
 
-STRETCH = 4096
+STREAM_BLOCK = 4096
 
 
 @pytest.fixture(autouse=True)
-def short_stretches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streaming, "STRETCH", STRETCH)
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streaming, "STREAM_BLOCK", STREAM_BLOCK)
 
 
 @pytest.mark.parametrize("wire", UPDATE_WIRES)
 @pytest.mark.parametrize("count", [1, 4095, 4096, 4097, 3 * 4096 + 1, 3 * 4096 + 1001])
-def test_in_stretches_and_as_a_whole(wire: UpdateWire, count: int) -> None:
+def test_blockwise_matches_whole(wire: UpdateWire, count: int) -> None:
     codec, values = UPDATE_WIRES[wire], torch.randn(count, generator=torch.Generator().manual_seed(count))
     data = codec.encode(values)
     assert encoded(codec, [(at, values[at]) for at in streaming.stretches(count)], count) == data
-    told = Encoded(codec, data, count)
-    parts = [plain(told.part(at)) for at in streaming.stretches(count)]
+    received = Encoded(codec, data, count)
+    parts = [plain(received.part(at)) for at in streaming.stretches(count)]
     assert torch.equal(torch.cat(parts), codec.decode(data, count))
 
 
 @pytest.mark.parametrize("wire", UPDATE_WIRES)
-def test_bytes_of_another_length_are_refused(wire: UpdateWire) -> None:
+def test_wrong_length_is_rejected(wire: UpdateWire) -> None:
     codec = UPDATE_WIRES[wire]
     with pytest.raises(ValueError, match="bytes for 5000 values"):
         Encoded(codec, b"", 5000)
@@ -39,7 +39,7 @@ def test_bytes_of_another_length_are_refused(wire: UpdateWire) -> None:
 
 @pytest.mark.parametrize("wire", UPDATE_WIRES)
 @pytest.mark.parametrize("count", [1, 255, 1280, 4097, 3 * 4096 + 1001])
-def test_a_difference_need_not_be_worked_out_first(wire: UpdateWire, count: int) -> None:
+def test_fused_difference_matches_encoding_the_difference(wire: UpdateWire, count: int) -> None:
     codec = UPDATE_WIRES[wire]
-    values, less = torch.randn(2, count, generator=torch.Generator().manual_seed(count))
-    assert encoded_difference(codec, values, less) == codec.encode(values - less)
+    values, subtrahend = torch.randn(2, count, generator=torch.Generator().manual_seed(count))
+    assert encoded_difference(codec, values, subtrahend) == codec.encode(values - subtrahend)

@@ -1,4 +1,4 @@
-"""The same text gives the same corpus anywhere; batches are a pure function of seed and number; bad text is named."""
+"""A corpus depends only on its text, batches are deterministic, and unusable text raises a helpful error."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 import gossamer.training.data.corpus
 from gossamer.training.data.corpus import (
-    PIECE_BYTES,
+    UNIT_BYTES,
     WHOLE_FILE_BYTES_MAX,
     Corpus,
     DataError,
@@ -28,7 +28,7 @@ def test_the_standard_library_is_megabytes_with_at_least_200_kb_held_out() -> No
     assert len(corpus.held_out) > 200_000
 
 
-def test_a_corpus_does_not_depend_on_where_its_text_lies(tmp_path: Path) -> None:
+def test_corpus_does_not_depend_on_file_paths(tmp_path: Path) -> None:
     for index, text in enumerate(TEXTS):
         folder = tmp_path / "a" / str(index % 7)
         folder.mkdir(parents=True, exist_ok=True)
@@ -51,8 +51,8 @@ def test_units_do_not_depend_on_their_order() -> None:
     assert one.held_out_digest == other.held_out_digest
 
 
-def test_the_split_of_units_is_fixed_for_ever() -> None:
-    """Nodes of all versions are measured on the same part of the standard library."""
+def test_held_out_split_is_stable() -> None:
+    """All versions must evaluate on the same part of the standard library."""
     assert (
         Corpus.of(TEXTS).held_out_digest.hex()
         == "f87a57c3696ee96749e5b2a395986b7f08750493ce587173beb1058cc470b5b4"
@@ -67,10 +67,10 @@ def test_held_out_text_is_never_trained_on() -> None:
     assert held_out
 
 
-def test_one_long_unit_is_cut_into_pieces() -> None:
+def test_long_file_is_cut_into_units() -> None:
     corpus = Corpus.of([np.random.default_rng(0).bytes(WHOLE_FILE_BYTES_MAX + 1)])
     assert len(corpus.train) + len(corpus.held_out) == WHOLE_FILE_BYTES_MAX + 1
-    assert len(corpus.held_out) >= PIECE_BYTES or len(corpus.held_out) == 1
+    assert len(corpus.held_out) >= UNIT_BYTES or len(corpus.held_out) == 1
 
 
 def test_one_short_file_is_enough(tmp_path: Path) -> None:
@@ -81,16 +81,16 @@ def test_one_short_file_is_enough(tmp_path: Path) -> None:
     assert 0.08 < len(corpus.held_out) / file.stat().st_size < 0.2
 
 
-def test_records_are_read_as_plain_text(tmp_path: Path) -> None:
+def test_examples_are_read_as_plain_text(tmp_path: Path) -> None:
     turns = [{"role": "user", "content": "Why?"}, {"role": "assistant", "content": "So."}]
-    records = [
+    examples = [
         {"text": "a text"},
         {"messages": turns},
         {"prompt": "2 + 2 = ", "completion": "4"},
         {"text": "b"},
     ]
     file = tmp_path / "a.jsonl"
-    file.write_text("".join(json.dumps(record) + "\n" for record in records))
+    file.write_text("".join(json.dumps(example) + "\n" for example in examples))
     corpus = Corpus.load("jsonl", file)
     text = corpus.train.tobytes() + corpus.held_out.tobytes()
     assert sorted(text.decode().split("\n")) == sorted(
@@ -98,15 +98,13 @@ def test_records_are_read_as_plain_text(tmp_path: Path) -> None:
     )
 
 
-def test_more_text_than_memory_should_hold_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_too_much_text_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gossamer.training.data.corpus, "TEXT_BYTES_MAX", 1000)
     with pytest.raises(DataError, match="too much text"):
         Corpus.load("text", write_stories(tmp_path / "texts"))
 
 
-def test_a_corpus_never_has_the_home_of_its_node(tmp_path: Path) -> None:
+def test_corpus_excludes_the_nodes_home(tmp_path: Path) -> None:
     home = write_stories(tmp_path / "home")
     (tmp_path / "a.txt").write_text(story(99))
     assert Corpus.load("text", tmp_path, without=home).summary.startswith("1 file: ")
@@ -114,7 +112,7 @@ def test_a_corpus_never_has_the_home_of_its_node(tmp_path: Path) -> None:
         Corpus.load("text", home, without=home)
 
 
-def test_a_cap_on_held_out_text_changes_its_digest_and_nothing_else() -> None:
+def test_held_out_limit_changes_only_the_held_out_text() -> None:
     corpus = Corpus.of(TEXTS)
     capped = corpus.evaluated_on(100)
     assert capped.held_out.tobytes() == corpus.held_out.tobytes()[:100]
@@ -123,7 +121,7 @@ def test_a_cap_on_held_out_text_changes_its_digest_and_nothing_else() -> None:
     assert corpus.evaluated_on(1 << 20).held_out_digest == corpus.held_out_digest
 
 
-def test_parts_are_disjoint_and_together_everything() -> None:
+def test_parts_are_disjoint_and_complete() -> None:
     corpus = Corpus.of(TEXTS)
     parts = [corpus.part((k, 7)) for k in range(1, 8)]
     assert b"".join(part.tobytes() for part in parts) == corpus.train.tobytes()
@@ -142,13 +140,13 @@ def test_batches_are_a_pure_function_of_seed_and_number() -> None:
     assert not np.array_equal(TextBatches(text, seed=b"other", batch=3, context=8).at(0), batches[0])
 
 
-def test_a_batch_fixed_for_ever() -> None:
+def test_batch_offsets_are_stable() -> None:
     text = np.arange(200, dtype=np.uint8)
     batch = TextBatches(text, seed=b"seed", batch=4, context=2).at(0)
     assert batch[:, 0].tolist() == [196, 187, 42, 129]
 
 
-def test_missing_empty_and_short_text_are_answered_with_what_to_do(tmp_path: Path) -> None:
+def test_missing_empty_and_short_text_raise_helpful_errors(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "one.txt").write_bytes(b"short")
     cases = [

@@ -1,4 +1,4 @@
-"""About a tenth of the bytes is held out, of the same documents at every member, however many there are."""
+"""About a tenth of the bytes is held out, and members hold out the same documents."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from tests.training.data_files import story
 
 
 def split(documents: list[Document]) -> tuple[set[bytes], set[bytes]]:
-    """What is learned from, and what is held out."""
-    found = Split.of(documents)
-    pieces = list(found.pieces(documents))
-    train = {piece.text for number, piece in pieces if found.train[number]}
-    held_out = {piece.text for number, piece in pieces if found.held_out[number]}
+    """Return the training passages and the held-out passages."""
+    result = Split.of(documents)
+    passages = list(result.pieces(documents))
+    train = {passage.text for number, passage in passages if result.train[number]}
+    held_out = {passage.text for number, passage in passages if result.held_out[number]}
     assert train
     assert held_out
     assert not train & held_out
-    assert b"".join(piece.text for _, piece in pieces) == b"".join(map(plain, documents))
+    assert b"".join(passage.text for _, passage in passages) == b"".join(map(plain, documents))
     return train, held_out
 
 
@@ -29,7 +29,7 @@ def share(documents: list[Document]) -> float:
     return sum(map(len, held_out)) / sum(map(len, train | held_out))
 
 
-def noted(count: int, characters: int) -> list[Document]:
+def short_texts(count: int, characters: int) -> list[Document]:
     return [Text(f"{number:04}" + "x" * (characters - 4)) for number in range(count)]
 
 
@@ -39,11 +39,11 @@ def noted(count: int, characters: int) -> list[Document]:
         [Text(story(1, 1200))],
         [Text(story(1, 20))],
         [Text(story(1, 30_000))],
-        [Text(story(1, 1800)), *noted(3, 60)],
+        [Text(story(1, 1800)), *short_texts(3, 60)],
         [Text("".join(map(str, range(30_000))))],
         [Text("今日は雨" * 10 + str(number)) for number in range(200)] + [Text("abc" * 1000)],
-        noted(12, 900),
-        noted(3000, 50),
+        short_texts(12, 900),
+        short_texts(3000, 50),
         [Text(story(number, 3 + number**2 % 97)) for number in range(60)],
     ],
     ids=["80 KiB", "1 KiB", "2 MiB", "book and notes", "no lines", "two alphabets", "dozen", "many", "mixed"],
@@ -66,23 +66,23 @@ def test_order_and_repetition_change_nothing() -> None:
     assert split(mixed) == split(documents)
 
 
-def test_members_with_other_documents_hold_out_nearly_the_same_ones() -> None:
+def test_members_with_overlapping_data_hold_out_nearly_the_same_documents() -> None:
     rng = random.Random(0)
-    documents = noted(4000, 200)
+    documents = short_texts(4000, 200)
     mine, yours = rng.sample(documents, 2500), rng.sample(documents, 3000)
-    (learned, held), (learned_too, held_too) = split(mine), split(yours)
-    assert len(held & learned_too) + len(held_too & learned) < 0.1 * len(held & held_too)
+    (train, held), (train_too, held_too) = split(mine), split(yours)
+    assert len(held & train_too) + len(held_too & train) < 0.1 * len(held & held_too)
 
 
-def test_only_the_last_piece_of_a_text_ends_it() -> None:
+def test_only_the_last_passage_ends_a_text() -> None:
     for ends in (True, False):
         text = Text(story(0, 400), ends=ends)
-        found = Split.of([text])
-        pieces = [piece.document for _, piece in found.pieces([text])]
-        assert len(pieces) > 10
-        assert [piece.ends for piece in pieces if isinstance(piece, Text)] == [False] * (len(pieces) - 1) + [
-            ends
-        ]
+        result = Split.of([text])
+        passages = [passage.document for _, passage in result.pieces([text])]
+        assert len(passages) > 10
+        assert [passage.ends for passage in passages if isinstance(passage, Text)] == [False] * (
+            len(passages) - 1
+        ) + [ends]
 
 
 def test_one_short_document_is_refused() -> None:
@@ -93,8 +93,8 @@ def test_one_short_document_is_refused() -> None:
 
 
 def test_data_that_change_while_they_are_read_are_refused() -> None:
-    documents = noted(30, 100)
-    found = Split.of(documents)
+    documents = short_texts(30, 100)
+    result = Split.of(documents)
     for changed in (documents[:-1], [*documents, Text("more")], [Text("other"), *documents[1:]]):
         with pytest.raises(DataError, match="changed"):
-            list(found.pieces(changed))
+            list(result.pieces(changed))

@@ -1,4 +1,4 @@
-"""The same examples give the same data anywhere; nothing held out is trained on; bad files are named, not believed."""
+"""Labelled data are loaded deterministically, split without overlap, and rejected with helpful errors."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def test_data_does_not_depend_on_order_repetition_or_the_integer_type_of_labels(
     assert 10 < len(data.held_out) < 60
 
 
-def test_an_example_keeps_its_label_and_is_never_both_learned_from_and_held_out(tmp_path: Path) -> None:
+def test_examples_keep_their_labels_and_are_in_exactly_one_split(tmp_path: Path) -> None:
     data = load(saved(tmp_path, x=X, y=Y))
     assert rows(data.train) | rows(data.held_out) == rows(Examples(X, Y))
     assert not rows(data.train) & rows(data.held_out)
 
 
-def test_features_are_read_in_every_type_of_number(tmp_path: Path) -> None:
+def test_features_can_have_any_numeric_dtype(tmp_path: Path) -> None:
     expected = load(saved(tmp_path, x=X, y=Y)).train.x
     for x in (X.astype(np.float64), X.astype(">f4"), np.asfortranarray(X), X.reshape(300, 5, 1)):
         assert np.array_equal(load(saved(tmp_path, x=x, y=Y)).train.x, expected)
@@ -67,7 +67,7 @@ def test_features_are_read_in_every_type_of_number(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [np.uint8, np.int64, ">u2"])
-def test_pixels_are_scaled_and_it_says_so(tmp_path: Path, kind: str) -> None:
+def test_pixels_are_scaled_with_a_remark(tmp_path: Path, kind: str) -> None:
     pixels = RNG.integers(0, 256, (300, 5))
     data = load(
         saved(tmp_path, x=pixels.astype(kind), y=Y, x_test=pixels[:20].astype(kind) // 4, y_test=Y[:20])
@@ -78,22 +78,20 @@ def test_pixels_are_scaled_and_it_says_so(tmp_path: Path, kind: str) -> None:
     assert "pixels from 0 to 255 are scaled to 0 to 1" in data.summary
 
 
-def test_whole_numbers_that_may_be_anything_are_refused(tmp_path: Path) -> None:
-    for x, said in [(np.arange(1500) % 17, "0 to 16"), (np.arange(1500) - 9, "-9 to 1,490")]:
-        with pytest.raises(DataError, match=said) as caught:
+def test_integers_of_unknown_scale_are_rejected(tmp_path: Path) -> None:
+    for x, expected in [(np.arange(1500) % 17, "0 to 16"), (np.arange(1500) - 9, "-9 to 1,490")]:
+        with pytest.raises(DataError, match=expected) as caught:
             load(saved(tmp_path, x=x.reshape(300, 5), y=Y))
         assert "x=x / " in caught.value.fix
 
 
-def test_large_features_are_taken_with_a_hint(tmp_path: Path) -> None:
+def test_large_features_are_accepted_with_a_hint(tmp_path: Path) -> None:
     assert load(saved(tmp_path, x=X, y=Y)).summary.endswith("held out")
     data = load(saved(tmp_path, x=X.clip(0, 1) * 255, y=Y))
-    assert data.summary.endswith(
-        "features go up to 255, and models learn better from 0 to 1: divide x by 255"
-    )
+    assert "divide x by 255" in data.summary
 
 
-def test_images_are_read_as_datasets_have_them(tmp_path: Path) -> None:
+def test_image_arrays_are_flattened(tmp_path: Path) -> None:
     images = RNG.integers(0, 256, (300, 1, 5), np.uint8)
     data = load(saved(tmp_path, x_train=images, y_train=Y, x_test=images[:9], y_test=Y[:9]))
     assert len(data.held_out) == 9
@@ -114,13 +112,13 @@ def test_images_are_read_as_datasets_have_them(tmp_path: Path) -> None:
         ("arr_0", "arr_1"),  # numpy.savez(FILE, x, y)
     ],
 )
-def test_arrays_may_have_the_names_that_data_sets_give_them(tmp_path: Path, names: tuple[str, str]) -> None:
+def test_common_array_names_are_accepted(tmp_path: Path, names: tuple[str, str]) -> None:
     data = load(saved(tmp_path, **{names[0]: X, names[1]: Y}))
     assert data.held_out_digest == load(saved(tmp_path, x=X, y=Y)).held_out_digest
     assert f"are {names[0]}" in data.summary
 
 
-def test_a_test_set_is_found_by_other_names_too_and_a_validation_set_is_told_of(tmp_path: Path) -> None:
+def test_test_set_is_found_and_validation_set_is_reported(tmp_path: Path) -> None:
     arrays = {"train_images": X[9:], "train_labels": Y[9:], "test_images": X[:9], "test_labels": Y[:9]}
     data = load(saved(tmp_path, **arrays, val_images=X, val_labels=Y))
     assert rows(data.held_out) == rows(Examples(X[:9], Y[:9]))
@@ -128,13 +126,13 @@ def test_a_test_set_is_found_by_other_names_too_and_a_validation_set_is_told_of(
     assert data.summary.endswith("not used: val_images, val_labels")
 
 
-def test_documented_names_go_before_others(tmp_path: Path) -> None:
+def test_documented_names_take_precedence(tmp_path: Path) -> None:
     names = np.array(["a", "b", "c"])
     data = load(saved(tmp_path, data=X[:7], x=X, labels=names, y=Y))
     assert data.held_out_digest == load(saved(tmp_path, x=X, y=Y)).held_out_digest
 
 
-def test_what_may_be_either_is_refused_by_name(tmp_path: Path) -> None:
+def test_ambiguous_arrays_are_rejected_by_name(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="x may be images or features") as caught:
         load(saved(tmp_path, images=X, features=X + 1, y=Y))
     assert "numpy.savez" in caught.value.fix
@@ -142,7 +140,7 @@ def test_what_may_be_either_is_refused_by_name(tmp_path: Path) -> None:
         load(saved(tmp_path, x=X, labels=Y, target=Y[::-1]))
     with pytest.raises(DataError, match="there is no array x in it, only pictures, y"):
         load(saved(tmp_path, pictures=X, y=Y))
-    # scikit-learn's digits have the same numbers twice, and the names of the classes.
+    # scikit-learn's digits store the same numbers twice, plus the class names.
     same = {"data": X, "images": X.reshape(300, 5, 1), "target": Y, "target_names": np.array(["a", "b", "c"])}
     assert len(load(saved(tmp_path, **same)).held_out) > 9
     assert len(load(saved(tmp_path, x=X, target=Y, label=Y.astype(str))).held_out) > 9
@@ -164,20 +162,18 @@ def test_what_may_be_either_is_refused_by_name(tmp_path: Path) -> None:
     ],
     ids=["floats", "column", "row", "one-hot", "one-hot bits", "digits", "bytes", "big-endian", "from 1", "from 1.0"],
 )  # fmt: skip
-def test_labels_are_the_same_however_they_are_written(
-    tmp_path: Path, labels: Callable[[np.ndarray], np.ndarray]
-) -> None:
+def test_label_formats_are_equivalent(tmp_path: Path, labels: Callable[[np.ndarray], np.ndarray]) -> None:
     expected = load(saved(tmp_path, x=X, y=Y, x_test=X[:50], y_test=Y[:50]))
     data = load(saved(tmp_path, x=X, y=labels(Y), x_test=X[:50], y_test=labels(Y[:50])))
     assert data.train.y.tolist() == expected.train.y.tolist()
     assert data.held_out_digest == expected.held_out_digest
-    assert ("counted from 1 to 3 are counted from 0" in data.summary) == (labels(Y).astype(float).max() == 3)
+    assert ("1 to 3 are renumbered" in data.summary) == (labels(Y).astype(float).max() == 3)
 
 
-def test_classes_that_may_be_counted_from_1_are_taken_as_they_are_with_a_hint(tmp_path: Path) -> None:
+def test_labels_without_class_0_are_kept_with_a_hint(tmp_path: Path) -> None:
     data = load(saved(tmp_path, x=X, y=Y % 2 + 1))
     assert set(data.train.y) == {1, 2}
-    assert data.summary.endswith("no example is of class 0; classes are counted from 0")
+    assert "no example has class 0" in data.summary
 
 
 @pytest.mark.parametrize(
@@ -187,18 +183,18 @@ def test_classes_that_may_be_counted_from_1_are_taken_as_they_are_with_a_hint(tm
         ({"y": Y * 2}, "classes = 5 under [model]"),
         ({"y": Y % 2 * 2 - 1}, "y=(y > 0).astype(int)"),
         ({"x": X.T}, "numpy.moveaxis(x, -1, 0)"),
-        ({"x": RNG.integers(0, 90, (300, 5), np.uint8)}, "x / 255 where they are pixels"),
+        ({"x": RNG.integers(0, 90, (300, 5), np.uint8)}, "x / 255"),
         ({"y": Y.astype(object)}, "y.astype(int)"),
         ({"x": np.where(X[7, 2] == X, np.nan, X)}, "numpy.isfinite(x)"),
     ],
 )
-def test_what_would_mend_a_file_is_told(tmp_path: Path, change: Arrays, fix: str) -> None:
+def test_error_says_how_to_repair_the_file(tmp_path: Path, change: Arrays, fix: str) -> None:
     with pytest.raises(DataError) as caught:
         load(saved(tmp_path, **{"x": X, "y": Y} | change))
     assert fix in caught.value.fix
 
 
-def test_a_file_next_to_what_was_named_is_proposed(tmp_path: Path) -> None:
+def test_error_suggests_a_nearby_file(tmp_path: Path) -> None:
     file = saved(tmp_path, x=X, y=Y)
     for near in (tmp_path, file.with_suffix("")):
         with pytest.raises(DataError, match="cannot read") as caught:
@@ -206,7 +202,7 @@ def test_a_file_next_to_what_was_named_is_proposed(tmp_path: Path) -> None:
         assert caught.value.fix == f"did you mean {file}?"
 
 
-def test_a_test_set_in_the_file_is_what_is_held_out_and_is_not_learned_from(tmp_path: Path) -> None:
+def test_test_set_is_held_out_and_not_trained_on(tmp_path: Path) -> None:
     data = load(saved(tmp_path, x=X, y=Y, x_test=X[:40], y_test=Y[:40]))
     assert rows(data.held_out) == rows(Examples(X[:40], Y[:40]))
     assert rows(data.train) == rows(Examples(X[40:], Y[40:]))
@@ -219,7 +215,7 @@ def test_something_is_always_held_out() -> None:
         assert (len(data.train), len(data.held_out)) == (1, 1)
 
 
-def test_a_cap_on_held_out_examples_changes_the_digest_and_nothing_else(tmp_path: Path) -> None:
+def test_held_out_limit_changes_only_the_held_out_examples(tmp_path: Path) -> None:
     data = load(saved(tmp_path, x=X, y=Y))
     capped = data.evaluated_on(5)
     assert capped.held_out.x.tobytes() == data.held_out.x[:5].tobytes()
@@ -227,7 +223,7 @@ def test_a_cap_on_held_out_examples_changes_the_digest_and_nothing_else(tmp_path
     assert capped.held_out_digest != data.held_out_digest == data.evaluated_on(10_000).held_out_digest
 
 
-def test_parts_are_disjoint_and_together_everything(tmp_path: Path) -> None:
+def test_parts_are_disjoint_and_complete(tmp_path: Path) -> None:
     data = load(saved(tmp_path, x=X, y=Y))
     parts = [data.part((k, 7)) for k in range(1, 8)]
     assert b"".join(part.x.tobytes() for part in parts) == data.train.x.tobytes()
@@ -247,7 +243,7 @@ def test_batches_are_a_pure_function_of_seed_and_number() -> None:
         assert batches.at(0).x.shape == (4, 5)
 
 
-def test_a_batch_fixed_for_ever() -> None:
+def test_batch_sampling_is_stable() -> None:
     x = np.arange(200, dtype=np.float32)[:, None]
     batch = LabelledBatches(Examples(x, np.zeros(200, np.int64)), seed=b"seed", batch=4, preference=None).at(
         0
@@ -255,7 +251,7 @@ def test_a_batch_fixed_for_ever() -> None:
     assert batch.x[:, 0].tolist() == [26, 105, 96, 159]
 
 
-def test_a_preference_decides_the_classes_and_those_without_examples_are_left_out() -> None:
+def test_preference_weights_the_classes_that_have_examples() -> None:
     y = np.repeat([0, 1, 3], [10, 80, 10])
     examples = Examples(np.arange(100, dtype=np.float32)[:, None], y)
     batch = LabelledBatches(examples, seed=b"s", batch=4000, preference=(0.25, 0.0, 0.5, 0.25)).at(1)
@@ -278,13 +274,13 @@ def test_a_preference_decides_the_classes_and_those_without_examples_are_left_ou
         (lambda arrays: arrays.update(y_test=Y), "no array x_test"),
         (
             lambda arrays: arrays.update(x=X.astype(np.complex64)),
-            "complex64 (300, 5), the model takes numbers (n, 5)",
+            "complex64 (300, 5), but the model takes numbers (n, 5)",
         ),
         (lambda arrays: arrays.update(x=X.astype(np.float64) * 1e300), "not finite"),
         (lambda arrays: arrays.update(x=X[:, :4]), "(300, 4)"),
         (lambda arrays: arrays.update(x=X[0]), "(5,)"),
         (lambda arrays: arrays.update(y=Y[:-1]), "(299,)"),
-        (lambda arrays: arrays.update(y=Y + 0.5), "in row 0, which is no class"),
+        (lambda arrays: arrays.update(y=Y + 0.5), "in row 0"),
         (lambda arrays: arrays.update(y=np.where(np.arange(300) == 7, np.nan, Y)), "nan in row 7"),
         (lambda arrays: arrays.update(y=Y + 1j), "complex128 (300,), expected integers"),
         (lambda arrays: arrays.update(y=np.stack([Y, Y], 1)), "(300, 2), expected integers"),
@@ -297,12 +293,12 @@ def test_a_preference_decides_the_classes_and_those_without_examples_are_left_ou
         (lambda arrays: arrays.update(y=np.full(300, 2**64 - 1, np.uint64)), "outside 0 to 2"),
         (lambda arrays: arrays.update(x=np.where(X[7, 2] == X, np.float32(np.nan), X)), "not finite"),
         (lambda arrays: arrays.update(x=np.where(X[7, 2] == X, np.float32(np.inf), X)), "not finite"),
-        (lambda arrays: arrays.update(x=X[:1], y=Y[:1]), "too few different examples: 0 to learn from, 1"),
-        (lambda arrays: arrays.update(x=X[:0], y=Y[:0]), "too few different examples: 0 to learn from, 0"),
+        (lambda arrays: arrays.update(x=X[:1], y=Y[:1]), "distinct examples: 0 to learn from, 1"),
+        (lambda arrays: arrays.update(x=X[:0], y=Y[:0]), "distinct examples: 0 to learn from, 0"),
         (lambda arrays: arrays.update(x=np.array([{}], object)), "pickle"),
     ],
 )
-def test_arrays_that_are_not_labelled_examples_are_named(
+def test_invalid_arrays_are_named_in_the_error(
     tmp_path: Path, change: Callable[[Arrays], object], what: str
 ) -> None:
     arrays: Arrays = {"x": X, "y": Y}
@@ -313,7 +309,7 @@ def test_arrays_that_are_not_labelled_examples_are_named(
     assert caught.value.fix
 
 
-def test_missing_files_and_files_of_another_kind_are_answered_with_what_to_do(tmp_path: Path) -> None:
+def test_missing_and_non_npz_files_raise_helpful_errors(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no archive")
     np.save(tmp_path / "one.npy", X)
     with zipfile.ZipFile(tmp_path / "zip", "w") as archive:
@@ -331,7 +327,7 @@ def test_missing_files_and_files_of_another_kind_are_answered_with_what_to_do(tm
         assert caught.value.fix
 
 
-def test_a_file_that_unpacks_to_too_much_is_refused_unread(
+def test_oversized_file_is_rejected_before_decompression(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "bomb.npz"
@@ -346,7 +342,7 @@ def test_a_file_that_unpacks_to_too_much_is_refused_unread(
         load(path)
 
 
-def test_a_shape_that_the_file_has_no_bytes_for_is_refused(tmp_path: Path) -> None:
+def test_shape_larger_than_the_file_is_rejected(tmp_path: Path) -> None:
     header = io.BytesIO()
     np.lib.format.write_array_header_1_0(
         header, {"descr": "<f4", "fortran_order": False, "shape": (1 << 40, 5)}
@@ -358,14 +354,14 @@ def test_a_shape_that_the_file_has_no_bytes_for_is_refused(tmp_path: Path) -> No
 
 
 def test_damaged_files_are_refused(tmp_path: Path) -> None:
-    """Whatever byte of a small file is changed: it loads to valid data, or a DataError says why not."""
+    """After any single-byte corruption, the file either loads as valid data or raises DataError."""
     whole = saved(tmp_path, x=X[:4], y=Y[:4]).read_bytes()
     rng = random.Random(0)
     path = tmp_path / "damaged.npz"
     refused = 0
     for _ in range(400):
-        place = rng.randrange(len(whole))
-        path.write_bytes(whole[:place] + bytes([rng.randrange(256)]) + whole[place + 1 :])
+        offset = rng.randrange(len(whole))
+        path.write_bytes(whole[:offset] + bytes([rng.randrange(256)]) + whole[offset + 1 :])
         try:
             assert np.isfinite(load(path).train.x).all()
         except DataError:

@@ -1,4 +1,4 @@
-"""Records are the same documents in every format; what is broken is named with its file and line."""
+"""Every file format yields the same documents, and errors name the file and line."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ Write = Callable[[Path], None]
 
 
 def read(path: Path) -> tuple[list[Document], Account]:
-    account = Account()
-    records = Records(path, find_files(path, None, account))
-    documents = list(records.documents(account))
-    assert list(records.documents(Account())) == documents
-    return documents, account
+    report = Account()
+    files = Records(path, find_files(path, None, report))
+    documents = list(files.documents(report))
+    assert list(files.documents(Account())) == documents
+    return documents, report
 
 
 def lines(rows: list[Any], **how: Any) -> str:
@@ -74,18 +74,18 @@ def zstandard(path: Path) -> None:
         stream.write(lines(ROWS).encode())
 
 
-SAID = ['"Come here, all of you.', 'I said now."', '"Hello there," she said.', 'He said "no"', "Nothing."]
+LINES = ['"Come here, all of you.', 'I said now."', '"Hello there," she said.', 'He said "no"', "Nothing."]
 
 
-def test_quotation_marks_are_text_where_a_program_encloses_nothing_in_them(tmp_path: Path) -> None:
-    """As a spreadsheet on the web writes tabs."""
+def test_quotation_marks_in_unquoted_tsv_are_text(tmp_path: Path) -> None:
+    """Online spreadsheets export TSV this way."""
     file = tmp_path / "a.tsv"
     for head, start in (("page\ttext", "7\t"), ("text", "")):
-        file.write_text("\n".join([head, *(start + said for said in SAID)]) + "\n")
-        assert read(file)[0] == [Text(said) for said in SAID]
+        file.write_text("\n".join([head, *(start + line for line in LINES)]) + "\n")
+        assert read(file)[0] == [Text(line) for line in LINES]
 
 
-def test_one_column_of_a_table_with_tabs_may_have_commas_and_lines(tmp_path: Path) -> None:
+def test_single_column_tsv_may_contain_commas_and_newlines(tmp_path: Path) -> None:
     (tmp_path / "a.tsv").write_text('text\nOne, two\n"Three\nfour"\n')
     assert read(tmp_path / "a.tsv")[0] == [Text("One, two"), Text("Three\nfour")]
 
@@ -121,15 +121,13 @@ def test_every_format_gives_the_same_documents(
 ) -> None:
     monkeypatch.setattr(gossamer.training.data.structured_files, "BLOCK", 100)
     write(tmp_path / name)
-    documents, account = read(tmp_path / name)
+    documents, report = read(tmp_path / name)
     assert documents == [Text(text) for text in TEXTS]
-    assert (account.files, account.documents, account.left_out) == (1, 40, "")
+    assert (report.files, report.documents, report.left_out) == (1, 40, "")
 
 
 @pytest.mark.parametrize(("name", "delimiter"), [("a.tsv", "\t"), ("a.csv", ";")])
-def test_words_of_a_text_are_not_taken_for_names_of_columns(
-    tmp_path: Path, name: str, delimiter: str
-) -> None:
+def test_data_rows_are_not_mistaken_for_a_header(tmp_path: Path, name: str, delimiter: str) -> None:
     long = "word " * 40_000
     rows = [
         ("prompt", "completion"),
@@ -141,7 +139,7 @@ def test_words_of_a_text_are_not_taken_for_names_of_columns(
     assert documents == [Completion(*row) for row in rows[1:]]
 
 
-def test_a_record_is_a_conversation_a_completion_or_a_text(tmp_path: Path) -> None:
+def test_example_is_a_conversation_a_completion_or_a_text(tmp_path: Path) -> None:
     asked, answered = {"role": "user", "content": "Why?"}, {"role": "assistant", "content": "So."}
     parts = {"role": "User", "content": [{"type": "text", "text": "Wh"}, {"type": "text", "text": "y?"}]}
     talk = Conversation((Message("user", "Why?"), Message("assistant", "So.")))
@@ -158,89 +156,89 @@ def test_a_record_is_a_conversation_a_completion_or_a_text(tmp_path: Path) -> No
         ),
     ]
     file = tmp_path / "a.jsonl"
-    file.write_text(lines([record for record, _ in cases]))
+    file.write_text(lines([example for example, _ in cases]))
     assert read(file)[0] == [document for _, document in cases]
     messages = [{"messages": [asked, answered]}, {"messages": [parts | {"content": "Why?"}, answered]}]
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(messages), tmp_path / "a.parquet")
     assert read(tmp_path / "a.parquet")[0] == [talk, talk]
 
 
-def test_a_few_broken_records_are_left_out_and_named(tmp_path: Path) -> None:
+def test_a_few_malformed_examples_are_skipped_and_reported(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     tool = {"messages": [{"role": "user", "content": "?"}, {"role": "assistant", "content": None}]}
     file.write_text(lines(ROWS) + '{"text": "torn\n{"text": " "}\n' + lines([tool]))
-    documents, account = read(file)
+    documents, report = read(file)
     assert len(documents) == 40
     assert (
-        account.left_out
-        == "2 broken records (a.jsonl line 41, a.jsonl line 43), 1 empty record (a.jsonl line 42)"
+        report.left_out
+        == "2 malformed examples (a.jsonl line 41, a.jsonl line 43), 1 empty example (a.jsonl line 42)"
     )
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "said"),
+    ("name", "text", "expected"),
     [
         ("a.jsonl", '{"instruction": "a", "output": "b"}\n' * 9, "the keys instruction, output"),
         ("a.csv", "instruction;output\na;b\n", "a.csv has the keys instruction, output"),
         (
             "a.jsonl",
             lines(ROWS[:4]) + "{'text': 1}\n",
-            "1 record of 5 in a.jsonl cannot be used, line 5: no JSON",
+            "1 example of 5 in a.jsonl cannot be used, line 5: not JSON",
         ),
-        ("a.jsonl", '{"text": 5}\n', "line 1: its text is no string but a number"),
-        ("a.jsonl", "[1, 2]\n", "record 1: no object but a number"),
+        ("a.jsonl", '{"text": 5}\n', "line 1: its text is a number"),
+        ("a.jsonl", "[1, 2]\n", "example 1: a number"),
         ("a.jsonl", '{"messages": [{"content": "a"}]}\n', "message 1 has no role"),
-        ("a.jsonl", '{"messages": [{"role": "user", "content": "a"}]}\n', "the assistant says nothing"),
+        ("a.jsonl", '{"messages": [{"role": "user", "content": "a"}]}\n', "no assistant message"),
         ("a.jsonl", '{"prompt": "a", "completion": {}}\n', "not an object"),
         ("a.jsonl", "{" + '"a":{' * 100_000, "nested too deeply"),
-        ("a.json", json.dumps(ROWS)[:-9], "cannot read a.json: record 40 is no JSON"),
+        ("a.json", json.dumps(ROWS)[:-9], "a.json: example 40 is not JSON"),
         ("a.csv", "id,prompt,completion\n1,,b\n", "line 2: its prompt is empty"),
         (
             "a.csv",
             'text,n\na,1\n"b\nc,2\n',
-            "cannot read a.csv: a quotation mark that opens in line 3 is never closed",
+            "line 3 is never closed",
         ),
-        ("a.csv", "text\na, b\n", "line 2: it has 2 columns, the header 1"),
+        ("a.csv", "text\na, b\n", "line 2: it has 2 columns but the header has 1"),
         ("a.csv", "id,text\n", "a.csv is empty"),
-        ("a.parquet", "PAR1", "a.parquet is no Parquet file"),
-        ("a.txt", "text", "a.txt is none of .jsonl"),
+        ("a.parquet", "PAR1", "a.parquet is not a Parquet"),
+        ("a.txt", "text", "a.txt is not a .jsonl"),
         ("a.json", "", "1 empty file (a.json)"),
     ],
 )
-def test_a_file_that_is_all_wrong_is_refused_with_the_reason(
-    tmp_path: Path, name: str, text: str, said: str
+def test_malformed_file_is_rejected_with_the_reason(
+    tmp_path: Path, name: str, text: str, expected: str
 ) -> None:
     (tmp_path / name).write_text(text)
-    assert said in refusal(tmp_path / name)
+    assert expected in refusal(tmp_path / name)
 
 
-def test_a_parquet_file_without_the_expected_columns_names_those_it_has(tmp_path: Path) -> None:
+def test_parquet_error_lists_the_columns_found(tmp_path: Path) -> None:
     pyarrow.parquet.write_table(
         pyarrow.Table.from_pylist([{"question": "a", "answer": "b"}]), tmp_path / "a.parquet"
     )
     assert "a.parquet has the keys question, answer" in refusal(tmp_path / "a.parquet")
 
 
-def test_other_files_in_a_folder_are_left_out_by_name(tmp_path: Path) -> None:
+def test_other_files_in_a_folder_are_skipped_and_reported(tmp_path: Path) -> None:
     (tmp_path / "train.jsonl").write_text(lines(ROWS[:20]))
     (tmp_path / "more.csv").write_text("text\nanother\n")
     (tmp_path / "README.md").write_text("# Data")
     (tmp_path / "dataset_info.json").write_text(json.dumps({"features": {}}, indent=1))
-    documents, account = read(tmp_path)
+    documents, report = read(tmp_path)
     assert len(documents) == 21
-    assert account.files == 2
-    assert "2 files without records (README.md, dataset_info.json)" in account.left_out
+    assert report.files == 2
+    assert "2 files without examples (README.md, dataset_info.json)" in report.left_out
 
 
-def test_a_record_without_an_end_is_not_read_into_memory(
+def test_unterminated_example_is_not_read_into_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gossamer.training.data.structured_files, "RECORD_CHARACTERS_MAX", 1000)
+    monkeypatch.setattr(gossamer.training.data.structured_files, "EXAMPLE_CHARACTERS_MAX", 1000)
     monkeypatch.setattr(gossamer.training.data.structured_files, "BLOCK", 100)
-    for name, text, said in [
+    for name, text, expected in [
         ("a.jsonl", '{"text": "' + "a" * 2000, "line 1 is longer than 1,000 characters"),
-        ("a.json", '[{"text": "' + "a" * 2000, "record 1 is no JSON"),
+        ("a.json", '[{"text": "' + "a" * 2000, "example 1 is not JSON"),
         ("a.csv", 'text\n"' + "a" * 2000, "in line 2 is never closed"),
     ]:
         (tmp_path / name).write_text(text)
-        assert said in refusal(tmp_path / name)
+        assert expected in refusal(tmp_path / name)

@@ -1,4 +1,4 @@
-"""What is text is read alike however it was saved; what is none is left out by name, as is a node's own home."""
+"""Text is read identically in every encoding. Binary files and node homes are skipped."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ GERMAN = story(0)
 
 
 def read(path: Path, without: Path | None = None) -> tuple[list[str], Account]:
-    account = Account()
-    texts = Texts(path, find_files(path, without, account))
-    documents = [document.text for document in texts.documents(account) if isinstance(document, Text)]
+    report = Account()
+    texts = Texts(path, find_files(path, without, report))
+    documents = [document.text for document in texts.documents(report) if isinstance(document, Text)]
     assert [
         document.text for document in texts.documents(Account()) if isinstance(document, Text)
     ] == documents
-    return documents, account
+    return documents, report
 
 
 @pytest.mark.parametrize(
@@ -39,13 +39,13 @@ def read(path: Path, without: Path | None = None) -> tuple[list[str], Account]:
 def test_text_is_the_same_in_every_encoding(tmp_path: Path, encoding: str, newline: str) -> None:
     file = tmp_path / "a.txt"
     file.write_text(GERMAN, encoding, newline=newline)
-    documents, account = read(file)
+    documents, report = read(file)
     assert documents == [GERMAN]
-    assert ("Windows-1252: a.txt" in account.summary("")) == (encoding == "cp1252")
-    assert not account.left_out
+    assert ("Windows-1252: a.txt" in report.summary("")) == (encoding == "cp1252")
+    assert not report.left_out
 
 
-def test_a_guess_is_not_made_where_it_would_garble_the_text(tmp_path: Path) -> None:
+def test_non_western_code_pages_are_skipped(tmp_path: Path) -> None:
     for name, text, encoding in [
         ("russian", "Сегодня утром шёл дождь, и река поднялась.\n", "cp1251"),
         ("chinese", "今天早上下雨，河水上涨了。\n", "gb18030"),
@@ -54,9 +54,9 @@ def test_a_guess_is_not_made_where_it_would_garble_the_text(tmp_path: Path) -> N
     ]:
         (tmp_path / f"{name}.txt").write_text(text * 20, encoding)
         (tmp_path / f"{name}-utf-8.txt").write_text(text * 20, "utf-8")
-    documents, account = read(tmp_path)
+    documents, report = read(tmp_path)
     assert len(documents) == 4
-    assert account.left_out == (
+    assert report.left_out == (
         "4 files in unknown encodings: save them as UTF-8 (chinese.txt, japanese.txt, polish.txt and 1 more)"
     )
 
@@ -71,9 +71,7 @@ def test_a_guess_is_not_made_where_it_would_garble_the_text(tmp_path: Path) -> N
         ("a.jpg", "put text"),
     ],
 )
-def test_for_files_that_are_no_text_there_is_advice_that_helps(
-    tmp_path: Path, name: str, advice: str
-) -> None:
+def test_non_text_formats_get_specific_advice(tmp_path: Path, name: str, advice: str) -> None:
     (tmp_path / name).write_bytes(b"PK\x03\x04" + bytes(100))
     with pytest.raises(DataError, match="no text") as caught:
         read(tmp_path)
@@ -83,15 +81,15 @@ def test_for_files_that_are_no_text_there_is_advice_that_helps(
 def test_a_damaged_character_does_not_turn_utf_8_into_another_encoding(tmp_path: Path) -> None:
     file = tmp_path / "a.txt"
     file.write_bytes(GERMAN.encode() + b"caf\xe9\n")
-    documents, account = read(file)
+    documents, report = read(file)
     assert documents == [GERMAN + "caf\N{REPLACEMENT CHARACTER}\n"]
-    assert "with damaged characters: a.txt" in account.summary("")
+    assert "with damaged characters: a.txt" in report.summary("")
     file.write_text("a lone \N{REPLACEMENT CHARACTER} that was there before\n", "utf-8")
     assert "damaged" not in read(file)[1].summary("")
 
 
 def test_a_file_may_grow_while_it_is_read(tmp_path: Path) -> None:
-    """As a log does beside the texts."""
+    """For example, a log file next to the data."""
     file = tmp_path / "a.log"
     file.write_text(GERMAN)
     texts = Texts(tmp_path, find_files(tmp_path, None, Account()))
@@ -101,7 +99,7 @@ def test_a_file_may_grow_while_it_is_read(tmp_path: Path) -> None:
             log.write("one more line\n")
 
 
-def test_packed_text_is_unpacked_whatever_its_name(tmp_path: Path) -> None:
+def test_compressed_text_is_detected_by_content(tmp_path: Path) -> None:
     (tmp_path / "a.txt.gz").write_bytes(gzip.compress(GERMAN.encode()))
     (tmp_path / "b").write_bytes(gzip.compress(GERMAN.encode("utf-16")))
     with pyarrow.output_stream(str(tmp_path / "c.txt.zst"), compression="zstd") as stream:
@@ -109,7 +107,7 @@ def test_packed_text_is_unpacked_whatever_its_name(tmp_path: Path) -> None:
     assert read(tmp_path)[0] == [GERMAN] * 3
 
 
-def test_what_is_no_text_is_named(tmp_path: Path) -> None:
+def test_non_text_files_are_reported(tmp_path: Path) -> None:
     noise = random.Random(0).randbytes(20_000)
     write_stories(tmp_path / "texts", 2)
     (tmp_path / "photo.jpg").write_bytes(b"\xff\xd8\xff\xe0" + noise)
@@ -125,25 +123,23 @@ def test_what_is_no_text_is_named(tmp_path: Path) -> None:
     (tmp_path / "gone").symlink_to(tmp_path / "nowhere")
     (tmp_path / ".hidden").write_text(GERMAN)
     os.mkfifo(tmp_path / "pipe")
-    documents, account = read(tmp_path)
+    documents, report = read(tmp_path)
     assert len(documents) == 2
-    assert "7 files that are no text (" in account.left_out
-    assert "and 4 more" in account.left_out
-    assert "2 empty files (blank, empty)" in account.left_out
-    assert "1 damaged file (torn.gz)" in account.left_out
-    assert "1 file that cannot be opened (gone)" in account.left_out
-    assert account.left_out.isprintable()
+    assert "7 non-text files (" in report.left_out
+    assert "and 4 more" in report.left_out
+    assert "2 empty files (blank, empty)" in report.left_out
+    assert "1 damaged file (torn.gz)" in report.left_out
+    assert "1 file that cannot be opened (gone)" in report.left_out
+    assert report.left_out.isprintable()
 
 
-def test_a_file_that_unpacks_to_far_too_much_is_left_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_decompression_bomb_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gossamer.training.data.encodings, "UNPACKED_BYTES_FREE", 1 << 16)
     write_stories(tmp_path / "texts", 1)
     (tmp_path / "bomb.gz").write_bytes(gzip.compress(b"and so on\n" * 1_000_000))
-    documents, account = read(tmp_path)
+    documents, report = read(tmp_path)
     assert len(documents) == 1
-    assert account.left_out == "1 damaged file (bomb.gz)"
+    assert report.left_out == "1 damaged file (bomb.gz)"
 
 
 def test_a_node_never_reads_its_own_home(tmp_path: Path) -> None:
@@ -162,13 +158,13 @@ def test_a_node_never_reads_its_own_home(tmp_path: Path) -> None:
             read(path, home)
 
 
-def test_data_may_lie_beside_what_the_node_keeps(tmp_path: Path) -> None:
+def test_data_may_be_inside_the_home(tmp_path: Path) -> None:
     write_stories(tmp_path / "texts", 2)
     (tmp_path / "identity.key").write_text("secret\n")
     assert len(read(tmp_path / "texts", tmp_path)[0]) == 2
 
 
-def test_other_nodes_are_not_read_either(tmp_path: Path) -> None:
+def test_other_nodes_homes_are_skipped(tmp_path: Path) -> None:
     write_stories(tmp_path / "swarm", 2)
     (tmp_path / "swarm" / "testnet.json").write_text("{}")
     home = write_stories(tmp_path / "home", 2)
@@ -179,7 +175,7 @@ def test_other_nodes_are_not_read_either(tmp_path: Path) -> None:
         read(home)
 
 
-def test_links_are_followed_once(tmp_path: Path) -> None:
+def test_symlinks_are_followed_once(tmp_path: Path) -> None:
     texts = write_stories(tmp_path / "texts", 3)
     mine = tmp_path / "mine"
     mine.mkdir()
@@ -188,25 +184,23 @@ def test_links_are_followed_once(tmp_path: Path) -> None:
     assert len(read(mine)[0]) == 3
 
 
-def test_a_long_file_is_read_in_sections_that_end_with_lines(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_long_file_is_split_at_line_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gossamer.training.data.text_files, "SECTION_CHARACTERS", 1000)
     file = tmp_path / "a.txt"
     file.write_text(GERMAN)
-    documents, account = read(file)
+    documents, report = read(file)
     assert "".join(documents) == GERMAN
     assert len(documents) > 2
     assert all(document.endswith("\n") and len(document) <= 1000 for document in documents)
-    assert (account.files, account.documents) == (1, 1)
+    assert (report.files, report.documents) == (1, 1)
 
 
-def test_where_there_is_no_text_it_says_what_there_is(tmp_path: Path) -> None:
+def test_no_text_error_lists_the_skipped_files(tmp_path: Path) -> None:
     (tmp_path / "photo.jpg").write_bytes(bytes(range(256)))
     for path in (tmp_path, tmp_path / "photo.jpg"):
         with pytest.raises(DataError, match="no text") as caught:
             read(path)
-        assert "1 file that is no text (photo.jpg)" in caught.value.why
+        assert "1 non-text file (photo.jpg)" in caught.value.why
     with pytest.raises(DataError, match="No such file"):
         read(tmp_path / "missing")
     (tmp_path / "loop").symlink_to(tmp_path / "loop")

@@ -1,4 +1,4 @@
-"""From host arrays to tensors on a device: nothing that is read later may lie in memory that is free by then."""
+"""Asynchronous copies to a device never read host memory that has been freed."""
 
 from __future__ import annotations
 
@@ -15,22 +15,20 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(("kind", "later"), [("cpu", False), ("mps", False), ("xpu", False), ("cuda", True)])
-def test_only_cuda_copies_without_being_waited_for(
-    monkeypatch: pytest.MonkeyPatch, kind: str, later: bool
-) -> None:
-    """torch promises it for no other: on Apple's GPUs a batch may be overwritten before it is read."""
-    asked: list[Any] = []
+def test_only_cuda_copies_are_non_blocking(monkeypatch: pytest.MonkeyPatch, kind: str, later: bool) -> None:
+    """Torch guarantees this only for CUDA. On Apple GPUs, a batch could be overwritten before it is read."""
+    calls: list[Any] = []
 
     def to(tensor: torch.Tensor, device: torch.device, *, non_blocking: bool = False) -> torch.Tensor:
-        asked.append((device.type, non_blocking))
+        calls.append((device.type, non_blocking))
         return tensor
 
     monkeypatch.setattr(torch.Tensor, "to", to)
     on_device(np.arange(3), torch.device(kind))
-    assert asked == [(kind, later)]
+    assert calls == [(kind, later)]
 
 
-def test_no_other_place_copies_so() -> None:
+def test_no_other_module_uses_non_blocking_copies() -> None:
     packages = ("training", "node", "netsim", "cli", "gossip", "benchmarks")
     files = [file for package in packages for file in (ROOT / package).rglob("*.py")]
     assert [str(file.relative_to(ROOT)) for file in files if "non_blocking" in file.read_text("utf-8")] == [

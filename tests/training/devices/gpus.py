@@ -49,6 +49,6 @@ def fake_machine(folder, monkeypatch, *, nvidia_smi=None, pci=(), gfx=()):
 
 
 def _script(output):
-    """A row of two columns stands for a driver that does not know the field compute_cap."""
+    """A two-column row simulates a driver that does not know the field compute_cap."""
     refusal = """case "$1" in *compute_cap*) echo 'Field "compute_cap" is not a valid field to query.'; exit 2; esac"""
     return f'#!/bin/sh\n{refusal if output.count(",") == 1 else ""}\necho "{output}"\n'

@@ -51,7 +51,7 @@ def test_reason_and_fix(tmp_path, monkeypatch, found, installed, why, fix):
 
 
 def fake_torch(monkeypatch, installed, *, capability=None, gfx=""):
-    """Make torch answer as ``installed`` does beside a card; without ``capability`` it sees none."""
+    """Make torch behave like the ``installed`` build. Without ``capability``, it sees no GPU."""
     monkeypatch.setattr(torch.version, "cuda", installed.cuda and f"{installed.cuda}.0")
     monkeypatch.setattr(torch.version, "hip", "7.2" if installed.rocm else None)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)

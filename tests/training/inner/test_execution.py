@@ -1,4 +1,4 @@
-"""Pieces, activations computed twice and a compiler: the same steps in other ways."""
+"""Micro-batching, activation checkpointing and compilation do not change the result of training."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.training.conftest import TINY
 
-AS_IT_IS = Fit(
+BASELINE = Fit(
     base_dtype="fp32", autocast=False, checkpoint_activations=False, compile=False, rows=4, summary=""
 )
 
 
 @pytest.fixture
 def steps(corpus: Corpus) -> Callable[[Fit], tuple[float, Tensor]]:
-    """Loss and weights after a few steps with batches of 4 rows."""
+    """Run a few steps with batches of 4 rows, and return the loss and the weights."""
 
     def take(fit: Fit) -> tuple[float, Tensor]:
         spec = parse_run_spec(TINY)
@@ -41,17 +41,19 @@ def steps(corpus: Corpus) -> Callable[[Fit], tuple[float, Tensor]]:
 
 
 def changed(**changes: object) -> Fit:
-    return replace(AS_IT_IS, **changes)
+    return replace(BASELINE, **changes)
 
 
 @pytest.mark.parametrize(
     "fit",
     [changed(rows=1), changed(rows=3), changed(checkpoint_activations=True)],
-    ids=["one", "three", "twice"],
+    ids=["one", "three", "checkpointed"],
 )
-def test_steps_come_to_the_same(steps: Callable[[Fit], tuple[float, Tensor]], fit: Fit) -> None:
+def test_memory_plan_does_not_change_the_result(
+    steps: Callable[[Fit], tuple[float, Tensor]], fit: Fit
+) -> None:
     loss, weights = steps(fit)
-    expected_loss, expected = steps(AS_IT_IS)
+    expected_loss, expected = steps(BASELINE)
     assert loss == pytest.approx(expected_loss, rel=1e-5)
     assert torch.allclose(weights, expected, atol=1e-4)
 
@@ -61,83 +63,83 @@ def test_steps_come_to_the_same(steps: Callable[[Fit], tuple[float, Tensor]], fi
 def test_a_compiled_model_takes_the_same_steps(
     steps: Callable[[Fit], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch, backend: str
 ) -> None:
-    expected_loss, expected = steps(AS_IT_IS)
+    expected_loss, expected = steps(BASELINE)
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
     loss, weights = steps(changed(compile=True))
     assert loss == pytest.approx(expected_loss, rel=1e-5)
     assert torch.allclose(weights, expected, atol=1e-4)
 
 
-def test_training_goes_on_without_a_compiler_and_says_so_once(
+def test_missing_compiler_falls_back_with_one_warning(
     steps: Callable[[Fit], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_compiler(_: object) -> object:
         raise RuntimeError("no C++ compiler found\nand a long story")
 
-    said: list[dict[str, object]] = []
+    warnings: list[dict[str, object]] = []
     monkeypatch.setattr(torch, "compile", lambda model: no_compiler)
     monkeypatch.setattr(
-        trainer_module.log, "warning", lambda what, **more: said.append({"what": what, **more})
+        trainer_module.log, "warning", lambda what, **more: warnings.append({"what": what, **more})
     )
-    assert torch.equal(steps(changed(compile=True))[1], steps(AS_IT_IS)[1])
-    assert [line["reason"] for line in said] == ["no C++ compiler found"]
+    assert torch.equal(steps(changed(compile=True))[1], steps(BASELINE)[1])
+    assert [line["reason"] for line in warnings] == ["no C++ compiler found"]
 
 
-def test_a_batch_in_pieces_has_the_same_rows_and_targets() -> None:
+def test_micro_batches_cover_the_batch() -> None:
     tokens = torch.arange(5 * 3).view(5, 3)
     whole = (tokens, tokens + 1)
     assert list(in_pieces(whole, None)) == [whole]
     assert list(in_pieces(whole, 5)) == [whole]
-    pieces = list(in_pieces(whole, 2))
-    assert [len(inputs) for inputs, _ in pieces] == [2, 2, 1]
-    assert torch.equal(torch.cat([targets for _, targets in pieces]), tokens + 1)
+    parts = list(in_pieces(whole, 2))
+    assert [len(inputs) for inputs, _ in parts] == [2, 2, 1]
+    assert torch.equal(torch.cat([targets for _, targets in parts]), tokens + 1)
 
 
-def test_pieces_keep_each_target_with_its_place() -> None:
+def test_micro_batches_keep_targets_aligned_with_logit_indices() -> None:
     generator = torch.Generator().manual_seed(0)
     tokens = torch.randint(100, (7, 4), generator=generator)
-    learned = torch.rand((7, 4), generator=generator) < 0.4
-    learned[2:4] = False  # a piece of which nothing is learned
-    places = learned.flatten().nonzero().flatten()
+    mask = torch.rand((7, 4), generator=generator) < 0.4
+    mask[2:4] = False  # a micro-batch without targets
+    places = mask.flatten().nonzero().flatten()
     inputs = PackedInputs(tokens, torch.arange(4).expand(7, 4), places)
-    found = []
-    for piece, targets in in_pieces((inputs, tokens[learned]), 2):
-        assert piece.tokens.shape == piece.positions.shape
-        assert torch.equal(piece.tokens.flatten()[piece.places], targets)
-        found.append(targets)
-    assert torch.equal(torch.cat(found), tokens[learned])
-    without_places = list(in_pieces((inputs._replace(places=None), tokens), 3))
-    assert [len(piece.tokens) for piece, _ in without_places] == [3, 3, 1]
+    collected = []
+    for part, targets in in_pieces((inputs, tokens[mask]), 2):
+        assert part.tokens.shape == part.positions.shape
+        assert torch.equal(part.tokens.flatten()[part.places], targets)
+        collected.append(targets)
+    assert torch.equal(torch.cat(collected), tokens[mask])
+    dense = list(in_pieces((inputs._replace(places=None), tokens), 3))
+    assert [len(part.tokens) for part, _ in dense] == [3, 3, 1]
 
 
 def saved_bytes(model: GPT, tokens: Tensor) -> int:
-    """Of activations that are kept for the way back."""
-    kept: dict[int, Tensor] = {}
+    """Return the size of the activations that are saved for backward."""
+    saved: dict[int, Tensor] = {}
 
     def keep(tensor: Tensor) -> Tensor:
-        kept[tensor.untyped_storage().data_ptr()] = tensor
+        saved[tensor.untyped_storage().data_ptr()] = tensor
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
         loss = F.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten(), ignore_index=NOT_LEARNED)
-    total = sum(tensor.untyped_storage().nbytes() for tensor in kept.values())
+    total = sum(tensor.untyped_storage().nbytes() for tensor in saved.values())
     loss.backward()
     return total
 
 
-def test_a_compiled_model_is_shown_batches_of_one_shape() -> None:
+def test_dense_targets_have_a_fixed_shape() -> None:
     tokens, places = torch.arange(6).view(2, 3), torch.tensor([1, 5])
     inputs, targets = in_one_shape((PackedInputs(tokens, places=places), torch.tensor([7, 8])))
     assert inputs.places is None
     assert targets.tolist() == [[NOT_LEARNED, 7, NOT_LEARNED], [NOT_LEARNED, NOT_LEARNED, 8]]
 
 
-def test_activations_computed_twice_are_not_kept() -> None:
+def test_activation_checkpointing_saves_memory() -> None:
     spec = GptSpec(layers=8, width=32, heads=2, context=64)
     models = [GPT(spec, torch.Generator().manual_seed(0)) for _ in range(2)]
     checkpoint_layers(models[1])
     tokens = torch.randint(256, (4, 64), generator=torch.Generator().manual_seed(1))
-    kept, frugal = (saved_bytes(model, tokens) for model in models)
-    assert frugal < kept / 3
-    for whole, twice in zip(models[0].parameters(), models[1].parameters(), strict=True):
-        assert torch.allclose(whole.grad, twice.grad, atol=1e-6)
+    saved, checkpointed = (saved_bytes(model, tokens) for model in models)
+    assert checkpointed < saved / 3
+    for whole, recomputed in zip(models[0].parameters(), models[1].parameters(), strict=True):
+        assert torch.allclose(whole.grad, recomputed.grad, atol=1e-6)

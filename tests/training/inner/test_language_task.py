@@ -1,8 +1,4 @@
-"""A Hugging Face model learns from documents: as tokens, packed into rows, measured on what every model is measured on.
-
-The last tests are the whole of each mode: merging weights or adapters, and one byte for a pair of forward passes, where
-the order of records is of no account and what is exported is what transformers loads.
-"""
+"""Hugging Face tasks: tokenization, packing, held-out data, and end-to-end training in each mode."""
 
 from __future__ import annotations
 
@@ -55,7 +51,7 @@ def task_of(directory: Path, data: Path, part: tuple[int, int] | None = None) ->
 
 @pytest.fixture
 def text(tmp_path: Path) -> Path:
-    """A file of lines that a tiny model can learn."""
+    """A text file that a tiny model can learn."""
     rng = random.Random(0)
     file = tmp_path / "text.txt"
     file.write_text("".join(f"file {rng.randrange(999)} line {rng.randrange(99)}\n" for _ in range(12_000)))
@@ -109,7 +105,7 @@ def merging_task(directory: Path, data: Path, *, lora: str = "", source: str = "
 # --- documents and tokens ---------------------------------------------------------------------------------------------
 
 
-def test_targets_are_the_inputs_one_token_on(task: Task, text: Path) -> None:
+def test_targets_are_the_inputs_shifted_by_one_token(task: Task, text: Path) -> None:
     inputs, targets = task.batch(3)
     assert inputs.tokens.shape == inputs.positions.shape == targets.shape == (4, CONTEXT)
     follows = targets[:, :-1] != NOT_LEARNED
@@ -122,7 +118,7 @@ def test_targets_are_the_inputs_one_token_on(task: Task, text: Path) -> None:
     assert "1 file" in task.summary
 
 
-def test_what_is_held_out_is_that_of_every_model_of_text(task: Task, text: Path) -> None:
+def test_held_out_text_matches_the_byte_level_corpus(task: Task, text: Path) -> None:
     held_out = Corpus.load("text", text).evaluated_on(4096)
     assert task.held_out_bytes == len(held_out.held_out)
     assert task.held_out_digest == held_out.held_out_digest
@@ -134,7 +130,7 @@ def test_what_is_held_out_is_that_of_every_model_of_text(task: Task, text: Path)
     assert least == 1
 
 
-def test_it_writes_as_many_bytes_as_asked_for(task: Task) -> None:
+def test_sample_returns_the_requested_number_of_bytes(task: Task) -> None:
     weights = {name: parameter.detach() for name, parameter in task.model.named_parameters()}
     written = task.sample(weights, b"file 3", 50, 0.8)
     assert len(written) == 50
@@ -148,11 +144,11 @@ def test_a_tokenizer_of_another_model_is_refused(tmp_path: Path, text: Path) -> 
     larger = tokenizer()
     larger.add_tokens([f"more-{number}" for number in range(100)])
     larger.save(str(tmp_path / "model" / "tokenizer.json"))
-    with pytest.raises(PretrainedError, match="tokens up to number 399"):
+    with pytest.raises(PretrainedError, match="token ids up to 399"):
         task_of(tmp_path / "model", text)
 
 
-def test_a_node_without_data_says_so(tmp_path: Path) -> None:
+def test_missing_data_path_is_rejected(tmp_path: Path) -> None:
     save_model(tmp_path / "model")
     with pytest.raises(DataError, match="no path"):
         build_one_byte_task(
@@ -170,7 +166,7 @@ def test_a_node_without_data_says_so(tmp_path: Path) -> None:
 # --- the spec ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_spec_is_complete_or_says_that_it_is_not(tmp_path: Path) -> None:
+def test_spec_without_model_hashes_is_not_startable(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="which Hugging Face model") as caught:
         check_startable(spec_of())
     assert "--base DIRECTORY" in caught.value.fix
@@ -179,18 +175,18 @@ def test_a_spec_is_complete_or_says_that_it_is_not(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("toml", "said"),
+    ("toml", "expected"),
     [
         ('name = "x"\n[model]\nkind = "huggingface"\n', "shared"),
         (
             'name = "x"\ninit = "shared"\n[model]\nkind = "huggingface"\nparameters = 3\n[one_byte]\n',
-            "belong together",
+            "files_bytes",
         ),
         (
             'name = "x"\ninit = "shared"\n[model]\nkind = "huggingface"\n[one_byte]\nbase = "'
             + "ab" * 32
             + '"\n',
-            "of one model",
+            "one_byte.base",
         ),
         (
             'name = "x"\ninit = "shared"\n[model]\nkind = "huggingface"\ncontext = 65536\n'
@@ -199,8 +195,8 @@ def test_a_spec_is_complete_or_says_that_it_is_not(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_spec_that_makes_no_sense(toml: str, said: str) -> None:
-    with pytest.raises(SpecError, match=said):
+def test_invalid_huggingface_specs_are_rejected(toml: str, expected: str) -> None:
+    with pytest.raises(SpecError, match=expected):
         parse_run_spec(toml)
 
 
@@ -212,13 +208,13 @@ def chats(tmp_path: Path) -> Path:
     file = tmp_path / "chats.jsonl"
     with file.open("w") as opened:
         for number in range(300):
-            asked = {"role": "user", "content": f"file {number}?"}
-            answered = {"role": "assistant", "content": f"line {number % 10}"}
-            opened.write(json.dumps({"messages": [asked, answered]}) + "\n")
+            question = {"role": "user", "content": f"file {number}?"}
+            answer = {"role": "assistant", "content": f"line {number % 10}"}
+            opened.write(json.dumps({"messages": [question, answer]}) + "\n")
     return file
 
 
-def test_only_answers_are_learned_and_measured(tmp_path: Path, chats: Path) -> None:
+def test_loss_covers_only_answers(tmp_path: Path, chats: Path) -> None:
     save_model(tmp_path / "model", chat=CHATML)
     task = merging_task(tmp_path / "model", chats, source="jsonl")
     inputs, targets = task.batch(0)
@@ -242,7 +238,7 @@ def tokenizer_of(directory: Path) -> transformers.PreTrainedTokenizerFast:
     return transformers.AutoTokenizer.from_pretrained(directory, local_files_only=True)
 
 
-def test_a_model_without_chat_template_gets_one_and_says_so(tmp_path: Path, chats: Path) -> None:
+def test_model_without_chat_template_uses_the_fallback(tmp_path: Path, chats: Path) -> None:
     save_model(tmp_path / "model")
     task = merging_task(tmp_path / "model", chats, source="jsonl")
     assert isinstance(task, LanguageTask)
@@ -250,12 +246,14 @@ def test_a_model_without_chat_template_gets_one_and_says_so(tmp_path: Path, chat
     assert "no chat template" in task.summary
 
 
-# --- learning ---------------------------------------------------------------------------------------------------------
+# --- training ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 @pytest.mark.parametrize("lora", ["", "[model.lora]\nrank = 8", "[model.lora]\nrank = 8\nfreeze_a = true"])
-def test_a_trainer_teaches_it(tmp_path: Path, text: Path, kind: str, lora: str) -> None:
+def test_training_lowers_the_loss_and_keeps_frozen_weights(
+    tmp_path: Path, text: Path, kind: str, lora: str
+) -> None:
     directory = tmp_path / "model"
     save_model(directory, kind, max_shard_size="20KB", dtype=torch.bfloat16)
     task = merging_task(directory, text, lora=lora)
@@ -274,20 +272,22 @@ def test_a_trainer_teaches_it(tmp_path: Path, text: Path, kind: str, lora: str) 
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
-def test_a_probe_moves_every_parameter_of_it(tmp_path: Path, text: Path, kind: str) -> None:
-    """Layers are perturbed one by one as the forward pass comes to them, which is for transformers to keep up."""
+def test_probe_perturbs_every_parameter(tmp_path: Path, text: Path, kind: str) -> None:
+    """Per-layer perturbation depends on how transformers calls its layers, so check it against perturbing all
+    at once.
+    """
     directory = tmp_path / "model"
     save_model(directory, kind)
     pretrained = Pretrained.read(directory)
     task = task_of(directory, text)
-    one = OneByteLearner(based_spec(pretrained), task, run=RUN, base=pretrained.read_weights(directory))
+    learner = OneByteLearner(based_spec(pretrained), task, run=RUN, base=pretrained.read_weights(directory))
     inputs, targets = task.batch(0)
-    epsilon, key = 1e-2, one._key(b"a" * 16, 0)
-    words = direction_words([key], 0, one.state.grid.words, torch.device("cpu"))
-    signs = one.state.grid.views(signs_of(words)[0].float())
+    epsilon, key = 1e-2, learner._key(b"a" * 16, 0)
+    words = direction_words([key], 0, learner.state.grid.words, torch.device("cpu"))
+    signs = learner.state.grid.views(signs_of(words)[0].float())
 
     def loss_at(step: float) -> float:
-        moved = {name: tensor + step * signs[name] for name, tensor in one.weights().items()}
+        moved = {name: tensor + step * signs[name] for name, tensor in learner.weights().items()}
         logits = functional_call(task.model, moved, (inputs,))
         return functional.cross_entropy(logits.flatten(0, -2), targets.flatten()).item()
 
@@ -296,14 +296,12 @@ def test_a_probe_moves_every_parameter_of_it(tmp_path: Path, text: Path, kind: s
 
     with torch.no_grad():
         expected = (loss_at(epsilon) - loss_at(-epsilon)) / (2 * epsilon)
-    assert one._prober.slope(loss, key, epsilon) == pytest.approx(expected, abs=1e-4)
+    assert learner._prober.slope(loss, key, epsilon) == pytest.approx(expected, abs=1e-4)
     assert abs(expected) > 1e-2
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
-def test_records_teach_it_in_any_order_and_transformers_loads_what_comes_out(
-    tmp_path: Path, text: Path, kind: str
-) -> None:
+def test_probes_train_in_any_order_and_the_export_loads(tmp_path: Path, text: Path, kind: str) -> None:
     directory = tmp_path / "model"
     save_model(directory, kind)
     pretrained = Pretrained.read(directory)
@@ -319,11 +317,11 @@ def test_records_teach_it_in_any_order_and_transformers_loads_what_comes_out(
     for number in range(ROUNDS):
         first = 4 * number
         runs = [
-            RecordRun(log, first, first, one.probe(log, first).records)
-            for log, one in zip((b"a" * 16, b"b" * 16), learners, strict=True)
+            RecordRun(log, first, first, learner.probe(log, first).records)
+            for log, learner in zip((b"a" * 16, b"b" * 16), learners, strict=True)
         ]
-        for one in learners:
-            one.apply(rng.sample(runs, len(runs)))
+        for learner in learners:
+            learner.apply(rng.sample(runs, len(runs)))
     assert learners[0].digest() == learners[1].digest()
     assert learners[0].evaluate() < before - 0.02
 

@@ -11,7 +11,7 @@ from gossamer.training.inner.learner import check_values
 
 
 @pytest.mark.parametrize("values", [torch.zeros(3), torch.zeros(4, 1), torch.tensor([0, 0, 0, math.nan])])
-def test_what_may_not_enter_weights_is_refused(values: torch.Tensor) -> None:
+def test_misshapen_or_non_finite_values_are_rejected(values: torch.Tensor) -> None:
     check_values(torch.zeros(4), 4)
     with pytest.raises(ValueError, match=r"shape|finite"):
         check_values(values, 4)

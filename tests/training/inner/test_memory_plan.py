@@ -1,4 +1,4 @@
-"""A model is run so that it fits the machine, and one that cannot fit is refused with what would help."""
+"""Memory plans fit the device, and a model that cannot fit is rejected with a remedy."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ LARGE = Work(
 LARGE_ADAPTED = replace(LARGE, trained=42_000_000)
 
 
-def test_a_small_model_is_run_as_it_is(spec: RunSpec) -> None:
+def test_small_model_needs_no_savings(spec: RunSpec) -> None:
     work = work_of(spec)
     assert work is not None
     fit = fit_to(LAPTOP, work)
@@ -51,7 +51,7 @@ def test_a_small_model_is_run_as_it_is(spec: RunSpec) -> None:
     assert "compiled" in fit_to(LAPTOP, work, compile=True).summary
 
 
-def test_an_mlp_needs_no_fitting(labelled_spec: RunSpec) -> None:
+def test_mlp_needs_no_plan(labelled_spec: RunSpec) -> None:
     assert work_of(labelled_spec) is None
 
 
@@ -69,21 +69,19 @@ def test_an_mlp_needs_no_fitting(labelled_spec: RunSpec) -> None:
         (OLD_GPU, True, "auto", "fp32", False),
     ],
 )
-def test_a_frozen_model_is_held_in_what_the_device_is_quick_with(
+def test_frozen_model_uses_the_fastest_dtype(
     machine: Machine, reduced: bool, wanted: str, held: str, autocast: bool
 ) -> None:
     fit = fit_to(machine, ADAPTED, reduced=reduced, base_precision=wanted)
     assert (fit.base_dtype, fit.autocast) == (held, autocast)
-    assert f"held in {held}" in fit.summary
+    assert f"frozen in {held}" in fit.summary
 
 
-def test_a_model_that_is_trained_whole_is_held_in_fp32_whatever_the_frozen_ones_are() -> None:
+def test_full_fine_tuning_ignores_base_precision() -> None:
     assert fit_to(GPU, SMALL, base_precision="bf16").base_dtype == "fp32"
 
 
-def test_where_memory_is_short_a_batch_is_worked_off_in_pieces_and_then_activations_are_computed_twice() -> (
-    None
-):
+def test_low_memory_uses_micro_batches_then_checkpointing() -> None:
     long = replace(ADAPTED, context=2048, batch=16)
     seen = []
     for memory in (140, 24, 8, 4):
@@ -94,7 +92,7 @@ def test_where_memory_is_short_a_batch_is_worked_off_in_pieces_and_then_activati
     assert seen == [(16, False), (4, False), (1, False), (1, True)]
 
 
-def test_a_processor_works_on_no_more_than_makes_it_quicker() -> None:
+def test_cpu_micro_batches_are_no_larger_than_useful() -> None:
     assert [fit_to(SERVER, replace(ADAPTED, context=context)).rows for context in (64, 200, 512, 2048)] == [
         8,
         3,
@@ -103,7 +101,7 @@ def test_a_processor_works_on_no_more_than_makes_it_quicker() -> None:
     ]
 
 
-def test_owners_decide_about_activations() -> None:
+def test_checkpointing_setting_is_respected() -> None:
     assert fit_to(GPU, ADAPTED, checkpoint_activations="on").checkpoint_activations
     tight = Machine("cpu", 4 * GIB, fast_bf16=False)
     long = replace(ADAPTED, context=2048)
@@ -125,7 +123,7 @@ def test_owners_decide_about_activations() -> None:
         (LAPTOP, replace(LARGE, parameters=10**9, trained=10**9, width=2048, layers=16), "adapters"),
     ],
 )
-def test_what_cannot_fit_is_refused_with_what_would_help(machine: Machine, work: Work, fix: str) -> None:
+def test_oversized_model_is_rejected_with_a_remedy(machine: Machine, work: Work, fix: str) -> None:
     with pytest.raises(FitError) as caught:
         fit_to(machine, work)
     assert fix in caught.value.fix
@@ -141,11 +139,11 @@ def test_a_recommended_context_fits() -> None:
 
 
 def test_4_bits_are_for_nvidia_gpus() -> None:
-    with pytest.raises(FitError, match="4 bits on the device cpu"):
+    with pytest.raises(FitError, match=r"4-bit .* cpu"):
         fit_to(LAPTOP, ADAPTED, base_precision="4bit")
 
 
-def test_the_longest_context_is_no_reason_to_fail_for_a_model_from_nothing(spec: RunSpec) -> None:
+def test_built_in_gpt_fits_at_the_longest_context(spec: RunSpec) -> None:
     model = msgspec.structs.replace(spec.model, context=65536)
     work = work_of(msgspec.structs.replace(spec, model=model))
     assert work is not None

@@ -1,4 +1,4 @@
-"""Muon makes steps orthogonal, whatever the shape, and does what torch's own Muon does where torch has one."""
+"""Muon orthogonalizes steps of any shape and matches torch's implementation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.training.inner.test_optimizers import Bound, gradients
 SHAPES = [(12, 12), (12, 48), (48, 12), (30, 40), (3, 200), (1, 7), (7, 1), (1, 1)]
 
 
-def drawn(shape: tuple[int, int], seed: int = 0) -> Tensor:
+def random_matrix(shape: tuple[int, int], seed: int = 0) -> Tensor:
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
@@ -32,25 +32,31 @@ def orthogonalised(matrix: Tensor) -> Tensor:
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_singular_vectors_stay_and_singular_values_come_close_to_one(shape: tuple[int, int]) -> None:
-    matrix = drawn(shape)
+    matrix = random_matrix(shape)
     left, values, right = torch.linalg.svd(matrix, full_matrices=False)
-    found = left.mT @ orthogonalised(matrix) @ right.mT
-    # The iteration lifts the smallest of a square matrix by 484 times at most.
+    projected = left.mT @ orthogonalised(matrix) @ right.mT
+    # The iteration amplifies a small singular value by at most 484 times.
     expected = (values / values.norm()) > 5e-3
-    assert torch.allclose(found, found.diagonal().diag(), atol=1e-4)
-    assert bool(((found.diagonal() > 0.6) & (found.diagonal() < 1.3))[expected].all())
+    assert torch.allclose(projected, projected.diagonal().diag(), atol=1e-4)
+    assert bool(((projected.diagonal() > 0.6) & (projected.diagonal() < 1.3))[expected].all())
 
 
-def test_the_shorter_way_for_wide_matrices_gives_the_same_even_of_low_rank() -> None:
-    wide = torch.stack([drawn((16, 64)), drawn((16, 2)) @ drawn((2, 64), 1), 1e-3 * drawn((16, 64), 2)])
+def test_wide_matrix_shortcut_matches_even_at_low_rank() -> None:
+    wide = torch.stack(
+        [
+            random_matrix((16, 64)),
+            random_matrix((16, 2)) @ random_matrix((2, 64), 1),
+            1e-3 * random_matrix((16, 64), 2),
+        ]
+    )
     wide /= torch.linalg.matrix_norm(wide, keepdim=True)
     assert torch.allclose(muon._iterate_squares(wide), muon._iterate(wide), atol=1e-4)
 
 
-def test_matrices_are_worked_on_by_themselves_however_they_are_batched(
+def test_result_does_not_depend_on_batching(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    matrices = [drawn(shape, seed) for seed in range(3) for shape in SHAPES]
+    matrices = [random_matrix(shape, seed) for seed in range(3) for shape in SHAPES]
     alone = [orthogonalised(matrix) for matrix in matrices]
     for at_once in (muon.ELEMENTS_AT_ONCE, 1000, 1):
         monkeypatch.setattr(muon, "ELEMENTS_AT_ONCE", at_once)
@@ -59,12 +65,12 @@ def test_matrices_are_worked_on_by_themselves_however_they_are_batched(
         assert all(torch.allclose(*pair, atol=1e-5) for pair in zip(alone, together, strict=True))
 
 
-def test_a_matrix_of_zeros_stays_one() -> None:
+def test_zero_matrix_stays_zero() -> None:
     assert not orthogonalised(torch.zeros(4, 9)).any()
 
 
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch has Muon from 2.9 on")
-def test_matrices_move_as_under_torchs_muon_and_the_rest_as_under_adamw() -> None:
+def test_matrices_match_torch_muon_and_the_rest_match_adamw() -> None:
     bound = Bound(MuonSpec(weight_decay=0.2, learning_rate=0.02, adamw_learning_rate=0.01))
     adamw = Bound(AdamWSpec(weight_decay=0.2))
     spans = {span.name: span for span in bound.layout.spans if span.kind == "weight"}
@@ -84,13 +90,13 @@ def test_matrices_move_as_under_torchs_muon_and_the_rest_as_under_adamw() -> Non
     for span in bound.layout.spans:
         moved = bound.live[span.start : span.stop]
         if span.name in spans:
-            # Torch reckons in bf16 on every device.
+            # Torch computes in bf16 on every device.
             assert torch.allclose(moved, weights[span.name].flatten(), atol=0.02)
         else:
             assert torch.equal(moved, adamw.live[span.start : span.stop])
 
 
-def test_each_vector_of_the_state_holds_only_what_it_is_for() -> None:
+def test_state_vectors_cover_only_their_parameters() -> None:
     bound = Bound(MuonSpec())
     sizes = {name: vector.numel() for name, vector in bound.optimizer.state.items()}
     biases = 5 + 3
@@ -98,7 +104,7 @@ def test_each_vector_of_the_state_holds_only_what_it_is_for() -> None:
     assert sizes == {"muon_momentum": matrices, "adam_mean": biases, "adam_square": biases}
 
 
-def test_momentum_of_what_stopped_learning_ends_at_zero() -> None:
+def test_momentum_decays_to_exactly_zero() -> None:
     bound = Bound(MuonSpec(momentum=0.5))
     bound.gradient.fill_(1.0)
     for _ in range(120):
@@ -128,5 +134,5 @@ def test_a_trainer_learns_with_muon_and_resumes_bit_for_bit(
     assert torch.equal(whole.read(), resumed.read())
 
 
-def test_a_spec_file_names_muon_and_leaves_the_rest_to_the_defaults() -> None:
+def test_muon_spec_has_defaults() -> None:
     assert parse_run_spec('name = "a"\n[optimizer]\nkind = "muon"\n').optimizer == MuonSpec()

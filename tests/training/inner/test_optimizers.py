@@ -1,4 +1,4 @@
-"""Optimizers do what torch's do, on flat vectors; the rate follows its schedule."""
+"""The flat-vector optimizers match torch's, and the learning rate follows its schedule."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from gossamer.training.spec.sections import AdamWSpec, MuonSpec, OptimizerSpec, 
 
 
 class Bound:
-    """An MLP whose parameters and gradients are views of flat vectors, under an optimizer."""
+    """An MLP and its optimizer, with parameters and gradients as views of flat vectors."""
 
     def __init__(self, spec: OptimizerSpec) -> None:
         self.model = MLP(MlpSpec(inputs=4, hidden=(5,), classes=3), torch.Generator().manual_seed(0))
@@ -40,7 +40,7 @@ class Bound:
     def expected(
         self, torch_optimizer: type[torch.optim.Optimizer], **options: float
     ) -> tuple[Tensor, torch.optim.Optimizer]:
-        """A copy of the weights as one parameter, under an optimizer of torch's own."""
+        """Return a copy of the weights as one parameter, and a torch optimizer for it."""
         parameter = self.live.clone().requires_grad_()
         parameter.grad = self.gradient
         return parameter, torch_optimizer([parameter], **options)
@@ -51,7 +51,7 @@ def gradients(total: int, count: int = 30) -> list[Tensor]:
     return [torch.randn(total, generator=generator) for _ in range(count)]
 
 
-def test_sgd_is_torchs_momentum() -> None:
+def test_sgd_matches_torch() -> None:
     bound = Bound(SgdSpec(momentum=0.8))
     parameter, expected = bound.expected(torch.optim.SGD, lr=0.05, momentum=0.8)
     for gradient in gradients(bound.layout.total):
@@ -70,18 +70,18 @@ def test_sgd_is_torchs_momentum() -> None:
     ],
     ids=["adamw", "sgd", "muon"],
 )
-def test_weights_decay_by_themselves_and_biases_do_not(spec: OptimizerSpec) -> None:
+def test_weight_decay_is_decoupled_and_skips_biases(spec: OptimizerSpec) -> None:
     bound = Bound(spec)
     bound.live.fill_(1.0)
     for _ in range(4):
         bound.optimizer.take_step(0.1)
     for span in bound.layout.spans:
-        kept = 0.95**4 if span.kind == "weight" else 1.0
-        assert bound.live[span.start : span.stop] == pytest.approx(kept)
+        remaining = 0.95**4 if span.kind == "weight" else 1.0
+        assert bound.live[span.start : span.stop] == pytest.approx(remaining)
     assert not any(vector.any() for vector in bound.optimizer.state.values())
 
 
-def test_momentum_of_what_stopped_learning_ends_at_zero_not_among_denormal_numbers() -> None:
+def test_momentum_is_flushed_to_zero_before_it_is_denormal() -> None:
     bound = Bound(SgdSpec(momentum=0.9))
     bound.gradient.fill_(1.0)
     bound.optimizer.take_step(0.0)
@@ -93,7 +93,7 @@ def test_momentum_of_what_stopped_learning_ends_at_zero_not_among_denormal_numbe
     assert not momentum.any()
 
 
-def test_adamw_is_torchs_on_the_same_vectors() -> None:
+def test_adamw_matches_torch() -> None:
     bound = Bound(AdamWSpec(weight_decay=0.0, beta1=0.8, beta2=0.9))
     parameter, expected = bound.expected(torch.optim.AdamW, lr=0.05, betas=(0.8, 0.9), weight_decay=0.0)
     for gradient in gradients(bound.layout.total):
@@ -118,10 +118,10 @@ def test_a_step_does_not_import_torchs_compiler(kind: str) -> None:
 @pytest.mark.parametrize(
     "spec", [AdamWSpec(), SgdSpec(weight_decay=0.1), MuonSpec()], ids=["adamw", "sgd", "muon"]
 )
-def test_the_state_is_all_there_is_to_resume(spec: OptimizerSpec) -> None:
+def test_state_is_enough_to_resume(spec: OptimizerSpec) -> None:
     bound = Bound(spec)
-    drawn = gradients(bound.layout.total)
-    for gradient in drawn[:10]:
+    sequence = gradients(bound.layout.total)
+    for gradient in sequence[:10]:
         bound.gradient.copy_(gradient)
         bound.optimizer.take_step(0.05)
     resumed = Bound(spec)
@@ -130,7 +130,7 @@ def test_the_state_is_all_there_is_to_resume(spec: OptimizerSpec) -> None:
         vector.copy_(bound.optimizer.state[name])
     resumed.optimizer.resume(10)
     for each in (bound, resumed):
-        for gradient in drawn[10:]:
+        for gradient in sequence[10:]:
             each.gradient.copy_(gradient)
             each.optimizer.take_step(0.05)
     assert torch.equal(bound.live, resumed.live)
@@ -141,8 +141,8 @@ def test_the_state_is_all_there_is_to_resume(spec: OptimizerSpec) -> None:
     [AdamWSpec(), SgdSpec(weight_decay=1.0, momentum=0.999), MuonSpec()],
     ids=["adamw", "sgd", "muon"],
 )
-def test_no_step_makes_a_weight_that_is_not_finite(spec: OptimizerSpec) -> None:
-    """Not even from the largest weights there are, under the longest gradients that clipping lets through."""
+def test_steps_keep_weights_finite(spec: OptimizerSpec) -> None:
+    """This holds even for the largest weights and the largest clipped gradients."""
     bound = Bound(spec)
     bound.live.fill_(torch.finfo(torch.float32).max)
     bound.live[::2] *= -1
@@ -167,22 +167,22 @@ def test_the_rate_warms_up_and_falls_along_a_cosine_to_its_floor(spec: Optimizer
     assert rates[20:] == sorted(rates[20:], reverse=True)
 
 
-def test_a_rate_without_warm_up_that_falls_to_itself_is_constant() -> None:
+def test_rate_is_constant_without_warm_up_and_decay() -> None:
     spec = SgdSpec(learning_rate=0.02, warmup_steps=0, min_rate_fraction=1.0)
     assert {learning_rate(spec, 100, step) for step in (0, 1, 50, 99, 1000)} == {0.02}
     assert math.isfinite(learning_rate(spec, 1, 0))
 
 
-def test_members_of_one_speed_have_the_rate_of_their_own_step() -> None:
+def test_member_at_swarm_speed_uses_its_own_step() -> None:
     spec = AdamWSpec(warmup_steps=10)
     for step in range(100):
         assert rate_in_run(spec, 100, step, (step, step + 1)) == learning_rate(spec, 100, step)
 
 
-def test_faster_and_slower_members_follow_the_run_but_warm_up_by_themselves() -> None:
+def test_faster_and_slower_members_follow_the_swarm_after_their_warm_up() -> None:
     spec = AdamWSpec(warmup_steps=10)
     assert rate_in_run(spec, 100, 90, (40, 50)) == learning_rate(spec, 100, 50)
     assert rate_in_run(spec, 100, 20, (40, 50)) == learning_rate(spec, 100, 40)
     assert rate_in_run(spec, 100, 3, (40, 50)) == learning_rate(spec, 100, 3)
-    # Who comes when the run settles does not begin with more than the others have.
+    # A member that joins late does not warm up beyond the swarm's current rate.
     assert rate_in_run(spec, 100, 9, (98, 99)) == learning_rate(spec, 100, 98)

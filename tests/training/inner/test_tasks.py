@@ -1,4 +1,4 @@
-"""A spec's model and data become a task; what it is measured on is counted in bytes, whatever it learns."""
+"""Tasks are built from a spec's model and data, and their held-out data are limited in bytes."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def test_data_is_loaded_as_the_spec_says(tmp_path: Path, spec: RunSpec, labelled
     loaded = load_data(labelled_spec, tmp_path / "x.npz")
     assert isinstance(loaded, LabelledData)
     assert len(loaded.train) + len(loaded.held_out) == 6
-    found = load_data(text, tmp_path / "x.txt")
-    assert isinstance(found, Corpus)
-    assert len(found.train) + len(found.held_out) == 200_000
+    corpus_data = load_data(text, tmp_path / "x.txt")
+    assert isinstance(corpus_data, Corpus)
+    assert len(corpus_data.train) + len(corpus_data.held_out) == 200_000
     assert isinstance(load_data(spec, None), Corpus)
     for without_path in (text, labelled_spec):
         with pytest.raises(DataError, match="no path"):
             load_data(without_path, None)
 
 
-def test_text_targets_are_the_inputs_one_byte_on(spec: RunSpec, corpus: Corpus) -> None:
+def test_text_targets_are_the_inputs_shifted_by_one_byte(spec: RunSpec, corpus: Corpus) -> None:
     task = task_of(spec, corpus)
     inputs, targets = task.batch(3)
     assert inputs.shape == targets.shape == (4, 16)
@@ -52,7 +52,7 @@ def test_text_targets_are_the_inputs_one_byte_on(spec: RunSpec, corpus: Corpus) 
     assert task.held_out_bytes == len(corpus.held_out)
 
 
-def test_held_out_examples_come_whole_in_order_and_as_many_as_the_bytes_say(
+def test_held_out_examples_are_ordered_and_limited_by_bytes(
     labelled_spec: RunSpec, labelled: LabelledData
 ) -> None:
     task = task_of(labelled_spec, labelled)
@@ -68,5 +68,7 @@ def test_held_out_examples_come_whole_in_order_and_as_many_as_the_bytes_say(
 
 def test_a_node_learns_from_its_part_only(labelled_spec: RunSpec, labelled: LabelledData) -> None:
     parts = [task_of(labelled_spec, labelled, part=(k, 2)) for k in (1, 2)]
-    drawn = [{tuple(row.tolist()) for number in range(30) for row in task.batch(number)[0]} for task in parts]
-    assert not drawn[0] & drawn[1]
+    sampled = [
+        {tuple(row.tolist()) for number in range(30) for row in task.batch(number)[0]} for task in parts
+    ]
+    assert not sampled[0] & sampled[1]

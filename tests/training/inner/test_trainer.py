@@ -1,4 +1,4 @@
-"""A trainer learns, resumes bit for bit, keeps non-finite values out, and refuses checkpoints that are not its own."""
+"""The trainer learns, resumes bit for bit, keeps its weights finite and rejects invalid checkpoints."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CLASSES = {"gpt": 256, "mlp": 4}
 
 @pytest.fixture(params=["gpt", "mlp"])
 def kind(request: pytest.FixtureRequest) -> str:
-    """What most of these tests hold for: a GPT on text under AdamW, and an MLP on labels under SGD."""
+    """Run each test on a GPT with AdamW and on an MLP with SGD."""
     return str(request.param)
 
 
@@ -43,13 +43,13 @@ def test_a_trainer_is_a_learner(trainer: Trainer) -> None:
 
 
 def loss_on(trainer: Trainer, step: int) -> float:
-    """Of the live weights, on the minibatch of ``step``."""
+    """Return the loss of the live weights on the batch of ``step``."""
     inputs, targets = trainer.task.batch(step)
     with torch.no_grad():
         return F.cross_entropy(trainer.task.model(inputs).flatten(0, -2), targets.flatten()).item()
 
 
-def test_the_loss_falls_and_counters_count(trainer: Trainer, kind: str) -> None:
+def test_loss_falls_and_counters_advance(trainer: Trainer, kind: str) -> None:
     before = trainer.evaluate()
     batch_losses = [loss_on(trainer, 0)]
     once = trainer.run_slice(1)
@@ -64,9 +64,7 @@ def test_the_loss_falls_and_counters_count(trainer: Trainer, kind: str) -> None:
     assert (first.steps, first.tokens) == (2, 2 * TOKENS[kind])
 
 
-def test_accuracy_is_the_share_of_held_out_targets_that_are_found_likeliest(
-    trainer: Trainer, kind: str
-) -> None:
+def test_accuracy_is_top_1_on_held_out_targets(trainer: Trainer, kind: str) -> None:
     initial = trainer.read()
     before = trainer.accuracy()
     trainer.run_slice(40)
@@ -74,12 +72,12 @@ def test_accuracy_is_the_share_of_held_out_targets_that_are_found_likeliest(
     assert before < 0.5
     assert after > {"gpt": 0.1, "mlp": 0.9}[kind]
     assert trainer.accuracy(initial) == before
-    # With equal logits the first class is always the likeliest.
+    # With equal logits, argmax always picks the first class.
     nothing_learned = trainer.accuracy(torch.zeros(trainer.layout.total))
     assert nothing_learned == pytest.approx({"gpt": 0, "mlp": 0.25}[kind], abs=0.1)
 
 
-def test_slices_of_any_length_make_the_same_run(spec: RunSpec, make_trainer: MakeTrainer) -> None:
+def test_slice_length_does_not_change_the_result(spec: RunSpec, make_trainer: MakeTrainer) -> None:
     whole, sliced = make_trainer(spec), make_trainer(spec)
     whole.run_slice(12)
     for steps in (1, 4, 7):
@@ -87,13 +85,13 @@ def test_slices_of_any_length_make_the_same_run(spec: RunSpec, make_trainer: Mak
     assert weights_hash(whole.read()) == weights_hash(sliced.read())
 
 
-def test_a_slice_ends_early_where_somebody_waits_for_the_weights(trainer: Trainer) -> None:
+def test_slice_ends_early_when_the_weights_are_needed(trainer: Trainer) -> None:
     trainer.is_wanted = lambda: trainer.step == 3
     assert trainer.run_slice(10).steps == trainer.step == 3
     assert trainer.run_slice(2).steps == 2, "one step at least"
 
 
-def test_a_loaded_checkpoint_goes_on_bit_for_bit(spec: RunSpec, make_trainer: MakeTrainer) -> None:
+def test_checkpoint_resumes_bit_for_bit(spec: RunSpec, make_trainer: MakeTrainer) -> None:
     uninterrupted, stopped = make_trainer(spec), make_trainer(spec)
     uninterrupted.run_slice(20)
     stopped.run_slice(9)
@@ -106,9 +104,7 @@ def test_a_loaded_checkpoint_goes_on_bit_for_bit(spec: RunSpec, make_trainer: Ma
     assert resumed.evaluate() == uninterrupted.evaluate()
 
 
-def test_what_is_read_is_of_the_moment_in_which_it_was_asked_for(
-    spec: RunSpec, make_trainer: MakeTrainer
-) -> None:
+def test_lazy_reads_reflect_the_moment_they_started(spec: RunSpec, make_trainer: MakeTrainer) -> None:
     trainer, resumed = make_trainer(spec), make_trainer(spec)
     trainer.run_slice(3)
     before, saved = trainer.read(), trainer.save()
@@ -146,7 +142,7 @@ def test_no_step_of_a_large_model_waits_for_a_checkpoint(
     ],
     ids=["merge", "mix", "write"],
 )
-def test_what_is_read_of_a_large_model_may_have_later_steps_in_it_and_no_other_change(
+def test_lazy_read_of_a_large_model_may_include_later_steps_only(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch, change: Callable[[Trainer], None]
 ) -> None:
     monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", 0)
@@ -179,9 +175,7 @@ def test_a_fragment_is_read_and_changed_alone(trainer: Trainer) -> None:
     assert torch.equal(trainer.read(), before)
 
 
-def test_what_is_read_is_a_copy_and_what_is_written_is_what_the_model_uses(
-    trainer: Trainer, kind: str
-) -> None:
+def test_read_returns_a_copy_and_write_reaches_the_model(trainer: Trainer, kind: str) -> None:
     trainer.read().zero_()
     assert trainer.read().any()
     trainer.write(torch.zeros(trainer.layout.total))
@@ -189,7 +183,7 @@ def test_what_is_read_is_a_copy_and_what_is_written_is_what_the_model_uses(
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_callers_cannot_bring_non_finite_or_misshapen_values_in(trainer: Trainer, value: float) -> None:
+def test_non_finite_or_misshapen_values_are_rejected(trainer: Trainer, value: float) -> None:
     before = trainer.read()
     bad = torch.zeros_like(before)
     bad[3] = value
@@ -221,11 +215,11 @@ def test_given_weights_are_evaluated_without_touching_the_live_ones(trainer: Tra
     assert trainer.evaluate(bytes_max=64) != trainer.evaluate()
 
 
-def test_samples_have_the_length_asked_for_and_repeat(trainer: Trainer, kind: str) -> None:
+def test_samples_are_deterministic_and_of_the_requested_length(trainer: Trainer, kind: str) -> None:
     trainer.run_slice(5)
     weights, task = trainer.layout.views(trainer.read()), trainer.task
     if kind == "mlp":
-        with pytest.raises(TaskError, match="writes no text"):
+        with pytest.raises(TaskError, match="generate text"):
             task.sample(weights, b"file", 40, 0.8)
         return
     text = task.sample(weights, b"file", 40, 0.8)
@@ -235,7 +229,7 @@ def test_samples_have_the_length_asked_for_and_repeat(trainer: Trainer, kind: st
 
 
 @pytest.mark.parametrize("name", ["cuda:99", "cpu:1", "tpu", "cuda:x", "", "cpu:"])
-def test_a_device_that_is_not_here_is_named(name: str) -> None:
+def test_missing_device_error_lists_the_available_ones(name: str) -> None:
     with pytest.raises(DeviceError) as caught:
         resolve_device(name)
     assert "cpu" in caught.value.why
@@ -261,7 +255,7 @@ Damage = Callable[[dict[str, torch.Tensor], dict[str, str]], object]
 
 
 def state_of(tensors: dict[str, torch.Tensor]) -> str:
-    """The name of one of the optimizer's vectors."""
+    """Return the name of one optimizer state vector."""
     return next(name for name in sorted(tensors) if name != "weights")
 
 
@@ -282,7 +276,7 @@ def state_of(tensors: dict[str, torch.Tensor]) -> str:
         lambda _, metadata: metadata.pop("tokens"),
     ],
 )
-def test_a_checkpoint_with_one_thing_wrong_is_refused_whole(trainer: Trainer, damage: Damage) -> None:
+def test_invalid_checkpoint_changes_nothing(trainer: Trainer, damage: Damage) -> None:
     trainer.run_slice(3)
     data = trainer.save()
     tensors = load(data)
@@ -295,7 +289,7 @@ def test_a_checkpoint_with_one_thing_wrong_is_refused_whole(trainer: Trainer, da
     assert (weights_hash(trainer.read()), trainer.step) == (before, step)
 
 
-def test_a_mean_of_squares_that_is_negative_is_refused(spec: RunSpec, make_trainer: MakeTrainer) -> None:
+def test_negative_second_moment_is_rejected(spec: RunSpec, make_trainer: MakeTrainer) -> None:
     trainer = make_trainer(msgspec.structs.replace(spec, optimizer=AdamWSpec()))
     tensors = load(data := trainer.save())
     metadata = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])["__metadata__"]
@@ -317,7 +311,7 @@ def test_damaged_checkpoint_bytes_are_refused(trainer: Trainer) -> None:
 def test_a_rate_can_be_kept_constant_and_the_gradient_is_clipped(
     labelled_spec: RunSpec, make_trainer: MakeTrainer
 ) -> None:
-    """One step of plain gradient descent is as long as the rate times the clipped norm says."""
+    """A plain SGD step has the length learning rate times clipped norm."""
     plain = {"momentum": 0.0, "weight_decay": 0.0, "min_rate_fraction": 1.0, "clip_norm": 1e-3}
     optimizer = msgspec.structs.replace(labelled_spec.optimizer, **plain)
     trainer = make_trainer(msgspec.structs.replace(labelled_spec, optimizer=optimizer))

@@ -1,4 +1,4 @@
-"""A trainer takes any task: batches that add up, targets that do not count, frozen and tied parameters."""
+"""The trainer handles gradient accumulation, loss masks, and frozen and tied parameters."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ LENGTH = 6
 
 
 class Inputs(NamedTuple):
-    """Two tensors that a model gets as one argument."""
+    """Two tensors passed to the model as one argument."""
 
     tokens: Tensor
     positions: Tensor
 
 
 class Tied(nn.Module):
-    """Frozen positions, a frozen layer, a trained one, and an embedding that also gives the logits."""
+    """A model with frozen positions, a frozen layer, a trained layer and tied embeddings."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,17 +51,17 @@ class Tied(nn.Module):
 
 
 class TokensTask:
-    """Random tokens, of which some are not learned; ``joined`` batches of it make one."""
+    """Random tokens with some targets masked. Each batch concatenates ``joined`` base batches."""
 
     unit = "token"
     held_out_bytes = 1
     held_out_digest = b""
 
-    def __init__(self, *, joined: int = 1, unlearned: float = 0.4) -> None:
+    def __init__(self, *, joined: int = 1, masked: float = 0.4) -> None:
         self.model: nn.Module = Tied()
         self.batch_tokens = joined * ROWS * LENGTH
         self._joined = joined
-        self._unlearned = unlearned
+        self._masked = masked
 
     def batch(self, number: int) -> Batch:
         parts = [self._part(part) for part in range(number * self._joined, (number + 1) * self._joined)]
@@ -71,9 +71,9 @@ class TokensTask:
     def _part(self, number: int) -> tuple[Tensor, Tensor]:
         generator = torch.Generator().manual_seed(number)
         tokens, targets = torch.randint(CLASSES, (2, ROWS, LENGTH), generator=generator)
-        # The share that is not learned differs from batch to batch, so that a mean of means would be another.
-        left_out = torch.rand((ROWS, LENGTH), generator=generator) < self._unlearned * (1 + number % 2)
-        return tokens, targets.masked_fill(left_out, NOT_LEARNED)
+        # The masked fraction varies between batches, so a mean of per-batch means would give a different result.
+        ignored = torch.rand((ROWS, LENGTH), generator=generator) < self._masked * (1 + number % 2)
+        return tokens, targets.masked_fill(ignored, NOT_LEARNED)
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         yield self.batch(1000)
@@ -84,7 +84,7 @@ class TokensTask:
 
 @pytest.fixture
 def make(spec: RunSpec, corpus: Corpus) -> Callable[..., Trainer]:
-    """A trainer of a task, whose steps take ``accumulate`` batches."""
+    """A factory for trainers that accumulate ``accumulate`` batches per step."""
 
     def make(task: TokensTask, accumulate: int | None = None) -> Trainer:
         exchange = msgspec.structs.replace(spec.exchange, fragments=1)
@@ -97,7 +97,7 @@ def make(spec: RunSpec, corpus: Corpus) -> Callable[..., Trainer]:
     return make
 
 
-def test_accumulated_batches_do_what_one_large_batch_does(make: Callable[..., Trainer]) -> None:
+def test_accumulation_matches_one_large_batch(make: Callable[..., Trainer]) -> None:
     small, large = make(TokensTask(), accumulate=3), make(TokensTask(joined=3))
     for steps in (1, 4):
         one, other = small.run_slice(steps), large.run_slice(steps)
@@ -106,26 +106,26 @@ def test_accumulated_batches_do_what_one_large_batch_does(make: Callable[..., Tr
         assert torch.allclose(small.read(), large.read(), atol=1e-5)
 
 
-def test_only_learned_targets_count(make: Callable[..., Trainer]) -> None:
+def test_masked_targets_do_not_count(make: Callable[..., Trainer]) -> None:
     task = TokensTask()
     trainer = make(task)
     inputs, targets = task.batch(0)
-    kept = targets != NOT_LEARNED
+    mask = targets != NOT_LEARNED
     with torch.no_grad():
-        expected = -task.model(inputs).log_softmax(-1)[kept].gather(-1, targets[kept][:, None]).mean()
+        expected = -task.model(inputs).log_softmax(-1)[mask].gather(-1, targets[mask][:, None]).mean()
     report = trainer.run_slice(1)
     assert report.loss == pytest.approx(expected.item(), rel=1e-5)
-    assert report.tokens == trainer.tokens == int(kept.sum()) < task.batch_tokens
+    assert report.tokens == trainer.tokens == int(mask.sum()) < task.batch_tokens
 
 
-def test_a_batch_of_which_nothing_is_learned_leaves_the_weights_finite(make: Callable[..., Trainer]) -> None:
-    trainer = make(TokensTask(unlearned=2.0))
+def test_fully_masked_batch_keeps_the_weights_finite(make: Callable[..., Trainer]) -> None:
+    trainer = make(TokensTask(masked=2.0))
     report = trainer.run_slice(2)
     assert (report.loss, report.tokens) == (0.0, 0)
     assert bool(torch.isfinite(trainer.read()).all())
 
 
-def test_frozen_parameters_have_no_place_in_the_vectors_and_never_change(
+def test_frozen_parameters_are_outside_the_layout_and_never_change(
     make: Callable[..., Trainer],
 ) -> None:
     task = TokensTask()
@@ -138,7 +138,7 @@ def test_frozen_parameters_have_no_place_in_the_vectors_and_never_change(
         assert (parameter.grad is None) == (not parameter.requires_grad)
 
 
-def test_the_weights_are_held_once_and_stay_tied(make: Callable[..., Trainer]) -> None:
+def test_weights_share_one_buffer_and_stay_tied(make: Callable[..., Trainer]) -> None:
     task = TokensTask()
     trainer = make(task)
     trained = [parameter for parameter in task.model.parameters() if parameter.requires_grad]

@@ -1,7 +1,4 @@
-"""Hugging Face models from a directory: the numbers of transformers, one form for all nodes, and what is refused.
-
-The models are made by the tests, of random weights.
-"""
+"""Loading Hugging Face models from a directory: outputs match transformers, and unusable models are rejected."""
 
 from __future__ import annotations
 
@@ -39,7 +36,7 @@ def use_all_of(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", CONFIGS)
-def test_a_directory_becomes_the_model_that_transformers_makes_of_it(tmp_path: Path, kind: str) -> None:
+def test_loaded_model_matches_transformers(tmp_path: Path, kind: str) -> None:
     theirs = save_model(tmp_path, kind)
     pretrained = Pretrained.from_bytes(Pretrained.read(tmp_path).to_bytes())
     weights = pretrained.read_weights(tmp_path)
@@ -54,7 +51,7 @@ def test_a_directory_becomes_the_model_that_transformers_makes_of_it(tmp_path: P
         assert torch.equal(logits, model(TOKENS)), "dropout is off"
 
 
-def test_tied_tensors_are_one(tmp_path: Path) -> None:
+def test_tied_tensors_are_listed_once(tmp_path: Path) -> None:
     save_model(tmp_path, "gpt2")
     names = Pretrained.read(tmp_path).read_weights(tmp_path).keys()
     assert "transformer.wte.weight" in names
@@ -63,7 +60,7 @@ def test_tied_tensors_are_one(tmp_path: Path) -> None:
     assert "lm_head.weight" in Pretrained.read(tmp_path / "llama").read_weights(tmp_path / "llama")
 
 
-def test_a_checkpoint_in_parts_is_the_same(tmp_path: Path) -> None:
+def test_multi_file_checkpoint_gives_the_same_weights(tmp_path: Path) -> None:
     save_model(tmp_path / "whole")
     save_model(tmp_path / "parts", max_shard_size="20KB")
     assert len(list((tmp_path / "parts").glob("*.safetensors"))) > 1
@@ -75,7 +72,7 @@ def test_a_checkpoint_in_parts_is_the_same(tmp_path: Path) -> None:
 
 
 def test_names_and_masks_of_older_checkpoints_are_understood(tmp_path: Path) -> None:
-    """As GPT-2 was published: without the prefix, and with causal masks among the weights."""
+    """GPT-2 was published without the name prefix and with causal masks among its weights."""
     save_model(tmp_path)
     pretrained = Pretrained.read(tmp_path)
     before = pretrained.read_weights(tmp_path)
@@ -95,20 +92,20 @@ def test_half_precision_is_widened_exactly(tmp_path: Path, dtype: torch.dtype) -
         assert torch.equal(weights[name], parameter.detach().float())
 
 
-def test_how_it_was_run_is_no_part_of_a_model(tmp_path: Path) -> None:
+def test_runtime_keys_do_not_change_the_model_files(tmp_path: Path) -> None:
     save_model(tmp_path / "a")
     save_model(tmp_path / "b", dtype=torch.bfloat16)
     edit_json(
         tmp_path / "b" / "config.json",
-        _name_or_path="somebody/else",
-        attn_implementation="somebody/kernels",
+        _name_or_path="alice/other",
+        attn_implementation="alice/kernels",
         transformers_version="4.0.0",
     )
     assert Pretrained.read(tmp_path / "a").to_bytes() == Pretrained.read(tmp_path / "b").to_bytes()
 
 
-def test_special_tokens_for_which_a_model_has_no_weights_are_text(tmp_path: Path) -> None:
-    """As those for images in the tokenizer that models of text share with others."""
+def test_special_tokens_beyond_the_vocabulary_are_plain_text(tmp_path: Path) -> None:
+    """For example, the image tokens of a tokenizer shared with a multimodal model."""
     save_model(tmp_path)
     plain = Pretrained.read(tmp_path).open_tokenizer()
     fields = json.loads((tmp_path / "tokenizer.json").read_text())
@@ -121,16 +118,16 @@ def test_special_tokens_for_which_a_model_has_no_weights_are_text(tmp_path: Path
     assert pretrained.open_tokenizer().encode("an <image>").ids == plain.encode("an <image>").ids
 
 
-def test_a_class_that_transformers_has_by_now_needs_no_code_of_its_own(tmp_path: Path) -> None:
+def test_auto_map_of_a_built_in_class_is_dropped(tmp_path: Path) -> None:
     save_model(tmp_path)
     alone = Pretrained.read(tmp_path)
     edit_json(tmp_path / "config.json", auto_map={"AutoModelForCausalLM": "modeling_gpt2.GPT2LMHeadModel"})
     assert Pretrained.read(tmp_path).to_bytes() == alone.to_bytes()
 
 
-def test_what_lies_beside_travels_and_names_no_place(tmp_path: Path) -> None:
+def test_extra_files_round_trip_without_local_paths(tmp_path: Path) -> None:
     save_model(tmp_path, chat=CHATML)
-    edit_json(tmp_path / "tokenizer_config.json", name_or_path="/home/somebody/model", auto_map={"x": "y.Z"})
+    edit_json(tmp_path / "tokenizer_config.json", name_or_path="/home/alice/model", auto_map={"x": "y.Z"})
     pretrained = Pretrained.read(tmp_path)
     assert pretrained.beside.keys() == {
         "chat_template.jinja",
@@ -138,13 +135,13 @@ def test_what_lies_beside_travels_and_names_no_place(tmp_path: Path) -> None:
         "tokenizer_config.json",
     }
     assert pretrained.beside["chat_template.jinja"] == CHATML
-    assert "somebody" not in pretrained.beside["tokenizer_config.json"]
+    assert "alice" not in pretrained.beside["tokenizer_config.json"]
     assert "auto_map" not in pretrained.beside["tokenizer_config.json"]
     assert Pretrained.from_bytes(pretrained.to_bytes()) == pretrained
 
 
-def test_gossamer_0_1_0_understands_the_shard_and_its_own_is_understood(tmp_path: Path) -> None:
-    """It takes a config in canonical form, whatever keys that has, and a tokenizer."""
+def test_model_files_are_compatible_with_gossamer_0_1_0(tmp_path: Path) -> None:
+    """That version accepts a canonical config with any keys, and a tokenizer."""
 
     class Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         config: str
@@ -160,14 +157,14 @@ def test_gossamer_0_1_0_understands_the_shard_and_its_own_is_understood(tmp_path
     assert Pretrained.from_bytes(older) == pretrained.without_beside()
 
 
-def test_files_of_weights_are_named_with_their_pieces(tmp_path: Path) -> None:
+def test_weight_files_list_their_segments(tmp_path: Path) -> None:
     save_model(tmp_path)
     root = "ab" * 32
     file = WeightsFile(name="model.safetensors", size=PIECE_BYTES + 1, pieces=(root, root))
     pretrained = replace(Pretrained.read(tmp_path), weights=(file,))
     assert Pretrained.from_bytes(pretrained.to_bytes()) == pretrained
     twice = replace(pretrained, weights=(file, file))
-    with pytest.raises(PretrainedError, match="one name"):
+    with pytest.raises(PretrainedError, match="same name"):
         Pretrained.from_bytes(twice.to_bytes())
     for name, size in [("../x.safetensors", 9), ("x.bin", 9), ("x.safetensors", PIECE_BYTES + 1)]:
         fields = {"name": name, "size": size, "pieces": [root]}
@@ -175,12 +172,12 @@ def test_files_of_weights_are_named_with_their_pieces(tmp_path: Path) -> None:
             msgspec.convert(fields, WeightsFile)
 
 
-def test_a_peer_puts_nothing_else_beside(tmp_path: Path) -> None:
+def test_unexpected_extra_files_are_rejected(tmp_path: Path) -> None:
     save_model(tmp_path)
-    sound = Pretrained.read(tmp_path)
+    valid = Pretrained.read(tmp_path)
     for name, text in [("../x.json", "{}\n"), ("run.py", "x"), ("tokenizer_config.json", '{"auto_map": 1}')]:
-        with pytest.raises(PretrainedError, match="has no place there"):
-            Pretrained.from_bytes(replace(sound, beside={name: text}).to_bytes())
+        with pytest.raises(PretrainedError, match="is unexpected"):
+            Pretrained.from_bytes(replace(valid, beside={name: text}).to_bytes())
 
 
 def config(**changes: object) -> Callable[[Path], object]:
@@ -204,7 +201,7 @@ NAME = "transformer.h.0.ln_1.weight"
 
 
 @pytest.mark.parametrize(
-    ("spoil", "said"),
+    ("spoil", "expected"),
     [
         (without("config.json"), "no config.json"),
         (without("tokenizer.json"), "no tokenizer.json"),
@@ -215,13 +212,13 @@ NAME = "transformer.h.0.ln_1.weight"
         (lambda directory: (directory / "tokenizer.json").write_bytes(b"\xff"), "it is not text"),
         (lambda directory: (directory / "model.safetensors").write_bytes(b"PK\x03\x04"), "not safetensors"),
         (config(model_type=None), "no model_type"),
-        (config(model_type="of-the-future"), "knows no of-the-future"),
-        (config(model_type="vit", architectures=["ViTModel"]), "no causal language model: .* ViTModel"),
+        (config(model_type="of-the-future"), "not support of-the-future"),
+        (config(model_type="vit", architectures=["ViTModel"]), "not a causal language model: .* ViTModel"),
         (
             config(architectures=["GPT2ForSequenceClassification"]),
-            "no causal .* GPT2ForSequenceClassification",
+            "not a causal .* GPT2ForSequenceClassification",
         ),
-        (config(architectures=None), "no causal language model"),
+        (config(architectures=None), "not a causal language model"),
         (config(auto_map={"AutoModelForCausalLM": "theirs.Model"}), "auto_map"),
         (config(quantization_config={"quant_method": "gptq"}), "quantization_config"),
         (config(n_layer=LAYERS_MAX + 1), "layers"),
@@ -236,12 +233,12 @@ NAME = "transformer.h.0.ln_1.weight"
         (weights(lambda tensors: tensors.update({"head.weight": torch.zeros(3)})), "has no head.weight"),
     ],
 )
-def test_what_cannot_be_used_is_refused_and_said(
-    tmp_path: Path, spoil: Callable[[Path], object], said: str
+def test_unusable_model_is_rejected_with_the_reason(
+    tmp_path: Path, spoil: Callable[[Path], object], expected: str
 ) -> None:
     save_model(tmp_path)
     spoil(tmp_path)
-    with pytest.raises(PretrainedError, match=said) as caught:
+    with pytest.raises(PretrainedError, match=expected) as caught:
         use_all_of(tmp_path)
     assert caught.value.why
     assert caught.value.fix
@@ -254,12 +251,10 @@ def test_what_cannot_be_used_is_refused_and_said(
         (config(n_head=3), "pip install --upgrade transformers    or choose another model"),
         (lambda directory: (directory / "model.safetensors").write_bytes(b"PK"), "copy or download"),
         (lambda directory: (directory / "config.json").write_text("{"), "copy or download"),
-        (weights(lambda tensors: tensors.pop(NAME)), "save the model anew"),
+        (weights(lambda tensors: tensors.pop(NAME)), "save the model again"),
     ],
 )
-def test_to_save_a_model_anew_is_advised_where_it_helps(
-    tmp_path: Path, spoil: Callable[[Path], object], helps: str
-) -> None:
+def test_fix_matches_the_problem(tmp_path: Path, spoil: Callable[[Path], object], helps: str) -> None:
     save_model(tmp_path)
     spoil(tmp_path)
     with pytest.raises(PretrainedError) as caught:
@@ -267,37 +262,37 @@ def test_to_save_a_model_anew_is_advised_where_it_helps(
     assert helps in caught.value.fix
 
 
-def test_a_vocabulary_that_is_too_large_is_not_made_smaller_by_saving_it(
+def test_oversized_tokenizer_suggests_a_smaller_vocabulary(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save_model(tmp_path)
     sizes = {name: (tmp_path / name).stat().st_size for name in ("config.json", "tokenizer.json")}
     assert sizes["config.json"] < sizes["tokenizer.json"]
-    for most in (sizes["config.json"], sizes["tokenizer.json"]):  # the one file, and all of them together
-        monkeypatch.setattr("gossamer.training.models.pretrained.MODEL_FILES_BYTES_MAX", most)
+    for limit in (sizes["config.json"], sizes["tokenizer.json"]):  # one file alone, then all files together
+        monkeypatch.setattr("gossamer.training.models.pretrained.MODEL_FILES_BYTES_MAX", limit)
         with pytest.raises(PretrainedError) as caught:
             Pretrained.read(tmp_path)
         assert caught.value.fix == "choose a model with a smaller vocabulary"
 
 
-def test_a_path_that_is_no_directory(tmp_path: Path) -> None:
+def test_missing_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(PretrainedError, match="not a directory"):
         Pretrained.read(tmp_path / "missing")
 
 
-def test_parts_elsewhere_are_not_followed(tmp_path: Path) -> None:
+def test_index_cannot_point_outside_the_directory(tmp_path: Path) -> None:
     save_model(tmp_path, max_shard_size="20KB")
     index = {"weight_map": {NAME: "../secret.safetensors"}}
     (tmp_path / "model.safetensors.index.json").write_text(json.dumps(index))
-    with pytest.raises(PretrainedError, match="elsewhere"):
+    with pytest.raises(PretrainedError, match="other directories"):
         Pretrained.read(tmp_path).read_weights(tmp_path)
 
 
-def test_bytes_of_a_peer_pass_the_same_checks(tmp_path: Path) -> None:
+def test_model_files_from_a_peer_are_validated(tmp_path: Path) -> None:
     save_model(tmp_path)
-    sound = Pretrained.read(tmp_path)
-    fields = json.loads(sound.config)
-    for config, said in [
+    valid = Pretrained.read(tmp_path)
+    fields = json.loads(valid.config)
+    for config, expected in [
         ("{", "not JSON"),
         (json.dumps(fields | {"auto_map": {"AutoConfig": "theirs.Config"}}), "auto_map"),
         (
@@ -306,23 +301,25 @@ def test_bytes_of_a_peer_pass_the_same_checks(tmp_path: Path) -> None:
         ),
         (json.dumps(fields), "canonical"),
     ]:
-        with pytest.raises(PretrainedError, match=said):
-            Pretrained.from_bytes(Pretrained(config, sound.tokenizer).to_bytes())
-    with pytest.raises(PretrainedError, match="names as its model"):
-        Pretrained.from_bytes(sound.to_bytes() + b"\x00")
+        with pytest.raises(PretrainedError, match=expected):
+            Pretrained.from_bytes(Pretrained(config, valid.tokenizer).to_bytes())
+    with pytest.raises(PretrainedError, match="model files"):
+        Pretrained.from_bytes(valid.to_bytes() + b"\x00")
 
 
-def test_a_model_other_than_the_spec_says_is_refused(tmp_path: Path) -> None:
+def test_model_that_differs_from_the_spec_is_rejected(tmp_path: Path) -> None:
     save_model(tmp_path)
     pretrained = Pretrained.read(tmp_path)
     parameters = parameters_of(pretrained)
     with pytest.raises(PretrainedError, match="parameters"):
         pretrained.check(parameters=parameters + 1, context=CONTEXT)
-    with pytest.raises(PretrainedError, match=f"{POSITIONS} tokens at once"):
+    with pytest.raises(PretrainedError, match=f"at most {POSITIONS} tokens"):
         pretrained.check(parameters=parameters, context=POSITIONS + 1)
 
 
-def test_without_the_extra_it_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_library_error_gives_the_install_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     save_model(tmp_path)
     monkeypatch.setitem(sys.modules, "transformers", None)
     pretrained = Pretrained.read(tmp_path)

@@ -1,4 +1,4 @@
-"""Adapters: where they go, what they begin with, and that they count as the config alone says."""
+"""LoRA adapters: target layers, initialization and parameter counts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def trained(model: Any) -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("kind", CONFIGS)
 @pytest.mark.parametrize("freeze_a", [False, True])
-def test_a_model_with_new_adapters_is_as_it_was(tmp_path: Path, kind: str, freeze_a: bool) -> None:
+def test_new_adapters_do_not_change_the_output(tmp_path: Path, kind: str, freeze_a: bool) -> None:
     theirs = save_model(tmp_path, kind)
     lora = LoraSpec(rank=4, freeze_a=freeze_a)
     torch.manual_seed(0)
@@ -51,7 +51,7 @@ def _below_adapters(state: dict[str, torch.Tensor], model: Any) -> dict[str, tor
     return {names[name]: tensor for name, tensor in state.items()}
 
 
-def test_all_members_begin_with_the_same_bits(tmp_path: Path) -> None:
+def test_adapter_initialization_is_deterministic(tmp_path: Path) -> None:
     save_model(tmp_path)
     first = trained(adapted(tmp_path, LoraSpec(rank=4)))
     torch.manual_seed(9)
@@ -61,12 +61,12 @@ def test_all_members_begin_with_the_same_bits(tmp_path: Path) -> None:
     assert not torch.equal(first[a], other[a])
     assert first[a].abs().max() <= 1 / 4
     assert first[a].std().item() == pytest.approx(1 / (4 * 3**0.5), rel=0.2)
-    # Of every processor and version: changing it would part the members of a run.
+    # This must hold on every CPU and in every version, or members of a run would diverge.
     bits = blake3(first[a].detach().numpy().tobytes()).hexdigest()
     assert bits[:16] == "f6e16009a1571656"
 
 
-def test_adapters_go_where_they_are_wanted(tmp_path: Path) -> None:
+def test_target_modules_selects_the_layers(tmp_path: Path) -> None:
     save_model(tmp_path, "llama")
     model = adapted(tmp_path, LoraSpec(rank=4, target_modules="q_proj,v_proj"))
     assert {name.split(".")[-4] for name in trained(model)} == {"q_proj", "v_proj"}

@@ -1,4 +1,4 @@
-"""An MLP is what its spec says, starts from the same bits on every machine, and is cut into whole layers."""
+"""The MLP follows its spec, is initialized deterministically, and is fragmented by whole layers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def mlp(seed: int = 0, **changes: object) -> MLP:
 
 
 @pytest.mark.parametrize("activation", ["relu", "tanh"])
-def test_logits_are_those_of_linear_layers_with_the_activation_between(activation: str) -> None:
+def test_forward_matches_linear_layers_with_activations(activation: str) -> None:
     model = mlp(activation=activation)
     x = torch.randn(7, 64, generator=torch.Generator().manual_seed(1))
     out = x
@@ -37,7 +37,7 @@ def test_without_hidden_layers_it_is_linear() -> None:
     assert torch.allclose(model(2 * x), 2 * model(x), atol=1e-5)
 
 
-def test_initial_weights_are_xaviers_and_the_same_bits_on_every_machine() -> None:
+def test_initial_weights_are_xavier_and_deterministic() -> None:
     model = mlp(seed=7, hidden=(1000, 300))
     for block in model.blocks:
         bound = math.sqrt(6 / (block.in_features + block.out_features))

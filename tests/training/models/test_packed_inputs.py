@@ -1,4 +1,4 @@
-"""Documents that share a row do not see each other, in whatever way a model of transformers has to be told."""
+"""Packed documents do not attend to each other, in any supported architecture."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ CONFIGS = {
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("kind", CONFIGS)
-def test_documents_in_a_row_do_not_see_each_other(kind: str, dtype: torch.dtype) -> None:
+def test_packed_documents_are_isolated(kind: str, dtype: torch.dtype) -> None:
     torch.manual_seed(0)
     config = transformers.AutoConfig.for_model(kind, **CONFIGS[kind])
     model = transformers.AutoModelForCausalLM.from_config(config, dtype=dtype).eval()
     for parameter in model.parameters():
-        parameter.data.mul_(3)  # Fresh ones make tokens nearly deaf to each other.
+        parameter.data.mul_(3)  # With fresh weights, tokens barely affect each other.
     take_packed_inputs(model)
     first, second = torch.arange(10, 16), torch.arange(40, 50)
     positions = torch.cat([torch.arange(6), torch.arange(10)])

@@ -1,4 +1,4 @@
-"""Models and data that are damaged in ways that no other test has, as people are told."""
+"""Error messages for uncommon kinds of damage to models and data."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.training.tiny_models import save_model
 
 
 def in_parts(change: Callable[[Path], object]) -> Callable[[Path], object]:
-    """``change`` to a model whose weights are in several files."""
+    """Apply ``change`` to a model with a sharded checkpoint."""
 
     def spoil(folder: Path) -> None:
         for file in folder.iterdir():
@@ -59,30 +59,34 @@ INDEX = pretrained_weights.INDEX
 
 
 @pytest.mark.parametrize(
-    ("spoil", "said", "helps"),
+    ("spoil", "expected", "helps"),
     [
         (write("tokenizer_config.json", "{"), "tokenizer_config.json: it is not JSON", "copy or download"),
-        (write("tokenizer_config.json", "[]"), "no table of keys", "copy or download"),
+        (write("tokenizer_config.json", "[]"), "expected an object", "copy or download"),
         (become_a_folder, "Is a directory", "ls -l"),
         (add_own_key, "its key gossamer", "invite"),
-        (in_parts(write(INDEX, "{}")), "maps no weights", "copy or download"),
+        (in_parts(write(INDEX, "{}")), "weight_map", "copy or download"),
         (in_parts(write(INDEX, " " * 300)), "longer than 200 bytes", "copy or download"),
         (in_parts(lambda folder: next(folder.glob("model-*")).unlink()), "No such file", "ls -l"),
     ],
 )
-def test_a_damaged_model_and_what_mends_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spoil: Callable[[Path], object], said: str, helps: str
+def test_damaged_model_error_has_a_fix(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    spoil: Callable[[Path], object],
+    expected: str,
+    helps: str,
 ) -> None:
     save_model(tmp_path)
     spoil(tmp_path)
-    if "longer" in said:
+    if "longer" in expected:
         monkeypatch.setattr(pretrained_weights, "INDEX_BYTES_MAX", 200)
-    with pytest.raises(PretrainedError, match=said) as refused:
+    with pytest.raises(PretrainedError, match=expected) as refused:
         Pretrained.read(tmp_path).read_weights(tmp_path)
     assert helps in refused.value.fix
 
 
-def test_a_model_that_is_more_than_its_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_with_buffers_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_model(tmp_path)
     real = transformers.AutoModelForCausalLM.from_config
 
@@ -92,14 +96,14 @@ def test_a_model_that_is_more_than_its_weights(tmp_path: Path, monkeypatch: pyte
         return model
 
     monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_config", with_a_state)
-    with pytest.raises(PretrainedError, match="a state besides its weights, seen") as refused:
+    with pytest.raises(PretrainedError, match=r"state besides .*seen") as refused:
         Pretrained.read(tmp_path).shapes()
     assert refused.value.fix == "choose another model"
 
 
-def test_a_chat_template_that_is_too_long_or_cannot_be_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_template_and_failed_renderer_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     long = "x" * (chat_templates.TEMPLATE_CHARS_MAX + 1)
-    with pytest.raises(PretrainedError, match="are read") as refused:
+    with pytest.raises(PretrainedError, match="the limit is") as refused:
         ChatTemplate.of({"chat_template.jinja": long}, end=None)
     assert "write a shorter one to chat_template.jinja" in refused.value.fix
     monkeypatch.setattr(template_process, "READY", b"something else\n")
@@ -109,21 +113,21 @@ def test_a_chat_template_that_is_too_long_or_cannot_be_run(monkeypatch: pytest.M
     assert "-m gossamer.training.models.template_process" in started.value.fix
 
 
-def test_texts_that_are_too_short_or_damaged(tmp_path: Path) -> None:
+def test_short_or_damaged_text_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="the text is too short: 5 bytes"):
         Corpus.of([b"Hello"])
     file = tmp_path / "a.txt.gz"
     file.write_bytes(packed := gzip.compress(b"Once upon a time there was a river.\n" * 9000))
-    account = Account()
-    texts = Texts(tmp_path, find_files(tmp_path, None, account))
-    list(texts.documents(account))
+    report = Account()
+    texts = Texts(tmp_path, find_files(tmp_path, None, report))
+    list(texts.documents(report))
     file.write_bytes(packed[:-300])
     with pytest.raises(DataError, match="cannot read") as refused:
-        list(texts.documents(account))
-    assert "it is damaged" in refused.value.fix
+        list(texts.documents(report))
+    assert "damaged" in refused.value.fix
 
 
-def test_a_header_that_is_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_safetensors_header_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     from safetensors.torch import save
 
     monkeypatch.setattr("gossamer.training.serialization.HEADER_BYTES_MAX", 8)
@@ -131,13 +135,13 @@ def test_a_header_that_is_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
         read_safetensors(save({"a": torch.zeros(1)}))
 
 
-def test_only_models_of_hugging_face_are_folders(tmp_path: Path) -> None:
+def test_only_huggingface_models_export_to_a_directory(tmp_path: Path) -> None:
     with pytest.raises(ModelFolderError, match="is written to a file") as refused:
         write_model(tmp_path / "out", None, {}, merged=False, card=None)  # type: ignore[arg-type]
     assert isinstance(refused.value, GossamerError)
 
 
-def test_a_checkpoint_without_the_state_of_its_model() -> None:
+def test_one_byte_checkpoint_without_state_is_rejected() -> None:
     from safetensors.torch import save
 
     one = learner(digits_spec(), 0)
@@ -148,13 +152,13 @@ def test_a_checkpoint_without_the_state_of_its_model() -> None:
         one.load(save({"other": tensors["state"]}, metadata=metadata))
 
 
-def test_records_that_are_damaged_while_they_are_read(tmp_path: Path) -> None:
+def test_file_damaged_between_reads_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl.gz"
     file.write_bytes(packed := gzip.compress(b'{"text": "Once upon a time"}\n' * 9000))
-    account = Account()
-    records = Records(tmp_path, find_files(tmp_path, None, account))
-    list(records.documents(account))
+    report = Account()
+    files = Records(tmp_path, find_files(tmp_path, None, report))
+    list(files.documents(report))
     file.write_bytes(packed[:-30])
     with pytest.raises(DataError, match="cannot read") as refused:
-        list(records.documents(account))
-    assert "it is damaged" in refused.value.fix
+        list(files.documents(report))
+    assert "damaged" in refused.value.fix

@@ -1,4 +1,4 @@
-"""The byte of a record: what it stands for, how far it is off, and by how much it moves a parameter."""
+"""The probe byte: its encoding, its rounding error and the parameter change it causes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from gossamer.training.one_byte.byte_code import SIZES, coefficient, decode, enc
 CLIP = 10.0
 
 
-def test_the_table_is_that_of_the_protocol() -> None:
-    """Each size is the sixteenth root, rounded to the nearest: checked in whole numbers, as are the known answers."""
+def test_table_matches_the_protocol() -> None:
+    """Check each magnitude against the rounded sixteenth root, in integer arithmetic."""
     for q, size in enumerate(SIZES["log"]):
         if q:
             power = 1 << (30 * 16 + q - 127)
@@ -24,7 +24,7 @@ def test_the_table_is_that_of_the_protocol() -> None:
 
 
 @given(st.floats(-CLIP, CLIP))
-def test_a_byte_is_at_most_2_2_percent_off(gradient: float) -> None:
+def test_rounding_error_is_at_most_2_2_percent(gradient: float) -> None:
     read = decode(encode(gradient, CLIP), CLIP)
     if abs(gradient) > CLIP * 2 ** (-126 / 16):
         assert abs(read / gradient - 1) < 0.022
@@ -48,7 +48,7 @@ def test_a_byte_is_at_most_2_2_percent_off(gradient: float) -> None:
         (CLIP / 512, 0),
     ],
 )
-def test_bytes_of_the_protocol(gradient: float, byte: int) -> None:
+def test_encoding_matches_the_protocol(gradient: float, byte: int) -> None:
     assert encode(gradient, CLIP) == byte
 
 
@@ -58,15 +58,13 @@ def test_decoding_and_encoding_agree(byte: int) -> None:
     assert again == (0 if byte == 0x80 else byte)
 
 
-def test_signs_alone() -> None:
+def test_sign_table_keeps_only_the_sign() -> None:
     assert [encode(gradient, CLIP, "sign") for gradient in (0.001, -0.001, 0.0, math.nan)] == [127, 255, 0, 0]
     assert decode(1, CLIP, "sign") == decode(127, CLIP, "sign") == CLIP
 
 
 @given(st.integers(0, 255), st.floats(1e-8, 1.0), st.integers(0, 62))
-def test_a_parameter_moves_against_the_gradient_by_the_rate_times_its_size(
-    byte: int, step_size: float, exponent: int
-) -> None:
+def test_coefficient_is_minus_rate_times_gradient(byte: int, step_size: float, exponent: int) -> None:
     moved = coefficient(byte, rate_units(step_size, CLIP), exponent)
     expected = -step_size * decode(byte, CLIP) * 2.0**exponent
     assert moved == pytest.approx(expected, rel=1e-6, abs=0.5 + 1e-6)

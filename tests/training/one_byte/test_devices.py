@@ -1,4 +1,4 @@
-"""One-byte mode on every device that this machine has: known answers, so that no two machines ever differ."""
+"""Known-answer tests of one-byte mode on every available device, so that all machines agree."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_words_and_signs(device: str) -> None:
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize(("count", "digest"), [(0, EMPTY), (5, FEW), (200, MANY)])
-def test_the_state_after_so_many_records(device: str, count: int, digest: str) -> None:
+def test_state_digest_after_known_probes(device: str, count: int, digest: str) -> None:
     state = fresh(device)
     state.add(moves(count))
     assert state.digest().hex() == digest

@@ -1,4 +1,4 @@
-"""The generator of directions: its known answers, the independence of slices, and that its signs look random."""
+"""The direction generator: known answers, random access and statistical quality."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OWN_STEP = 0x9E3779B97F4A7C15 - (1 << 64)
 
 
 def plain_word(key: Key, number: int) -> int:
-    """A word by the formula of docs/PROTOCOL.md, in whole numbers of any size."""
+    """Compute a word with Python integers, by the formula in docs/PROTOCOL.md."""
     start, step = (half & MASK for half in key)
     z = (start + (number + 1) * step) & MASK
     z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 & MASK
@@ -34,7 +34,7 @@ def some_keys(count: int) -> list[Key]:
 
 
 def test_known_answers() -> None:
-    """The vectors of docs/PROTOCOL.md, and those that SplitMix64 with its own step gives for seed zero."""
+    """Check the vectors in docs/PROTOCOL.md, and standard SplitMix64 with seed zero."""
     assert [word & MASK for word in direction_words([(0, OWN_STEP)], 0, 3, CPU)[0].tolist()] == [
         0xE220A8397B1DCDAF,
         0x6E789E6AA1B965F4,
@@ -55,14 +55,14 @@ def test_known_answers() -> None:
     assert signs == [1 - 2 * int(bit) for bit in bits]
 
 
-def test_words_are_those_of_the_formula() -> None:
+def test_words_match_the_formula() -> None:
     keys = some_keys(5)
     words = direction_words(keys, 1000, 40, CPU)
     for row, key in zip(words.tolist(), keys, strict=True):
         assert [word & MASK for word in row] == [plain_word(key, 1000 + number) for number in range(40)]
 
 
-def test_signs_are_the_bits_of_words_in_the_order_of_the_protocol() -> None:
+def test_sign_order_matches_the_protocol() -> None:
     words = direction_words(some_keys(2), 0, 3, CPU)
     signs = signs_of(words)
     for row in range(2):
@@ -71,14 +71,14 @@ def test_signs_are_the_bits_of_words_in_the_order_of_the_protocol() -> None:
             assert signs[row, position] == 1 - 2 * (words[row, word].item() >> (8 * j + i) & 1)
 
 
-def test_any_slice_can_be_made_alone() -> None:
+def test_any_slice_can_be_generated_alone() -> None:
     keys = some_keys(3)
     whole = direction_words(keys, 0, 100, CPU)
     for first, count in ((0, 1), (17, 40), (99, 1)):
         assert torch.equal(direction_words(keys, first, count, CPU), whole[:, first : first + count])
 
 
-def test_keys_tell_runs_logs_and_numbers_apart() -> None:
+def test_keys_differ_by_run_log_and_number() -> None:
     keys = {
         KeySequence(run, log).key(number)
         for run in (RUN, bytes(32))
@@ -93,35 +93,35 @@ COUNT = 64
 SIGNS = WORDS * SIGNS_PER_WORD
 
 
-def test_as_many_signs_are_plus_as_minus() -> None:
-    """Means of 2^18 signs: each within 5 standard errors, and all together spread as coins would be."""
+def test_signs_are_balanced() -> None:
+    """Each mean of 2^18 signs is within 5 standard errors, and the means vary like those of fair coins."""
     means = signs(some_keys(COUNT), WORDS).mean(1) * math.sqrt(SIGNS)
     assert means.abs().max() < 5
     assert (means**2).mean() == pytest.approx(1, abs=0.7)
 
 
 def test_every_bit_of_a_word_is_fair() -> None:
-    """A weak finalizer shows in single bits: the mean of each of the 64, over 2^18 words."""
+    """A weak finalizer biases single bits, so check each of the 64 over 2^18 words."""
     by_bit = signs(some_keys(COUNT), WORDS).view(-1, SIGNS_PER_WORD).mean(0) * math.sqrt(COUNT * WORDS)
     assert by_bit.abs().max() < 5
 
 
-def test_directions_of_different_keys_are_not_alike() -> None:
-    drawn = signs(some_keys(COUNT), WORDS)
-    correlations = (drawn @ drawn.T / math.sqrt(SIGNS)).triu(diagonal=1)
+def test_different_keys_are_uncorrelated() -> None:
+    values = signs(some_keys(COUNT), WORDS)
+    correlations = (values @ values.T / math.sqrt(SIGNS)).triu(diagonal=1)
     assert correlations.abs().max() < 5.5
     assert (correlations**2).sum() / (COUNT * (COUNT - 1) / 2) == pytest.approx(1, abs=0.15)
 
 
-def test_neighbouring_words_are_not_alike() -> None:
-    drawn = signs(some_keys(COUNT), WORDS).view(COUNT, WORDS, SIGNS_PER_WORD)
+def test_neighbouring_words_are_uncorrelated() -> None:
+    values = signs(some_keys(COUNT), WORDS).view(COUNT, WORDS, SIGNS_PER_WORD)
     for distance in (1, 2, 64):
-        products = drawn[:, distance:] * drawn[:, :-distance]
+        products = values[:, distance:] * values[:, :-distance]
         assert abs(products.mean().item()) * math.sqrt(products.numel()) < 5
 
 
-def test_keys_that_are_nearly_the_same_give_different_signs() -> None:
-    """No hash gives such keys; a generator that tells even them apart tells all others apart."""
+def test_similar_keys_are_uncorrelated() -> None:
+    """Real keys are hashes and never this close, so this is the worst case."""
     near = signs(
         [(start, step) for start in (0, 1) for step in (OWN_STEP, OWN_STEP + 2, OWN_STEP - 2)], WORDS
     )
@@ -129,10 +129,10 @@ def test_keys_that_are_nearly_the_same_give_different_signs() -> None:
     assert correlations.abs().max() < 5
 
 
-def test_no_frequency_stands_out() -> None:
-    """Spectral flatness: the power at each of 2^17 frequencies is exponential, its largest about their logarithm."""
-    drawn = signs(some_keys(8), WORDS)
-    power = torch.fft.rfft(drawn, norm="ortho").abs().square()[:, 1:-1]
+def test_spectrum_is_flat() -> None:
+    """The power at each of 2^17 frequencies is exponentially distributed, with a maximum near log(count)."""
+    values = signs(some_keys(8), WORDS)
+    power = torch.fft.rfft(values, norm="ortho").abs().square()[:, 1:-1]
     assert power.mean().item() == pytest.approx(1, abs=0.02)
     assert power.max() < math.log(power.numel()) + 8
     flatness = power.clamp(min=1e-12).log().mean().exp() / power.mean()

@@ -1,4 +1,4 @@
-"""Weights as whole numbers: any order, any grouping, any detour gives the same bits."""
+"""The integer state depends only on the set of applied moves."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ sets = st.lists(moves, max_size=80)
 
 @settings(max_examples=100, deadline=None)
 @given(sets, st.randoms(use_true_random=False))
-def test_order_grouping_and_detours_do_not_matter(made: list[Move], rng: random.Random) -> None:
+def test_order_grouping_and_undone_moves_do_not_matter(applied: list[Move], rng: random.Random) -> None:
     at_once, one_by_one = fresh(), fresh()
-    at_once.add(made)
-    shuffled = rng.sample(made, len(made))
+    at_once.add(applied)
+    shuffled = rng.sample(applied, len(applied))
     while shuffled:
         count = rng.randint(1, len(shuffled))
         one_by_one.add(shuffled[:count])
@@ -53,43 +53,43 @@ def test_order_grouping_and_detours_do_not_matter(made: list[Move], rng: random.
     one_by_one.add(detour)
     one_by_one.subtract(rng.sample(detour, len(detour)))
     assert at_once.digest() == one_by_one.digest()
-    assert torch.equal(at_once.values, by_definition(fresh(), made))
+    assert torch.equal(at_once.values, by_definition(fresh(), applied))
 
 
-def by_definition(state: IntegerState, made: Sequence[Move]) -> torch.Tensor:
-    """Every parameter of every move by itself, as docs/PROTOCOL.md says it."""
+def by_definition(state: IntegerState, applied: Sequence[Move]) -> torch.Tensor:
+    """Apply each move separately, as docs/PROTOCOL.md defines it."""
     values = state.values.to(torch.int64)
-    for move in made:
+    for move in applied:
         signs = signs_of(direction_words([move.key], 0, state.grid.words, CPU))[0].to(torch.int64)
         for first, end, exponent in state.grid.runs:
-            place = slice(first * 64, end * 64)
-            values[place] += coefficient(move.byte, move.rate, exponent) * signs[place]
+            span = slice(first * 64, end * 64)
+            values[span] += coefficient(move.byte, move.rate, exponent) * signs[span]
     return ((values + 2**31) % 2**32 - 2**31).to(torch.int32)
 
 
 def test_leaving_one_out_changes_the_digest() -> None:
-    made = [Move(SEQUENCE.key(number), 100, RATE) for number in range(30)]
+    applied = [Move(SEQUENCE.key(number), 100, RATE) for number in range(30)]
     all_of_them, all_but_one = fresh(), fresh()
-    all_of_them.add(made)
-    all_but_one.add(made[:-1])
+    all_of_them.add(applied)
+    all_but_one.add(applied[:-1])
     assert all_of_them.digest() != all_but_one.digest()
 
 
-def test_it_wraps_and_comes_back() -> None:
-    """Far beyond 2^31 the numbers go round, and subtraction takes them all the way back."""
+def test_overflow_wraps_and_is_reversible() -> None:
+    """The integers wrap beyond 2^31, and subtraction still restores them exactly."""
     state = fresh()
-    made = [Move(SEQUENCE.key(3), 127, RATE * 4000) for _ in range(500)]
-    state.add(made)
-    assert torch.equal(state.values, by_definition(fresh(), made))
-    state.subtract(made)
+    applied = [Move(SEQUENCE.key(3), 127, RATE * 4000) for _ in range(500)]
+    state.add(applied)
+    assert torch.equal(state.values, by_definition(fresh(), applied))
+    state.subtract(applied)
     assert state.digest() == fresh().digest()
 
 
 def test_more_moves_than_fit_into_one_product() -> None:
-    made = [Move(SEQUENCE.key(number), number % 256, RATE) for number in range(300)]
+    applied = [Move(SEQUENCE.key(number), number % 256, RATE) for number in range(300)]
     state = fresh()
-    state.add(made)
-    assert torch.equal(state.values, by_definition(fresh(), made))
+    state.add(applied)
+    assert torch.equal(state.values, by_definition(fresh(), applied))
 
 
 def test_base_weights_are_rounded_to_within_half_a_unit() -> None:
@@ -103,7 +103,7 @@ def test_base_weights_are_rounded_to_within_half_a_unit() -> None:
     assert state.largest() < 1 << 27
 
 
-def test_a_grid_is_sorted_by_name_and_every_tensor_begins_with_a_word() -> None:
+def test_grid_is_sorted_by_name_and_word_aligned() -> None:
     grid = Grid.under(base())
     assert [span.name for span in grid.spans] == ["bias", "norm", "one", "wide", "zero"]
     assert [span.start for span in grid.spans] == [0, 128, 192, 256, 2368]
@@ -112,12 +112,12 @@ def test_a_grid_is_sorted_by_name_and_every_tensor_begins_with_a_word() -> None:
     assert [run[:2] for run in grid.runs] == [(0, 2), (2, 3), (3, 4), (4, 37), (37, 39)]
 
 
-def test_neighbours_of_one_exponent_are_moved_together() -> None:
+def test_adjacent_tensors_with_equal_exponents_form_one_run() -> None:
     grid = Grid.under({name: torch.full((100,), 0.7) for name in "abc"})
     assert grid.runs == ((0, 6, 27),)
 
 
-def test_digests_tell_grids_apart() -> None:
+def test_different_grids_have_different_digests() -> None:
     named = {"a": torch.zeros(4), "b": torch.zeros(4)}
     renamed = {"a": torch.zeros(4), "c": torch.zeros(4)}
     reshaped = {"a": torch.zeros(4), "b": torch.zeros(2, 2)}
@@ -128,7 +128,7 @@ def test_digests_tell_grids_apart() -> None:
 def test_base_weights_beyond_the_grid_are_refused() -> None:
     largest = float(2**27 - 8)
     assert IntegerState.rounded({"at": torch.tensor([largest])}, CPU).values[0] == 2**27 - 8
-    with pytest.raises(ValueError, match=r"at has an element of .* or more"):
+    with pytest.raises(ValueError, match=r"at has an element of .* below 2\^27"):
         IntegerState.rounded({"at": torch.tensor([-float(2**27)])}, CPU)
 
 

@@ -1,4 +1,4 @@
-"""The exact average equals rational arithmetic rounded as promised, and its bits depend on nothing but the inputs."""
+"""The average matches rational arithmetic within rounding, and is deterministic."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_an_average_is_the_rational_average_rounded_to_fp32(inputs: list[tuple[f
     ) * Fraction(2**-49) + Fraction(2**-149)
 
 
-def test_the_operations_are_the_ones_promised_in_their_order() -> None:
+def test_average_uses_unfused_fp64_operations_in_input_order() -> None:
     inputs = [(0.1, 3), (0.7, 5), (-1.3, 11)]
     rounded = [(struct.unpack("f", struct.pack("f", value))[0], weight) for value, weight in inputs]
     total = 0.0
@@ -76,7 +76,7 @@ def test_equal_inputs_average_to_themselves_and_inputs_are_left_alone() -> None:
         [(torch.ones(2), 1), (torch.ones(3), 1)],
     ],
 )
-def test_what_cannot_be_averaged_is_refused(inputs: list[tuple[torch.Tensor, int]]) -> None:
+def test_invalid_inputs_are_rejected(inputs: list[tuple[torch.Tensor, int]]) -> None:
     with pytest.raises(ValueError, match="average"):
         weighted_average(inputs)
 

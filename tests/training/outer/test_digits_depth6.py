@@ -32,11 +32,11 @@ SEEDS = range(3)
 
 @dataclass
 class Outcome:
-    """``ticks`` until the nodes' mean accuracy met the goal, None if never, and the state at that moment."""
+    """Ticks until the nodes' mean accuracy reached the goal (None if never), and the state at that point."""
 
     ticks: int | None
     variance_ratio_min: float
-    """Of a weight matrix's variance to what it was at first, mean over the nodes: the lowest of the six."""
+    """The lowest ratio of current to initial variance among the six weight matrices, averaged over nodes."""
     gain_last: float
 
 

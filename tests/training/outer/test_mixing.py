@@ -1,4 +1,4 @@
-"""The promises of the mixing rules, for any models, and of the bounds on what a peer may send."""
+"""Properties of the mixing rules, and the checks on weights that peers send."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_mixing_is_invariant_under_permutation_bit_for_bit(
 
 
 @given(rules, models)
-def test_equal_models_stay_what_they_are(rule: MixingRuleName, members: list[torch.Tensor]) -> None:
+def test_identical_models_are_unchanged(rule: MixingRuleName, members: list[torch.Tensor]) -> None:
     own = members[0]
     result = mix(rule, own, [own.clone() for _ in members[1:]], SPANS)
     assert torch.allclose(result.values, own, rtol=1e-5, atol=1e-6)
@@ -103,7 +103,7 @@ def test_the_plain_mean_of_uncorrelated_models_loses_variance_and_reports_it() -
     assert corrected.variance_ratio_after == pytest.approx(1.0, abs=0.05)
 
 
-def test_models_that_cancel_gain_no_more_than_the_bound_and_constant_ones_nothing() -> None:
+def test_gain_is_bounded_for_opposite_models_and_1_for_constant_ones() -> None:
     own = model(0)
     opposite = mix("variance_corrected", own, [-own], SPANS)
     assert opposite.gain_max <= math.sqrt(2)
@@ -118,7 +118,7 @@ def refused(theirs: torch.Tensor, own: torch.Tensor | None = None) -> str | None
     return result.code if isinstance(result, Refused) else None
 
 
-def test_a_like_model_is_accepted() -> None:
+def test_similar_model_is_accepted() -> None:
     assert refused(model(1)) is None
     assert refused(model(1, scale=0.05)) is None
 
@@ -150,26 +150,26 @@ def test_a_single_hugely_scaled_tensor_is_refused_by_norm_or_variance() -> None:
     assert refused(theirs) == "norm"
 
 
-def test_tensors_that_start_at_zero_or_constant_do_not_refuse_a_model_that_has_begun_to_train() -> None:
+def test_fresh_biases_and_norms_accept_a_slightly_trained_model() -> None:
     fresh, trained = model(0), model(1)
     fresh[600:620], fresh[620:640] = 0.0, 1.0
     trained[600:620] = 1e-3
     assert refused(trained, own=fresh) is None
 
 
-def test_who_is_slower_is_no_measure_for_what_begins_at_zero() -> None:
+def test_slow_node_accepts_larger_zero_initialized_tensors() -> None:
     spans = [
         TensorSpan("h.0.lora_A.weight", 0, 400, (4, 100), "weight"),
         TensorSpan("h.0.lora_B.weight", 400, 800, (100, 4), "weight"),
     ]
-    slow, quick, wild = (
+    slow, fast, wild = (
         torch.cat([torch.full((400,), 0.1), size * torch.linspace(-1, 1, 400)]) for size in (1e-3, 3e-2, 3.0)
     )
-    assert check_peer_values(slow, quick, spans) is None
+    assert check_peer_values(slow, fast, spans) is None
     assert isinstance(check_peer_values(slow, wild, spans), Refused)
 
 
-def test_a_beginner_takes_trained_weights_but_nothing_hugely_scaled() -> None:
+def test_warming_up_node_accepts_trained_weights_but_not_huge_ones() -> None:
     trained = model(2, scale=0.5)
     assert refused(trained) in ("norm", "variance")
     assert check_peer_values(model(0), trained, SPANS, beginner=True) is None

@@ -1,4 +1,4 @@
-"""What one piece of a merge comes to, however it is cut into stretches."""
+"""Block-wise validation and averaging of a partition match the whole-vector result."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SPANS = (
 WEIGHTS = [3, 1, 4, 1, 5]
 
 
-def drawn(seed: int, size: float) -> Tensor:
+def random_values(seed: int, size: float) -> Tensor:
     return torch.randn(COUNT, generator=torch.Generator().manual_seed(seed)) * size
 
 
@@ -40,25 +40,25 @@ def summing(deltas: list[Tensor], updates: Updates, anchor: Tensor) -> Summing:
 
 
 @pytest.mark.parametrize("wire", UPDATE_WIRES)
-def test_a_sum_is_what_its_parts_come_to_as_a_whole(
+def test_blockwise_sum_matches_the_whole_vector_result(
     wire: UpdateWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     updates = Updates(UPDATE_WIRES[wire], 0.7, 0.9)
-    anchor = drawn(1, 1.0)
+    anchor = random_values(1, 1.0)
     anchor[5001:5101] = 1.0
-    before, owed = OuterState(anchor, drawn(2, 1e-3)), torch.zeros(COUNT)
-    way = drawn(4, 1e-3)
-    deltas = [way + drawn(5 + number, 1e-3) for number in range(len(WEIGHTS))]
-    monkeypatch.setattr(streaming, "STRETCH", 4096)
-    told = [updates.codec.decode(updates.codec.encode(delta), COUNT) for delta in deltas]
-    average, debt = weighted_average(list(zip(told, WEIGHTS, strict=True))), Debt(COUNT)
+    before, residual = OuterState(anchor, random_values(2, 1e-3)), torch.zeros(COUNT)
+    common = random_values(4, 1e-3)
+    deltas = [common + random_values(5 + number, 1e-3) for number in range(len(WEIGHTS))]
+    monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
+    decoded = [updates.codec.decode(updates.codec.encode(delta), COUNT) for delta in deltas]
+    average, feedback = weighted_average(list(zip(decoded, WEIGHTS, strict=True))), Debt(COUNT)
     for _ in range(3):
-        made = summing(deltas, updates, anchor).sum(debt.values())
-        assert isinstance(made, Sum)
-        debt.add(made)
-        data, values, owed = encode_with(updates.codec, average, owed)
-        assert made.data == data
-        assert torch.equal(debt.values(), owed)
+        result = summing(deltas, updates, anchor).sum(feedback.values())
+        assert isinstance(result, Sum)
+        feedback.add(result)
+        data, values, residual = encode_with(updates.codec, average, residual)
+        assert result.data == data
+        assert torch.equal(feedback.values(), residual)
 
     after, shown = encode_state(updates.apply(before, values)), bytearray(8 * COUNT)
 
@@ -72,15 +72,15 @@ def test_a_sum_is_what_its_parts_come_to_as_a_whole(
 
 
 @pytest.mark.parametrize(("rate", "memory"), [(1.0, 0.0), (0.7, 0.9)])
-def test_a_state_whose_momentum_is_not_finite_is_not_sound(rate: float, memory: float) -> None:
+def test_state_with_non_finite_momentum_is_invalid(rate: float, memory: float) -> None:
     updates, before = (
         Updates(UPDATE_WIRES["nf2"], rate, memory),
-        OuterState(drawn(1, 1.0), torch.zeros(COUNT)),
+        OuterState(random_values(1, 1.0), torch.zeros(COUNT)),
     )
     before.momentum[5050] = torch.inf
     measure = Measured.of(before.anchor, SPANS)
     step = followed(
-        updates, before, updates.codec.encode(drawn(2, 1e-3)), measure, beginner=False, show=Mock()
+        updates, before, updates.codec.encode(random_values(2, 1e-3)), measure, beginner=False, show=Mock()
     )
     assert not step.sound
 
@@ -97,12 +97,16 @@ def test_a_state_whose_momentum_is_not_finite_is_not_sound(rate: float, memory: 
         ("nf2", 1e6, "norm"),
     ],
 )
-def test_whose_input_is_at_fault(
+def test_faulty_input_is_identified(
     wire: UpdateWire, size: float, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streaming, "STRETCH", 4096)
-    updates, anchor, way = Updates(UPDATE_WIRES[wire], 1.0, 0.0), drawn(1, 1.0), drawn(4, 1e-3)
-    deltas = [way + drawn(5 + number, 1e-4) for number in range(len(WEIGHTS))]
+    monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
+    updates, anchor, common = (
+        Updates(UPDATE_WIRES[wire], 1.0, 0.0),
+        random_values(1, 1.0),
+        random_values(4, 1e-3),
+    )
+    deltas = [common + random_values(5 + number, 1e-4) for number in range(len(WEIGHTS))]
     deltas[3] = deltas[3] * size
     weights = [2] * len(WEIGHTS)
     inputs = [
@@ -110,31 +114,32 @@ def test_whose_input_is_at_fault(
         for delta, weight in zip(deltas, weights, strict=True)
     ]
     judged = Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=0, compared=True)
-    made = judged.sum(None)
-    assert isinstance(made, Fault)
-    assert (made.number, made.refused.code) == (3, code)
+    result = judged.sum(None)
+    assert isinstance(result, Fault)
+    assert (result.number, result.refused.code) == (3, code)
 
 
 @pytest.mark.parametrize("size", [1e-3, 1.0, 2.0, 5.0, 1e3])
-def test_the_length_of_the_way_alone_never_lets_pass_what_the_weights_would_not(
-    size: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    updates, anchor = Updates(UPDATE_WIRES["nf2"], 1.0, 0.0), drawn(1, 1.0)
-    inputs = [Input(updates.codec.encode(drawn(2, size)), 1, False)]
+def test_norm_bound_shortcut_agrees_with_the_full_check(size: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    updates, anchor = Updates(UPDATE_WIRES["nf2"], 1.0, 0.0), random_values(1, 1.0)
+    inputs = [Input(updates.codec.encode(random_values(2, size)), 1, False)]
 
-    def found() -> Fault | None:
+    def fault() -> Fault | None:
         return Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=0, compared=False).fault
 
-    judged = found()
+    judged = fault()
     monkeypatch.setattr(streaming.Encoded, "squares", lambda _: None)
-    assert found() == judged
+    assert fault() == judged
     assert (judged is not None) == (1 + size**2 > EXCESS_MAX)
 
 
-def test_an_update_that_is_none_leads_nowhere() -> None:
-    updates, before = Updates(UPDATE_WIRES["nf2"], 1.0, 0.0), OuterState(drawn(1, 1.0), torch.zeros(COUNT))
-    found = followed(
+def test_malformed_update_is_rejected() -> None:
+    updates, before = (
+        Updates(UPDATE_WIRES["nf2"], 1.0, 0.0),
+        OuterState(random_values(1, 1.0), torch.zeros(COUNT)),
+    )
+    result = followed(
         updates, before, b"short", Measured.of(before.anchor, SPANS), beginner=False, show=Mock()
     )
-    assert isinstance(found, Refused)
-    assert found.code == "shape"
+    assert isinstance(result, Refused)
+    assert result.code == "shape"

@@ -1,4 +1,4 @@
-"""Pieces tile the model, alike in size, and know which tensors lie in them."""
+"""Partitions tile the model, have similar sizes, and know which tensors they contain."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossamer.training.outer.partitions import PIECE_VALUES_MIN, PIECES_MAX, PIE
 
 
 def layout_of(sizes: list[int], fragments: int = 1) -> ParameterLayout:
-    """Tensors of those sizes, in order, in fragments of as many tensors each."""
+    """Return a layout of tensors with these sizes, divided evenly among the fragments."""
     spans, start = [], 0
     for number, size in enumerate(sizes):
         spans.append(TensorSpan(f"t{number}", start, start + size, (size,), "weight"))
@@ -27,12 +27,12 @@ def layout_of(sizes: list[int], fragments: int = 1) -> ParameterLayout:
     sizes=st.lists(st.integers(1, 1 << 18), min_size=1, max_size=12),
     fragments=st.integers(1, 4),
 )
-def test_pieces_tile_the_vector_and_their_spans_tile_them(sizes: list[int], fragments: int) -> None:
+def test_partitions_tile_the_vector_and_spans_tile_the_partitions(sizes: list[int], fragments: int) -> None:
     layout = layout_of(sizes, min(fragments, len(sizes)))
     pieces = Pieces.of(layout, streaming=False)
     assert pieces.bounds[0] == 0
     assert pieces.bounds[-1] == layout.total
-    assert set(layout.bounds) <= set(pieces.bounds), "no piece lies in two fragments"
+    assert set(layout.bounds) <= set(pieces.bounds), "no partition spans two fragments"
     assert layout.fragments <= len(pieces) <= max(PIECES_MAX, layout.fragments)
     for piece in range(len(pieces)):
         edge = 0
@@ -43,34 +43,36 @@ def test_pieces_tile_the_vector_and_their_spans_tile_them(sizes: list[int], frag
         assert edge == pieces.size(piece)
 
 
-def test_a_large_model_is_shared_out_evenly_and_a_small_one_stays_whole() -> None:
+def test_large_model_is_split_evenly_and_small_model_is_not() -> None:
     sizes = Pieces.of(layout_of([10_000_000]), streaming=False).sizes
     assert len(sizes) == PIECES_MAX
     assert max(sizes) - min(sizes) <= 2 * 4096
     assert len(Pieces.of(layout_of([2 * PIECE_VALUES_MIN - 1]), streaming=False)) == 1
 
 
-def test_the_state_of_a_piece_fits_into_a_shard() -> None:
+def test_state_of_a_partition_fits_in_a_blob() -> None:
     for size in (1 << 27, (1 << 28) - 5, 3 << 27):
         layout = layout_of([size] * 8, fragments=8)
         pieces = Pieces.of(layout, streaming=False, states=True)
         assert 8 * max(pieces.sizes) <= DEFAULT_LIMITS.shard_bytes_max
-        assert len(Pieces.of(layout, streaming=False)) == 8, "weights alone lie as earlier versions have them"
+        assert len(Pieces.of(layout, streaming=False)) == 8, (
+            "without momentum, partitions match earlier versions"
+        )
 
 
-def test_streamed_fragments_are_shared_out_each_by_itself() -> None:
+def test_streaming_partitions_each_fragment_separately() -> None:
     layout = layout_of([1_000_000] * 4, fragments=2)
-    assert [len(turn) for turn in Pieces.of(layout, streaming=False).turns] == [PIECES_MAX // 2] * 2
+    assert [len(indices) for indices in Pieces.of(layout, streaming=False).turns] == [PIECES_MAX // 2] * 2
     pieces = Pieces.of(layout, streaming=True)
-    assert [len(turn) for turn in pieces.turns] == [PIECES_MAX] * 2
-    assert [piece for turn in pieces.turns for piece in turn] == list(range(len(pieces)))
+    assert [len(indices) for indices in pieces.turns] == [PIECES_MAX] * 2
+    assert [piece for indices in pieces.turns for piece in indices] == list(range(len(pieces)))
     assert pieces.bounds[pieces.turns[1][0]] == layout.bounds[1]
     many = Pieces.of(layout_of([1_000_000] * 24, fragments=24), streaming=True)
     assert len(many) == PIECES_STREAMED_MAX
 
 
 @pytest.mark.parametrize("fragments", [1, 3])
-def test_what_is_cut_can_be_joined(fragments: int) -> None:
+def test_cut_and_join_are_inverse(fragments: int) -> None:
     layout = layout_of([100_000, 50_000, 70_001], fragments)
     pieces = Pieces.of(layout, streaming=False)
     values = torch.arange(layout.total, dtype=torch.float32)

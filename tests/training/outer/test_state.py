@@ -1,4 +1,4 @@
-"""Members that hold one state and hear of one update hold one state after it, and nothing that is left out is lost."""
+"""The outer state is deterministic, and error feedback recovers all compression error."""
 
 from __future__ import annotations
 
@@ -26,35 +26,35 @@ from gossamer.training.spec.sections import NesterovSpec, PlainOuterSpec, Update
 COUNT = 5000
 
 
-def some(seed: int, count: int = COUNT) -> torch.Tensor:
+def random_values(seed: int, count: int = COUNT) -> torch.Tensor:
     return torch.randn(count, generator=torch.Generator().manual_seed(seed))
 
 
-def test_a_spec_says_how_merges_move() -> None:
+def test_spec_selects_the_outer_optimizer() -> None:
     assert updates_of(PlainOuterSpec()) is None
     updates = updates_of(NesterovSpec(rate=0.5, momentum=0.8, warmup=0.4, wire="int8"))
     assert updates == Updates(UPDATE_WIRES["int8"], 0.5, 0.8, 0.4)
 
 
-def test_a_state_survives_its_bytes_and_weights_are_a_state_at_rest() -> None:
-    state = OuterState(some(1), some(2))
+def test_state_round_trips_and_weights_alone_have_zero_momentum() -> None:
+    state = OuterState(random_values(1), random_values(2))
     data = encode_state(state)
     assert len(data) == state_bytes(COUNT)
     read = decode_state(data, COUNT)
     assert isinstance(read, OuterState)
     assert torch.equal(read.anchor, state.anchor)
     assert torch.equal(read.momentum, state.momentum)
-    at_rest = decode_state(data[: len(data) // 2], COUNT)
-    assert isinstance(at_rest, OuterState)
-    assert torch.equal(at_rest.anchor, state.anchor)
-    assert not at_rest.momentum.any()
+    weights_only = decode_state(data[: len(data) // 2], COUNT)
+    assert isinstance(weights_only, OuterState)
+    assert torch.equal(weights_only.anchor, state.anchor)
+    assert not weights_only.momentum.any()
     for wrong in (data[:-1], b"", data + b"\0" * 4, bytes(len(data) - 4) + b"\0\0\xc0\x7f"):
         assert isinstance(decode_state(wrong, COUNT), Refused)
 
 
-def test_pieces_of_a_state_step_as_the_whole_does() -> None:
-    whole, updates = OuterState(some(1), some(2)), Updates(UPDATE_WIRES["fp32"], 0.7, 0.9)
-    delta = some(3)
+def test_stepping_partitions_matches_stepping_the_whole() -> None:
+    whole, updates = OuterState(random_values(1), random_values(2)), Updates(UPDATE_WIRES["fp32"], 0.7, 0.9)
+    delta = random_values(3)
     parts = WholeState(
         tuple(
             updates.apply(OuterState(whole.anchor[at], whole.momentum[at]), delta[at])
@@ -69,8 +69,8 @@ def test_pieces_of_a_state_step_as_the_whole_does() -> None:
 @pytest.mark.parametrize(
     ("passed", "rate", "memory"), [(0.0, 1.0, 0.0), (0.2, 0.75, 0.4), (0.4, 0.5, 0.8), (0.9, 0.5, 0.8)]
 )
-def test_a_step_that_warms_up_begins_as_the_plain_average(passed: float, rate: float, memory: float) -> None:
-    state, delta = OuterState(some(1), some(2), passed), some(3)
+def test_warm_up_ramps_from_the_plain_average(passed: float, rate: float, memory: float) -> None:
+    state, delta = OuterState(random_values(1), random_values(2), passed), random_values(3)
     growing = Updates(UPDATE_WIRES["fp32"], 0.5, 0.8, warmup=0.4).apply(state, delta)
     grown = Updates(UPDATE_WIRES["fp32"], rate, memory).apply(state, delta)
     assert torch.equal(growing.anchor, grown.anchor)
@@ -81,67 +81,71 @@ def test_a_step_that_warms_up_begins_as_the_plain_average(passed: float, rate: f
 
 @pytest.mark.parametrize("wire", UPDATE_WIRES)
 @given(seed=st.integers(0, 2**31))
-def test_what_a_sum_leaves_out_is_sent_later(wire: UpdateWire, seed: int) -> None:
-    """What was wanted in all is what arrived in all and what is still owed."""
+def test_compression_error_of_a_sum_is_sent_later(wire: UpdateWire, seed: int) -> None:
+    """The sum of the inputs equals what was delivered plus the residual."""
     updates = Updates(UPDATE_WIRES[wire], 1.0, 0.0)
-    owed = torch.zeros(COUNT)
+    residual = torch.zeros(COUNT)
     wanted, arrived = torch.zeros(COUNT), torch.zeros(COUNT)
     for turn in range(4):
-        delta = 1e-3 * some(seed + turn)
-        data, _, owed = encode_with(updates.codec, delta, owed)
+        delta = 1e-3 * random_values(seed + turn)
+        data, _, residual = encode_with(updates.codec, delta, residual)
         decoded = updates.decode(data, COUNT)
         assert isinstance(decoded, torch.Tensor)
         wanted += delta
         arrived += decoded
-    torch.testing.assert_close(arrived + owed, wanted, rtol=0, atol=1e-6)
+    torch.testing.assert_close(arrived + residual, wanted, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize("wire", UPDATE_WIRES)
 @given(seed=st.integers(0, 2**31))
-def test_what_a_member_has_not_told_yet_is_its_distance_from_the_anchor(wire: UpdateWire, seed: int) -> None:
-    """One member that is averaged with nobody walks as far as it has learned, now or later."""
+def test_unsent_progress_stays_in_the_live_weights(wire: UpdateWire, seed: int) -> None:
+    """A member that merges alone keeps all of its progress, whatever the codec drops."""
     updates = Updates(UPDATE_WIRES[wire], 1.0, 0.0)
     state = OuterState(torch.zeros(COUNT), torch.zeros(COUNT))
     live, learned = torch.zeros(COUNT), torch.zeros(COUNT)
     for turn in range(4):
-        step = 1e-3 * some(seed + turn)
+        step = 1e-3 * random_values(seed + turn)
         live, learned = live + step, learned + step
-        told = updates.decode(updates.codec.encode(state.anchor - live), COUNT)
-        assert isinstance(told, torch.Tensor)
-        following = updates.apply(state, told)
-        live = following.anchor + (live - (state.anchor - told))
+        sent = updates.decode(updates.codec.encode(state.anchor - live), COUNT)
+        assert isinstance(sent, torch.Tensor)
+        following = updates.apply(state, sent)
+        live = following.anchor + (live - (state.anchor - sent))
         state = following
     torch.testing.assert_close(live, learned, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize("wire", ["e3m0", "nf2", "top64"])
-def test_swarms_go_where_exact_ones_go(wire: UpdateWire) -> None:
-    """Members in bowls of their own: the anchor ends in the mean of the bowls, whatever they leave out each time."""
-    count, way = 1000, 0.02
-    bowls = [1.0 + some(member, count) for member in range(4)]
-    centre = weighted_average([(bowl, 1) for bowl in bowls])
+def test_lossy_codecs_converge_to_the_optimum(wire: UpdateWire) -> None:
+    """Each member descends its own quadratic. The global weights converge to the mean optimum despite the codec."""
+    count, step_size = 1000, 0.02
+    optima = [1.0 + random_values(member, count) for member in range(4)]
+    centre = weighted_average([(optimum, 1) for optimum in optima])
     updates = Updates(UPDATE_WIRES[wire], 0.7, 0.5)
     state = OuterState(torch.zeros(count), torch.zeros(count))
-    lives, owed = [state.anchor.clone() for _ in bowls], torch.zeros(count)
+    live_weights, residual = [state.anchor.clone() for _ in optima], torch.zeros(count)
     for turn in range(800):
-        told = []
-        for member, bowl in enumerate(bowls):
-            # Steps grow smaller, as a rate that decays makes them: what has not been told goes to nothing with them.
-            lives[member] += way * (1 - turn / 800) * (bowl - lives[member])
-            told.append(updates.codec.decode(updates.codec.encode(state.anchor - lives[member]), count))
-        data, _, owed = encode_with(updates.codec, weighted_average([(values, 1) for values in told]), owed)
+        sent = []
+        for member, optimum in enumerate(optima):
+            # Decay the step size, as a learning-rate schedule does, so that the residual goes to zero.
+            live_weights[member] += step_size * (1 - turn / 800) * (optimum - live_weights[member])
+            sent.append(
+                updates.codec.decode(updates.codec.encode(state.anchor - live_weights[member]), count)
+            )
+        data, _, residual = encode_with(
+            updates.codec, weighted_average([(values, 1) for values in sent]), residual
+        )
         following = updates.apply(state, updates.codec.decode(data, count))
-        for live, delta in zip(lives, told, strict=True):
+        for live, delta in zip(live_weights, sent, strict=True):
             live.add_(following.anchor - state.anchor + delta)
         state = following
     assert (state.anchor - centre).square().mean() < 0.01 * centre.square().mean()
 
 
 @given(seed=st.integers(0, 2**31), rate=st.floats(0.1, 1.2), memory=st.floats(0.0, 0.95))
-def test_sent_in_full_it_is_nesterov_on_the_average(seed: int, rate: float, memory: float) -> None:
+def test_lossless_update_is_nesterov_on_the_average(seed: int, rate: float, memory: float) -> None:
     updates = Updates(UPDATE_WIRES["fp32"], rate, memory)
-    state = OuterState(some(seed), some(seed + 1))
-    delta = some(seed + 2)
+    state = OuterState(random_values(seed), random_values(seed + 1))
+    delta = random_values(seed + 2)
     anchor, momentum = nesterov(state.anchor, state.anchor - delta, state.momentum, rate=rate, memory=memory)
     after = updates.apply(state, delta)
     assert torch.equal(after.anchor, anchor)

@@ -1,4 +1,4 @@
-"""What a run leaves behind: a directory that does what the model's own did, in the hands of transformers and peft."""
+"""Exported directories load in transformers and peft and behave like the trained model."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ CARD = ModelCard(
 
 
 def trained_task(directory: Path, data: Path, lora: str) -> tuple[LanguageTask, dict[str, torch.Tensor]]:
-    """A task and weights that are no longer those of its base."""
+    """Return a task and weights that differ from its base model's."""
     task = merging_task(directory, data, lora=lora, source="jsonl")
     assert isinstance(task, LanguageTask)
     generator = torch.Generator().manual_seed(0)
@@ -70,7 +70,7 @@ def test_peft_and_transformers_load_adapters(tmp_path: Path, chats: Path, kind: 
     assert written.bytes == sum(file.stat().st_size for file in written.folder.iterdir())
     assert len({file.stat().st_mode for file in written.folder.iterdir()}) == 1
     plain = transformers.AutoModelForCausalLM.from_pretrained(base, local_files_only=True)
-    import peft  # Takes seconds, which every worker would spend that only reads this file.
+    import peft  # Imported here because it takes seconds, which test collection should not pay.
 
     assert torch.equal(logits_of(peft.PeftModel.from_pretrained(plain, written.folder)), expected)
 
@@ -95,11 +95,11 @@ def test_the_directory_chats_like_the_base(tmp_path: Path, chats: Path, lora: st
     assert ours.special_tokens_map == theirs.special_tokens_map
     answer = transformers.pipeline("text-generation", str(folder))
     assert answer.model.generation_config.eos_token_id == [theirs.eos_token_id, 5]
-    said = answer([{"role": "user", "content": "file 3?"}], max_new_tokens=4)[0]["generated_text"]
-    assert said[-1]["role"] == "assistant"
+    messages = answer([{"role": "user", "content": "file 3?"}], max_new_tokens=4)[0]["generated_text"]
+    assert messages[-1]["role"] == "assistant"
 
 
-def test_a_model_that_learned_to_chat_here_takes_the_template_along(tmp_path: Path, chats: Path) -> None:
+def test_export_includes_the_fallback_chat_template(tmp_path: Path, chats: Path) -> None:
     save_model(tmp_path / "model")
     task, weights = trained_task(tmp_path / "model", chats, "")
     folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=CARD).folder
@@ -111,7 +111,7 @@ def test_a_model_that_learned_to_chat_here_takes_the_template_along(tmp_path: Pa
     assert "chat_template.jinja" in files_beside(task)
 
 
-def test_the_card_keeps_what_people_typed_as_text(tmp_path: Path, chats: Path) -> None:
+def test_model_card_escapes_user_text(tmp_path: Path, chats: Path) -> None:
     save_model(tmp_path / "model")
     task, weights = trained_task(tmp_path / "model", chats, LORA)
     folder = write_model(tmp_path / "adapter", task, weights, merged=False, card=CARD).folder
@@ -122,11 +122,11 @@ def test_the_card_keeps_what_people_typed_as_text(tmp_path: Path, chats: Path) -
     assert "3.2500" in text
 
 
-def test_nothing_else_is_overwritten(tmp_path: Path, chats: Path) -> None:
+def test_unrelated_files_are_not_overwritten(tmp_path: Path, chats: Path) -> None:
     base = tmp_path / "model"
     save_model(base)
     task, weights = trained_task(base, chats, LORA)
-    with pytest.raises(ModelFolderError, match="something else"):
+    with pytest.raises(ModelFolderError, match="other files"):
         write_model(base, task, weights, merged=True, card=CARD)
     (tmp_path / "file").touch()
     with pytest.raises(ModelFolderError, match="is a file"):
@@ -140,27 +140,27 @@ def test_nothing_else_is_overwritten(tmp_path: Path, chats: Path) -> None:
     assert not {name for name in names if name.startswith("adapter")}, "transformers would put them on top"
 
 
-def test_what_a_run_started_from_is_not_overwritten(tmp_path: Path, chats: Path) -> None:
-    """The next result would have the adapters in it twice."""
+def test_base_model_is_not_overwritten(tmp_path: Path, chats: Path) -> None:
+    """Otherwise the next export would contain the adapters twice."""
     save_model(tmp_path / "model")
     first, weights = trained_task(tmp_path / "model", chats, LORA)
     tuned = write_model(tmp_path / "tuned", first, weights, merged=True, card=CARD).folder
     task, weights = trained_task(tuned, chats, LORA)
     link = tmp_path / "base"
     link.mkdir()
-    for file in tuned.iterdir():  # As a home has it.
+    for file in tuned.iterdir():  # A node's home links to the files this way.
         (link / file.name).symlink_to(file)
     task.folder = link
     before = (tuned / "model.safetensors").read_bytes()
     for merged in (True, False):
-        with pytest.raises(ModelFolderError, match="what this run started from"):
+        with pytest.raises(ModelFolderError, match="model that this run started from"):
             write_model(tuned, task, weights, merged=merged, card=CARD)
-    with pytest.raises(ModelFolderError, match="what this run started from"):
+    with pytest.raises(ModelFolderError, match="model that this run started from"):
         check_spares_base(tuned / "model.safetensors", task)
     assert (tuned / "model.safetensors").read_bytes() == before
 
 
-def test_what_is_written_needs_nothing_of_the_run(tmp_path: Path, chats: Path) -> None:
+def test_export_is_self_contained(tmp_path: Path, chats: Path) -> None:
     save_model(tmp_path / "model")
     task, weights = trained_task(tmp_path / "model", chats, "")
     folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=CARD).folder

@@ -171,7 +171,7 @@ def test_invalid_name_gets_a_suggestion() -> None:
     with pytest.raises(SpecError, match="My Poëms") as caught:
         parse_run_spec('name = "My Poëms!"')
     assert caught.value.fix == "did you mean my-poems?"
-    assert "small letters, digits, dots and dashes" in caught.value.why
+    assert "lowercase letters" in caught.value.why
 
 
 def test_missing_name_and_unreadable_files_raise_spec_error(tmp_path: Path) -> None:

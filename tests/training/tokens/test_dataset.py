@@ -1,4 +1,4 @@
-"""Documents become tokens once; each is learned once an epoch, and never with another document in view."""
+"""Documents are tokenized once, cached, and each seen once per epoch."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def batches(data: TokenData, part: tuple[int, int] | None = None, **keys: int) -
 
 
 def documents(packed: Packed) -> list[bytes]:
-    """What follows each other without a break, padding left out."""
-    found = []
+    """Return the documents in a packed batch, without the padding."""
+    result = []
     for tokens, positions, targets in zip(*packed, strict=True):
         starts = [*np.flatnonzero(positions == 0), len(tokens)]
         for start, end in pairwise(starts):
@@ -43,22 +43,22 @@ def documents(packed: Packed) -> list[bytes]:
             learned = targets[start : end - 1] != NOT_LEARNED
             assert np.array_equal(targets[start : end - 1][learned], tokens[start + 1 : end][learned])
             if (targets[start:end] != NOT_LEARNED).any():
-                found.append(bytes(token for token in tokens[start:end].tolist() if token < 256))
-    return found
+                result.append(bytes(token for token in tokens[start:end].tolist() if token < 256))
+    return result
 
 
-def epoch(found: PackedBatches) -> list[bytes]:
-    return [document for packed in found.once() for document in documents(packed)]
+def epoch(result: PackedBatches) -> list[bytes]:
+    return [document for packed in result.once() for document in documents(packed)]
 
 
-def records(path: Path, count: int = 60) -> Path:
+def write_examples(path: Path, count: int = 60) -> Path:
     rows = [{"prompt": f"What is {number}?", "completion": f"{number} it is."} for number in range(count)]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return path
 
 
 def test_every_document_is_in_an_epoch_once_and_whole(tmp_path: Path) -> None:
-    data = prepare(records(tmp_path / "a.jsonl"))
+    data = prepare(write_examples(tmp_path / "a.jsonl"))
     learned = epoch(batches(data))
     held_out = [
         document for packed in data.held_out(context=CONTEXT, rows=3) for document in documents(packed)
@@ -69,8 +69,8 @@ def test_every_document_is_in_an_epoch_once_and_whole(tmp_path: Path) -> None:
     assert data.summary.startswith("1 file, 60 documents: ")
 
 
-def test_only_completions_are_learned(tmp_path: Path) -> None:
-    packed = batches(prepare(records(tmp_path / "a.jsonl"))).at(0)
+def test_loss_covers_only_completions(tmp_path: Path) -> None:
+    packed = batches(prepare(write_examples(tmp_path / "a.jsonl"))).at(0)
     row = packed.targets[0][packed.positions[0].argmin() :]
     end = int(np.flatnonzero(row == 256)[0])
     first = packed.tokens[0].tolist()
@@ -81,7 +81,7 @@ def test_only_completions_are_learned(tmp_path: Path) -> None:
     assert [array.dtype for array in packed] == [np.int32, np.int32, np.int64]
 
 
-def test_the_answer_to_a_question_longer_than_a_row_is_learned_from_its_end(tmp_path: Path) -> None:
+def test_long_prompt_is_truncated_from_the_left(tmp_path: Path) -> None:
     answers = {250: "Yes.", 330: "No. " * 40}
     rows = [
         {"prompt": f"{number:02} ".ljust(length, "?"), "completion": answer}
@@ -89,13 +89,13 @@ def test_the_answer_to_a_question_longer_than_a_row_is_learned_from_its_end(tmp_
         for length, answer in answers.items()
     ]
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    found = epoch(batches(prepare(tmp_path / "a.jsonl")))
-    begun = [document for document in found if b"?" in document]
-    assert {document.count(b"?") for document in begun} == {CONTEXT - len("Yes.") - 1, CONTEXT // 2}
-    assert all(len(document) >= CONTEXT - 1 for document in begun)
+    result = epoch(batches(prepare(tmp_path / "a.jsonl")))
+    with_prompt = [document for document in result if b"?" in document]
+    assert {document.count(b"?") for document in with_prompt} == {CONTEXT - len("Yes.") - 1, CONTEXT // 2}
+    assert all(len(document) >= CONTEXT - 1 for document in with_prompt)
 
 
-def test_each_token_of_a_long_text_is_learned_once(tmp_path: Path) -> None:
+def test_each_token_of_a_long_text_is_a_target_once(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text(story(0, 300))
     data = prepare(tmp_path / "a.txt")
     targets = np.concatenate([packed.targets.ravel() for packed in batches(data, context=64).once()])
@@ -118,25 +118,25 @@ def test_batches_are_a_pure_function_of_seed_and_number(tmp_path: Path) -> None:
     assert not np.array_equal(first.at(0).tokens, other.at(0).tokens)
 
 
-def test_batches_go_through_all_rows_again_and_again(tmp_path: Path) -> None:
-    found = batches(prepare(write_stories(tmp_path / "texts", 3)), batch=1)
-    rows = [found.at(number).tokens.tobytes() for number in range(2 * len(found))]
-    assert set(rows[: len(found)]) == set(rows[len(found) :])
-    assert rows[: len(found)] != rows[len(found) :]
+def test_epochs_cover_all_sequences_in_different_orders(tmp_path: Path) -> None:
+    result = batches(prepare(write_stories(tmp_path / "texts", 3)), batch=1)
+    rows = [result.at(number).tokens.tobytes() for number in range(2 * len(result))]
+    assert set(rows[: len(result)]) == set(rows[len(result) :])
+    assert rows[: len(result)] != rows[len(result) :]
 
 
 def test_less_text_than_a_row_or_a_batch_is_enough(tmp_path: Path) -> None:
-    found = batches(prepare(records(tmp_path / "a.jsonl", 3)), context=4096, batch=5)
-    assert len(found) == 1
-    assert found.at(2).tokens.shape == (5, 4096)
-    assert (found.at(2).targets != NOT_LEARNED).any(axis=1).all()
+    result = batches(prepare(write_examples(tmp_path / "a.jsonl", 3)), context=4096, batch=5)
+    assert len(result) == 1
+    assert result.at(2).tokens.shape == (5, 4096)
+    assert (result.at(2).targets != NOT_LEARNED).any(axis=1).all()
 
 
 @pytest.mark.parametrize("name", ["a.txt", "a.jsonl"])
-def test_parts_are_disjoint_and_together_everything(tmp_path: Path, name: str) -> None:
+def test_parts_are_disjoint_and_complete(tmp_path: Path, name: str) -> None:
     if name == "a.txt":
         (tmp_path / name).write_text(story(0, 300))
-    data = prepare(tmp_path / name if name == "a.txt" else records(tmp_path / name))
+    data = prepare(tmp_path / name if name == "a.txt" else write_examples(tmp_path / name))
     parts = [epoch(batches(data, (k, 4), context=1 << 15)) for k in range(1, 5)]
     sizes = [len(b"".join(part)) for part in parts]
     whole = epoch(batches(data, context=1 << 15))
@@ -147,15 +147,13 @@ def test_parts_are_disjoint_and_together_everything(tmp_path: Path, name: str) -
 
 
 def test_a_share_without_text_is_refused(tmp_path: Path) -> None:
-    data = prepare(records(tmp_path / "a.jsonl", 3))
-    with pytest.raises(DataError, match="no token to learn"):
+    data = prepare(write_examples(tmp_path / "a.jsonl", 3))
+    with pytest.raises(DataError, match="no tokens"):
         batches(data, (1, 1 << 20))
 
 
 @pytest.mark.parametrize(("encoding", "newline"), [("utf-16", "\r\n"), ("cp1252", "\r"), ("utf-8-sig", "\n")])
-def test_what_is_held_out_is_that_of_the_same_text_saved_another_way(
-    tmp_path: Path, encoding: str, newline: str
-) -> None:
+def test_held_out_text_does_not_depend_on_the_encoding(tmp_path: Path, encoding: str, newline: str) -> None:
     data = prepare(write_stories(tmp_path / "a"))
     other = prepare(write_stories(tmp_path / "b", encoding=encoding, newline=newline))
     corpus = Corpus.load("text", tmp_path / "a").evaluated_on(4096)
@@ -164,7 +162,7 @@ def test_what_is_held_out_is_that_of_the_same_text_saved_another_way(
     assert np.array_equal(batches(data).at(3).tokens, batches(other).at(3).tokens)
 
 
-def test_the_standard_library_is_split_as_for_a_model_of_bytes() -> None:
+def test_standard_library_split_matches_the_byte_level_corpus() -> None:
     data = TokenData.prepare("stdlib", DataPlace(None), ByteEncoder(), held_out_bytes=10_000)
     corpus = Corpus.load("stdlib", None)
     assert data.held_out_digest == corpus.evaluated_on(10_000).held_out_digest
@@ -177,14 +175,14 @@ def test_the_standard_library_is_split_as_for_a_model_of_bytes() -> None:
     assert all(document in corpus.held_out.tobytes() for document in measured)
 
 
-# --- on disk ----------------------------------------------------------------------------------------------------------
+# --- the cache --------------------------------------------------------------------------------------------------------
 
 
 def folders(cache: Path) -> list[Path]:
     return sorted(path for path in cache.iterdir() if path.is_dir())
 
 
-def test_a_restart_makes_no_tokens(tmp_path: Path) -> None:
+def test_restart_reuses_the_cache(tmp_path: Path) -> None:
     texts, cache = write_stories(tmp_path / "texts"), tmp_path / "home" / "cache"
     data = prepare(texts, cache=cache)
     encoder = ByteEncoder()
@@ -200,10 +198,10 @@ def test_names_may_be_any_bytes(tmp_path: Path) -> None:
     (texts / os.fsdecode(b"\xfe.jpg")).write_bytes(bytes(9))
     summary = prepare(texts, cache=tmp_path / "cache").summary
     assert summary.startswith("3 files: ")
-    assert summary.endswith("1 file that is no text (\N{REPLACEMENT CHARACTER}.jpg)")
+    assert summary.endswith("1 non-text file (\N{REPLACEMENT CHARACTER}.jpg)")
 
 
-def test_other_data_are_read_anew_and_their_old_tokens_go(tmp_path: Path) -> None:
+def test_changed_data_replace_their_cache_entry(tmp_path: Path) -> None:
     texts, cache = write_stories(tmp_path / "texts"), tmp_path / "cache"
     before = prepare(texts, cache=cache)
     TokenData.prepare("text", DataPlace(texts, cache), ByteEncoder(), held_out_bytes=5000)
@@ -213,12 +211,12 @@ def test_other_data_are_read_anew_and_their_old_tokens_go(tmp_path: Path) -> Non
     prepare(texts, encoder, cache=cache)
     assert encoder.documents
     assert len(folders(cache)) == 1
-    assert epoch(batches(before)), "whoever still reads the old ones can go on"
+    assert epoch(batches(before)), "readers of the old files can continue"
 
 
 @pytest.mark.parametrize("name", ["tokens", "learned", "documents", "about.json"])
 @pytest.mark.parametrize("damage", ["truncated", "changed", "missing"])
-def test_damaged_tokens_are_made_anew(tmp_path: Path, name: str, damage: str) -> None:
+def test_damaged_cache_is_rebuilt(tmp_path: Path, name: str, damage: str) -> None:
     texts, cache = write_stories(tmp_path / "texts", 4), tmp_path / "cache"
     expected = batches(prepare(texts, cache=cache)).at(1).tokens
     file = folders(cache)[0] / name
@@ -231,7 +229,7 @@ def test_damaged_tokens_are_made_anew(tmp_path: Path, name: str, damage: str) ->
     assert len(folders(cache)) == 1
 
 
-def test_what_a_killed_process_has_begun_is_removed(tmp_path: Path) -> None:
+def test_unfinished_cache_entries_are_removed(tmp_path: Path) -> None:
     class Killed(ByteEncoder):
         def encode(self, documents: object) -> list[Encoded]:
             raise KeyboardInterrupt
@@ -245,7 +243,7 @@ def test_what_a_killed_process_has_begun_is_removed(tmp_path: Path) -> None:
     assert len(folders(cache)) == 1
 
 
-def test_without_a_cache_nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_temporary_cache_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
     (tmp_path / "tmp").mkdir()
     data = prepare(write_stories(tmp_path / "texts"))
@@ -255,21 +253,21 @@ def test_without_a_cache_nothing_is_left(tmp_path: Path, monkeypatch: pytest.Mon
     assert not os.listdir(tmp_path / "tmp")
 
 
-def test_a_cache_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_unwritable_cache_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(DataError, match="cannot keep tokens"):
+    with pytest.raises(DataError, match="cannot store tokens"):
         prepare(write_stories(tmp_path / "texts"), cache=tmp_path / "file")
 
 
-def test_tokens_that_the_tokenizer_does_not_know_are_refused(tmp_path: Path) -> None:
+def test_tokens_beyond_the_vocabulary_are_rejected(tmp_path: Path) -> None:
     class Odd(ByteEncoder):
         vocabulary = 200
 
-    with pytest.raises(DataError, match="beyond the 200"):
+    with pytest.raises(DataError, match="vocabulary of 200"):
         prepare(write_stories(tmp_path / "texts"), Odd())
 
 
-def test_a_few_conversations_that_the_template_refuses_are_left_out(tmp_path: Path) -> None:
+def test_a_few_rejected_conversations_are_skipped(tmp_path: Path) -> None:
     class Strict(ByteEncoder):
         refused = "7"
 
@@ -279,7 +277,7 @@ def test_a_few_conversations_that_the_template_refuses_are_left_out(tmp_path: Pa
                     raise RefusedDocument("no sevens")
             return super().encode(documents)
 
-    file = records(tmp_path / "a.jsonl", 70)
+    file = write_examples(tmp_path / "a.jsonl", 70)
     data = prepare(file, Strict())
     assert data.summary.endswith("left out: 1 conversation that the chat template refuses")
     Strict.refused = ""
@@ -287,7 +285,7 @@ def test_a_few_conversations_that_the_template_refuses_are_left_out(tmp_path: Pa
         prepare(file, Strict())
 
 
-def test_documents_of_one_token_teach_nothing(tmp_path: Path) -> None:
+def test_single_token_documents_are_too_little_text(tmp_path: Path) -> None:
     class Short(ByteEncoder):
         def encode(self, documents: list[Text]) -> list[Encoded]:  # type: ignore[override]
             return [Encoded(np.zeros(1, np.int32), np.ones(1, np.bool_)) for _ in documents]
@@ -296,7 +294,9 @@ def test_documents_of_one_token_teach_nothing(tmp_path: Path) -> None:
         prepare(write_stories(tmp_path / "texts"), Short())
 
 
-def test_tokens_are_made_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tokenizer_batch_size_does_not_change_the_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     texts = write_stories(tmp_path / "texts")
     expected = batches(prepare(texts)).at(2).tokens
     monkeypatch.setattr(gossamer.training.tokens.cache_builder, "BYTES_AT_ONCE", 1)

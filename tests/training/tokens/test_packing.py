@@ -1,4 +1,4 @@
-"""Rows hold whole documents and little else; only what is longer than a row is cut."""
+"""Packing fills sequences tightly and cuts only documents that are longer than a sequence."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ def packed(lengths: list[int], context: int) -> Rows:
     return pack(*cut(np.cumsum(sizes) - sizes, sizes, context), context)
 
 
-def rows(found: Rows) -> list[list[tuple[int, int]]]:
-    pieces = list(zip(found.starts.tolist(), found.lengths.tolist(), strict=True))
-    return [pieces[found.edges[row] : found.edges[row + 1]] for row in range(len(found))]
+def rows(plan: Rows) -> list[list[tuple[int, int]]]:
+    spans = list(zip(plan.starts.tolist(), plan.lengths.tolist(), strict=True))
+    return [spans[plan.edges[row] : plan.edges[row + 1]] for row in range(len(plan))]
 
 
 @given(Lengths, st.integers(1, 50))
 def test_every_token_is_in_one_row_and_no_row_is_too_long(lengths: list[int], context: int) -> None:
-    found = packed(lengths, context)
-    assert sorted(stretches(found.starts, found.lengths).tolist()) == list(range(sum(lengths)))
-    assert all(0 < sum(length for _, length in row) <= context for row in rows(found))
+    plan = packed(lengths, context)
+    assert sorted(stretches(plan.starts, plan.lengths).tolist()) == list(range(sum(lengths)))
+    assert all(0 < sum(length for _, length in row) <= context for row in rows(plan))
 
 
 @given(Lengths)
@@ -36,32 +36,32 @@ def test_no_two_rows_would_fit_into_one(lengths: list[int]) -> None:
 
 
 @given(Lengths, st.integers(1, 50))
-def test_it_is_best_fit_decreasing(lengths: list[int], context: int) -> None:
-    """As a loop over single pieces has it."""
-    rooms: list[int] = []
+def test_packing_is_best_fit_decreasing(lengths: list[int], context: int) -> None:
+    """Compare with a naive loop over single spans."""
+    capacities: list[int] = []
     sizes = np.array(lengths, np.int64)
     for length in sorted(cut(sizes, sizes, context)[1].tolist(), reverse=True):
-        fitting = [room for room in rooms if room >= length]
+        fitting = [capacity for capacity in capacities if capacity >= length]
         if fitting:
-            rooms.remove(min(fitting))
-        rooms.append(min(fitting, default=context) - length)
-    found = packed(lengths, context)
-    assert sorted(context - sum(length for _, length in row) for row in rows(found)) == sorted(rooms)
+            capacities.remove(min(fitting))
+        capacities.append(min(fitting, default=context) - length)
+    plan = packed(lengths, context)
+    assert sorted(context - sum(length for _, length in row) for row in rows(plan)) == sorted(capacities)
 
 
 def test_documents_longer_than_a_row_are_cut() -> None:
     assert rows(packed([10, 3, 1, 4], 4)) == [[(0, 4)], [(4, 4)], [(14, 4)], [(10, 3), (13, 1)], [(8, 2)]]
 
 
-def test_short_documents_leave_next_to_no_room() -> None:
+def test_short_documents_leave_little_padding() -> None:
     lengths = np.random.default_rng(0).integers(10, 2000, 20_000).tolist()
     assert len(packed(lengths, 1024)) * 1024 < sum(lengths) * 1.01
 
 
-def test_nothing_makes_no_rows() -> None:
+def test_no_documents_give_no_sequences() -> None:
     assert len(packed([], 4)) == 0
 
 
 @pytest.mark.parametrize("context", [1, 2])
-def test_the_shortest_rows(context: int) -> None:
+def test_shortest_contexts(context: int) -> None:
     assert len(packed([1] * 5, context)) == -(-5 // context)

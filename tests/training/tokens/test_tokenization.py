@@ -1,4 +1,4 @@
-"""Which tokens of a document are learned, for chat templates of every kind, and what is done about bad ones."""
+"""Loss masks for every kind of chat template, and the handling of bad templates."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import transformers
 from gossamer.training.data.documents import Completion, Conversation, DataError, Message, Text
 from gossamer.training.models import chat_templates
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.tokens.tokenization import PIECE_CHARS, ModelEncoder
+from gossamer.training.tokens.tokenization import CHUNK_CHARS, ModelEncoder
 from tests.training.tiny_models import CHATML, save_model
 
 TALK = Conversation(
@@ -48,37 +48,37 @@ def encoder_of(directory: Path, template: str) -> ModelEncoder:
     return ModelEncoder(Pretrained.read(directory))
 
 
-def learned_in(encoder: ModelEncoder, conversation: Conversation) -> list[str]:
-    """Every stretch of tokens that are learned."""
+def masked_text(encoder: ModelEncoder, conversation: Conversation) -> list[str]:
+    """Return the text of each contiguous range of tokens in the loss mask."""
     encoded = encoder.encode([conversation])[0]
-    found, current = [], []
+    ranges, current = [], []
     for token, learned in zip(encoded.tokens.tolist(), [*encoded.learned.tolist()[1:], False], strict=True):
         current += [token] if current else []
         if learned and not current:
             current = [None]
         elif not learned and current:
-            found.append(encoder.tokenizer.decode(current[1:], skip_special_tokens=False))
+            ranges.append(encoder.tokenizer.decode(current[1:], skip_special_tokens=False))
             current = []
-    return found
+    return ranges
 
 
 @pytest.fixture
 def encoder(tmp_path: Path) -> Iterator[ModelEncoder]:
-    made = encoder_of(tmp_path, CHATML)
-    yield made
-    made.close()
+    result = encoder_of(tmp_path, CHATML)
+    yield result
+    result.close()
 
 
-def test_what_was_cut_from_a_text_does_not_end_it(encoder: ModelEncoder) -> None:
+def test_cut_text_has_no_end_token(encoder: ModelEncoder) -> None:
     whole, cut = (encoder.encode([Text("file 1 line 2", ends=ends)])[0] for ends in (True, False))
     assert encoder.tokenizer.id_to_token(whole.tokens[-1]) == "<|im_end|>"
     assert whole.tokens[:-1].tolist() == cut.tokens.tolist()
 
 
 @pytest.mark.parametrize("template", TEMPLATES.values(), ids=TEMPLATES.keys())
-def test_only_the_assistants_words_and_what_ends_them_are_learned(tmp_path: Path, template: str) -> None:
+def test_loss_covers_only_answers_and_their_end_tokens(tmp_path: Path, template: str) -> None:
     encoder = encoder_of(tmp_path, template)
-    assert learned_in(encoder, TALK) == ANSWERS
+    assert masked_text(encoder, TALK) == ANSWERS
     theirs = transformers.AutoTokenizer.from_pretrained(tmp_path, local_files_only=True)
     messages = [message._asdict() for message in TALK.messages]
     shown = theirs.apply_chat_template(messages, tokenize=True, return_dict=False)
@@ -86,29 +86,27 @@ def test_only_the_assistants_words_and_what_ends_them_are_learned(tmp_path: Path
     encoder.close()
 
 
-def test_what_a_template_adds_to_the_last_answer_is_learned_with_it(tmp_path: Path) -> None:
+def test_loss_covers_what_the_template_adds_to_an_answer(tmp_path: Path) -> None:
     thinking = CHATML.replace(
         "+ message['content']",
         "+ ('<think></think>' if loop.last and message['role'] == 'assistant' else '') + message['content']",
     )
     encoder = encoder_of(tmp_path, thinking)
-    assert learned_in(encoder, TALK) == [ANSWERS[0], "<think></think>" + ANSWERS[1]]
+    assert masked_text(encoder, TALK) == [ANSWERS[0], "<think></think>" + ANSWERS[1]]
     encoder.close()
 
 
-def test_the_words_of_a_question_are_not_taken_for_the_answer(tmp_path: Path) -> None:
-    """The prompt of a model that reasons begins a thought, which stored answers lack."""
+def test_question_text_is_not_mistaken_for_the_answer(tmp_path: Path) -> None:
+    """A reasoning model's prompt opens a thinking block, which stored answers lack."""
     reasoning = CHATML.replace(r"assistant\n", r"assistant\n<think>\n")
     assert reasoning != CHATML
     encoder = encoder_of(tmp_path, reasoning)
     review = Message("user", "line or file? The line was cold."), Message("assistant", "line")
-    assert learned_in(encoder, Conversation(review)) == ["line<|im_end|>"]
+    assert masked_text(encoder, Conversation(review)) == ["line<|im_end|>"]
     encoder.close()
 
 
-def test_long_conversations_are_rendered_by_themselves(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_request_batching_does_not_change_the_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     encoder = encoder_of(tmp_path, CHATML)
     talks = [TALK, Conversation(TALK.messages * 3), TALK, TALK]
     together = encoder.encode(talks)
@@ -118,15 +116,15 @@ def test_long_conversations_are_rendered_by_themselves(
     encoder.close()
 
 
-def test_without_a_template_roles_are_words_in_lines(tmp_path: Path) -> None:
+def test_fallback_template_uses_plain_role_lines(tmp_path: Path) -> None:
     save_model(tmp_path)
     encoder = ModelEncoder(Pretrained.read(tmp_path))
     assert not encoder.template.is_own
-    assert learned_in(encoder, TALK) == [" assistant 2!", " line 3!"], "its end is the token of number 0"
+    assert masked_text(encoder, TALK) == [" assistant 2!", " line 3!"], "the end token has id 0"
     encoder.close()
 
 
-def test_of_a_completion_the_prompt_is_not_learned_and_of_a_text_all_is(encoder: ModelEncoder) -> None:
+def test_loss_covers_all_of_a_text_but_not_a_prompt(encoder: ModelEncoder) -> None:
     text, completion = encoder.encode([Text("file 1 line 1"), Completion("file 1", " line 1")])
     end = encoder.tokenizer.token_to_id("<|im_end|>")
     assert text.learned.all()
@@ -136,34 +134,34 @@ def test_of_a_completion_the_prompt_is_not_learned_and_of_a_text_all_is(encoder:
     assert encoder.vocabulary == end + 1
 
 
-def test_tokens_are_the_text_however_long_its_lines(encoder: ModelEncoder) -> None:
+def test_chunked_tokenization_round_trips(encoder: ModelEncoder) -> None:
     for line in ("a line\n", "no line break at all. ", "\n", "caf\N{LATIN SMALL LETTER E WITH ACUTE} "):
-        text = line * (3 * PIECE_CHARS // len(line))
+        text = line * (3 * CHUNK_CHARS // len(line))
         encoded = encoder.encode([Text(text)])[0]
         assert encoder.tokenizer.decode(encoded.tokens.tolist()) == text
     assert len(encoder.encode([Text("")])[0].tokens) == 1
 
 
-def test_the_digest_is_that_of_all_that_tokens_depend_on(tmp_path: Path, encoder: ModelEncoder) -> None:
+def test_digest_depends_on_the_template(tmp_path: Path, encoder: ModelEncoder) -> None:
     assert encoder_of(tmp_path / "same", CHATML).digest == encoder.digest
     assert encoder_of(tmp_path / "other", CHATML + " ").digest != encoder.digest
 
 
-def test_a_role_that_the_template_refuses_is_named(tmp_path: Path) -> None:
+def test_rejected_role_is_named(tmp_path: Path) -> None:
     refusing = (
         "{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}" + CHATML
     )
     encoder = encoder_of(tmp_path, refusing)
-    assert learned_in(encoder, TALK) == ANSWERS
+    assert masked_text(encoder, TALK) == ANSWERS
     with pytest.raises(DataError, match="no system role") as caught:
         encoder.encode([Conversation((Message("system", "x"), *TALK.messages))])
     assert "system, user" in str(caught.value.why)
-    assert learned_in(encoder, TALK) == ANSWERS, "one refusal is not the end"
+    assert masked_text(encoder, TALK) == ANSWERS, "the renderer survives a rejection"
     encoder.close()
 
 
 @pytest.mark.parametrize(
-    ("template", "said"),
+    ("template", "expected"),
     [
         ("{{ 'a' * 30000000 }}", "characters"),
         ("{{ messages.__class__.__mro__ }}", "refuses"),
@@ -171,17 +169,17 @@ def test_a_role_that_the_template_refuses_is_named(tmp_path: Path) -> None:
     ],
     ids=["long", "prying", "broken"],
 )
-def test_a_template_that_does_harm_is_refused(tmp_path: Path, template: str, said: str) -> None:
+def test_harmful_template_is_rejected(tmp_path: Path, template: str, expected: str) -> None:
     encoder = encoder_of(tmp_path, template)
-    with pytest.raises(DataError, match=said) as caught:
+    with pytest.raises(DataError, match=expected) as caught:
         encoder.encode([TALK])
     assert caught.value.fix
     encoder.close()
 
 
-def test_a_template_without_an_end_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_template_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chat_templates, "TIMEOUT_S", 1.0)
     many = "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}"
     encoder = encoder_of(tmp_path, many)
-    with pytest.raises(DataError, match="does not come to an end"):
+    with pytest.raises(DataError, match="did not finish"):
         encoder.encode([TALK])
