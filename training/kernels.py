@@ -128,7 +128,6 @@ _library = _load()
 
 
 def available() -> bool:
-    """Return whether the compiled kernels were loaded."""
     return _library is not None
 
 

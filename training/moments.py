@@ -75,7 +75,6 @@ class Tally:
         self._counted += len(values)
 
     def moments(self) -> list[Moments]:
-        """Return the moments of each tensor."""
         parts = self._parts if self.counter is None else self.counter.parts()
         return [Moments(max(square_sum / size, 0.0), mean) for size, mean, square_sum in parts]
 

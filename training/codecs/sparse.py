@@ -60,7 +60,6 @@ class TopK:
         )
 
     def _encode(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the steps and entries for blocks of equal length."""
         length = rows.shape[1]
         # Pack magnitude and index into one integer. There are then no ties, so topk is deterministic.
         ranks = rows.view(torch.int32).bitwise_and(0x7FFFFFFF).long().bitwise_left_shift_(12)

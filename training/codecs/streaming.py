@@ -24,7 +24,6 @@ STREAM_BLOCK = 1 << 19
 
 
 def stretches(count: int) -> Iterator[slice]:
-    """Yield the slices that divide ``count`` values into blocks."""
     for start in range(0, count, STREAM_BLOCK):
         yield slice(start, min(start + STREAM_BLOCK, count))
 

@@ -41,8 +41,6 @@ Symbols: TypeAlias = NDArray[np.integer[Any]]
 
 @dataclass(frozen=True, slots=True)
 class DataPlace:
-    """The location of a node's own data."""
-
     path: Path | None
     cache: Path | None = None
     """Directory of the token cache. None uses a temporary directory."""
@@ -103,7 +101,6 @@ class Corpus:
         )
 
     def evaluated_on(self, bytes_max: int) -> Corpus:
-        """Return a copy with at most ``bytes_max`` of held-out text."""
         held_out = self.held_out[:bytes_max]
         return replace(self, held_out=held_out, held_out_digest=blake3(held_out.tobytes()).digest())
 

@@ -33,8 +33,6 @@ class Text:
 
 
 class Message(NamedTuple):
-    """One turn of a conversation."""
-
     role: str
     """``system``, ``user``, ``assistant``, or another role that the chat template supports."""
     content: str

@@ -86,7 +86,6 @@ class _CharacterCounts(NamedTuple):
     visible: int
     """Characters other than whitespace and control characters."""
     non_ascii: int
-    """Non-ASCII characters."""
     in_runs: int
     """Non-ASCII characters that match ``_NON_ASCII_RUN``. Counted only for Windows-1252."""
     polish: int

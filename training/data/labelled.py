@@ -70,7 +70,6 @@ class LabelledData:
         return cls(train, held_out, _digest(held_out), summary=summary)
 
     def evaluated_on(self, examples_max: int) -> LabelledData:
-        """Return a copy with at most ``examples_max`` held-out examples."""
         held_out = self.held_out.take(slice(examples_max))
         return replace(self, held_out=held_out, held_out_digest=_digest(held_out))
 

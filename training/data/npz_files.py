@@ -69,8 +69,6 @@ class Examples:
 
 
 class ReadExamples(NamedTuple):
-    """The contents of an .npz file."""
-
     examples: Examples
     held_out: Examples | None
     remarks: tuple[str, ...]

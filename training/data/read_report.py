@@ -79,8 +79,6 @@ class Account:
 
 
 class Progress:
-    """Logs the progress of a long read every few seconds."""
-
     def __init__(self, event: str, total: int = 0) -> None:
         """``total`` is the expected number of bytes, or 0 if unknown."""
         self._event = event

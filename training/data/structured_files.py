@@ -88,7 +88,6 @@ class Records:
             )
 
     def _entries(self, file: Found, report: Account) -> Iterator[_Entry]:
-        """Parse a file according to its suffix."""
         kind = format_of(file.name)
         if kind is None:
             raise _NoExamples(f"is not a {', '.join(TEXT_FORMATS)} or .parquet file")

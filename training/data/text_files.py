@@ -74,7 +74,6 @@ def find_files(root: Path, exclude: Path | None, report: Account) -> list[Found]
 
 
 def unreadable(path: Path, error: Exception) -> DataError:
-    """Return the error for an unreadable file or directory."""
     reason = error.strerror if isinstance(error, OSError) and error.strerror else error
     return DataError(
         f"cannot read {shown(path)}: {reason}",
@@ -142,8 +141,6 @@ def _data_file(path: Path, name: str, status: os.stat_result) -> Found:
 
 @dataclass(frozen=True, slots=True)
 class TextFile:
-    """A text file with a known encoding."""
-
     path: Path
     size: int
     encoding: str

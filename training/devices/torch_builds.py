@@ -40,8 +40,6 @@ _NVIDIA_SMI_ROW = re.compile(r"(?P<name>.+?), (?P<driver>\d+)\.[\d.]+(?:, (?:(\d
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """A GPU as the operating system reports it."""
-
     vendor: Vendor
     name: str
     driver: int | None = None

@@ -27,8 +27,6 @@ _INSTALL_DRIVER = "(on Ubuntu: sudo ubuntu-drivers install; under WSL2, install 
 
 @dataclass(frozen=True, slots=True)
 class UnusedGpu:
-    """A GPU that is present but not used for training."""
-
     what: str
     why: str
     fix: str
@@ -37,8 +35,6 @@ class UnusedGpu:
 
 @dataclass(frozen=True, slots=True)
 class InstalledTorch:
-    """The build configuration of the installed torch."""
-
     version: str
     cuda: int | None = None
     """The major version of CUDA."""

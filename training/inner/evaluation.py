@@ -26,7 +26,6 @@ def held_out_loss(task: Task, weights: dict[str, Tensor], bytes_max: int | None)
 
 @torch.inference_mode()
 def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
-    """Return the top-1 accuracy over the held-out targets."""
     correct, count = 0, 0
     for inputs, targets in task.held_out(None):
         logits = functional_call(task.model, weights, (inputs,))

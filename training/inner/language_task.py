@@ -123,7 +123,6 @@ class LanguageTask(TunedModel):
 
 
 def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:
-    """Return the ``source`` tag of a spec's data section."""
     source: Literal["stdlib", "text", "jsonl"] = data.__struct_config__.tag
     return source
 

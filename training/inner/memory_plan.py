@@ -67,8 +67,6 @@ class FitError(GossamerError):
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """The dimensions of a training job."""
-
     parameters: int
     trained: int
     """Trainable parameters: all of them, or only the adapters'."""
@@ -89,8 +87,6 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """The execution settings for one model on one device."""
-
     base_dtype: BaseDtype
     """The dtype of a frozen base model."""
     autocast: bool
@@ -100,7 +96,6 @@ class Fit:
     rows: int
     """Sequences per micro-batch."""
     summary: str
-    """A one-line description for the user."""
 
 
 def work_of(spec: RunSpec, config: str | None = None) -> Work | None:

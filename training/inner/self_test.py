@@ -55,7 +55,6 @@ def _name(device: torch.device) -> str:
 
 
 def main() -> None:
-    """Test the device given on the command line."""
     try:
         result = self_test(resolve_device(sys.argv[1]))
         outcome: object = {"result": result, "unused": unused_gpu(sys.argv[1])}

@@ -384,7 +384,6 @@ def unused_gpu(device: str) -> UnusedGpu | None:
 
 
 def init_generator(spec: RunSpec, peer: str) -> torch.Generator:
-    """Return the random generator for the initial weights of ``peer``."""
     author = peer if spec.init == "per-peer" else ""
     seed = blake3(f"gossamer/init/{spec.seed}/{author}".encode()).digest(length=8)
     return torch.Generator().manual_seed(int.from_bytes(seed, "little") >> 1)
@@ -395,7 +394,6 @@ def _as_text(progress: _Progress) -> dict[str, str]:
 
 
 def bad_checkpoint(reason: str) -> CheckpointError:
-    """Return the error for an unusable checkpoint."""
     return CheckpointError(
         f"cannot resume from this checkpoint: {reason}",
         why="training must not continue from weights that may be damaged",

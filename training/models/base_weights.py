@@ -24,7 +24,6 @@ class BaseError(GossamerError):
 
 
 def base_to_bytes(weights: Mapping[str, Tensor]) -> bytes:
-    """Serialize fp32 ``weights`` in canonical form."""
     return b"".join(
         weights[name].detach().cpu().contiguous().view(-1).numpy().astype("<f4").tobytes()
         for name in sorted(weights)

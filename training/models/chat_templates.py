@@ -51,8 +51,6 @@ REPLY_BYTES_MAX = 1 << 30
 
 @dataclass(frozen=True, slots=True)
 class ChatTemplate:
-    """A Jinja chat template and its variables."""
-
     text: str
     special_tokens: Mapping[str, str]
     """Token text by template variable name, such as ``eos_token``."""
@@ -93,7 +91,6 @@ class Renderer:
         return [item for batch in _batches(conversations) for item in self._render_batch(batch)]
 
     def close(self) -> None:
-        """Stop the subprocess, if it is running."""
         if self._process is not None:
             self._process.kill()
             self._process.communicate()

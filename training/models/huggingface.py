@@ -179,7 +179,6 @@ def libraries() -> tuple[Any, Any]:
 
 
 def first_line(error: Exception) -> str:
-    """Return the type and first line of a library's exception."""
     return f"{type(error).__name__}: {error}".splitlines()[0]
 
 

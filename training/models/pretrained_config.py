@@ -75,7 +75,6 @@ def unusable(what: str, reason: str, *, fix: str = SAVE_ANEW) -> PretrainedError
 
 
 def unreadable(file: Path, error: OSError) -> PretrainedError:
-    """Return the error for a file that cannot be read."""
     return unusable(
         str(file),
         error.strerror or str(error),

@@ -35,7 +35,6 @@ READY = b"ready\n"
 
 _MARKED = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _PLACEHOLDER = "gossamer"
-"""Placeholder for an answer's content."""
 
 Messages = list[dict[str, str]]
 
@@ -50,8 +49,6 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Rendered(msgspec.Struct, frozen=True, array_like=True):
-    """A conversation as text."""
-
     text: str
     answers: list[tuple[int, int]]
     """The character range of each answer, including its end-of-turn token."""

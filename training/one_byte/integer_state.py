@@ -256,5 +256,4 @@ def _limbs(coefficients: Sequence[int], device: torch.device) -> Tensor:
 
 
 def _wrapped(value: int) -> int:
-    """Wrap ``value`` to the int32 range."""
     return (value + (1 << 31)) % (1 << 32) - (1 << 31)

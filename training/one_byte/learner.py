@@ -42,7 +42,6 @@ POOL = b"pool"
 """The log name used for the shared pool of directions. Real log names are longer."""
 
 SEQUENCES_KEPT = 4096
-"""The most logs whose key sequences are cached."""
 
 
 class _Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,8 +130,6 @@ class RecordLearner(Protocol):
 
 
 class OneByteLearner:
-    """The production ``ProbeLearner``."""
-
     def __init__(self, spec: RunSpec, task: Task, *, run: bytes, base: Mapping[str, Tensor]) -> None:
         """``base`` holds fp32 weights by name. Raises ValueError if they do not fit the model or nothing is
         trainable.
@@ -245,7 +242,6 @@ class OneByteLearner:
         return held_out_loss(self.task, self.weights(), bytes_max)
 
     def accuracy(self) -> float:
-        """Return the held-out top-1 accuracy."""
         return held_out_accuracy(self.task, self.weights())
 
     # --- checkpoints -------------------------------------------------------------------------------------------------

@@ -43,7 +43,6 @@ class _Group:
 
     @property
     def size(self) -> int:
-        """The number of elements in its scratch buffer."""
         return (self.end - self.first) * SIGNS_PER_WORD
 
 

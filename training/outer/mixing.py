@@ -118,7 +118,6 @@ def decoded(codec: Codec, data: bytes | memoryview, count: int) -> Tensor | Refu
 
 
 def refusal(error: ValueError) -> Refused:
-    """Convert a codec's error to a rejection."""
     return Refused("non-finite" if isinstance(error, NotFinite) else "shape", str(error))
 
 

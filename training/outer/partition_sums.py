@@ -39,8 +39,6 @@ class Input:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A rejected input: its index and the reason."""
-
     number: int
     refused: Refused
 

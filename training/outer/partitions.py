@@ -83,7 +83,6 @@ class Pieces:
         return fragment, slice(start, start + self.size(piece))
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
-        """Concatenate all partitions into a new flat vector."""
         assert [len(part) for part in parts] == self.sizes
         return torch.cat(list(parts))
 

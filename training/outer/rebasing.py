@@ -29,7 +29,6 @@ Origin = Tensor | Difference
 
 
 def worked_out(weights: Anchor | Origin) -> Tensor:
-    """Evaluate lazy weights into a tensor."""
     if isinstance(weights, OuterStep):
         return OuterState.empty(len(weights)).become(weights).anchor
     return without(weights.values, weights.less) if isinstance(weights, Difference) else weights

@@ -77,7 +77,6 @@ class OuterState:
         return self.anchor[at]
 
     def part(self, at: slice) -> OuterState:
-        """Return a view of a slice of the state."""
         return OuterState(self.anchor[at], self.momentum[at], self.passed)
 
     def parts(self) -> Iterator[tuple[slice, OuterState]]:
@@ -180,7 +179,6 @@ def streams(spec: OuterSpec) -> bool:
 
 
 def merge_pieces(layout: ParameterLayout, spec: OuterSpec) -> Pieces:
-    """Return the partitions that a run's merges use for ``layout``."""
     return Pieces.of(layout, streaming=streams(spec), states=updates_of(spec) is not None)
 
 

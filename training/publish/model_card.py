@@ -22,8 +22,6 @@ _SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&$@]|:(?! ))")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCard:
-    """The facts about a run that its model card shows."""
-
     run: str
     """The run's name."""
     run_id: str

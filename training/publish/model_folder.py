@@ -34,7 +34,6 @@ FILE_BYTES = "4GB"
 """Weights are sharded into files of at most this size."""
 
 _STAGING = ".writing"
-"""The staging subdirectory for an export in progress."""
 
 _DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 

@@ -44,7 +44,6 @@ class Schedule:
         return cls(phases, tuple(points))
 
     def at(self, progress: float) -> PhaseSpec:
-        """Return the phase in effect at ``progress``."""
         return next((phase for phase in self.phases if progress < phase.until), self.phases[-1])
 
     @property

@@ -35,8 +35,6 @@ Integers = NDArray[np.int64]
 
 
 class About(msgspec.Struct, frozen=True):
-    """Metadata of a tokenized data set."""
-
     vocabulary: int
     train: int
     """The number of training documents. The held-out documents follow them."""
@@ -62,8 +60,6 @@ class TokenFiles:
 
 
 class TokenWriter:
-    """Streams tokenized documents to disk."""
-
     def __init__(self, folder: Path, vocabulary: int) -> None:
         self._folder = folder
         self._dtype = np.min_scalar_type(vocabulary - 1)

@@ -39,7 +39,6 @@ class _Part(NamedTuple):
     """A training or held-out document."""
 
     key: int
-    """Sort key."""
     document: Document
     text: bytes
     held_out: bool

@@ -51,7 +51,6 @@ class PackedBatches:
         self._orders: dict[int, Integers] = {}
 
     def __len__(self) -> int:
-        """Return the number of sequences."""
         return len(self._rows)
 
     def at(self, number: int) -> Packed:
