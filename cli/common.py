@@ -84,7 +84,6 @@ class Common:
 
     @property
     def log_level(self) -> Literal["debug", "warning"] | None:
-        """The log level implied by ``--debug`` or ``--quiet``, if any."""
         return "debug" if self.debug else "warning" if self.quiet else None
 
     def out(self) -> Console:

@@ -118,7 +118,6 @@ def _explain(error: BaseException, arguments: Sequence[str]) -> ExitCode:
 
 
 def _print_error(shown: GossamerError, code: ExitCode, arguments: Sequence[str]) -> None:
-    """Print an error on stderr, as text or as JSON."""
     place = _place(arguments)
     what, why, fix = (place.typed(text) for text in (shown.what, shown.why, shown.fix))
     if "--json" in arguments:

@@ -102,7 +102,6 @@ async def _run_check(name: str, check: Check, subject: Subject, timeout_s: float
 
 
 def failure(check: str, error: GossamerError) -> Finding:
-    """Convert ``error`` to a failed finding."""
     return Finding(check=check, level="fail", found=error.what, why=error.why, fix=error.fix)
 
 

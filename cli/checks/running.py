@@ -85,7 +85,6 @@ async def ask_status(subject: Subject) -> NodeStatus:
 
 
 async def status_if_any(subject: Subject) -> NodeStatus | None:
-    """Return the node's status, or None if it does not respond."""
     try:
         return await ask_status(subject)
     except GossamerError:

@@ -50,8 +50,8 @@ def log_verify(common: Common) -> None:
         result,
         f"batches  {result.batches:,} verified, {result.records:,} probes\n"
         f"state    {result.state}\n"
-        f"counting {'the same' if result.counts_alike else '[bold red]DIFFERENT[/]'} when recomputed from the logs\n"
-        f"weights  without these probes {'are' if result.comes_back else '[bold red]ARE NOT[/]'} {origin}\n"
+        f"counts   {'match' if result.counts_alike else '[bold red]DO NOT MATCH[/]'} the logs\n"
+        f"weights  undoing the probes {'gives' if result.comes_back else '[bold red]DOES NOT GIVE[/]'} {origin}\n"
         f"files    {', '.join(f'[bold red]{escape(path)}[/]' for path in result.damaged) or 'all'}"
         f" {'damaged' if result.damaged else 'intact'}",
     )

@@ -273,7 +273,6 @@ def check_not_exists(file: Path) -> None:
 
 
 def run_name_from(file: Path) -> str:
-    """Derive a valid run name from a file name."""
     return re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
 
 
@@ -301,12 +300,11 @@ def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[st
     return [
         f"written  {file}",
         f"try it   {shlex.join(['gossamer', 'testnet', 'up', *run, *compared])}",
-        f"for real {shlex.join(['gossamer', 'run', *run])}",
+        f"start it {shlex.join(['gossamer', 'run', *run])}",
     ]
 
 
 def section_comments(spec: RunSpec) -> dict[str, str]:
-    """Return the comment for each section of ``spec``."""
     from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 
     about = dict(ABOUT)

@@ -34,7 +34,6 @@ class Look:
     description: str
     """One line for the user."""
     sample: tuple[Document, ...]
-    """The first documents."""
     bytes: int
     """The text size of the counted documents."""
 
@@ -76,7 +75,6 @@ def inspect_data(path: Path) -> Look:
 
 
 def is_labelled_file(path: Path) -> bool:
-    """Return whether ``path`` names a file of labelled examples."""
     return path.suffix.lower() == ".npz"
 
 

@@ -76,7 +76,6 @@ class Unit:
 
     @property
     def bootstrap_only(self) -> bool:
-        """True if the unit runs a rendezvous."""
         return BOOTSTRAP_ONLY in self.command
 
     @property

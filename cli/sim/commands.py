@@ -99,7 +99,6 @@ class ScenarioRequest:
         return with_changes(scenario, changes | parse_changes(self.settings))
 
     def replay_command(self, result: SeedResult) -> str:
-        """Return the command line that replays the seed of ``result``."""
         words = ["gossamer", "sim", "replay", str(result.seed), self.scenario]
         words += ["--variant", result.variant] if result.variant else []
         words += ["--small"] if self.small else []

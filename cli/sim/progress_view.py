@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from types import TracebackType
-from typing import Protocol
+from typing import Any, Protocol
 
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
@@ -22,9 +21,7 @@ class ProgressView(Protocol):
 
     def __enter__(self) -> ProgressView: ...
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
+    def __exit__(self, *exc_info: Any) -> None: ...
 
     def progress(self, job: Job, virtual_s: float) -> None:
         """Report that ``job`` has reached the virtual time ``virtual_s``."""
@@ -96,10 +93,8 @@ class BarView:
         self._bar.__enter__()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._bar.__exit__(kind, error, trace)
+    def __exit__(self, *exc_info: Any) -> None:
+        self._bar.__exit__(*exc_info)
 
     def progress(self, job: Job, virtual_s: float) -> None:
         self._totals.progress(job, virtual_s)
@@ -128,9 +123,7 @@ class LinesView:
     def __enter__(self) -> LinesView:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: Any) -> None:
         return None
 
     def progress(self, job: Job, virtual_s: float) -> None:

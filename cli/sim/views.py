@@ -78,7 +78,6 @@ def failures_text(result: SeedResult, *, until_s: float | None = None) -> Text:
 
 
 def verdict_view(verdict: Verdict) -> RenderableType:
-    """Render a criterion's verdict with its supporting table."""
     table = _table(*verdict.table[0], right=verdict.table[0][1:]) if verdict.table else Table(box=None)
     for row in verdict.table[1:]:
         table.add_row(*map(Text, row))

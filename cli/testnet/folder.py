@@ -49,7 +49,6 @@ class Plan:
     kill_demo: bool
     fresh: bool
     base: Path | None = None
-    """The path of the model that the run starts from."""
     data: Path | None = None
     """The path of the training data. Each node trains on its own part."""
 

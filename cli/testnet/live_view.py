@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from types import TracebackType
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 from rich.console import Console, Group
@@ -46,9 +45,7 @@ class View(Protocol):
 
     def __enter__(self) -> View: ...
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
+    def __exit__(self, *exc_info: Any) -> None: ...
 
     def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:
         """Draw ``rows``, ``elapsed_s`` seconds after the start."""
@@ -66,8 +63,6 @@ def view_for(console: Console, title: str) -> View:
 
 
 class LiveView:
-    """A table that redraws itself in place."""
-
     def __init__(self, console: Console, title: str) -> None:
         self._title = title
         self._rows: Sequence[NodeRow] = ()
@@ -77,10 +72,8 @@ class LiveView:
         self._live.__enter__()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._live.__exit__(kind, error, trace)
+    def __exit__(self, *exc_info: Any) -> None:
+        self._live.__exit__(*exc_info)
 
     def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:
         self._rows = rows
@@ -113,9 +106,7 @@ class PlainView:
     def __enter__(self) -> PlainView:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: Any) -> None:
         return None
 
     def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:

@@ -69,7 +69,6 @@ class NodeProcess:
 
     @property
     def up(self) -> bool:
-        """True while the process is running."""
         return self._process is not None and self._process.poll() is None
 
     @property

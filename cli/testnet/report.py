@@ -52,8 +52,6 @@ class AloneResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of one testnet run."""
-
     schema: int = 1
     run_name: str
     run_id: str

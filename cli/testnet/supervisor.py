@@ -83,8 +83,6 @@ TESTNET_METHODS: dict[str, type[Params]] = {
 
 
 class Supervisor:
-    """Runs one testnet."""
-
     def __init__(
         self, plan: Plan, view: View, *, reported: Callable[[Report], None], prepared_s: float = 0.0
     ) -> None:
@@ -365,7 +363,6 @@ def _startup_error(node: NodeProcess) -> TestnetError:
 
 
 def _problems(nodes: Sequence[NodeProcess]) -> str:
-    """Join the problems that the nodes report into one line."""
     problems = [(node.name, node.status.problem) for node in nodes if node.status is not None]
     return "; ".join(f"{name}: {problem}" for name, problem in problems if problem)
 

@@ -29,7 +29,6 @@ def status_text(status: NodeStatus) -> str:
 
 
 def labelled(label: str, text: str) -> str:
-    """Return one labelled line in rich markup."""
     return f"[dim]{label:<7}[/] {text}"
 
 
@@ -62,7 +61,6 @@ def members_text(status: NodeStatus) -> str:
 
 
 def linked(status: NodeStatus) -> int:
-    """Return the number of connected members."""
     return sum(peer.connected for peer in status.peers)
 
 
@@ -156,7 +154,6 @@ def _probe_cells(peer: PeerStatus) -> tuple[str, str, str, str]:
 
 
 def logs_table(logs: Sequence[LogStatus]) -> Table:
-    """Return a table with one row per probe log."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     for title in ("log", "author", "batches", "probes", "waiting", "clock", "last batch", ""):
         table.add_column(
@@ -361,7 +358,7 @@ def _held_out_lines(status: NodeStatus) -> list[tuple[str, str]]:
     merge = status.last_merge
     measured = {
         "before training": status.loss_at_start,
-        "here before the last merge": None if merge is None else merge.loss_before,
+        "on this node before the last merge": None if merge is None else merge.loss_before,
         "merged": None if merge is None else merge.loss_merged,
     }
     text = ", ".join(f"{loss(value)} {when}" for when, value in measured.items() if value is not None)

@@ -85,7 +85,6 @@ class History:
         return self._samples[-1].uptime_s - self._samples[0].uptime_s
 
     def losses(self) -> list[float]:
-        """Return the losses, oldest first."""
         return [sample.loss for sample in self._samples if sample.loss is not None]
 
     def speeds(self, count: int) -> tuple[list[float], list[float]]:

@@ -18,7 +18,7 @@ async def test_invited_node_joins_and_stranger_is_rejected(tmp_path: Path) -> No
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=100_000, merges=1))
     run = run_id(load_run_spec(spec_file))
-    first, guest, stranger = (SingleNode(tmp_path, name) for name in ("first", "guest", "stranger"))
+    first, invitee, stranger = (SingleNode(tmp_path, name) for name in ("first", "invitee", "stranger"))
     here = ("--listen", "/ip4/127.0.0.1/tcp/0", "--threads", "1")
     with first.running("--run", str(spec_file), "--private", *here):
         (started,) = await until([first], lambda statuses: True)
@@ -26,11 +26,11 @@ async def test_invited_node_joins_and_stranger_is_rejected(tmp_path: Path) -> No
         line, address = invited.stdout.strip(), started.addresses[0]
         assert "secret" in invited.stderr
         with (
-            guest.running(line, *here, verb="join"),
+            invitee.running(line, *here, verb="join"),
             stranger.running("--run", str(spec_file), "--bootstrap", address, *here),
         ):
             inside = await until(
-                [first, guest],
+                [first, invitee],
                 lambda statuses: all(any(peer.connected for peer in each.peers) for each in statuses),
             )
             (outside,) = await until([stranger], lambda statuses: bool(statuses[0].problem))
@@ -39,12 +39,12 @@ async def test_invited_node_joins_and_stranger_is_rejected(tmp_path: Path) -> No
     assert (outside.private, outside.peers) == (False, [])
     assert "gossamer join 'INVITE'" in outside.problem
     assert set(host.refusals) == {"swarm-key"}
-    key = SwarmKey.load(guest.home.swarm_key_file(run))
+    key = SwarmKey.load(invitee.home.swarm_key_file(run))
     assert key == SwarmKey.load(first.home.swarm_key_file(run)) is not None
     assert f"secret={key.text}&" in line
-    for node in (first, guest, stranger):
+    for node in (first, invitee, stranger):
         log = (node.home.logs_folder / "node.log").read_text()
         assert key.text not in log
         assert key.secret.hex() not in log
-        expected = "swarm-key: refused who dialled" if node is first else "swarm-key at a peer"
-        assert (expected in log) == (node is not guest)
+        expected = "swarm-key: refused a connection" if node is first else "swarm-key at a peer"
+        assert (expected in log) == (node is not invitee)

@@ -260,7 +260,7 @@ async def test_port_may_be_used_only_by_own_node(healthy: Home) -> None:
         assert finding.level == level, finding
 
 
-@pytest.mark.parametrize("given", [{"swarm_key": SwarmKey(bytes(32))}, {"allowed": [PeerId("somebody")]}])
+@pytest.mark.parametrize("given", [{"swarm_key": SwarmKey(bytes(32))}, {"allowed": [PeerId("other")]}])
 async def test_private_or_allow_listed_node_is_recognized(healthy: Home, given: dict[str, Any]) -> None:
     run = bytes(32)
     healthy.remember_run(run)

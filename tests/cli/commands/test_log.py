@@ -46,8 +46,8 @@ def test_verify_reports_what_was_checked(gossamer: Gossamer, node: FakeNode) -> 
         "12 verified",
         "300 probes",
         "1f" * 32,
-        "the same",
-        "are the base weights",
+        "match the logs",
+        "gives the base weights",
         "all intact",
     ):
         assert part in shown.out
@@ -57,10 +57,10 @@ def test_verify_reports_what_was_checked(gossamer: Gossamer, node: FakeNode) -> 
 @pytest.mark.parametrize(
     ("change", "text", "what"),
     [
-        ({"counts_alike": False}, "DIFFERENT", "do not match"),
+        ({"counts_alike": False}, "DO NOT MATCH", "do not match"),
         (
             {"comes_back": False, "settled": 65_536},
-            "ARE NOT the snapshot of 65,536",
+            "DOES NOT GIVE the snapshot of 65,536",
             "do not match",
         ),
         ({"damaged": ["records/1-ab.cbor"]}, "records/1-ab.cbor damaged", "are damaged"),

@@ -71,7 +71,7 @@ def test_fine_tuning_shows_trained_parameters_and_losses() -> None:
     assert "12,345 tokens/s" in text
     assert "held-out loss 3.1250 before training" in text
     merged = status_text(msgspec.structs.replace(status, last_merge=MERGE))
-    assert "3.1250 before training, 2.5000 here before the last merge, 2.2500 merged" in merged
+    assert "3.1250 before training, 2.5000 on this node before the last merge, 2.2500 merged" in merged
 
 
 def test_status_of_an_earlier_version_is_parsed() -> None:
