@@ -1,1 +1,1 @@
-"""A world in a box: the simulated network on which the same node code runs in virtual time."""
+"""Deterministic simulation testing: the production node code on a simulated network, in virtual time."""

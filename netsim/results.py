@@ -1,8 +1,8 @@
-"""Results of simulations as JSON lines: what is written, and read again to be replayed or drawn.
+"""The JSON Lines format of simulation results, which are read back for replays and plots.
 
-Owns the form of a results file: one ``Header``, then for each seed its ``Sample`` and ``Event`` lines as they came and
-one ``SeedResult``. Figures are in seconds of virtual time and bytes unless their name says otherwise. Files may be far
-larger than memory, so they are read line by line.
+A results file has one ``Header`` and then, for each seed, its ``Sample`` and ``Event`` lines in order and one
+``SeedResult``. Units are virtual seconds and bytes unless a name says otherwise. Files may be much larger
+than memory, so they are read line by line.
 """
 
 from __future__ import annotations
@@ -18,84 +18,84 @@ import msgspec
 from gossamer.common.errors import GossamerError
 
 FORMAT = 1
-"""Version of the file's form; a reader refuses another one."""
+"""The version of the file format. Readers reject other versions."""
 
 METRICS = {
-    "final_loss": "loss at the end, mean of the nodes that are up",
-    "loss_spread": "highest loss at the end, less the lowest",
-    "merged_minus_local": "loss of the average of their weights, less their mean loss, before the last merge",
-    "dispersion": "distance of the nodes' weights from their mean, relative, at the end",
-    "local_accuracy": "accuracy of the nodes, mean, before the last merge or at the end",
-    "merged_accuracy": "accuracy of the plain average of their weights at that moment",
-    "final_accuracy": "accuracy of the nodes at the end, mean",
+    "final_loss": "final loss, mean over running nodes",
+    "loss_spread": "highest minus lowest final loss",
+    "merged_minus_local": "loss of the averaged weights minus the mean local loss, before the last merge",
+    "dispersion": "final relative distance of the nodes' weights from their mean",
+    "local_accuracy": "mean accuracy of the nodes before the last merge, or at the end",
+    "merged_accuracy": "accuracy of the averaged weights at the same moment",
+    "final_accuracy": "final accuracy, mean over nodes",
     "steps_to_80": "steps until the nodes' mean accuracy was 80 %",
-    "variance_ratio_min": "variance of a layer's weights over that at first, the smallest of all layers",
+    "variance_ratio_min": "variance of a layer's weights relative to the start, minimum over layers",
     "contraction": "factor per mix by which the nodes' distance from their mean shrinks",
-    "mean_drift": "how far mixing moved their mean, in standard deviations of a mean of so many",
+    "mean_drift": "how far mixing moved the nodes' mean, in standard errors",
     "commits": "merges committed",
     "merges_due": "merges that came due",
-    "commit_share": "due merges committed with 90 % of the members that lived through them",
-    "commit_s": "seconds until a due merge is committed, median",
-    "join_rounds_max": "merges until a newcomer contributed, the slowest",
-    "up_share": "machines up, mean over time, without those that were replaced",
-    "mixes_per_node": "mixes of a node that is always up",
-    "mix_failure_share": "mixes that failed",
-    "bytes_per_node": "bytes sent by a node that is always up",
-    "bytes_per_s_peak": "bytes of the busiest machine, up or down, in its busiest second",
-    "messages": "frames delivered that carry bytes of messages",
+    "commit_share": "share of due merges committed with 90 % of the members that stayed up",
+    "commit_s": "median seconds until a due merge is committed",
+    "join_rounds_max": "merges until the slowest new member contributed",
+    "up_share": "mean share of machines that are up, excluding replaced ones",
+    "mixes_per_node": "mixes per node, scaled to full uptime",
+    "mix_failure_share": "share of mixes that failed",
+    "bytes_per_node": "bytes sent per node, scaled to full uptime",
+    "bytes_per_s_peak": "peak bytes per second of any machine, up or down",
+    "messages": "data frames delivered",
     "deliveries_per_node_s": "deliveries per node and second",
     "deliveries_per_node_round": "deliveries per node and round",
     "deliveries_per_s": "deliveries per second of real time",
     "speedup": "virtual seconds per second of real time",
 }
-"""The figures of a summary, in the order in which they are shown: what each is, in words."""
+"""The metrics of a seed's summary and their descriptions, in display order."""
 
 
 class _Line(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="line"):
-    """Base of all lines."""
+    """Base class of all lines."""
 
 
 class Header(_Line, frozen=True, kw_only=True, tag="header"):
-    """The first line."""
+    """The first line of a results file."""
 
     format: int
     version: str
-    """Of gossamer."""
+    """The Gossamer version that wrote the file."""
     scenario: str
-    """The whole scenario as TOML, every change applied."""
+    """The complete scenario as TOML, with all overrides applied."""
 
 
 class Sample(_Line, frozen=True, kw_only=True, tag="sample"):
-    """The swarm at one moment. Lists are by machine, in order; None where a machine is off."""
+    """A snapshot of the swarm. Lists are indexed by machine and hold None for machines that are off."""
 
     seed: int
     variant: str = ""
     at_s: float
     up: int
-    """Machines whose process runs."""
+    """The number of machines with a running node."""
     seen: list[int | None]
-    """Members each node believes alive, itself included."""
+    """How many members each node considers alive, including itself."""
     step: list[int | None]
     loss: list[float | None]
-    """Evaluated loss, where the learner can say it cheaply (excess over the optimum for a quadratic)."""
+    """Each node's loss, if the learner can evaluate it cheaply. For a quadratic, the excess over the optimum."""
     merged_loss: float | None = None
-    """Of the plain average of all live weights, which nobody need hold; where the learner can say it cheaply."""
+    """The loss of the average of all live weights, if it is cheap to evaluate. No node need hold that average."""
     dispersion: float | None
-    """Root mean square distance of the nodes' weights from their mean, over the norm of it; None if not finite."""
+    """The RMS distance of the nodes' weights from their mean, divided by the mean's norm. None if not finite."""
     height: list[int | None]
-    """Committed merges each node knows of."""
+    """The number of committed merges that each node knows of."""
     bytes_sent: list[int]
-    """Payload bytes of each machine since the beginning, over all its lives."""
+    """The payload bytes sent by each machine so far, over all incarnations."""
     accuracy: list[float | None] = []
-    """On the examples that all hold out; empty where there are no labelled examples."""
+    """Each node's accuracy on the shared held-out set. Empty without labelled data."""
     merged_accuracy: float | None = None
-    """Of the plain average of all live weights."""
+    """The accuracy of the average of all live weights."""
     variance_ratio: float | None = None
-    """Variance of a layer's weights over that at the beginning: the smallest of all layers, mean over the nodes."""
+    """A layer's weight variance relative to the start: the minimum over layers, averaged over nodes."""
 
 
 class Event(_Line, frozen=True, kw_only=True, tag="event"):
-    """Something that happened: a fault, its end, a start, a stop, a commit."""
+    """A fault, the end of a fault, a start, a stop or a commit. Its repr is part of the trace hash."""
 
     seed: int
     variant: str = ""
@@ -108,7 +108,7 @@ class Event(_Line, frozen=True, kw_only=True, tag="event"):
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a checker found."""
+    """A violation reported by a checker."""
 
     checker: str
     what: str
@@ -117,38 +117,37 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class SeedResult(_Line, frozen=True, kw_only=True, tag="seed"):
-    """How a seed ended."""
+    """The outcome of one seed."""
 
     seed: int
     variant: str = ""
     verdict: Literal["passed", "failed"]
     failures: list[Failure]
     drawn: dict[str, Any]
-    """What the seed decided about the scenario: kinds of faults and how often, rates, who is in the core."""
+    """The random choices made for this seed: kinds and rates of faults, and the machines in the core."""
     trace: str
-    """Hash over everything that was delivered and everything that happened, hex; equal for equal runs."""
+    """The hex hash of all deliveries and events. Identical runs have identical hashes."""
     virtual_s: float
     wall_s: float
     deliveries: int
-    """Frames delivered."""
+    """The number of frames delivered."""
     summary: dict[str, float]
-    """Figures by name: what ``[[expect]]`` bounds and what the final table shows."""
+    """Metrics by name. ``[[expect]]`` bounds them, and the final table shows them."""
 
 
 Line: TypeAlias = Header | Sample | Event | SeedResult
 
 
 class ResultsError(GossamerError):
-    """A results file that cannot be read: which line, and what is wrong with it."""
+    """A results file cannot be read."""
 
 
 def header_for(scenario_toml: str) -> Header:
-    """The first line of a results file that is written now."""
     return Header(format=FORMAT, version=version("gossamer"), scenario=scenario_toml)
 
 
 def encode_line(line: Line) -> bytes:
-    """``line`` as one line of JSON, its end included. JSON knows finite numbers only: other figures are left out."""
+    """Encode ``line`` as newline-terminated JSON. Non-finite metrics are omitted because JSON cannot hold them."""
     if isinstance(line, SeedResult):
         finite = {name: value for name, value in line.summary.items() if math.isfinite(value)}
         line = msgspec.structs.replace(line, summary=finite)
@@ -156,12 +155,12 @@ def encode_line(line: Line) -> bytes:
 
 
 def read_header(path: Path) -> Header:
-    """The header of a results file. Raises ResultsError."""
+    """Return the header of a results file. Raises ResultsError."""
     return next(_lines(path))  # type: ignore[return-value]
 
 
 def read_lines(path: Path) -> Iterator[Sample | Event | SeedResult]:
-    """All lines of a results file after its header, in order. Raises ResultsError."""
+    """Yield the lines that follow the header of a results file. Raises ResultsError."""
     lines = _lines(path)
     next(lines)
     yield from lines  # type: ignore[misc]
@@ -170,8 +169,8 @@ def read_lines(path: Path) -> Iterator[Sample | Event | SeedResult]:
 _DECODER = msgspec.json.Decoder(Line)
 
 
-class _Form(msgspec.Struct):
-    """As much of a first line as every version of this file has."""
+class _VersionHeader(msgspec.Struct):
+    """The header fields that all versions of the format share."""
 
     line: str
     format: int
@@ -186,18 +185,18 @@ def _lines(path: Path) -> Iterator[Line]:
                 try:
                     if not data.endswith(b"\n"):
                         raise ResultsError(
-                            f"line {number} of {path} ends in the middle",
-                            why="what wrote it was stopped, so the seed it belongs to is not whole",
-                            fix=f"drop that line and read the rest: sed -i '$d' {path}",
+                            f"line {number} of {path} is truncated",
+                            why="the simulation was interrupted while writing, so its last seed is incomplete",
+                            fix=f"delete that line to read the rest: sed -i '$d' {path}",
                         )
                     line = _DECODER.decode(data)
                     if isinstance(line, Header):
                         raise msgspec.ValidationError("a second header")
                 except msgspec.MsgspecError as error:
                     raise ResultsError(
-                        f"line {number} of {path} is no line of results: {error}",
-                        why="a results file with a wrong line cannot be trusted in the others",
-                        fix="make it anew: gossamer sim run",
+                        f"line {number} of {path} is not a valid results line: {error}",
+                        why="the file is damaged, so its other lines may be wrong too",
+                        fix="generate it again: gossamer sim run",
                     ) from error
                 yield line
     except OSError as error:
@@ -210,14 +209,14 @@ def _lines(path: Path) -> Iterator[Line]:
 
 def _header(path: Path, data: bytes) -> Header:
     try:
-        form = msgspec.json.decode(data, type=_Form)
+        form = msgspec.json.decode(data, type=_VersionHeader)
         if form.line != "header":
             raise msgspec.ValidationError(f"it begins with a {form.line}")
         if form.format != FORMAT:
             raise ResultsError(
                 f"{path} has format {form.format}, this program reads format {FORMAT}",
-                why=f"it was written by gossamer {form.version}, whose lines mean something else",
-                fix="read it with that version, or make it anew: gossamer sim run",
+                why=f"it was written by gossamer {form.version}, which uses a different format",
+                fix="read it with that version, or generate it again: gossamer sim run",
             )
         return msgspec.json.decode(data, type=Header)
     except msgspec.MsgspecError as error:

@@ -1,11 +1,10 @@
-"""What a simulation is: the swarm, its network, its machines, what goes wrong, and what must hold. Values only.
+"""The schema of a scenario: the swarm, its network and machines, the faults to inject, and the expected results.
 
-Owns the schema of a scenario. A scenario and a seed decide everything that happens (``netsim.world.determinism``);
-nothing here runs. Reading files, names and ``--set`` is ``netsim.plan.registry``'s, drawing from ranges
-``netsim.plan.draw``'s.
+A scenario and a seed determine everything that happens (``netsim.world.determinism``).
+``netsim.plan.registry`` loads scenarios and applies ``--set``, and ``netsim.plan.draw`` samples their ranges.
 
-A ``Range`` is one number, or ``[low, high]`` to draw from per machine, pair or seed. It is a list with bounds and no
-pair of fixed length: msgspec 0.22 crashes on a union of that with a number.
+A ``Range`` is either a number or ``[low, high]``, which is sampled per machine, pair or seed. It is typed as
+a length-bounded sequence because msgspec 0.22 crashes on a union of a number and a fixed-length tuple.
 """
 
 from __future__ import annotations
@@ -19,20 +18,20 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import Init, OuterSpec
 
 FORMAT = 1
-"""Version of the schema; results carry it too."""
+"""The version of the schema."""
 
 NODES_MAX = 1024
-"""As many as a swarm may have members (``Limits.members_max``)."""
+"""The largest allowed swarm (``Limits.members_max``)."""
 
 DISK_BYTES = 64 << 20
 WEIGHTS_HELD = 32
-"""How many times the weights fit on a disk that nobody has made small: inputs, results and checkpoints of merges."""
+"""How many copies of the weights fit on a default disk, for merge inputs, results and checkpoints."""
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
 Range: TypeAlias = Amount | Annotated[tuple[Amount, ...], Meta(min_length=2, max_length=2)]
 Share = Annotated[float, Meta(ge=0, le=1)]
 Setting: TypeAlias = bool | int | float | str | list[bool | int | float | str]
-"""A value of one key, as TOML has it."""
+"""The TOML value of one key."""
 Seconds = Annotated[float, Meta(ge=0, le=1e7)]
 Machines: TypeAlias = (
     Annotated[int, Meta(ge=0, lt=NODES_MAX)] | Annotated[str, Meta(pattern=r"^(all|founder)\Z")]
@@ -40,121 +39,122 @@ Machines: TypeAlias = (
 
 
 class _Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Base of all sections: immutable, every key known, every value bounded."""
+    """Base class of all sections. They are immutable, reject unknown keys and bound every value."""
 
 
 class NetworkSpec(_Section, frozen=True, kw_only=True):
-    """The links between machines. Rates of 0 are unlimited."""
+    """The network between machines. A rate of 0 means unlimited."""
 
     latency_s: Range = 0.02
-    """One way, drawn once for each pair of machines."""
+    """One-way latency, sampled once for each pair of machines."""
     latency_matrix_s: tuple[tuple[Seconds, ...], ...] = ()
-    """Instead: latency between regions; machine i stands in region i modulo their number."""
+    """Latencies between regions, used instead of ``latency_s``. Machine i is in region i modulo their number."""
     jitter_s: Amount = 0.0
-    """Uniform extra delay of each frame; order is kept, as TCP keeps it."""
+    """Extra delay per frame, sampled uniformly. Frames stay in order, as with TCP."""
     up_bytes_per_s: Range = 0.0
-    """Of each machine's line, shared fairly by what it sends at the same time."""
+    """Each machine's uplink bandwidth, shared fairly among its connections."""
     down_bytes_per_s: Range = 0.0
     breaks_per_hour: Amount = 0.0
-    """How often each connection breaks by itself."""
+    """The rate at which each connection breaks spontaneously."""
     undiallable: Share = 0.0
-    """Share of machines that can dial out but not be dialled, as behind most NATs; the founder is never one."""
+    """The share of machines that can dial out but cannot be dialled, as behind most NATs. Never the founder."""
 
 
 class MachinesSpec(_Section, frozen=True, kw_only=True):
-    """The computers. Slowness and the like are drawn per machine, on a logarithmic scale."""
+    """The simulated hardware. Ranges are sampled per machine on a logarithmic scale."""
 
     step_s: Amount = 0.1
-    """Virtual seconds of one inner step on a machine of slowness 1."""
+    """The virtual seconds per inner step on a machine with slowness 1."""
     slowness: Range = 1.0
     disk_bytes: Annotated[int, Meta(ge=1 << 16, le=1 << 40)] = DISK_BYTES
-    """More by itself for a model that takes more."""
+    """Disk capacity. The default grows automatically for large models."""
     disk_s: Range = 0.0
-    """Each disk operation takes this long."""
+    """The duration of each disk operation."""
     signatures: Literal["stub", "ed25519"] = "stub"
-    """``stub``: a keyed hash, which costs a hundredth; good wherever forging is not the question."""
+    """``stub`` is a keyed hash that is 100 times cheaper than Ed25519. Use it unless the scenario tests forgery."""
 
 
 class LearnerSpec(_Section, frozen=True, kw_only=True):
-    """What is learned. ``torch`` trains the run's own model on its own data."""
+    """The training task. ``torch`` trains the run's own model on real data."""
 
     kind: Literal["quadratic", "torch"] = "quadratic"
     dimension: Annotated[int, Meta(ge=8, le=1 << 20)] = 64
-    """Parameters of the quadratic."""
+    """The number of parameters of the quadratic."""
     noise: Amount = 0.3
-    """Standard deviation of each element of its gradients."""
+    """The standard deviation of the noise in each gradient element."""
     heterogeneity: Amount = 1.0
-    """How far apart the machines' own optima lie."""
+    """How far apart the machines' local optima are."""
     learning_rate: Annotated[float, Meta(gt=0, lt=2)] = 0.05
-    """Of the quadratic's descent; next to nothing where only what mixing does is of interest."""
+    """The quadratic's learning rate. Set it near zero to study mixing alone."""
     dataset: Literal["", "digits"] = ""
-    """For ``torch`` with labelled data: what the machines share among them."""
+    """The labelled dataset that the machines share, for ``torch``."""
     dirichlet: Amount = 0.0
-    """How unlike the machines' labels are (small is unlike); 0 deals them out evenly."""
+    """The Dirichlet concentration of each machine's labels. Smaller is more skewed, but 0 splits the data evenly."""
     resampled: bool = False
-    """Each machine draws from all of the data by its own preference, instead of owning a part."""
+    """If true, each machine samples all of the data with its own class weights instead of owning a part."""
 
 
 class ArrivalsSpec(_Section, frozen=True, kw_only=True):
-    """When machines start. The founder starts at 0 and is everybody's bootstrap unless ``bootstrap`` says otherwise."""
+    """When machines start. The founder starts at time 0 and is the default bootstrap peer."""
 
     over_s: Seconds = 0.0
-    """The others start at times spread evenly over this long."""
+    """The other machines start at evenly spaced times over this period."""
     later: Annotated[int, Meta(ge=0, lt=NODES_MAX)] = 0
-    """This many machines, the last ones, start only at ``later_at_s``, spread over ``later_over_s``."""
+    """The last ``later`` machines start at ``later_at_s`` instead, spread over ``later_over_s``."""
     later_at_s: Seconds = 0.0
     later_over_s: Seconds = 0.0
     bootstrap: Literal["founder", "random"] = "founder"
 
 
 class _Fault(_Section, frozen=True, kw_only=True, tag_field="kind"):
-    """Something that happens at a time. ``at_s`` may be drawn; ``for_s`` 0 is for good."""
+    """A fault injected at ``at_s``. A ``for_s`` of 0 makes it permanent."""
 
     at_s: Range
     for_s: Range = 0.0
     machines: tuple[Machines, ...] = ()
-    """Which machines it happens to; none named: ``count`` of those that ``pick`` says."""
+    """The affected machines. If empty, ``count`` machines are chosen according to ``pick``."""
     count: Annotated[int, Meta(ge=0, lt=NODES_MAX)] = 0
     share: Share = 0.0
-    """Instead of ``count``: of all that run now."""
+    """A share of the running machines, used instead of ``count``."""
     pick: Literal["random", "hubs"] = "random"
-    """``hubs``: those with the most neighbours in the topology."""
+    """``hubs`` picks the machines with the most neighbours in the topology."""
 
 
 class Kill(_Fault, frozen=True, kw_only=True, tag="kill"):
-    """The process dies (SIGKILL). After ``for_s`` it is started again."""
+    """The process is killed (SIGKILL) and restarts after ``for_s``."""
 
 
 class PowerCut(_Fault, frozen=True, kw_only=True, tag="power-cut"):
-    """The machine dies, and with it what was not synced to disk. After ``for_s`` it comes back."""
+    """The machine loses power and all unsynced writes, and restarts after ``for_s``."""
 
 
 class Leave(_Fault, frozen=True, kw_only=True, tag="leave"):
-    """A clean stop: checkpoint and goodbye. After ``for_s`` it is started again."""
+    """The node stops cleanly, with a checkpoint and a goodbye, and restarts after ``for_s``."""
 
 
 class Partition(_Fault, frozen=True, kw_only=True, tag="partition"):
-    """``machines`` are cut off from all others, or all are split in ``parts`` at random; healed after ``for_s``.
+    """A network partition that heals after ``for_s``.
 
-    Whoever joins meanwhile is on one side too.
+    It either isolates ``machines`` or splits all machines randomly into ``parts`` groups. A machine that
+    joins meanwhile is also assigned to a side.
     """
 
     parts: Annotated[int, Meta(ge=2, le=4)] = 2
     one_way: bool = False
-    """Frames from the first part to the others are lost, the other way they pass."""
+    """If true, only frames from the first group to the others are blocked."""
     flaps: Annotated[int, Meta(ge=1, le=1000)] = 1
-    """Cut and healed so many times, in equal turns, within ``for_s``."""
+    """How many times the partition starts and heals, at equal intervals within ``for_s``."""
 
 
 class Stall(_Fault, frozen=True, kw_only=True, tag="stall"):
-    """Nothing leaves or reaches the machines for ``for_s``, and then everything does; connections stay up."""
+    """All traffic to and from the machines is held for ``for_s`` and then delivered. Connections stay open."""
 
 
 class Suspend(_Fault, frozen=True, kw_only=True, tag="suspend"):
-    """The machine computes nothing for ``for_s``: no step, no merge, nothing encoded.
+    """The machine does no computation for ``for_s``: no steps, merges or encoding.
 
-    Its network goes on, so the others take it for alive; to have it silent as well, as if its lid were closed, add a
-    ``stall`` at the same time.
+    Its networking continues, so peers consider it alive. To simulate a closed laptop lid, add a simultaneous
+    ``stall``.
     """
 
 
@@ -165,17 +165,17 @@ class Slow(_Fault, frozen=True, kw_only=True, tag="slow"):
 
 
 class Throttle(_Fault, frozen=True, kw_only=True, tag="throttle"):
-    """The machine's line carries ``bytes_per_s`` each way for ``for_s``."""
+    """The machine's bandwidth is limited to ``bytes_per_s`` in each direction for ``for_s``."""
 
     bytes_per_s: Range = 16384.0
 
 
 class Break(_Fault, frozen=True, kw_only=True, tag="break"):
-    """All connections of the machines break at once; they may dial again at once."""
+    """All connections of the machines break. They may reconnect immediately."""
 
 
 class DiskFull(_Fault, frozen=True, kw_only=True, tag="disk-full"):
-    """No byte more fits on the disk for ``for_s``."""
+    """The disk has no free space for ``for_s``."""
 
 
 class DiskSlow(_Fault, frozen=True, kw_only=True, tag="disk-slow"):
@@ -185,21 +185,21 @@ class DiskSlow(_Fault, frozen=True, kw_only=True, tag="disk-slow"):
 
 
 class BitFlip(_Fault, frozen=True, kw_only=True, tag="bit-flip"):
-    """One bit of one file of each machine changes where it lies."""
+    """One bit flips in one stored file on each machine."""
 
 
 class Crash(_Fault, frozen=True, kw_only=True, tag="crash"):
-    """The power goes within a disk operation: before or after its effect, of the ``operation``-th from ``at_s`` on."""
+    """Power is lost during the ``operation``-th disk operation after ``at_s``, before or after it takes effect."""
 
     operation: Range = (0.0, 40.0)
 
 
 class Join(_Fault, frozen=True, kw_only=True, tag="join"):
-    """``count`` machines that were never there join, spread over ``for_s``, bootstrapped from any that is up."""
+    """``count`` new machines join over ``for_s``, each bootstrapping from a running machine."""
 
 
 class Attack(_Fault, frozen=True, kw_only=True, tag="attack"):
-    """A hostile member of ``netsim.world.attackers`` for ``for_s``."""
+    """A Byzantine member from ``netsim.world.attackers`` takes part for ``for_s``."""
 
     attacker: str
 
@@ -224,42 +224,42 @@ Fault: TypeAlias = (
 
 
 class ChurnSpec(_Section, frozen=True, kw_only=True):
-    """Machines that come and go all the time."""
+    """Continuous departures and arrivals of machines."""
 
     per_hour: Range = 0.0
-    """Departures per hour, as a share of the machines that are up; drawn per seed."""
+    """Departures per hour as a share of the running machines, sampled per seed."""
     killed: Share = 0.5
-    """Share of departures that are kills or power cuts, the rest leave cleanly."""
+    """The share of departures that are kills or power cuts. The rest are clean stops."""
     replaced: Share = 0.5
-    """Share of departures that a newcomer takes the place of; the others return with what is on their disk."""
+    """The share of departed machines that are replaced by new ones. The rest return with their disks."""
     away_s: Range = (10.0, 300.0)
-    """How long until the machine, or the newcomer in its place, is there."""
+    """The time until the machine returns or its replacement starts."""
 
 
 class RandomFaultsSpec(_Section, frozen=True, kw_only=True):
-    """Faults drawn for each seed: which kinds are on, how often and how strong each is (swarm testing)."""
+    """Randomized fault injection (swarm testing): each seed picks which kinds are enabled, and their intensity."""
 
     kinds: tuple[str, ...] = ()
-    """Kinds that may be on, by the name a ``[[fault]]`` has; none: no random faults."""
+    """The candidate kinds, named as in ``[[fault]]``. If empty, there are no random faults."""
     on: Share = 0.5
-    """Chance of each kind to be on."""
+    """The probability that each kind is enabled."""
     per_hour: Range = (2.0, 30.0)
-    """How often a kind that is on strikes, drawn on a logarithmic scale."""
+    """The rate of each enabled kind, sampled on a logarithmic scale."""
     for_s: Range = (1.0, 120.0)
-    """How long it lasts, drawn for each strike on a logarithmic scale."""
+    """The duration of each fault, sampled on a logarithmic scale."""
 
 
 class LivenessSpec(_Section, frozen=True, kw_only=True):
-    """The end of a seed: faults stop, only a core stays, and it must agree."""
+    """The liveness phase that ends a seed: faults stop, and a core of machines stays up and must converge."""
 
     last_s: Seconds = 0.0
-    """Length of this phase, at the end of ``duration_s``; 0 leaves it out."""
+    """The length of the phase, at the end of ``duration_s``. 0 disables it."""
     core: Annotated[float, Meta(gt=0, le=1)] = 0.7
-    """Share of the machines that are in the core; all others are off for good."""
+    """The share of machines in the core. All others are switched off permanently."""
 
 
 class ExpectSpec(_Section, frozen=True, kw_only=True):
-    """A bound on one figure of the summary of a seed."""
+    """A bound on one metric of a seed's summary."""
 
     metric: str
     at_least: float | None = None
@@ -267,45 +267,45 @@ class ExpectSpec(_Section, frozen=True, kw_only=True):
 
 
 class Variant(_Section, frozen=True, kw_only=True):
-    """One of the settings an experiment compares: the scenario with some keys changed."""
+    """One of the configurations that an experiment compares: the scenario with some keys overridden."""
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._ =,-]{0,63}\Z")]
     change: dict[str, Setting]
     """Dotted key -> value, as for ``--set``."""
     small: bool = True
-    """Whether the small form has it too."""
+    """Whether the small form of the experiment includes this variant."""
 
 
 class ExperimentSpec(_Section, frozen=True, kw_only=True):
-    """Variants to compare, seeds of each, and for a finding to reproduce the criterion that says whether it was."""
+    """The variants to compare, the number of seeds for each, and an optional criterion to judge the results."""
 
     criterion: str = ""
-    """The name of a function in ``netsim.experiments``; without one the variants are shown beside each other."""
+    """A criterion from ``netsim.experiments``. Without one, the variants are only shown side by side."""
     seeds: Annotated[int, Meta(ge=1, le=1000)] = 3
     variants: Annotated[tuple[Variant, ...], Meta(min_length=1, max_length=64)]
     small: dict[str, Setting] = {}
-    """Changes that make it a test of a minute, ``experiment.seeds`` among them; ``--small`` applies them first."""
+    """Overrides (also of ``experiment.seeds``) that cut the run to about a minute. ``--small`` applies them first."""
 
 
 class Scenario(_Section, frozen=True, kw_only=True):
-    """A whole scenario, as its TOML file says it."""
+    """A complete scenario, as written in its TOML file."""
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9/._-]{0,63}\Z")]
     about: str = ""
     """One line for ``sim ls``."""
     nodes: Annotated[int, Meta(ge=1, le=NODES_MAX)] = 8
-    """Machines there at the beginning; ``join`` faults and churn bring more."""
+    """The initial number of machines. ``join`` faults and churn add more."""
     duration_s: Annotated[float, Meta(gt=0, le=1e7)] = 600.0
     merge_every_s: Seconds = 0.0
-    """If set, merges and inner steps of the run are made to fit a merge this often at slowness 1."""
+    """If set, the run's schedule is adjusted to merge at this interval on machines with slowness 1."""
     sample_every_s: Annotated[float, Meta(gt=0, le=1e6)] = 5.0
     topology: str = "full"
-    """Who may mix with whom (``netsim.world.topology``)."""
+    """The graph of which nodes may mix with each other (``netsim.world.topology``)."""
     run: RunSpec
     outers: Annotated[tuple[OuterSpec, ...], Meta(max_length=16)] = ()
-    """Outer steps of which each seed draws one for the run; none: the run's own."""
+    """Outer optimizers from which each seed picks one. If empty, the run's own is used."""
     inits: Annotated[tuple[Init, ...], Meta(max_length=2)] = ()
-    """Likewise, whether members begin alike."""
+    """Initialization modes from which each seed picks one. If empty, the run's own is used."""
     network: NetworkSpec = NetworkSpec()
     machines: MachinesSpec = MachinesSpec()
     learner: LearnerSpec = LearnerSpec()
@@ -319,11 +319,11 @@ class Scenario(_Section, frozen=True, kw_only=True):
 
     @property
     def parameters(self) -> int:
-        """Of what each machine learns."""
+        """The number of parameters that each machine trains."""
         return self.learner.dimension if self.learner.kind == "quadratic" else self.run.model.parameters
 
     @property
     def disk_bytes(self) -> int:
-        """What each machine's disk holds."""
-        told = self.machines.disk_bytes
-        return max(told, 4 * WEIGHTS_HELD * self.parameters) if told == DISK_BYTES else told
+        """The capacity of each machine's disk."""
+        configured = self.machines.disk_bytes
+        return max(configured, 4 * WEIGHTS_HELD * self.parameters) if configured == DISK_BYTES else configured

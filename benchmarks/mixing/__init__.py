@@ -1,1 +1,1 @@
-"""Exchanges from the literature, run over the simulated network beside the product's own pull. Not in the product."""
+"""Published decentralized averaging algorithms, run on the simulated network as baselines for fragment exchange."""

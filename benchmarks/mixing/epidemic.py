@@ -1,7 +1,7 @@
-"""Epidemic Learning (de Vos et al., arXiv 2310.01972): send one's values to s others; average what came with one's own.
+"""Epidemic Learning (de Vos et al., arXiv 2310.01972): push the local values to s peers and average what arrives.
 
-In ``ELLocal`` each member draws for itself, so it receives from a random number of others and the mean is not
-preserved. In ``ELOracle`` the graph of each round is s-regular, so it is.
+In ``ELLocal`` each member samples its own targets, so in-degrees vary and the mean is not preserved. In
+``ELOracle`` each round uses an s-regular graph, which preserves the mean.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from gossamer.netsim.world.topology import random_regular_graph
 
 
 class Epidemic(Member):
-    """Pushes to its ``targets`` of the round. A message that is lost is missing in the average, and nothing more."""
+    """A member that pushes to each round's ``targets``. Lost messages are simply left out of the average."""
 
     requests = Model
 
@@ -27,50 +27,44 @@ class Epidemic(Member):
         self._s = s
 
     def begin(self, round_number: int) -> None:
-        """Nothing has been received yet."""
         super().begin(round_number)
         self._inbox: dict[int, Vector] = {}
 
     async def talk(self) -> None:
-        """Push to all targets at once."""
         async with trio.open_nursery() as nursery:
             for other in self.targets():
                 model = Model(round=self.round, values=self.seat.pack(self.values))
                 nursery.start_soon(self.seat.call, other, model, Received)
 
     async def answer(self, sender: int, request: Model) -> Received:
-        """Keep what came for the end of the round."""
         self.check_round(request.round)
         self._inbox[sender] = unpack(request.values)
         return Received()
 
     def end(self) -> None:
-        """Average."""
         self.values = mean_with(self.values, self._inbox)
 
     @abc.abstractmethod
     def targets(self) -> Sequence[int]:
-        """Whom to push to in this round."""
+        """Return the members to push to in this round."""
 
 
 class ELLocal(Epidemic):
-    """``s`` others, drawn by each member for itself."""
+    """Epidemic Learning in which each member samples ``s`` targets independently."""
 
     def targets(self) -> Sequence[int]:
-        """``s`` others."""
         return self.seat.rng.sample(self.seat.others, self._s)
 
 
 class ELOracle(Epidemic):
-    """The neighbours in an ``s``-regular graph over all members, drawn afresh each round; s * n must be even."""
+    """Epidemic Learning on an ``s``-regular graph that is redrawn each round. s * n must be even."""
 
     def targets(self) -> Sequence[int]:
-        """The neighbours of this round."""
         return _oracle(self.seat.seed, self.round, self._s, self.seat.members)[self.seat.index]
 
 
 @functools.lru_cache(maxsize=2)
 def _oracle(seed: int, round_number: int, s: int, members: int) -> list[list[int]]:
-    """What the oracle tells everybody about a round."""
+    """Return the adjacency lists that all members use in a round."""
     graph = random_regular_graph(s, members, random.Random(f"{seed}/oracle/{round_number}"))
     return [sorted(graph.adj[index]) for index in range(members)]

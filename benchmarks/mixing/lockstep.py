@@ -1,11 +1,11 @@
-"""Members that average vectors over the simulated network in synchronous rounds, and what is measured of them.
+"""Run an averaging algorithm in synchronous rounds on the simulated network, and measure its convergence.
 
-Owns the rounds, a member's wires and the measurement. Whom a member calls, and what it makes of the answers, is its
-exchange's: a subclass of ``Member``, written as a node would be, from what one member knows. Everything travels as
-frames through streams of ``netsim.world.network`` and follows from one seed.
+Each algorithm is a ``Member`` subclass that uses only one member's local knowledge, as a real node would. All
+messages go through ``netsim.world.network``, and one seed determines the run.
 
-Round r lasts from r to r + 1 virtual seconds. What has not arrived when it ends is missing, and each exchange says what
-that means to it. A lossy link breaks the connection under a request, or under its reply, with a given probability each.
+Round r lasts from virtual second r to r + 1. A message that has not arrived by then is lost, and each
+algorithm decides how to handle that. On a lossy network, requests and replies are dropped independently with
+a given probability.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName, Transport
 PROTOCOL = ProtocolName("/netsim/research/1")
 
 ROUND_S = 1.0
-"""Many times what a call takes on the simulated links."""
+"""Many times the duration of a call on the simulated network."""
 
 Vector: TypeAlias = NDArray[np.float64]
 """The values of one member, of shape (d,)."""
@@ -41,101 +41,101 @@ T = TypeVar("T")
 
 
 class Message(WireMessage, frozen=True):
-    """Base of what members say to each other."""
+    """Base class of the messages between members."""
 
 
 class Model(Message, frozen=True, kw_only=True):
-    """The values of a member as they were when ``round`` began: fp64, little-endian."""
+    """A member's values at the start of ``round``, as little-endian fp64."""
 
     round: int
     values: bytes
 
 
 class Received(Message, frozen=True, kw_only=True):
-    """Says that the other's message has arrived."""
+    """An acknowledgement."""
 
 
 class Seat:
-    """What one member knows of the world: its number, how many there are, its dice, and wires to all of them."""
+    """One member's view of the simulation: its index, the group size, its RNG and its transport."""
 
     def __init__(
         self, index: int, transport: Transport, others: Mapping[int, PeerRecord], *, seed: int, loss: float
     ) -> None:
         self.index = index
         self.seed = seed
-        """Common to all members, for what they must draw alike."""
+        """Shared by all members, for random choices on which they must agree."""
         self.rng = random.Random(f"{seed}/member/{index}")
         self.models_sent = 0
         self.lost = 0
         self._transport = transport
         self._records = others
         self._loss = loss
-        self._luck = random.Random(f"{seed}/loss/{index}")
+        self._loss_rng = random.Random(f"{seed}/loss/{index}")
 
     @property
     def members(self) -> int:
-        """n, oneself included."""
+        """The number of members, including this one."""
         return len(self._records) + 1
 
     @property
     def others(self) -> list[int]:
-        """Everybody else, in order."""
+        """The indices of the other members, in order."""
         return list(self._records)
 
     def pack(self, values: Vector) -> bytes:
-        """``values`` as they travel; counts as a model sent."""
+        """Serialize ``values`` and count one model as sent."""
         self.models_sent += 1
         return values.astype("<f8").tobytes()
 
     async def call(self, other: int, request: Message, reply_type: type[T]) -> T | None:
-        """The reply of ``other``; None when the connection broke on the way there or on the way back."""
+        """Call ``other`` and return its reply, or None if the request or the reply was lost."""
         record = self._records[other]
         try:
-            self._endure()
+            self._maybe_drop()
             await self._transport.connect(record)
             reply = await call(self._transport, record.peer, PROTOCOL, request, reply_type, timeout_s=ROUND_S)
-            self._endure()
+            self._maybe_drop()
         except TransportError:
             self.lost += 1
             return None
         return reply
 
-    def _endure(self) -> None:
-        if self._luck.random() < self._loss:
-            raise StreamBroken("the link lost it")
+    def _maybe_drop(self) -> None:
+        if self._loss_rng.random() < self._loss:
+            raise StreamBroken("the message was dropped")
 
 
 class Member(abc.ABC):
-    """One member's side of an exchange."""
+    """One member's side of an averaging algorithm."""
 
     requests: ClassVar[Any]
-    """The messages it answers."""
+    """The request types that the member serves."""
 
     def __init__(self, seat: Seat, values: Vector) -> None:
         self.seat = seat
         self.values = values
-        """What it holds; changes between rounds only."""
+        """The local values, which change only between rounds."""
         self.round = -1
 
     def begin(self, round_number: int) -> None:
-        """A round begins, for all members at the same instant."""
+        """Start a round. Called for all members at the same instant."""
         self.round = round_number
 
     @abc.abstractmethod
     async def talk(self) -> None:
-        """Call others; cancelled when the round ends."""
+        """Make this round's calls. Cancelled when the round ends."""
 
     @abc.abstractmethod
     async def answer(self, sender: int, request: Any) -> Message:
-        """The reply to a call of ``sender``. Raises CallRefused."""
+        """Return the reply to a call from ``sender``. Raises CallRefused."""
 
     @abc.abstractmethod
     def end(self) -> None:
-        """The round is over: what arrived goes into ``values``."""
+        """End the round and fold the received values into ``values``."""
 
     @property
     def estimate(self) -> Vector:
-        """What it takes the average to be."""
+        """This member's estimate of the average."""
         return self.values
 
     def check_round(self, round_number: int) -> None:
@@ -149,31 +149,31 @@ MemberFactory: TypeAlias = Callable[[Seat, Vector], Member]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Outcome:
-    """What a run came to."""
+    """The measurements of one run."""
 
     estimates: NDArray[np.float64]
-    """Of shape (rounds + 1, n, d): of every member, at the start and after each round."""
+    """Every member's estimate at the start and after each round, of shape (rounds + 1, n, d)."""
     models_sent: float
     """Per member and round."""
     lost: int
-    """Calls without a reply."""
+    """The number of calls that got no reply."""
 
     @property
     def deviation(self) -> Vector:
-        """Norm of the members' distance from their mean, as a share of that at the start; one for each round."""
+        """For each round, the norm of the members' deviation from their mean, relative to the start."""
         norms = np.linalg.norm(self.estimates - self.estimates.mean(axis=1, keepdims=True), axis=(1, 2))
         return np.asarray(norms / norms[0])
 
     @property
     def rho(self) -> float:
-        """Contraction of the deviation per round, over all rounds; they must not reach the noise of rounding."""
+        """The mean contraction of the deviation per round. Valid only while the deviation exceeds rounding error."""
         return float(self.deviation[-1] ** (1 / (len(self.estimates) - 1)))
 
     @property
     def drift(self) -> Vector:
-        """Distance of the mean from that at the start, root mean square over elements, for each round.
+        """For each round, the RMS distance of the mean from the initial mean.
 
-        In standard deviations of the mean of n members that are as far apart as these were at the start.
+        The unit is the standard error of the mean of the n initial values.
         """
         means = self.estimates.mean(axis=1)
         unit = self.estimates[0].std(axis=0) / np.sqrt(self.estimates.shape[1])
@@ -181,7 +181,7 @@ class Outcome:
 
     @property
     def error(self) -> Vector:
-        """Norm of the members' distance from the initial mean, as a share of that at the start; one for each round."""
+        """For each round, the norm of the members' distance from the initial mean, relative to the start."""
         norms = np.linalg.norm(self.estimates - self.estimates[0].mean(axis=0), axis=(1, 2))
         return np.asarray(norms / norms[0])
 
@@ -189,7 +189,7 @@ class Outcome:
 def run_lockstep(
     factory: MemberFactory, start: NDArray[np.float64], *, rounds: int, seed: int, loss: float = 0.0
 ) -> Outcome:
-    """Run an exchange by itself, in virtual time. Member i begins with ``start[i]``, of shape (n, d)."""
+    """Run an algorithm in its own simulation. ``start`` has shape (n, d), with one row per member."""
     with deterministic_scheduling(seed):
         return trio.run(
             lambda: lockstep(factory, start, rounds=rounds, seed=seed, loss=loss), clock=SimClock()
@@ -199,7 +199,7 @@ def run_lockstep(
 async def lockstep(
     factory: MemberFactory, start: NDArray[np.float64], *, rounds: int, seed: int, loss: float = 0.0
 ) -> Outcome:
-    """Run an exchange within a simulation. ``loss`` is the chance of each message to be lost."""
+    """Run an algorithm inside a running simulation. Each message is lost with probability ``loss``."""
     limits = Limits(peers_max=len(start))
     async with contextlib.AsyncExitStack() as stack:
         network = await stack.enter_async_context(
@@ -237,12 +237,11 @@ async def lockstep(
 
 
 def unpack(values: bytes) -> Vector:
-    """What ``Seat.pack`` packed."""
     return np.frombuffer(values, dtype="<f8").astype(np.float64)
 
 
 def mean_with(own: Vector, received: Mapping[int, Vector]) -> Vector:
-    """The plain average of one's own values and those received, added in order of their senders."""
+    """Return the mean of ``own`` and the received values, summed in sender order."""
     return np.asarray(np.mean([own, *(received[sender] for sender in sorted(received))], axis=0))
 
 

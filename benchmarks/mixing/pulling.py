@@ -1,8 +1,9 @@
-"""Exchanges in which each member pulls what others hold and averages it with its own.
+"""Algorithms in which each member pulls values from its peers and averages them with its own.
 
-``GraphGossip`` is ``x <- W x`` for a matrix W that a graph gives (Boyd, Ghosh, Prabhakar, Shah 2006). On
-``one-peer-exponential`` it is one-peer exponential averaging (Ying et al., arXiv 2110.13363), exact after log2 n rounds
-when n is a power of two. ``RandomPull`` is what the product does, in lockstep and without mixing rules.
+``GraphGossip`` computes ``x <- W x`` for a graph's mixing matrix W (Boyd, Ghosh, Prabhakar, Shah 2006). On
+``one-peer-exponential`` this is one-peer exponential averaging (Ying et al., arXiv 2110.13363), which is
+exact after log2 n rounds if n is a power of two. ``RandomPull`` is Gossamer's fragment exchange, in lockstep
+and without mixing rules.
 """
 
 from __future__ import annotations
@@ -17,43 +18,39 @@ from gossamer.netsim.world.topology import Topology, Weights
 
 
 class Want(Message, frozen=True, kw_only=True):
-    """Asks for the values of a round."""
+    """A request for a member's values in a round."""
 
     round: int
 
 
 class Puller(Member):
-    """Pulls from its ``sources`` of the round and mixes what came."""
+    """A member that pulls from each round's ``sources`` and mixes the replies."""
 
     requests = Want
 
     def begin(self, round_number: int) -> None:
-        """Nothing has been received yet."""
         super().begin(round_number)
         self._received: dict[int, Vector] = {}
 
     async def talk(self) -> None:
-        """Pull from all sources at once."""
         async with trio.open_nursery() as nursery:
             for other in self.sources():
                 nursery.start_soon(self._pull, other)
 
     async def answer(self, sender: int, request: Want) -> Model:
-        """One's own values, which do not change within the round."""
         self.check_round(request.round)
         return Model(round=self.round, values=self.seat.pack(self.values))
 
     def end(self) -> None:
-        """Mix."""
         self.values = self.mix(self._received)
 
     @abc.abstractmethod
     def sources(self) -> Sequence[int]:
-        """Whom to pull from in this round."""
+        """Return the members to pull from in this round."""
 
     @abc.abstractmethod
     def mix(self, received: Mapping[int, Vector]) -> Vector:
-        """One's own values with those received, by sender; some may be missing."""
+        """Combine the local values with those received, keyed by sender. Some replies may be missing."""
 
     async def _pull(self, other: int) -> None:
         if model := await self.seat.call(other, Want(round=self.round), Model):
@@ -61,7 +58,7 @@ class Puller(Member):
 
 
 class GraphGossip(Puller):
-    """Weighted averaging with the neighbours in a graph. The weight of who is missing goes to oneself."""
+    """Weighted averaging with graph neighbours. The weight of a missing reply goes to the local values."""
 
     def __init__(self, seat: Seat, values: Vector, *, topology: Topology, weights: Weights) -> None:
         super().__init__(seat, values)
@@ -69,26 +66,22 @@ class GraphGossip(Puller):
         self._weights: Weights = weights
 
     def sources(self) -> Sequence[int]:
-        """The neighbours of the round."""
         return self._topology.at(self.round).neighbours(self.seat.index)
 
     def mix(self, received: Mapping[int, Vector]) -> Vector:
-        """``own + sum of weight * (theirs - own)``."""
         row = self._topology.row(self.seat.index, self._weights, self.round)
         return self.values + sum(row[other] * (received[other] - self.values) for other in sorted(received))
 
 
 class RandomPull(Puller):
-    """The mean of oneself and ``s`` members drawn afresh each round. Who is missing does not count."""
+    """Averaging with ``s`` members sampled each round. Missing replies are left out of the mean."""
 
     def __init__(self, seat: Seat, values: Vector, *, s: int) -> None:
         super().__init__(seat, values)
         self._s = s
 
     def sources(self) -> Sequence[int]:
-        """``s`` others."""
         return self.seat.rng.sample(self.seat.others, self._s)
 
     def mix(self, received: Mapping[int, Vector]) -> Vector:
-        """Their mean with one's own."""
         return mean_with(self.values, received)

@@ -1,8 +1,8 @@
 """Push-sum averaging (Kempe, Dobra, Gehrke 2003; SGP, Assran et al., arXiv 1811.10792) on a directed graph.
 
-Everybody holds a mass: values x and a weight w, at first 1. Each round it keeps one equal part and sends one to each of
-its out-neighbours; x/w converges to the mean of the initial values on any strongly connected graph, because the sum of
-all mass never changes. A link that loses mass therefore changes the limit.
+Each member holds a mass: values x and a weight w that starts at 1. Each round it splits the mass equally
+between itself and its out-neighbours. Total mass is conserved, so on any strongly connected graph x/w
+converges to the mean of the initial values. Losing a message loses mass and changes the limit.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from gossamer.netsim.world.topology import Topology
 
 
 class Parcel(Message, frozen=True, kw_only=True):
-    """A share of a member's mass, made in ``round`` and not always sent in it."""
+    """A share of a member's mass. ``round`` is when it was split off, which may be before it is sent."""
 
     round: int
     values: bytes
@@ -22,11 +22,10 @@ class Parcel(Message, frozen=True, kw_only=True):
 
 
 class PushSum(Member):
-    """Push-sum over lossy links.
+    """Push-sum on a lossy network.
 
-    ``keep``: a parcel stays with its sender until it is acknowledged, is sent again each round, and is taken once,
-    however often it arrives; for a neighbour that owes an acknowledgement no second parcel is made. Otherwise what is
-    lost is gone.
+    With ``keep``, the sender retransmits a parcel every round until it is acknowledged and makes no new
+    parcel for that neighbour meanwhile. The receiver ignores duplicates. Without ``keep``, lost mass is gone.
     """
 
     requests = Parcel
@@ -38,16 +37,15 @@ class PushSum(Member):
         self._weight = 1.0
         self._unconfirmed: dict[int, tuple[int, Vector, float]] = {}
         self._taken: dict[int, int] = {}
-        """When the last parcel taken from each sender was made."""
+        """The round of the last parcel accepted from each sender."""
         self._inbox: list[tuple[int, Vector, float]] = []
 
     @property
     def estimate(self) -> Vector:
-        """x/w."""
         return self.values / self._weight
 
     def begin(self, round_number: int) -> None:
-        """Part with a share for each neighbour that has taken the last one."""
+        """Split off a share for each neighbour that has acknowledged the previous one."""
         super().begin(round_number)
         free = [other for other in self._neighbours if other not in self._unconfirmed]
         parts = len(free) + 1
@@ -56,20 +54,20 @@ class PushSum(Member):
             self._unconfirmed[other] = (round_number, self.values, self._weight)
 
     async def talk(self) -> None:
-        """Send every parcel that is not known to have arrived."""
+        """Send every unacknowledged parcel."""
         async with trio.open_nursery() as nursery:
             for other in sorted(self._unconfirmed):
                 nursery.start_soon(self._send, other)
 
     async def answer(self, sender: int, request: Parcel) -> Received:
-        """Take a parcel, unless it has been taken before."""
+        """Accept a parcel unless it is a duplicate."""
         if request.round > self._taken.get(sender, -1):
             self._taken[sender] = request.round
             self._inbox.append((sender, unpack(request.values), request.weight))
         return Received()
 
     def end(self) -> None:
-        """Add what came to one's own mass, in the order of the senders."""
+        """Add the received parcels to the local mass, in sender order."""
         for _, values, weight in sorted(self._inbox, key=lambda parcel: parcel[0]):
             self.values, self._weight = self.values + values, self._weight + weight
         self._inbox.clear()

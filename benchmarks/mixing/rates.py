@@ -1,15 +1,18 @@
-"""How fast each exchange brings members together: measured over the simulated network, beside what theory says.
+"""Measure each averaging algorithm's convergence rate on the simulated network, and compute its theoretical rate.
 
-Owns the choice of schemes and the closed forms. rho is the factor by which the norm of the deviation from the mean
-shrinks per round; a variance ratio is its square.
+rho is the factor by which the norm of the deviation from the mean shrinks per round. The variance ratio is
+rho squared.
 
-Theory: for a fixed graph |lambda_2| of its matrix. For random exchanges the root of the expected variance ratio of one
-round from values without structure; over many rounds the typical ratio lies a little below it. With f(k) =
-(1 - k/(n - 1)) / (k + 1), the expectation of the square of the mean of a member and k of the n - 1 others:
+For a fixed graph, the theoretical rho is |lambda_2| of its mixing matrix. For a randomized algorithm, it is
+the square root of the expected variance ratio of one round, starting from independent values; over many
+rounds the typical ratio is slightly lower. Let f(k) = (1 - k/(n - 1)) / (k + 1) be the expected square of the
+mean of one member and k of the n - 1 others. Then the variance ratio is:
 
-* random s-regular graphs, and pairs with s = 1: f(s);
-* pulls of s: f(s) less what the mean moves by, f(s) (1 - f(s)) / n, as rows are independent;
-* pushes to s: f(K), K binomial. What the mean moves by is not taken off, so it lies up to 1/n above.
+* f(s) for random s-regular graphs, and f(1) for pairs;
+* f(s) - f(s) (1 - f(s)) / n for pulls from s members, where the second term is the drift of the mean (rows
+  are independent);
+* the mean of f(K), with K binomial, for pushes to s members. Drift is not subtracted, so this is up to 1/n
+  too high.
 """
 
 from __future__ import annotations
@@ -32,34 +35,34 @@ from gossamer.netsim.experiments.mixing_rates import lockstep_rho
 from gossamer.netsim.world.topology import Topology, draw_topology
 
 DIMENSION = 16
-"""Elements of each member's vector: enough for a round's luck with one of them not to matter."""
+"""The length of each member's vector, enough to average out the randomness of single elements."""
 
 EXACT = 1e-12
-"""A deviation below this is rounding."""
+"""Deviations below this are rounding error."""
 
 FAN_OUT_ROUNDS = 6
 
 LOSS = 0.05
-"""Of each message, where push-sum is shown on a lossy network."""
+"""The message loss probability in the lossy push-sum runs."""
 
 FIXED_GRAPHS = ("ring", "torus", "exponential", "k-regular:4", "barabasi-albert:2", "erdos-renyi")
 
 
 @dataclass(frozen=True, slots=True)
 class Scheme:
-    """An exchange for some number of members."""
+    """An averaging algorithm, configured for a given number of members."""
 
     name: str
     factory: MemberFactory
     rho: float
-    """By theory; 0 where the average is exact after some rounds."""
+    """The theoretical rate, or 0 if the average becomes exact after finitely many rounds."""
     slowest_of: Topology | None = None
-    """Start in the slowest mode of this graph, which shows at once what takes hold in the long run."""
+    """If set, start in this graph's slowest eigenmode, which shows the asymptotic rate immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """What was measured of a scheme, averaged over seeds."""
+    """A scheme's measurements, averaged over seeds."""
 
     scheme: str
     models_sent: float
@@ -67,13 +70,13 @@ class Rate:
     rho: float
     rho_theory: float
     exact_after: int | None
-    """The round that left everybody equal, where theory has one; rho is rounding then."""
+    """The round after which all members were equal, if theory predicts one. ``rho`` is then meaningless."""
     drift: float
-    """Of the mean, at the end, in standard deviations of a mean of n (``Outcome.drift``)."""
+    """The final drift of the mean, in standard errors (see ``LockstepResult.drift``)."""
 
 
 def mixing_rates(members: int, *, rounds: int = 20, seeds: int = 3) -> list[Rate]:
-    """Every scheme among so many members, which must allow a torus and 4-regular graphs."""
+    """Measure every scheme. ``members`` must allow a torus and 4-regular graphs."""
     rng = random.Random(members)
     schemes = [on_graph(draw_topology(text, members, rng)) for text in FIXED_GRAPHS]
     schemes += [one_peer_exponential(members), matching(members)]
@@ -85,9 +88,9 @@ def mixing_rates(members: int, *, rounds: int = 20, seeds: int = 3) -> list[Rate
 def fan_out_rates(
     members: int, fan_outs: Sequence[int], *, rounds: int = FAN_OUT_ROUNDS, seeds: int = 3
 ) -> dict[int, list[Rate]]:
-    """For each s: EL-Local, random pull, EL-Oracle, and one s-regular graph for all rounds if s > 1.
+    """Measure EL-Local, random pull, EL-Oracle and (if s > 1) a fixed s-regular graph, for each fan-out s.
 
-    A graph that stays slows down with every round, so ``rounds`` matters there. s * members must be even.
+    A fixed graph converges more slowly each round, so its rate depends on ``rounds``. s * members must be even.
     """
     table = {}
     for s in fan_outs:
@@ -100,7 +103,7 @@ def fan_out_rates(
 
 
 def curves(members: int, *, rounds: int, seed: int) -> dict[str, Outcome]:
-    """One run of each kind of scheme from the same random values, for a figure."""
+    """Run each kind of scheme once from the same random values, for plotting."""
     rng = random.Random(seed)
     start = _random_start(members, seed)
     graphs = [draw_topology(text, members, rng) for text in ("ring", "torus", "exponential")]
@@ -125,7 +128,7 @@ def curves(members: int, *, rounds: int, seed: int) -> dict[str, Outcome]:
 
 
 def measure(scheme: Scheme, members: int, *, rounds: int, seeds: int) -> Rate:
-    """Run ``scheme`` once for each of so many seeds; once in all where it starts in a slowest mode."""
+    """Run ``scheme`` once per seed, or only once if it starts in a slowest eigenmode."""
     outcomes = [
         run_lockstep(
             scheme.factory,
@@ -149,13 +152,13 @@ def measure(scheme: Scheme, members: int, *, rounds: int, seeds: int) -> Rate:
 
 
 def on_graph(topology: Topology) -> Scheme:
-    """Metropolis weights on a graph that stays; |lambda_2|."""
+    """Return gossip with Metropolis weights on a fixed graph, whose rate is |lambda_2|."""
     factory = functools.partial(GraphGossip, topology=topology, weights="metropolis")
     return Scheme(topology.text, factory, 1 - topology.spectral_gap("metropolis"), topology)
 
 
 def on_graph_from_anywhere(topology: Topology, rounds: int) -> Scheme:
-    """The same from values without structure, where ``rounds`` rounds leave a variance of |W^r - J|_F^2 / (n - 1)."""
+    """Like ``on_graph``, but from independent values, where r rounds leave a variance of |W^r - J|_F^2 / (n - 1)."""
     matrix = np.linalg.matrix_power(topology.mixing_matrix("metropolis"), rounds)
     variance = np.square(matrix - 1 / len(matrix)).sum() / (len(matrix) - 1)
     factory = functools.partial(GraphGossip, topology=topology, weights="metropolis")
@@ -163,7 +166,7 @@ def on_graph_from_anywhere(topology: Topology, rounds: int) -> Scheme:
 
 
 def one_peer_exponential(members: int) -> Scheme:
-    """One-peer exponential averaging; exact for powers of two."""
+    """Return one-peer exponential averaging, which is exact if ``members`` is a power of two."""
     topology = draw_topology("one-peer-exponential", members, random.Random(0))
     exact = np.abs(topology.mixing_matrix("uniform") - 1 / members).max() < EXACT
     factory = functools.partial(GraphGossip, topology=topology, weights="uniform")
@@ -171,17 +174,14 @@ def one_peer_exponential(members: int) -> Scheme:
 
 
 def matching(members: int) -> Scheme:
-    """Random pairs; f(1)."""
     return Scheme("random matching", RandomMatching, math.sqrt(_mean_of(members, 1)))
 
 
 def oracle(members: int, s: int) -> Scheme:
-    """EL-Oracle; f(s)."""
     return Scheme(f"EL-Oracle s={s}", functools.partial(ELOracle, s=s), math.sqrt(_mean_of(members, s)))
 
 
 def local(members: int, s: int) -> Scheme:
-    """EL-Local; f(K)."""
     chance = s / (members - 1)
     variance = sum(
         math.comb(members - 1, k) * chance**k * (1 - chance) ** (members - 1 - k) * _mean_of(members, k)
@@ -191,12 +191,11 @@ def local(members: int, s: int) -> Scheme:
 
 
 def pull(members: int, s: int) -> Scheme:
-    """Random pull; f(s) less what the mean moves by."""
     return Scheme(f"random pull s={s}", functools.partial(RandomPull, s=s), lockstep_rho(members, s))
 
 
 def _mean_of(members: int, k: int) -> float:
-    """f(k) of the module's docstring."""
+    """Return f(k), as defined in the module docstring."""
     return (1 - k / (members - 1)) / (k + 1)
 
 
@@ -205,7 +204,7 @@ def _random_start(members: int, seed: int) -> NDArray[np.float64]:
 
 
 def _slowest_start(topology: Topology, seed: int) -> NDArray[np.float64]:
-    """Each element along the eigenvector of |lambda_2|, with a length and a mean of its own."""
+    """Return values along the eigenvector of |lambda_2|, with a random scale and offset for each element."""
     values, vectors = np.linalg.eig(topology.mixing_matrix("metropolis"))
     mode = vectors[:, np.argsort(np.abs(values))[-2]].real
     lengths, means = np.random.default_rng([topology.members, seed]).normal(size=(2, DIMENSION))

@@ -1,7 +1,4 @@
-"""The mixing rates of exchanges as a page of Markdown and a figure.
-
-Owns how they look. What is measured, and the theory beside it, is ``benchmarks.mixing.rates``'s.
-"""
+"""Write the rates measured by ``benchmarks.mixing.rates`` as a Markdown page and a figure."""
 
 from __future__ import annotations
 
@@ -20,9 +17,9 @@ FIGURE_ROUNDS = 40
 FIGURE_SEED = 1
 
 DRIFT_SHOWN = 1e-9
-"""A mean that moves by less has met nothing but rounding."""
+"""Smaller drifts of the mean are rounding error."""
 
-LOOKS = (
+LINE_STYLES = (
     ("#000000", "-"),
     ("#000000", "--"),
     ("#000000", ":"),
@@ -34,11 +31,11 @@ LOOKS = (
     ("#E69F00", ":"),
     ("#E69F00", "-"),
 )
-"""Colour and dash of each curve in turn: Okabe and Ito's palette, which colour-blind readers can tell apart."""
+"""The colour and dash of each curve, from Okabe and Ito's colour-blind-safe palette."""
 
 
 def write_report(folder: Path, *, seeds: int = 3) -> None:
-    """Measure everything (minutes) and write ``mixing.md`` and ``mixing.png`` into ``folder``."""
+    """Run all measurements, which takes minutes, and write ``mixing.md`` and ``mixing.png`` to ``folder``."""
     tables = [rates_table(members, mixing_rates(members, seeds=seeds)) for members in MEMBERS]
     tables.append(fan_out_table(FAN_OUT_MEMBERS, fan_out_rates(FAN_OUT_MEMBERS, FAN_OUTS, seeds=seeds)))
     members = MEMBERS[-1]
@@ -48,7 +45,7 @@ def write_report(folder: Path, *, seeds: int = 3) -> None:
 
 
 def rates_table(members: int, rates: Sequence[Rate]) -> str:
-    """One line for each scheme."""
+    """Return a Markdown table with one row per scheme."""
     lines = [
         f"**{members} members.** rho: factor by which the deviation from the mean shrinks per round. Mean moves: in"
         " standard deviations of the mean of so many members.",
@@ -68,7 +65,7 @@ def rates_table(members: int, rates: Sequence[Rate]) -> str:
 
 
 def fan_out_table(members: int, table: Mapping[int, Sequence[Rate]]) -> str:
-    """One line for each s: variance ratios per round, by theory in brackets."""
+    """Return a Markdown table of variance ratios per round, with one row per fan-out."""
     lines = [
         f"**{members} members, by fan-out.** Variance ratio per round over the first {FAN_OUT_ROUNDS} rounds; theory in"
         " brackets.",
@@ -84,19 +81,19 @@ def fan_out_table(members: int, table: Mapping[int, Sequence[Rate]]) -> str:
 
 
 def draw_curves(outcomes: Mapping[str, Outcome], path: Path) -> None:
-    """Two panels as PNG: how far apart the members are, and how far from the mean they began with."""
+    """Plot the members' distance from their current mean and from the initial mean, as a two-panel PNG."""
     figure = Figure(figsize=(10, 6), layout="constrained")
     apart, off = figure.subplots(1, 2, sharey=True)
-    for (name, outcome), (colour, dash) in zip(outcomes.items(), LOOKS, strict=True):
+    for (name, outcome), (colour, dash) in zip(outcomes.items(), LINE_STYLES, strict=True):
         label = f"{name} ({outcome.models_sent:.2g})"
         for axes, values in ((apart, outcome.deviation), (off, outcome.error)):
-            # An exact average is 0, which a logarithmic axis cannot show: let it fall out of the picture.
+            # An exact average gives 0, which a log axis cannot show. Clip it to a value below the visible range.
             axes.semilogy(values.clip(min=EXACT), color=colour, linestyle=dash, linewidth=1.7, label=label)
     _, members, _ = outcomes[next(iter(outcomes))].estimates.shape
-    figure.suptitle(f"{members} members average what they hold, one run of each exchange")
+    figure.suptitle(f"Averaging among {members} members, one run per algorithm")
     apart.set_title("Do they agree? Distance from their own mean", fontsize=10.5)
     off.set_title("On the right value? Distance from the initial mean", fontsize=10.5)
-    apart.set_ylabel("norm, as a share of that at the start")
+    apart.set_ylabel("norm, relative to the start")
     for axes in (apart, off):
         axes.set_xlabel("round")
         axes.set_ylim(1e-8, 2)

@@ -1,8 +1,8 @@
-"""The digits of netsim's scenario in gossipy, a simulator for research that runs no real protocol.
+"""Run the ``digits`` scenario in gossipy, a research simulator that runs no real protocol.
 
-Run as a module it prints how many node-updates one core does in a second. That is the baseline of
-``benchmarks.sim.speed``, and of all its figures the one that says how quick a machine is. Knows nothing of ours.
-``make bench`` installs gossipy.
+Run as a module, this prints node updates per second on one core. ``benchmarks.sim.speed`` uses that figure as
+its baseline and to calibrate for the machine's speed. It imports nothing from Gossamer. ``make bench``
+installs gossipy.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ from sklearn.datasets import load_digits
 NODES = 64
 ROUNDS = 50
 STEPS_PER_ROUND = 100
-"""Of simulated time; every node sends once in a round."""
+"""Simulated time steps. Every node sends once per round."""
 
 
 class Received:
-    """Counts the models that arrive. Each is averaged with the receiver's, which then learns for an epoch."""
+    """Counts delivered models. The receiver averages each one with its own and then trains for an epoch."""
 
     def __init__(self) -> None:
         self.count = 0
 
     def update_message(self, failed: bool, message: object = None) -> None:
-        """Everything is told of as sent, and what is lost once more."""
+        """Count a message. gossipy reports every message as sent, and reports a lost one again as failed."""
         self.count += -1 if failed else 1
 
     def update_timestep(self, step: int) -> None:
-        """Nothing to count."""
+        """Do nothing."""
 
     def update_evaluation(self, *_: object) -> None:
-        """Nothing to count."""
+        """Do nothing."""
 
     def update_end(self) -> None:
-        """Nothing to count."""
+        """Do nothing."""
 
 
 def updates_per_s() -> float:
-    """A node has 25 digits, so that an epoch is one batch, as in netsim's scenario."""
-    # It imports torchvision for pictures that nobody asks for here, and does not say so to pip.
+    """Measure node updates per second. Each node has 25 digits, so an epoch is one batch, as in our scenario."""
+    # gossipy imports torchvision without declaring the dependency. Nothing here needs it.
     sys.modules.setdefault("torchvision", ModuleType("torchvision"))
     from gossipy import LOG, set_seed
     from gossipy.core import AntiEntropyProtocol, StaticP2PNetwork, UniformDelay

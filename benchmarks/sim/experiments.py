@@ -1,7 +1,7 @@
-"""All experiments of the simulator in full, and what they came to, written into docs/EXPERIMENTS.md with its pictures.
+"""Run the simulator's experiments at full size, and write their results and plots to docs/EXPERIMENTS.md.
 
-``make experiments`` runs it. Owns the generated parts of that page, between markers; the words around them are written
-by hand. Fails when a criterion is not met, after the page is written.
+``make experiments`` runs this. Only the parts of the page between markers are generated. If a criterion is
+not met, the script still writes the page and then fails.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ BEGIN, END = "<!-- {name}: written by {by} -->", "<!-- end of {name} -->"
 
 
 def main() -> int:
-    """Run all, or those named on the command line; returns the exit code."""
+    """Run the experiments named on the command line, or all of them, and return the exit code."""
     wanted = sys.argv[1:] or [name for name in builtin_names() if name.startswith("paper/")]
     PICTURES.mkdir(exist_ok=True)
     failed = [name for name in wanted if not _run(name)]
     if not sys.argv[1:]:
         write_report(PICTURES)
     for name in failed:
-        print(f"{name} does not show what it must", file=sys.stderr)
+        print(f"{name} did not meet its criterion", file=sys.stderr)
     return 1 if failed else 0
 
 
 def _run(name: str) -> bool:
-    """One experiment, its picture and its part of the page; returns whether its criterion was met."""
+    """Run one experiment, write its plot and its part of the page, and return whether it met its criterion."""
     short = name.removeprefix("paper/")
     with tempfile.TemporaryDirectory() as folder:
         results = Path(folder, f"{short}.jsonl")
@@ -45,7 +45,7 @@ def _run(name: str) -> bool:
         ended = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
         verdicts = [line for line in map(json.loads, ended.stdout.splitlines()) if "sentence" in line]
         if not verdicts:
-            raise SystemExit(f"{name} came to no verdict (exit code {ended.returncode})")
+            raise SystemExit(f"{name} produced no verdict (exit code {ended.returncode})")
         plot_results(results, PICTURES / f"{short}.png")
     verdict = verdicts[-1]
     shown = "**Shown:**" if verdict["passed"] else "**Not shown:**"
@@ -57,17 +57,17 @@ def _run(name: str) -> bool:
 
 
 def replaced(page: str, name: str, part: str, *, by: str = "make experiments") -> str:
-    """``page`` with ``part`` between the markers of ``name``, written by ``by``. Raises ValueError for want of them."""
+    """Return ``page`` with ``part`` between the markers of ``name``. Raises ValueError if they are missing."""
     begin, end = BEGIN.format(name=name, by=by), END.format(name=name)
     before, found, rest = page.partition(begin)
     _, found_too, after = rest.partition(end)
     if not (found and found_too):
-        raise ValueError(f"the page has no place for {name}: {begin} and {end}")
+        raise ValueError(f"the page has no markers for {name}: {begin} and {end}")
     return f"{before}{begin}\n\n{part}\n\n{end}{after}"
 
 
 def as_markdown(table: Sequence[Sequence[str]]) -> str:
-    """``table``, whose first row is its header."""
+    """Format ``table``, whose first row is the header, as Markdown."""
     header, *rows = ["| " + " | ".join(row) + " |" for row in table]
     return "\n".join([header, "|" + "---|" * len(table[0]), *rows])
 

@@ -1,11 +1,11 @@
-"""How fast the simulator is: deliveries per second, how many a round costs, and virtual against real time.
+"""Measure the simulator's speed: deliveries per second, deliveries per round, and virtual time per real second.
 
-Each measurement is a process of its own, one core, checkers included: real nodes, real wire bytes, the analytic learner
-but for the digits. Memory is the peak of that process.
+Each measurement runs in its own process on one core, with real nodes, real wire bytes and all checkers. All
+settings except ``digits`` use the analytic learner. Memory is the peak of that process.
 
-Machines differ by a factor of three in this, and one differs from itself an hour later. So another simulator has its
-turn before each measurement, and rates and times are told twice: as they were, which is what the bars are about, and as
-they would be on a machine on which that one makes GOSSIPY_UPDATES_PER_S.
+Results vary threefold between machines, and also over time on one machine. So gossipy runs before each
+measurement for calibration, and figures are reported twice: as measured, which the targets apply to, and
+scaled to a machine on which gossipy reaches GOSSIPY_UPDATES_PER_S.
 """
 
 from __future__ import annotations
@@ -27,29 +27,28 @@ SETTINGS: Mapping[str, tuple[str, dict[str, object]]] = {
     "thousand": ("thousand", {}),
 }
 GOSSIPY_UPDATES_PER_S = 405.0
-"""On the machine that the bars were set for."""
+"""Measured on the machine for which the targets were set."""
 
 
 async def measure() -> list[Figure]:
-    """The simulator's figures."""
-    sixteen, pace = await _in_turn("sixteen", REPEATS)
-    digits, digits_pace = await _in_turn("digits", REPEATS)
-    thousand, thousand_pace = await _in_turn("thousand", 1)
+    sixteen, pace = await _run_calibrated("sixteen", REPEATS)
+    digits, digits_pace = await _run_calibrated("digits", REPEATS)
+    thousand, thousand_pace = await _run_calibrated("thousand", 1)
     messages = _all(sixteen, "messages_per_s")
     speedup = _all(sixteen, "speedup")
     updates = _all(digits, "updates_per_s")
     wall_s = _all(thousand, "wall_s")
-    there = f"with gossipy at {GOSSIPY_UPDATES_PER_S:g}/s"
+    scaled = f"with gossipy at {GOSSIPY_UPDATES_PER_S:g}/s"
     return [
         Figure("netsim: messages delivered, 16 nodes", "/s", messages, at_least=3000),
-        Figure(f"  {there}", "/s", ratios(messages, pace)),
+        Figure(f"  {scaled}", "/s", ratios(messages, pace)),
         Figure("netsim: virtual / real time, 16 nodes for an hour", "x", speedup, at_least=100),
-        Figure(f"  {there}", "x", ratios(speedup, pace)),
+        Figure(f"  {scaled}", "x", ratios(speedup, pace)),
         Figure("netsim: deliveries per node and round", "", _all(sixteen, "per_node_round"), at_most=80),
         Figure("netsim: node-updates, 64 nodes on digits", "/s", updates, at_least=500),
-        Figure(f"  {there}", "/s", ratios(updates, digits_pace)),
+        Figure(f"  {scaled}", "/s", ratios(updates, digits_pace)),
         Figure("netsim: 1,000 nodes for 20 rounds", "s", wall_s, at_most=600),
-        Figure(f"  {there}", "s", (wall_s[0] * thousand_pace[0],)),
+        Figure(f"  {scaled}", "s", (wall_s[0] * thousand_pace[0],)),
         Figure(
             "netsim: deliveries per node and round, 1,000 nodes",
             "",
@@ -64,8 +63,8 @@ def _all(runs: Sequence[Mapping[str, float]], name: str) -> tuple[float, ...]:
     return tuple(run[name] for run in runs)
 
 
-async def _in_turn(name: str, repeats: int) -> tuple[list[dict[str, float]], list[float]]:
-    """One of SETTINGS so many times, and how quick the machine was before each, by gossipy's updates."""
+async def _run_calibrated(name: str, repeats: int) -> tuple[list[dict[str, float]], list[float]]:
+    """Run a setting ``repeats`` times. Return the figures and the machine's relative speed before each run."""
     runs, paces = [], []
     for _ in range(repeats):
         gossipy = await _run("benchmarks.sim.digits_in_gossipy")
@@ -81,7 +80,7 @@ async def _run(module: str, *arguments: str) -> dict[str, float]:
 
 
 def simulate(name: str) -> dict[str, float]:
-    """Run one of SETTINGS in this process. Raises AssertionError when its checkers found something."""
+    """Run one of SETTINGS in this process. Raises AssertionError if a checker fails."""
     from gossamer.netsim.learners.labelled_data import digits
     from gossamer.netsim.plan.registry import load_scenario, with_changes
     from gossamer.netsim.results import Sample
@@ -96,7 +95,7 @@ def simulate(name: str) -> dict[str, float]:
             steps[:] = line.step
 
     if scenario.learner.dataset == "digits":
-        digits()  # scikit-learn takes seconds to import, and gossipy's figure is without that, too.
+        digits()  # Keep the slow scikit-learn import out of the timing, as for gossipy.
     began_s = time.perf_counter()
     result = run_seed(scenario, 0, emit=see)
     wall_s = time.perf_counter() - began_s

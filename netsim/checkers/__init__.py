@@ -1,6 +1,6 @@
-"""The checkers: what is promised of a swarm, checked from outside the product while it runs in a simulation.
+"""Invariant checkers, which observe a simulated swarm from outside and report safety and liveness violations.
 
-Each is a small class that states one promise. A world calls them as ``base.Checker`` says; they look, and report.
+Each checker is a small class that states one property and implements ``base.Checker``.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ __all__ = ["Checker", "Machine", "Report", "World", "build", "task_census"]
 
 
 def build(world: World, report: Report) -> list[Checker]:
-    """All checkers of one world."""
-    pledges = Pledges()
+    """Create all checkers for one world."""
+    contributions = Pledges()
     return [
-        ExactAverage(world, report, pledges),
-        ExactUpdates(world, report, pledges),
-        Rebase(world, report, pledges),
+        ExactAverage(world, report, contributions),
+        ExactUpdates(world, report, contributions),
+        Rebase(world, report, contributions),
         EqualBits(world, report),
         Finite(world, report),
         Hashes(world, report),

@@ -1,8 +1,7 @@
-"""What every checker is made of: the hooks a world calls, what it may know of the world, observers that only look.
+"""The checker interface, the view of the world that checkers get, and hooks for observing method calls.
 
-Owns the way in: ``Watcher.watch`` replaces a method of one part of one node by one that looks at each call and changes
-nothing about it. A checker never awaits, never draws a random number and never raises into the product: a mistake of
-its own is a failure it reports.
+``BaseChecker.watch`` wraps a method of a node's component without changing its behaviour. A checker must
+never await, draw random numbers or raise into the node. A bug in a checker is reported as a failure.
 """
 
 from __future__ import annotations
@@ -24,160 +23,155 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
 
 FAILURES_MAX = 20
-"""Failures one checker reports of one seed: the first ones say what is wrong."""
+"""The most failures that one checker reports per seed. The first ones are the informative ones."""
 WHAT_CHARS_MAX = 500
 
 Done = Callable[[Any], None]
-"""Told what a call returned; not called when it raised or was cancelled."""
+"""Called with a call's return value. Not called if the call raised or was cancelled."""
 
 
 class Machine(Protocol):
-    """A machine, as a checker sees it: what outlives a process, and the process running now."""
+    """A checker's view of a machine."""
 
     @property
     def number(self) -> int:
-        """Its place in ``World.machines``."""
+        """The machine's index in ``machines``."""
 
     @property
     def identity(self) -> Signer:
-        """Its key, for all of its lives."""
+        """The machine's key, which is the same in all incarnations."""
 
     @property
     def disk(self) -> SimDisk:
-        """What is on it outlives every process."""
+        """The machine's disk, which outlives its processes."""
 
     @property
     def node(self) -> Node | None:
-        """The process running now; checkers look at those in gossip mode."""
+        """The running node, if any. Checkers only inspect nodes in gossip mode."""
 
     @property
     def honest(self) -> bool:
-        """Whether it runs the product as it is."""
+        """Whether the machine runs unmodified code."""
 
 
 class World(Protocol):
-    """A world, as a checker sees it."""
+    """A checker's view of the world."""
 
     @property
     def machines(self) -> Sequence[Machine]:
-        """All of them, by number; more may join."""
+        """All machines, indexed by number. The list may grow."""
 
     @property
     def network(self) -> SimNetwork:
-        """The hosts that are up."""
+        """The simulated network."""
 
     @property
     def spec(self) -> RunSpec:
-        """The run that all are in."""
+        """The spec of the run."""
 
     @property
     def calm_since_s(self) -> float | None:
-        """Since when no fault has been going on; None while one is."""
+        """When the last fault ended, or None while a fault is active."""
 
     @property
     def core(self) -> tuple[int, ...]:
-        """The machines that must agree in the liveness phase; empty before it."""
+        """The machines that must converge in the liveness phase. Empty before that phase."""
 
 
 class Report(Protocol):
-    """Takes a failure down: ``machine`` is the number of the machine it concerns, None when it is no single one."""
+    """The callback through which checkers report failures."""
 
     def __call__(self, checker: str, what: str, machine: int | None) -> None:
-        """One more failure."""
+        """Record a failure. ``machine`` is None if the failure concerns no single machine."""
 
 
 class Checker(Protocol):
-    """What a world calls; every hook returns at once."""
+    """The hooks that the simulation calls. None of them may block."""
 
     name: ClassVar[str]
 
     def started(self, machine: Machine) -> None:
-        """``machine.node`` has been built and has not run yet."""
+        """Called after ``machine.node`` is built and before it runs."""
 
     def stopped(self, machine: Machine, how: str) -> None:
-        """The process has ended (killed, power-cut, left or failed); ``machine.node`` is still the old one."""
+        """Called when a process ends (killed, power-cut, left or failed), while ``machine.node`` is still set."""
 
     def sample(self, now_s: float) -> None:
-        """Every few virtual seconds."""
+        """Called at regular intervals of virtual time."""
 
     def finished(self, now_s: float) -> None:
-        """The end of the scenario; nodes are still running."""
+        """Called at the end of the scenario, while the nodes are still running."""
 
 
 class Watcher:
-    """Base of all checkers: reports, attaches observers, and hears of honest machines only."""
+    """Base class of all checkers. It forwards only the events of honest machines in gossip mode."""
 
     name: ClassVar[str]
     every_s: ClassVar[float] = 0.0
-    """Between two looks; what takes long is done less often than samples come."""
+    """The minimum interval between periodic checks, so that expensive ones can skip samples."""
 
     def __init__(self, world: World, report: Report) -> None:
         self.world = world
         self._report = report
-        self._look_s = 0.0
-        self._told: set[tuple[str, int | None]] = set()
+        self._next_check_s = 0.0
+        self._reported: set[tuple[str, int | None]] = set()
         self._numbers: dict[PeerId, int] = {}
 
-    # --- what a world calls -----------------------------------------------------------------------------------
+    # --- Checker interface ------------------------------------------------------------------------------------
 
     def started(self, machine: Machine) -> None:
-        """Attach to a process that was built."""
         if machine.honest and isinstance(machine.node, GossipNode):
             self.attach(machine, machine.node)
 
     def stopped(self, machine: Machine, how: str) -> None:
-        """Look at what a process has left behind."""
         if machine.honest and isinstance(machine.node, GossipNode):
             self.ended(machine, machine.node, how)
 
     def sample(self, now_s: float) -> None:
-        """Look at the swarm if it is time to."""
-        if now_s >= self._look_s:
-            self._look_s = now_s + self.every_s
+        if now_s >= self._next_check_s:
+            self._next_check_s = now_s + self.every_s
             self.look(now_s)
 
     def finished(self, now_s: float) -> None:
-        """Look at it for the last time."""
         self.look(now_s)
 
-    # --- what a checker fills in ------------------------------------------------------------------------------
+    # --- hooks for subclasses ---------------------------------------------------------------------------------
 
     def look(self, now_s: float) -> None:
-        """Look at the swarm as it is now."""
+        """Check the current state of the swarm. Called periodically and at the end."""
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """Attach observers to the parts of an honest ``node``."""
+        """Install observers on a new honest node."""
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
-        """An honest process has ended."""
+        """Handle the end of an honest process."""
 
-    # --- what a checker uses ----------------------------------------------------------------------------------
+    # --- helpers for subclasses -------------------------------------------------------------------------------
 
     def fail(self, what: str, machine: int | None = None) -> None:
-        """Report a failure, the same one once."""
-        if (what, machine) not in self._told and len(self._told) < FAILURES_MAX:
-            self._told.add((what, machine))
+        """Report a failure, ignoring duplicates."""
+        if (what, machine) not in self._reported and len(self._reported) < FAILURES_MAX:
+            self._reported.add((what, machine))
             self._report(self.name, what[:WHAT_CHARS_MAX], machine)
 
     def honest(self) -> list[Machine]:
-        """The honest machines, on or off."""
+        """Return the honest machines, whether on or off."""
         return [machine for machine in self.world.machines if machine.honest]
 
     def running(self) -> Iterator[tuple[Machine, GossipNode]]:
-        """The honest processes that run now, by machine."""
+        """Yield each honest machine that is running, with its node."""
         for machine in self.honest():
             if isinstance(machine.node, GossipNode):
                 yield machine, machine.node
 
     def is_honest(self, peer: str) -> bool:
-        """Whether ``peer`` is the name of an honest machine."""
         if len(self._numbers) != len(self.world.machines):
             self._numbers = {machine.identity.peer: machine.number for machine in self.world.machines}
         number = self._numbers.get(PeerId(peer))
         return number is not None and self.world.machines[number].honest
 
     def after(self, part: object, method: str, seen: Callable[..., None]) -> None:
-        """Have ``seen(result, *args, **kwargs)`` called after each call of a method that returned."""
+        """Call ``seen(result, *args, **kwargs)`` after each successful call of ``part.method``."""
         self.watch(part, method, lambda *args, **kwargs: lambda result: seen(result, *args, **kwargs))
 
     def watch(
@@ -187,10 +181,10 @@ class Watcher:
         begin: Callable[..., Done | None],
         raised: Callable[[BaseException], None] | None = None,
     ) -> None:
-        """Have ``begin(*args, **kwargs)`` called before each call of a method, and what it returns after the call.
+        """Call ``begin(*args, **kwargs)`` before each call of ``part.method``, and its callback with the result.
 
-        ``raised`` is told of exceptions that leave an async method, cancellation included. Holds for callers that look
-        the method up on ``part``, not for those that took it away before.
+        ``raised`` receives exceptions from an async method, including cancellation. Callers that saved a
+        reference to the method before this call are not observed.
         """
         original = getattr(part, method)
 
@@ -198,7 +192,7 @@ class Watcher:
             try:
                 return begin(*args, **kwargs)
             except Exception as error:
-                self._failed_itself(method, error)
+                self._report_checker_bug(method, error)
                 return None
 
         def ended(done: Done | None, result: Any) -> None:
@@ -206,7 +200,7 @@ class Watcher:
                 try:
                     done(result)
                 except Exception as error:
-                    self._failed_itself(method, error)
+                    self._report_checker_bug(method, error)
 
         if inspect.iscoroutinefunction(original):
 
@@ -233,27 +227,27 @@ class Watcher:
 
             setattr(part, method, watched)
 
-    def _failed_itself(self, method: str, error: Exception) -> None:
-        """A mistake of the checker's own; the product goes on as if nobody had looked."""
+    def _report_checker_bug(self, method: str, error: Exception) -> None:
+        """Report an exception in the checker itself, without disturbing the node."""
         frame = traceback.extract_tb(error.__traceback__)[-1]
         where = f"{frame.filename.rpartition('/')[2]}:{frame.lineno}"
         self.fail(f"the checker failed at {method}: {error!r} ({where})")
 
 
 def is_calm(world: World, now_s: float, for_s: float) -> bool:
-    """Whether no fault has been going on for ``for_s`` seconds."""
+    """Return whether no fault has been active for the last ``for_s`` seconds."""
     return world.calm_since_s is not None and now_s - world.calm_since_s >= for_s
 
 
 def tasks_under(task: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
-    """``task`` and everything it has started that still runs."""
-    found = [task]
-    for one in found:
-        for nursery in one.child_nurseries:
-            found.extend(nursery.child_tasks)
-    return found
+    """Return ``task`` and all of its running descendants."""
+    tasks = [task]
+    for parent in tasks:
+        for nursery in parent.child_nurseries:
+            tasks.extend(nursery.child_tasks)
+    return tasks
 
 
 def short(name: bytes) -> str:
-    """The beginning of a hash, for people."""
+    """Abbreviate a hash for messages."""
     return name.hex()[:12]

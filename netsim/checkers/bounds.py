@@ -1,7 +1,4 @@
-"""What must stay small, and what must be gone: tables, streams, tasks and pins of a process, and all of it afterwards.
-
-Owns the checkers ``bounded`` (S6) and ``leaks``, and ``task_census`` for whoever runs a whole world.
-"""
+"""Resource checkers: ``bounded`` (S6) for a process's tables, streams, tasks and pins, and ``leaks`` for its exit."""
 
 from __future__ import annotations
 
@@ -21,19 +18,19 @@ from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.retention import ACCEPTED_KEPT, MERGES_KEPT_MAX
 
 TASKS_BASE, TASKS_PER_PEER, TASKS_PER_MEMBER = 60, 20, 2
-"""Tasks of a process: its own, those that serve and ask each connected peer, those that a merge has for each member."""
+"""The task budget of a process: a fixed part, a part per connected peer, and a part per member for merges."""
 STREAMS_BASE, STREAMS_PER_PEER = 16, 12
-"""Streams that a process and its peers keep open at one moment, in both directions."""
+"""The budget of simultaneously open streams, counting both directions."""
 CONTRIBUTIONS_MAX = 4
-"""Links whose inputs a node keeps at once: the present one, and those of branches it has just left."""
-RECORDS_OVER = 2
-"""Records held beyond ``merge_records_kept`` while a branch is taken over."""
-ENDED_S = 5.0
-"""A process that was ended is gone within this time."""
+"""The most rounds for which a node keeps inputs: the current one, and those of recently abandoned branches."""
+EXTRA_RECORDS = 2
+"""The records allowed beyond ``merge_records_kept`` while a node switches branches."""
+EXIT_GRACE_S = 5.0
+"""All tasks of a stopped process must exit within this time."""
 
 
 class Bounded(Watcher):
-    """S6: whatever peers send and however long it goes on, nothing a process holds grows past its bound."""
+    """S6: every resource of a process stays bounded, whatever peers send and however long the run lasts."""
 
     name = "bounded"
     every_s = 10.0
@@ -43,27 +40,23 @@ class Bounded(Watcher):
         self._roots: dict[int, trio.lowlevel.Task] = {}
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """See which task lives this life."""
         self._roots.pop(machine.number, None)
 
-        def begun() -> None:
+        def on_start() -> None:
             self._roots[machine.number] = trio.lowlevel.current_task()
 
-        self.watch(node, "run", begun)
+        self.watch(node, "run", on_start)
 
     def look(self, now_s: float) -> None:
-        """Measure every process."""
         for machine, node in self.running():
-            for what, count, most in self._measures(machine, node):
-                if count > most:
-                    self.fail(f"{what}: more than {most}", machine.number)
+            for what, count, bound in self._measures(machine, node):
+                if count > bound:
+                    self.fail(f"{what}: more than {bound}", machine.number)
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
-        """What a process has left on the disk fits its quota too."""
         self._check_store(machine, node)
 
     def finished(self, now_s: float) -> None:
-        """The same of all that still run."""
         self.look(now_s)
         for machine, node in self.running():
             self._check_store(machine, node)
@@ -75,7 +68,7 @@ class Bounded(Watcher):
             self.fail(f"bytes in {FOLDER}/: more than {quota_bytes}", machine.number)
 
     def _measures(self, machine: Machine, node: GossipNode) -> Iterator[tuple[str, int, int]]:
-        """(what, how much, at most)."""
+        """Yield (resource, current amount, bound)."""
         limits, transport = node.limits, node.runtime.transport
         stored, merges = node.store.statistics(), node.merger.statistics()
         peers = len(transport.peers())
@@ -85,20 +78,20 @@ class Bounded(Watcher):
             members = len(node.members)
             tasks_max = TASKS_BASE + TASKS_PER_PEER * peers + TASKS_PER_MEMBER * members
             yield "tasks", len(tasks_under(root)), tasks_max
-        yield "notices", node.notices.statistics().notices, limits.members_max * len(NOTICE_BODIES)
+        yield "registers", node.notices.statistics().notices, limits.members_max * len(NOTICE_BODIES)
         yield "members", len(node.members), limits.members_max
         yield "address book", len(node.book), limits.address_book_max
-        yield "ledger accounts", len(node.ledger), PEERS_MAX
+        yield "reputation accounts", len(node.ledger), PEERS_MAX
         yield "peers reconciled with", node.anti_entropy.rounds_under_way, limits.peers_max
         yield "holders credited", len(node.fetcher.bytes_pulled), limits.address_book_max
         yield "bytes stored", stored.bytes_held, stored.quota_bytes
         yield "contributions remembered", len(node.merge_host.pledges), CONTRIBUTIONS_MAX
         yield "contributions offered", merges.links_offered, CONTRIBUTIONS_MAX
-        yield "records", merges.records, limits.merge_records_kept_max + RECORDS_OVER
-        yield "hints at heads", merges.heads_hinted, limits.members_max
+        yield "records", merges.records, limits.merge_records_kept_max + EXTRA_RECORDS
+        yield "head hints", merges.heads_hinted, limits.members_max
         pins = Counter(pin.partition("/")[0] for pin in node.store.owners())
-        yield "links with inputs pinned", pins["merge-inputs"], CONTRIBUTIONS_MAX
-        yield "anchors pinned", pins["anchor"], MERGES_KEPT_MAX + 1
+        yield "rounds with inputs pinned", pins["merge-inputs"], CONTRIBUTIONS_MAX
+        yield "global weights pinned", pins["anchor"], MERGES_KEPT_MAX + 1
         yield "accepted records pinned", pins["accepted"], ACCEPTED_KEPT + 1
         snapshots = node.snapshots.kept_max * node.trainer.layout.fragments
         yield "snapshots pinned", pins["snapshot"], snapshots + 1
@@ -106,8 +99,8 @@ class Bounded(Watcher):
 
 
 @dataclass(slots=True, eq=False)
-class _Life:
-    """A process: whether it runs, and since when it should not any more."""
+class _Incarnation:
+    """Whether a process is still running, and when it was told to end."""
 
     machine: int
     running: bool = False
@@ -115,47 +108,47 @@ class _Life:
 
 
 class Leaks(Watcher):
-    """Once a process has ended, however it did, none of its tasks lives on."""
+    """No task of a process outlives it, however the process ended."""
 
     name = "leaks"
     every_s = 5.0
 
     def __init__(self, world: World, report: Report) -> None:
         super().__init__(world, report)
-        self._lives: dict[int, _Life] = {}
-        self._ended: list[_Life] = []
+        self._incarnations: dict[int, _Incarnation] = {}
+        self._ended: list[_Incarnation] = []
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """See whether a life goes on."""
-        life = self._lives[machine.number] = _Life(machine.number)
+        incarnation = self._incarnations[machine.number] = _Incarnation(machine.number)
 
-        def over(_: object) -> None:
-            life.running = False
+        def on_exit(_: object) -> None:
+            incarnation.running = False
 
-        def begun() -> Callable[[object], None]:
-            life.running = True
-            return over
+        def on_start() -> Callable[[object], None]:
+            incarnation.running = True
+            return on_exit
 
-        self.watch(node, "run", begun, raised=over)
+        self.watch(node, "run", on_start, raised=on_exit)
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
-        """It is looked for a little later: what is cancelled still has to come to its end."""
-        life = self._lives.pop(machine.number)
-        life.ended_s = trio.current_time()
-        self._ended.append(life)
+        """Schedule a check for later, because cancelled tasks need time to unwind."""
+        incarnation = self._incarnations.pop(machine.number)
+        incarnation.ended_s = trio.current_time()
+        self._ended.append(incarnation)
 
     def look(self, now_s: float) -> None:
-        """Look for what should be gone."""
-        due = [life for life in self._ended if now_s - life.ended_s >= ENDED_S]
-        self._ended = [life for life in self._ended if now_s - life.ended_s < ENDED_S]
-        for life in due:
-            if life.running:
-                self.fail("a process that was ended still runs", life.machine)
+        due = [incarnation for incarnation in self._ended if now_s - incarnation.ended_s >= EXIT_GRACE_S]
+        self._ended = [
+            incarnation for incarnation in self._ended if now_s - incarnation.ended_s < EXIT_GRACE_S
+        ]
+        for incarnation in due:
+            if incarnation.running:
+                self.fail("a stopped process is still running", incarnation.machine)
 
 
 @contextlib.contextmanager
 def task_census(report: Report) -> Iterator[None]:
-    """Report as ``leaks`` when more tasks are alive after the block than before: a world that was left must be gone."""
+    """Report a ``leaks`` failure if more tasks are alive after the block than before it."""
     before = trio.lowlevel.current_statistics().tasks_living
     yield
     after = trio.lowlevel.current_statistics().tasks_living

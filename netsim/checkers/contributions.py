@@ -1,4 +1,4 @@
-"""What members pledged to merges, as checkers saw it, and the arithmetic on it."""
+"""The contributions to merges that checkers have observed, and a reference implementation of their average."""
 
 from __future__ import annotations
 
@@ -24,61 +24,61 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 Values = npt.NDArray[np.float32]
 
 LINKS_KEPT = 4
-"""Of each member: what it pledged to the last so many links. A record is committed long before that."""
+"""The number of recent rounds remembered per member. A record is committed long before its round is dropped."""
 RECORDS_KEPT = 256
-"""Records whose anchors are remembered; nobody goes back further."""
-SHARDS_NAMED = 256
-"""Shards whose names need not be worked out again: each is fetched and read by several machines."""
+"""The number of records whose global weights are remembered. No node goes back further."""
+REF_CACHE_SIZE = 256
+"""The number of cached blob references. Several machines fetch and read each blob."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pledge:
-    """What one life of one member put into one link: its weights at that moment."""
+    """A member's contribution to one round, with its weights at that moment."""
 
     contribution: Contribution
     values: Values
 
 
 class Pledges:
-    """Every pledge seen, by member and link. A member that dies and comes back may pledge to one link twice."""
+    """Observed contributions by member and round. A member that restarts may contribute to a round twice."""
 
     def __init__(self) -> None:
         self._by_peer: dict[str, OrderedDict[bytes, list[Pledge]]] = {}
 
-    def add(self, parent: bytes, pledge: Pledge) -> None:
-        """Remember a pledge."""
-        links = self._by_peer.setdefault(pledge.contribution.peer, OrderedDict())
-        links.setdefault(parent, []).append(pledge)
-        while len(links) > LINKS_KEPT:
-            links.popitem(last=False)
+    def add(self, parent: bytes, observed: Pledge) -> None:
+        rounds = self._by_peer.setdefault(observed.contribution.peer, OrderedDict())
+        rounds.setdefault(parent, []).append(observed)
+        while len(rounds) > LINKS_KEPT:
+            rounds.popitem(last=False)
 
     def find(self, parent: bytes, contribution: Contribution) -> Pledge | None:
-        """The pledge with that weight and those inputs."""
+        """Return the observed contribution with the same author, weight and inputs, if any."""
         wanted = contribution.weight, contribution.inputs
-        for pledge in self._by_peer.get(contribution.peer, OrderedDict()).get(parent, []):
-            if (pledge.contribution.weight, pledge.contribution.inputs) == wanted:
-                return pledge
+        for observed in self._by_peer.get(contribution.peer, OrderedDict()).get(parent, []):
+            if (observed.contribution.weight, observed.contribution.inputs) == wanted:
+                return observed
         return None
 
 
 def by_weights(spec: RunSpec, parent: bytes) -> bool:
-    """Whether weights travel in the link after ``parent``, and not updates of an anchor that all hold."""
+    """Return whether members send full weights, and not pseudo-gradients, in the round after ``parent``."""
     if updates_of(spec.outer) is None:
         return True
     return spec.init != "shared" and parent == genesis_hash(run_id(spec))
 
 
 def newcomers_among(spec: RunSpec, contributors: Sequence[str], link: Link | None) -> list[bool]:
-    """Which contributors to ``link`` weigh less than members do."""
+    """Return, for each contributor, whether it is a newcomer and gets a reduced weight."""
     members = {entry.peer for entry in link.roster} if link and spec.merge.newcomers == "light" else set()
     new = [bool(members) and peer not in members for peer in contributors]
     return [False] * len(new) if all(new) else new
 
 
 def average(inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool] = ()) -> Values:
-    """sum(w * values) / sum(w) in fp64, in the order given, rounded once to fp32.
+    """Return sum(w * values) / sum(w), accumulated in order in fp64 and rounded once to fp32.
 
-    No weight is above twice the median; those of who is ``new`` not above an eighth of the median of the rest.
+    Weights are capped at twice the median weight of the established members, or at an eighth of it for
+    ``new`` ones.
     """
     new = new or [False] * len(weights)
     median = float(np.median([weight for weight, is_new in zip(weights, new, strict=True) if not is_new]))
@@ -91,18 +91,18 @@ def average(inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool
 
 
 def pieces_of(node: GossipNode) -> Pieces:
-    """Where merges cut the model."""
+    """Return the partitions into which merges split the model."""
     return merge_pieces(node.trainer.layout, node.spec.outer)
 
 
 def cut(pieces: Pieces, values: Values) -> list[Values]:
-    """The pieces of a flat vector."""
+    """Split a flat vector into partitions."""
     return [values[pieces.bounds[piece] : pieces.bounds[piece + 1]] for piece in range(len(pieces))]
 
 
-@functools.lru_cache(maxsize=SHARDS_NAMED)
+@functools.lru_cache(maxsize=REF_CACHE_SIZE)
 def name_of(data: bytes) -> ShardRef:
-    """The name of a shard with these bytes."""
+    """Return the reference of the blob that contains ``data``."""
     chunks = [
         blake3(data[start : start + CHUNK_BYTES]).digest() for start in range(0, len(data), CHUNK_BYTES)
     ]

@@ -1,4 +1,4 @@
-"""The checker ``departures``: a clean stop shrinks the quorum without ever allowing two records on one link."""
+"""The ``departures`` checker: a clean stop shrinks the quorum without ever allowing two records in one round."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from gossamer.node.weights.gossip_node import GossipNode
 
 
 class Departures(Watcher):
-    """A departure is true and durable when it is announced, and is kept across restarts until the member rejoins.
+    """A departure is true and durable when it is announced, and persists across restarts until the member rejoins.
 
-    Two records on one link always need a timeout: a voter gave up on a silent member, or a returning member gave up on
-    its confirmations. Departures alone never suffice, whether they arrive, are lost or are withdrawn at once. The
-    checker ``agreement`` cannot see that, because it allows two records wherever their electorates differ enough.
+    Two records in one round always require a timeout: a voter gave up on a silent member, or a returning
+    member gave up on its confirmations. Departures alone never suffice, whether they arrive, are lost or are
+    withdrawn at once. The ``agreement`` checker cannot verify this, because it allows two records whenever
+    their electorates differ enough.
     """
 
     name = "departures"
@@ -31,16 +32,15 @@ class Departures(Watcher):
         self._departed: set[int] = set()
         """Machines that have announced a departure and have not rejoined."""
         self._accepted_on: dict[int, Link] = {}
-        """By machine, the last link on which it accepted a record."""
+        """For each machine, the last round in which it accepted a record."""
         self._unconfirmed_until: dict[int, int] = {}
         """For machines that rejoined by timeout, the last height at which others may rely on their departure."""
         self._excused: set[bytes] = set()
-        """Links that may have two records."""
+        """Rounds that may have two records."""
         self._committed: dict[bytes, bytes] = {}
-        """The first record that was seen committed on each link."""
+        """The first record that was seen committed in each round."""
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """Watch heartbeats, votes, the beginning and end of a departure, and committed records."""
         merger, started_s = node.merger, trio.current_time()
 
         def voted(_: None, link: Link, state: AcceptorState) -> None:
@@ -64,20 +64,18 @@ class Departures(Watcher):
         self._departed.add(machine.number)
         link = self._accepted_on.get(machine.number)
         if link is not None and link.parent == node.merger.head and body.records <= link.height:
-            self.fail(
-                f"departed at height {body.records} with a vote at height {link.height}", machine.number
-            )
+            self.fail(f"departed at merge {body.records} with a vote on merge {link.height}", machine.number)
 
     def _check_vote(self, machine: Machine, link: Link, state: AcceptorState) -> None:
         if machine.number in self._departed:
-            self.fail(f"voted on link {short(link.parent)} after announcing its departure", machine.number)
+            self.fail(f"voted in round {short(link.parent)} after announcing its departure", machine.number)
         if state.accepted is not None:
             self._accepted_on[machine.number] = link
         else:
             self._accepted_on.pop(machine.number, None)
 
     def _has_timed_out(self, machine: Machine, node: GossipNode, link: Link, started_s: float) -> bool:
-        """Whether a vote of ``node`` on ``link`` may rest on a timeout."""
+        """Return whether the vote of ``node`` in this round may be based on a timeout."""
         now_s = trio.current_time()
         awaited = link.voters(node.merger.departures.departed(link)) - {node.local}
         silent_s = max((node.members.unheard_s(peer, now_s) for peer in awaited), default=0.0)
@@ -106,5 +104,5 @@ class Departures(Watcher):
         first = self._committed.setdefault(record.parent, name)
         if first != name and record.parent not in self._excused:
             self.fail(
-                f"records {short(first)} and {short(name)} share link {short(record.parent)} without a timeout"
+                f"records {short(first)} and {short(name)} share round {short(record.parent)} without a timeout"
             )

@@ -1,7 +1,4 @@
-"""What a machine has on its disk when its process stops, and whether the next one goes on from there.
-
-Owns the checker ``checkpoints`` (S5).
-"""
+"""The ``checkpoints`` checker (S5): durable checkpoints survive every stop, and restarts resume from them."""
 
 from __future__ import annotations
 
@@ -17,43 +14,45 @@ from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.weights.checkpointer import SHARE_MAX
 from gossamer.node.weights.gossip_node import GossipNode
 
-REMEMBERED = 4
-"""Checkpoints of each machine that are remembered: more than are kept."""
-BEHIND_S = 60.0
-"""What a node has learned is in a checkpoint within this time, and later only as far as checkpoints take long."""
+HISTORY_MAX = 4
+"""The number of checkpoints tracked per machine, which is more than a node retains."""
+LAG_S_MAX = 60.0
+"""Training progress must be checkpointed within this time, plus an allowance for slow checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """One checkpoint: the step it was taken at and the hash of its bytes."""
+    """A checkpoint, identified by its step and the hash of its bytes."""
 
     step: int
     digest: str
 
 
 @dataclass(slots=True)
-class _Life:
-    """How far one process has made durable what it learns."""
+class _Incarnation:
+    """The checkpointing state of one process."""
 
-    kept_step: int = 0
-    """Of the checkpoint that it began with, or of its newest one."""
+    saved_step: int = 0
+    """The step of the newest checkpoint that the process loaded or saved."""
     refused: bool = False
-    """Whether the disk would not take the last one."""
+    """Whether the last save failed with a disk error."""
     begun_s: list[float] = field(default_factory=list)
-    """When each of those was that are under way."""
+    """The start times of the checkpoints in progress."""
     took_s_max: float = 0.0
-    """The longest that one has taken: the longer, the rarer they are."""
+    """The longest checkpoint so far. Nodes checkpoint less often if it takes long."""
     behind_since_s: float | None = None
-    """Since when it has had steps that are in no checkpoint."""
-    asked: tuple[float, int] | None = None
-    """When it was asked to stop, and its step then."""
+    """Since when the process has had steps that no checkpoint covers."""
+    stop_request: tuple[float, int] | None = None
+    """The time and the step at which the process was asked to stop."""
 
 
 class CheckpointsHold(Watcher):
-    """S5: what was reported durable can be loaded after any stop, and the next life goes on from it or a later one.
+    """S5: a checkpoint reported as durable survives any stop, and the next incarnation resumes from it or a
+    later one.
 
-    Where a fault of the disk damaged it, the one before does. Who stops in time has a checkpoint of the step at which
-    it was asked to, or of a later one; who is killed loses the steps of a short time, unless the disk was full.
+    If a disk fault damaged it, the previous checkpoint is used. A clean stop that does not time out saves the
+    step at which it was requested, or a later one. A killed node loses only a short period of training,
+    unless its disk was full.
     """
 
     name = "checkpoints"
@@ -62,46 +61,47 @@ class CheckpointsHold(Watcher):
     def __init__(self, world: World, report: Report) -> None:
         super().__init__(world, report)
         self._durable: dict[int, list[Generation]] = {}
-        """By machine, the newest last."""
-        self._lives: dict[int, _Life] = {}
-        """By machine, the one that runs now."""
+        """Each machine's durable checkpoints, newest last."""
+        self._incarnations: dict[int, _Incarnation] = {}
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """See what is reported durable, what is loaded, and when the node is asked to stop."""
         durable = self._durable.setdefault(machine.number, [])
-        life = self._lives[machine.number] = _Life()
+        incarnation = self._incarnations[machine.number] = _Incarnation()
 
         def save(step: int, *_: object) -> Callable[[str], None]:
             def saved(digest: str) -> None:
                 durable.append(Generation(step, digest))
-                del durable[:-REMEMBERED]
-                life.kept_step, life.refused, life.behind_since_s = step, False, None
+                del durable[:-HISTORY_MAX]
+                incarnation.saved_step, incarnation.refused, incarnation.behind_since_s = step, False, None
 
             return saved
 
         def failed(error: BaseException) -> None:
-            life.refused = isinstance(error, OSError)
+            incarnation.refused = isinstance(error, OSError)
 
         def take() -> Callable[[None], None]:
             began_s = trio.current_time()
-            life.begun_s.append(began_s)
+            incarnation.begun_s.append(began_s)
 
             def taken(_: None) -> None:
-                life.begun_s.remove(began_s)
-                life.took_s_max = max(life.took_s_max, trio.current_time() - began_s)
+                incarnation.begun_s.remove(began_s)
+                incarnation.took_s_max = max(incarnation.took_s_max, trio.current_time() - began_s)
 
             return taken
 
         def stop(_: None) -> None:
-            if life.asked is None:  # Being asked again gives it no more time.
-                life.asked, life.refused = (trio.current_time(), node.trainer.step), False
+            if incarnation.stop_request is None:  # A repeated request does not extend the deadline.
+                incarnation.stop_request, incarnation.refused = (
+                    (trio.current_time(), node.trainer.step),
+                    False,
+                )
 
         def loaded(checkpoint: Checkpoint | None) -> None:
-            found = self._check_disk(machine)
+            newest = self._check_disk(machine)
             at = checkpoint.step if checkpoint is not None else None
-            if at != (found.step if found is not None else None):
-                self.fail(f"went on from {at}, a checkpoint of {found} is on the disk", machine.number)
-            life.kept_step = at or 0
+            if at != (newest.step if newest is not None else None):
+                self.fail(f"resumed from step {at}, but the disk holds {newest}", machine.number)
+            incarnation.saved_step = at or 0
 
         self.watch(node.checkpoints, "save", save, raised=failed)
         self.after(node.checkpoints, "load", loaded)
@@ -109,45 +109,45 @@ class CheckpointsHold(Watcher):
         self.after(node, "stop", stop)
 
     def look(self, now_s: float) -> None:
-        """Whether a kill would cost any node more than it may."""
+        """Check that no node would lose too much progress if it were killed now."""
         for machine, node in self.running():
-            life = self._lives[machine.number]
-            # One that was begun in times of trouble may take long after them.
-            excused = life.refused or not is_calm(self.world, now_s, now_s - min([now_s, *life.begun_s]))
-            if node.trainer.step <= life.kept_step or excused:
-                life.behind_since_s = None
-            elif life.behind_since_s is None:
-                life.behind_since_s = now_s
-            elif now_s - life.behind_since_s > BEHIND_S + life.took_s_max / SHARE_MAX:
+            incarnation = self._incarnations[machine.number]
+            # A checkpoint that started during a fault may finish long after the fault.
+            excused = incarnation.refused or not is_calm(
+                self.world, now_s, now_s - min([now_s, *incarnation.begun_s])
+            )
+            if node.trainer.step <= incarnation.saved_step or excused:
+                incarnation.behind_since_s = None
+            elif incarnation.behind_since_s is None:
+                incarnation.behind_since_s = now_s
+            elif now_s - incarnation.behind_since_s > LAG_S_MAX + incarnation.took_s_max / SHARE_MAX:
                 self.fail(
-                    f"is at step {node.trainer.step}, and its newest checkpoint is still of step {life.kept_step}",
+                    f"is at step {node.trainer.step}, but last saved step {incarnation.saved_step}",
                     machine.number,
                 )
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
-        """The disk, right after the process."""
         self._check_disk(machine)
-        life = self._lives.pop(machine.number)
-        if how == "left" and life.asked is not None and not life.refused:
-            asked_s, step = life.asked
-            # Who was too slow to write one in that time has given up.
-            if life.kept_step < step and trio.current_time() < asked_s + STOP_TIMEOUT_S:
+        incarnation = self._incarnations.pop(machine.number)
+        if how == "left" and incarnation.stop_request is not None and not incarnation.refused:
+            asked_s, step = incarnation.stop_request
+            # A node that runs out of time is allowed to give up on the checkpoint.
+            if incarnation.saved_step < step and trio.current_time() < asked_s + STOP_TIMEOUT_S:
                 self.fail(
-                    f"has stopped at step {step} and left a checkpoint of step {life.kept_step}",
+                    f"stopped at step {step} with a checkpoint of step {incarnation.saved_step}",
                     machine.number,
                 )
 
     def finished(self, now_s: float) -> None:
-        """The disks of all."""
         for machine in self.honest():
             self._check_disk(machine)
 
     def _check_disk(self, machine: Machine) -> Generation | None:
-        """The newest generation that can be loaded, after checking that it is new enough."""
-        found = self._loadable(machine)
-        newest = found[0] if found else None
+        """Check that no durable checkpoint was lost, and return the newest loadable one."""
+        loadable = self._loadable(machine)
+        newest = loadable[0] if loadable else None
         for promised in reversed(self._durable.get(machine.number, [])):
-            if promised in found or (newest is not None and newest.step > promised.step):
+            if promised in loadable or (newest is not None and newest.step > promised.step):
                 break
             if not self._damaged(machine, promised):
                 self.fail(
@@ -158,13 +158,13 @@ class CheckpointsHold(Watcher):
         return newest
 
     def _loadable(self, machine: Machine) -> list[Generation]:
-        """All generations on the disk whose bytes are whole, newest first."""
-        found = []
+        """Return the intact checkpoints on the disk, newest first."""
+        loadable = []
         for path, data in sorted(machine.disk.files_in(FOLDER).items(), reverse=True):
             name = NAME.fullmatch(path.rpartition("/")[2])
             if name is not None and blake3(data).hexdigest() == name[3]:
-                found.append(Generation(int(name[2]), name[3]))
-        return found
+                loadable.append(Generation(int(name[2]), name[3]))
+        return loadable
 
     def _damaged(self, machine: Machine, generation: Generation) -> bool:
         return any(path.startswith(FOLDER) and generation.digest in path for path in machine.disk.damaged)

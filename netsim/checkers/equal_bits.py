@@ -1,4 +1,4 @@
-"""The checker ``equal-bits``: members that hold the same record hold the same anchor, bit for bit."""
+"""The ``equal-bits`` checker: members that hold the same merge record hold bit-identical global weights."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gossamer.node.weights.merge_host import Adoption
 
 
 class EqualBits(Watcher):
-    """S2: whoever takes, holds or reports the anchor of one record has the same bits, in every life."""
+    """S2: the global weights of a record are bit-identical wherever and whenever they are adopted, held or reported."""
 
     name = "equal-bits"
     every_s = 5.0
@@ -22,22 +22,20 @@ class EqualBits(Watcher):
     def __init__(self, world: World, report: Report) -> None:
         super().__init__(world, report)
         self._hashes: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
-        """Record hash -> hash of the anchor, and the machine that was first to hold it."""
+        """Record hash -> (hash of the global weights, first machine to hold them)."""
         self._held: dict[int, Adoption] = {}
         self._reported: dict[int, object] = {}
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """See each anchor that is taken, and found again after a restart."""
         self._held.pop(machine.number, None)
 
         def adopted(_: None, adoption: Adoption) -> None:
             self._held[machine.number] = adoption
-            self._compare(machine, adoption.record_hash, hash_of(adoption.anchor), "took")
+            self._compare(machine, adoption.record_hash, hash_of(adoption.anchor), "adopted")
 
         self.after(node.merge_host, "adopted", adopted)
 
     def look(self, now_s: float) -> None:
-        """What nodes report of their last merge."""
         for machine, node in self.running():
             report = node.merges.last
             if report is not None and self._reported.get(machine.number) is not report:
@@ -47,11 +45,10 @@ class EqualBits(Watcher):
                 )
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
-        """Whether the anchor was left alone since it was taken."""
+        """Check that the global weights were not modified after they were adopted."""
         self._check_held(machine, node)
 
     def finished(self, now_s: float) -> None:
-        """The same of all that still run."""
         self.look(now_s)
         for machine, node in self.running():
             self._check_held(machine, node)
@@ -65,7 +62,7 @@ class EqualBits(Watcher):
         first, by = self._hashes.setdefault(record, (weights, machine.number))
         if first != weights:
             self.fail(
-                f"{what} {short(weights)} for record {short(record)}, machine {by} {short(first)}",
+                f"{what} {short(weights)} for record {short(record)}, but machine {by} has {short(first)}",
                 machine.number,
             )
         while len(self._hashes) > RECORDS_KEPT:
@@ -73,5 +70,5 @@ class EqualBits(Watcher):
 
 
 def hash_of(weights: torch.Tensor) -> bytes:
-    """The hash by which nodes report weights: BLAKE3 of the little-endian fp32 values."""
+    """Return the hash that nodes report for weights: BLAKE3 of the little-endian fp32 values."""
     return blake3(weights.numpy().tobytes()).digest()

@@ -1,6 +1,7 @@
-"""The checker ``exact-average``: an anchor is the average of what was pledged.
+"""The ``exact-average`` checker: the global weights are the exact average of the contributions.
 
-They recompute in numpy, from the weights they saw a node pledge, what the product computes in torch from shards.
+Nodes compute the average in torch from blobs. This checker recomputes it in numpy from the weights that it
+saw each node contribute.
 """
 
 from __future__ import annotations
@@ -36,39 +37,38 @@ from gossamer.training.spec.schedules import Schedule
 
 
 class ExactAverage(Watcher):
-    """A committed anchor is the fp64 average, weights capped, members in order, of exactly what its members pledged.
+    """Committed global weights are the fp64 average of exactly the contributed weights, capped and in member order.
 
-    Each contribution is what its author pledged for that link, and the members are sorted, none named twice. Where
-    merges go by updates, the anchor is where the one before and its update lead to, worked out anew; what is in the
-    update is looked at in ``netsim.checkers.updates``.
+    Each contribution in a record is the one that its author made in that round, and contributors are sorted
+    and unique. If members send pseudo-gradients, this checker recomputes the outer optimizer step from the
+    previous state and the record's update, and ``netsim.checkers.updates`` checks the update itself.
     """
 
     name = "exact-average"
 
-    def __init__(self, world: World, report: Report, pledges: Pledges) -> None:
+    def __init__(self, world: World, report: Report, contributions: Pledges) -> None:
         super().__init__(world, report)
-        self._pledges = pledges
+        self._contributions = contributions
         self._seen: OrderedDict[bytes, None] = OrderedDict()
-        """Records that were checked."""
+        """Records that have been checked."""
         self._updates = updates_of(world.spec.outer)
         self._states: OrderedDict[bytes, list[tuple[Values, Values] | None]] = OrderedDict()
-        """By record, where merges go by updates: anchor and momentum of each piece, as far as its update was seen."""
+        """For each record, the global weights and momentum of each partition, or None if they are unknown."""
         self._initial: Values | None = None
         self._points: dict[bytes, int] = {}
-        """How many merge points lie behind the records whose states are known."""
+        """The number of merge points passed, for each record in ``_states``."""
         self._points_all = len(Schedule.of(world.spec).merge_points)
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """See the weights that are pledged, each committed record, and each anchor that is taken."""
         host, pieces = node.merge_host, pieces_of(node)
-        self._begin_alike(machine, pieces, host.genesis, host.state)
-        pledged: list[Values] = []
-        self.after(host, "snapshot", lambda read: pledged.append(read().numpy().copy()))
+        self._check_initial_weights(machine, pieces, host.genesis, host.state)
+        snapshots: list[Values] = []
+        self.after(host, "snapshot", lambda read: snapshots.append(read().numpy().copy()))
 
         def contribute(parent: bytes, moved: Sequence[int]) -> Callable[[Contribution | None], None]:
             def done(contribution: Contribution | None) -> None:
                 if contribution is not None:
-                    self._take_pledge(machine, pieces, parent, Pledge(contribution, pledged[-1]))
+                    self._check_contribution(machine, pieces, parent, Pledge(contribution, snapshots[-1]))
 
             return done
 
@@ -83,38 +83,38 @@ class ExactAverage(Watcher):
         self.after(chain, "follow", followed)
         self.after(host, "adopted", lambda _, adoption: self._check_adoption(machine, pieces, adoption))
 
-    def _begin_alike(
+    def _check_initial_weights(
         self, machine: Machine, pieces: Pieces, genesis: bytes, initial: WholeState | None
     ) -> None:
-        """Where the first updates are of the weights that all begin with, those are the same for all."""
+        """Check that all nodes start from the same weights, if the first pseudo-gradients are relative to them."""
         if initial is None:
             return
         weights = initial.anchor.numpy().copy()
         if self._initial is None:
             self._initial = weights
-            at_rest = [(part, np.zeros_like(part)) for part in cut(pieces, weights)]
-            self._states[genesis], self._points[genesis] = list(at_rest), 0
+            initial_state = [(part, np.zeros_like(part)) for part in cut(pieces, weights)]
+            self._states[genesis], self._points[genesis] = list(initial_state), 0
         elif not np.array_equal(self._initial, weights):
-            self.fail("begins with other weights than the rest", machine.number)
+            self.fail("starts from different weights than the other members", machine.number)
 
-    def _take_pledge(self, machine: Machine, pieces: Pieces, parent: bytes, pledge: Pledge) -> None:
-        parts = cut(pieces, pledge.values)
-        if pledge.contribution.peer != machine.identity.peer or (
+    def _check_contribution(self, machine: Machine, pieces: Pieces, parent: bytes, observed: Pledge) -> None:
+        parts = cut(pieces, observed.values)
+        if observed.contribution.peer != machine.identity.peer or (
             by_weights(self.world.spec, parent)
-            and pledge.contribution.inputs
-            != [name_of(parts[piece].tobytes()) for piece in pledge.contribution.moved]
+            and observed.contribution.inputs
+            != [name_of(parts[piece].tobytes()) for piece in observed.contribution.moved]
         ):
             self.fail(
-                f"a contribution to link {short(parent)} that is not the weights pledged", machine.number
+                f"the contribution to round {short(parent)} does not match the node's weights", machine.number
             )
-        self._pledges.add(parent, pledge)
+        self._contributions.add(parent, observed)
 
     def _check_record(
         self, machine: Machine, pieces: Pieces, name: bytes, record: MergeRecord, before: Link | None
     ) -> None:
-        """A record that ``machine`` holds from now on, under the name that its chain has worked out.
+        """Check a record that ``machine`` has just added to its chain under the hash ``name``.
 
-        ``before``: the link that it fills, if ``machine`` holds its parent.
+        ``before`` is the record's round, if ``machine`` holds the parent record.
         """
         if name in self._seen:
             return
@@ -123,12 +123,12 @@ class ExactAverage(Watcher):
             self._seen.popitem(last=False)
         names = [contribution.peer for contribution in record.contributors]
         if names != sorted(set(names)):
-            self.fail(f"record {short(name)} with contributors out of order, or named twice", machine.number)
+            self.fail(f"record {short(name)} has unsorted or duplicate contributors", machine.number)
         for contribution in record.contributors:
-            pledged = self._pledges.find(record.parent, contribution)
-            if self.is_honest(contribution.peer) and pledged is None:
+            observed = self._contributions.find(record.parent, contribution)
+            if self.is_honest(contribution.peer) and observed is None:
                 self.fail(
-                    f"record {short(name)} with a contribution that {contribution.peer} never pledged to it",
+                    f"record {short(name)} has a contribution that {contribution.peer} never made",
                     machine.number,
                 )
         if self._updates is not None and record.updates:
@@ -136,15 +136,15 @@ class ExactAverage(Watcher):
         summed_by = owners(record.parent, names, len(pieces), self.world.spec.merge.replicas)
         new = newcomers_among(self.world.spec, names, before)
         for piece, result in enumerate(record.results):
-            # What only hostile members have summed, nobody can refute.
+            # Honest members cannot refute a sum that only Byzantine members computed.
             if any(map(self.is_honest, summed_by[piece])):
                 self._check_result(machine, pieces, record, piece, result, name, new)
         if self._updates is not None:
-            at_rest = [
+            results = [
                 np.frombuffer(data, np.float32) for ref in record.results if (data := self._bytes_of(ref))
             ]
-            if len(at_rest) == len(pieces):
-                self._remember_state(name, record, [(values, np.zeros_like(values)) for values in at_rest])
+            if len(results) == len(pieces):
+                self._remember_state(name, record, [(values, np.zeros_like(values)) for values in results])
 
     def _check_result(
         self,
@@ -156,38 +156,41 @@ class ExactAverage(Watcher):
         name: bytes,
         new: Sequence[bool],
     ) -> None:
-        inputs = [self._input(pieces, record.parent, one, piece) for one in record.contributors]
+        inputs = [
+            self._input(pieces, record.parent, contribution, piece) for contribution in record.contributors
+        ]
         known = [values for values in inputs if values is not None]
         if len(known) < len(inputs):
             return
         expected = average(known, [contribution.weight for contribution in record.contributors], new)
         if result != name_of(expected.tobytes()):
             self.fail(
-                f"piece {piece} of record {short(name)} is not the average of its inputs",
+                f"partition {piece} of record {short(name)} is not the average of its inputs",
                 machine.number,
             )
 
     def _check_updates(self, machine: Machine, pieces: Pieces, record: MergeRecord, name: bytes) -> None:
-        """Whether each result is the state that its update leads to from the parent's."""
+        """Check that each result equals the parent's state after the outer optimizer applies the update."""
         assert self._updates is not None
-        grown, warmup = 1.0, self._updates.warmup
+        ramp, warmup = 1.0, self._updates.warmup
         if warmup:
             if record.parent not in self._points:
                 return
-            grown = min(1.0, self._points[record.parent] / self._points_all / warmup)
-        rate, memory = 1.0 + (self._updates.rate - 1.0) * grown, self._updates.memory * grown
+            ramp = min(1.0, self._points[record.parent] / self._points_all / warmup)
+        rate, memory = 1.0 + (self._updates.rate - 1.0) * ramp, self._updates.memory * ramp
         after = list(self._states.get(record.parent) or [None] * len(pieces))
         for piece, update in zip(record.moved, record.updates, strict=True):
             result, state, data = record.results[piece], after[piece], self._bytes_of(update)
             if state is None or data is None:
-                told = self._bytes_of(result)
-                after[piece] = None if told is None else halves(told)
+                stored = self._bytes_of(result)
+                after[piece] = None if stored is None else split_state(stored)
                 continue
             delta = self._updates.codec.decode(data, pieces.size(piece)).numpy()
-            after[piece] = led_to = stepped(*state, delta, rate=rate, memory=memory)
-            if result != name_of(np.concatenate(led_to).tobytes()):
+            after[piece] = expected = stepped(*state, delta, rate=rate, memory=memory)
+            if result != name_of(np.concatenate(expected).tobytes()):
                 self.fail(
-                    f"piece {piece} of record {short(name)} is not what its update leads to", machine.number
+                    f"partition {piece} of record {short(name)} does not follow from its update",
+                    machine.number,
                 )
         self._remember_state(name, record, after)
 
@@ -211,28 +214,28 @@ class ExactAverage(Watcher):
             wrong = [name_of(part.tobytes()) for part in parts] != adoption.record.results
         if wrong:
             self.fail(
-                f"the anchor taken for record {short(adoption.record_hash)} is not its results",
+                f"the weights adopted for record {short(adoption.record_hash)} differ from its results",
                 machine.number,
             )
 
     def _input(
         self, pieces: Pieces, parent: bytes, contribution: SignedContribution, piece: int
     ) -> Values | None:
-        """What one contributor put into one fragment; None when it is a stranger's and nobody honest holds it."""
-        if (pledge := self._pledges.find(parent, contribution)) is not None:
-            return cut(pieces, pledge.values)[piece]
+        """Return a contributor's input to a partition, or None if it was not observed and no honest node holds it."""
+        if (observed := self._contributions.find(parent, contribution)) is not None:
+            return cut(pieces, observed.values)[piece]
         ref = contribution.inputs[contribution.moved.index(piece)]
         data = self._bytes_of(ref)
         return None if data is None else np.frombuffer(data, np.float32)
 
     def _bytes_of(self, ref: ShardRef) -> Data | None:
-        """A shard, if somebody has it at hand."""
-        found = (node.store.at_hand(ref) for _, node in self.running())
-        return next((data for data in found if data is not None), None)
+        """Return a blob's contents if any running honest node has it in memory."""
+        copies = (node.store.at_hand(ref) for _, node in self.running())
+        return next((data for data in copies if data is not None), None)
 
 
-def halves(state: Data) -> tuple[Values, Values]:
-    """Anchor and momentum."""
+def split_state(state: Data) -> tuple[Values, Values]:
+    """Split a serialized state into global weights and momentum."""
     values = np.frombuffer(state, np.float32)
     return values[: len(values) // 2], values[len(values) // 2 :]
 
@@ -240,9 +243,9 @@ def halves(state: Data) -> tuple[Values, Values]:
 def stepped(
     anchor: Values, momentum: Values, delta: Values, *, rate: float, memory: float
 ) -> tuple[Values, Values]:
-    """Nesterov's step in fp32: where an anchor goes, and its momentum, after an average pseudo-gradient.
+    """Return the global weights and momentum after an fp32 Nesterov step on the average pseudo-gradient ``delta``.
 
-    The difference is first made a mean of weights, which rounds it, as whoever averages weights would.
+    ``delta`` is first converted to mean weights and back, to get the same rounding as averaging the weights.
     """
     mean = anchor - delta
     moved = anchor - mean

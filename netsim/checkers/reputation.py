@@ -1,7 +1,4 @@
-"""How members treat each other, and themselves: nobody honest is blamed for what only hostile programs do.
-
-Owns the checker ``honest-not-banned``.
-"""
+"""The ``honest-not-banned`` checker: the reputation system never mistakes an honest member for an attacker."""
 
 from __future__ import annotations
 
@@ -12,46 +9,53 @@ from gossamer.netsim.checkers.base import Machine, Report, Watcher, World
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
 
-GRAVE = ("hash", "signature", "malformed", "equivocation", "non-finite", "shape", "oversized", "wrong-run")
-"""Reasons that no honest member gives, however bad its line, its disk or its luck."""
+BYZANTINE_OFFENCES = (
+    "hash",
+    "signature",
+    "malformed",
+    "equivocation",
+    "non-finite",
+    "shape",
+    "oversized",
+    "wrong-run",
+)
+"""Offences that an honest member never commits, however bad its network, its disk or its luck."""
 
 
 class HonestNotBanned(Watcher):
-    """No honest member bans another, nor blames it for what only a broken or hostile program does."""
+    """No honest member bans another, or blames it for an offence that only faulty or malicious code commits."""
 
     name = "honest-not-banned"
     every_s = 5.0
 
     def __init__(self, world: World, report: Report) -> None:
         super().__init__(world, report)
-        self._settlers: dict[int, Callable[[], None]] = {}
+        self._flushers: dict[int, Callable[[], None]] = {}
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """See every offence that is noted, and every ban."""
         ledger = node.ledger
-        noted: list[tuple[PeerId, Any]] = []
+        pending: list[tuple[PeerId, Any]] = []
 
-        def settle() -> None:
-            while noted:
-                peer, account = noted.pop()
+        def flush() -> None:
+            while pending:
+                peer, account = pending.pop()
                 self._check(machine, peer, account.last_problem)
 
         def account_of(peer: PeerId) -> Callable[[Any], None]:
-            # What the account is opened for is written into it right afterwards, and read when it is next our turn.
-            settle()
-            return lambda account: noted.append((peer, account))
+            # The caller writes the offence into the account after this call, so it is checked at the next flush.
+            flush()
+            return lambda account: pending.append((peer, account))
 
         self.watch(ledger, "account", account_of)
         ledger.on_ban(lambda peer, problem: self._banned(machine, peer, problem))
-        self._settlers[machine.number] = settle
+        self._flushers[machine.number] = flush
 
     def look(self, now_s: float) -> None:
-        """What was noted last."""
-        for settle in self._settlers.values():
-            settle()
+        for flush in self._flushers.values():
+            flush()
 
     def _check(self, machine: Machine, peer: PeerId, problem: str) -> None:
-        if self.is_honest(peer) and problem.partition(":")[0] in GRAVE:
+        if self.is_honest(peer) and problem.partition(":")[0] in BYZANTINE_OFFENCES:
             self.fail(f"blames honest {peer}: {problem}", machine.number)
 
     def _banned(self, machine: Machine, peer: PeerId, problem: str) -> None:

@@ -1,8 +1,8 @@
-"""What members send each other where merges go by updates: how far each has come, and the average of that.
+"""The ``exact-updates`` checker: pseudo-gradients and their average are computed exactly.
 
-Owns the checker ``exact-updates``, the half of promise S2 that ``exact-average`` cannot see: there it is worked out
-where an update leads to, here what must be in it. What a codec leaves out of a sum is owed to the next one, so the
-debts of every life are kept here, too.
+This is the half of property S2 that ``exact-average`` does not cover. That checker applies a record's update,
+and this one verifies the update's contents. Quantization error carries over to the next sum, so this checker
+also tracks each incarnation's error-feedback residuals.
 """
 
 from __future__ import annotations
@@ -29,31 +29,32 @@ from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.state import updates_of
 
-NOTHING = np.zeros(1, np.float32)
-"""What is owed at first, whatever the size of a piece."""
+ZERO_RESIDUAL = np.zeros(1, np.float32)
+"""The initial residual. It broadcasts to a partition of any size."""
 
 
 class ExactUpdates(Watcher):
-    """A contribution is the way from the anchor to the weights pledged, a sum the average of those, with all debts."""
+    """A contribution is the global minus the member's weights, and an update is their average plus the residual."""
 
     name = "exact-updates"
 
-    def __init__(self, world: World, report: Report, pledges: Pledges) -> None:
+    def __init__(self, world: World, report: Report, contributions: Pledges) -> None:
         super().__init__(world, report)
-        self._pledges = pledges
+        self._contributions = contributions
         self._updates = updates_of(world.spec.outer)
 
     def attach(self, machine: Machine, node: GossipNode) -> None:
-        """See what this life contributes, what it sums, and which of its sums count."""
         if self._updates is None:
             return
         host, pieces, codec = node.merge_host, pieces_of(node), self._updates.codec
         spec = self.world.spec
-        owes = spec.merge.replicas == 1
-        owed: dict[int, Values | None] = {}
-        """By piece, what the sums that counted have left out; None: not known, for an input was out of sight."""
-        made: dict[ShardRef, tuple[int, Values | None]] = {}
-        """What will be owed if the sum in that shard is the one that counts."""
+        error_feedback = spec.merge.replicas == 1
+        residuals: dict[int, Values | None] = {}
+        """The residual of each partition after the committed sums. None if unknown because an input was not
+        observed.
+        """
+        pending: dict[ShardRef, tuple[int, Values | None]] = {}
+        """For each update blob, the partition and the residual that apply if that update is committed."""
 
         def contribute(parent: bytes, moved: Sequence[int]) -> Callable[[Contribution | None], None] | None:
             state = host.state
@@ -62,14 +63,14 @@ class ExactUpdates(Watcher):
             anchor = cut(pieces, state.anchor.numpy())
 
             def contributed(contribution: Contribution | None) -> None:
-                pledge = contribution and self._pledges.find(parent, contribution)
-                if not pledge:
+                observed = contribution and self._contributions.find(parent, contribution)
+                if not observed:
                     return
-                values = cut(pieces, pledge.values)
-                way = [codec.encode(torch.from_numpy(anchor[piece] - values[piece])) for piece in moved]
-                if pledge.contribution.inputs != list(map(name_of, way)):
+                values = cut(pieces, observed.values)
+                encoded = [codec.encode(torch.from_numpy(anchor[piece] - values[piece])) for piece in moved]
+                if observed.contribution.inputs != list(map(name_of, encoded)):
                     self.fail(
-                        f"a contribution to link {short(parent)} that does not lead to the weights pledged",
+                        f"the pseudo-gradient for round {short(parent)} does not match the node's weights",
                         machine.number,
                     )
 
@@ -80,32 +81,32 @@ class ExactUpdates(Watcher):
         ) -> Callable[[PieceResult], None] | None:
             if by_weights(spec, parent):
                 return None
-            before, link = owed.get(piece, NOTHING), node.merger.chain.link_after(parent)
+            before, link = residuals.get(piece, ZERO_RESIDUAL), node.merger.chain.link_after(parent)
             given = [data for _, ref, _ in inputs if (data := node.store.at_hand(ref)) is not None]
 
             def summed(result: PieceResult) -> None:
-                if result.update is None or owed.get(piece, NOTHING) is not before:
-                    return  # The link was decided meanwhile: this sum is of no use.
+                if result.update is None or residuals.get(piece, ZERO_RESIDUAL) is not before:
+                    return  # The round was decided meanwhile, so this sum is unused.
                 if before is None or len(given) < len(inputs):
-                    made[result.update] = piece, None
+                    pending[result.update] = piece, None
                     return
-                told = [codec.decode(data, pieces.size(piece)).numpy() for data in given]
+                decoded = [codec.decode(data, pieces.size(piece)).numpy() for data in given]
                 new = newcomers_among(spec, [peer for peer, _, _ in inputs], link)
-                due = average(told, [weight for _, _, weight in inputs], new) + before
-                data = codec.encode(torch.from_numpy(due))
+                expected = average(decoded, [weight for _, _, weight in inputs], new) + before
+                data = codec.encode(torch.from_numpy(expected))
                 if result.update != name_of(data):
                     self.fail(
-                        f"the update of piece {piece} in link {short(parent)} is not the average of its inputs",
+                        f"the update of partition {piece} in round {short(parent)} is not its inputs' average",
                         machine.number,
                     )
-                if owes:
-                    made[result.update] = piece, due - codec.decode(data, len(due)).numpy()
+                if error_feedback:
+                    pending[result.update] = piece, expected - codec.decode(data, len(expected)).numpy()
 
             return summed
 
         def settled(_: None, record: MergeRecord) -> None:
-            owed.update(made[update] for update in record.updates if update in made)
-            made.clear()
+            residuals.update(pending[update] for update in record.updates if update in pending)
+            pending.clear()
 
         self.watch(host, "contribute", contribute)
         self.watch(host, "sum_piece", sum_piece)

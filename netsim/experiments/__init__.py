@@ -1,8 +1,8 @@
-"""What published findings come to in miniature: for each experiment, whether its results show what they must.
+"""Small-scale reproductions of published findings, and the criteria that judge them.
 
-Owns the criteria. An experiment is a scenario with variants (``netsim.scenario.ExperimentSpec``); its criterion gets
-the results of all variants and seeds and says whether the finding was reproduced, with the figures that it rests on.
-docs/EXPERIMENTS.md has what they came to.
+An experiment is a scenario with variants (``netsim.scenario.ExperimentSpec``). Its criterion takes the
+results of all variants and seeds, and reports whether the finding was reproduced, with the supporting
+figures. docs/EXPERIMENTS.md has the results.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ CRITERIA: dict[str, Callable[[Sequence[SeedResult]], Verdict]] = {
     "disruption": disruption.judge,
     "mixing-rates": mixing_rates.judge,
 }
-"""By the name that ``experiment.criterion`` has."""
+"""Keyed by the value of ``experiment.criterion``."""
 VARIANTS = {
     "mergeability": mergeability.NAME,
     "disruption": disruption.NAME,
     "mixing-rates": mixing_rates.NAME,
 }
-"""What variants are called, for criteria that read from their names what they are."""
+"""The pattern that variant names must match, for criteria that parse them."""

@@ -1,8 +1,9 @@
-"""When a fifth of the nodes dies for good, the connections that go with it cost more than the data.
+"""The criterion of ``paper/disruption``: if a fifth of the nodes fail, lost connectivity costs more than lost data.
 
-The criterion of ``paper/disruption`` (Palmieri, Boldrini, Valerio, Passarella, Conti, arXiv 2310.02986, and with
-Kertesz, 2405.02377). Variants are called ``DATA GRAPH VICTIMS``. All nodes have as much data, so what ``hubs`` of a
-Barabasi-Albert graph cost more than ``random`` victims in a graph that stays whole is the cost of connections.
+See Palmieri, Boldrini, Valerio, Passarella, Conti (arXiv 2310.02986, and 2405.02377 with Kertesz). Variants
+are named ``DATA GRAPH VICTIMS``. All nodes hold equally much data. The cost of lost connectivity is therefore
+the difference between removing the ``hubs`` of a Barabasi-Albert graph and removing ``random`` nodes from a
+graph that stays connected.
 """
 
 from __future__ import annotations
@@ -17,50 +18,54 @@ from gossamer.netsim.results import SeedResult
 NAME = re.compile(r"[^ ]+ [^ ]+ [^ ]+")
 
 HUB_GRAPH = "barabasi-albert"
-WHOLE = ("k-regular", "full")
-"""Graphs that a fifth of the nodes at random does not take apart."""
-MORE_THAN = 2.0
-"""Losing connections must cost so many times what losing data costs."""
+WELL_CONNECTED = ("k-regular", "full")
+"""Graphs that stay connected when a random fifth of the nodes is removed."""
+COST_RATIO_MIN = 2.0
+"""Lost connectivity must cost this many times as much accuracy as lost data."""
 COST_MIN = 0.01
-"""Less is noise: of 180 examples and the mean over many nodes."""
-ROBUST = 0.7
-"""The share of the undisturbed accuracy that survivors keep even then: the network stays relatively robust."""
+"""Smaller costs are noise, given 180 held-out examples and a mean over many nodes."""
+RETAINED_MIN = 0.7
+"""The fraction of the undisturbed accuracy that survivors must retain even after losing the hubs."""
 
 
 def judge(results: Sequence[SeedResult]) -> Verdict:
-    """Hubs that die cost much, a random fifth of a graph that stays whole next to nothing."""
-    found = Results(results)
-    table: list[tuple[str, ...]] = [("data", "graph", "who dies", "accuracy of the survivors", "cost")]
+    """Check that losing hubs is costly, while losing random nodes of a well-connected graph is nearly free."""
+    by_variant = Results(results)
+    table: list[tuple[str, ...]] = [("data", "graph", "nodes removed", "accuracy of the survivors", "cost")]
     costs: dict[str, list[float]] = {}
-    for variant in found.variants:
+    for variant in by_variant.variants:
         setting, victims = variant.rsplit(" ", 1)
-        before, after = (found.by_seed(name, "local_accuracy") for name in (f"{setting} none", variant))
+        before, after = (by_variant.by_seed(name, "local_accuracy") for name in (f"{setting} none", variant))
         costs[variant] = [before[seed] - after[seed] for seed in after if seed in before]
         cost = "" if victims == "none" else spread(costs[variant], "+.3f")
-        table.append((*setting.split(" "), victims, found.spread(variant, "local_accuracy"), cost))
-    kinds = list(dict.fromkeys(variant.split(" ")[0] for variant in found.variants))
-    parts = [_part(found, costs, kind) for kind in kinds]
+        table.append((*setting.split(" "), victims, by_variant.spread(variant, "local_accuracy"), cost))
+    kinds = list(dict.fromkeys(variant.split(" ")[0] for variant in by_variant.variants))
+    parts = [_judge_data_kind(by_variant, costs, kind) for kind in kinds]
     return Verdict(
         passed=bool(parts) and all(passed for passed, _ in parts),
         table=tuple(table),
-        sentence="accuracy that a fifth of the nodes costs: " + "; ".join(text for _, text in parts),
+        sentence="accuracy lost by removing a fifth of the nodes: " + "; ".join(text for _, text in parts),
     )
 
 
-def _part(found: Results, costs: Mapping[str, Sequence[float]], kind: str) -> tuple[bool, str]:
-    """Whether one kind of data shows it, and in which figures."""
-    data = max(_mean(costs.get(f"{kind} {graph} random", ())) for graph in WHOLE)
+def _judge_data_kind(
+    by_variant: Results, costs: Mapping[str, Sequence[float]], kind: str
+) -> tuple[bool, str]:
+    """Return whether the finding holds for one kind of data, and a summary of the figures."""
+    data = max(_mean(costs.get(f"{kind} {graph} random", ())) for graph in WELL_CONNECTED)
     hubs = f"{kind} {HUB_GRAPH} hubs"
     cost = _mean(costs.get(hubs, ()))
-    kept = found.median(hubs, "local_accuracy") / found.median(f"{kind} {HUB_GRAPH} none", "local_accuracy")
+    retained = by_variant.median(hubs, "local_accuracy") / by_variant.median(
+        f"{kind} {HUB_GRAPH} none", "local_accuracy"
+    )
     passed = (
-        cost - max(0.0, data) >= max(COST_MIN, MORE_THAN * data)
+        cost - max(0.0, data) >= max(COST_MIN, COST_RATIO_MIN * data)
         and cost > _mean(costs.get(f"{kind} {HUB_GRAPH} random", ()))
-        and kept >= ROBUST
+        and retained >= RETAINED_MIN
     )
     text = (
-        f"of {kind} data {data:+.3f} at most where the graph stays whole, {cost:+.3f} where they are the hubs of a "
-        f"Barabasi-Albert graph, whose survivors keep {kept:.0%}"
+        f"with {kind} data, at most {data:+.3f} if the graph stays connected and {cost:+.3f} for the hubs of a "
+        f"Barabasi-Albert graph, whose survivors retain {retained:.0%} of their accuracy"
     )
     return passed, text
 

@@ -1,9 +1,9 @@
-"""How fast the product's own pull draws nodes together, beside the exchanges of the literature and the theory of each.
+"""The criterion of ``paper/mixing-rates``: fragment exchange converges as fast as theory predicts.
 
-The criterion of ``paper/mixing-rates``. Variants are called ``n=N s=S PACE``: so many nodes pull from so many others,
-all at the same moments (``lockstep``) or each at its own (``staggered``). In lockstep the theory is that of random
-pull. Staggered, everybody still mixes once per round, but what is pulled has often been
-mixed since the puller last did: as Gauss-Seidel sweeps beat those of Jacobi, less is left after a round.
+Variants are named ``n=N s=S PACE``: each of N nodes pulls from S others, either all at once (``lockstep``) or
+each at its own time (``staggered``). Lockstep follows the theory of random pull. Staggered nodes still mix
+once per round, but they often pull values that were already mixed in that round. They converge faster, as
+Gauss-Seidel iteration does compared with Jacobi.
 """
 
 from __future__ import annotations
@@ -20,64 +20,64 @@ from gossamer.netsim.results import SeedResult
 NAME = re.compile(r"n=([0-9]+) s=([0-9]+) (lockstep|staggered)")
 
 ROUNDS = 13
-"""As many as the scenario lasts."""
-OFF_MAX = 0.06
-"""How far a measured rate, mean over the seeds, may lie from the theory's, relatively."""
+"""The number of mixing rounds in the scenario."""
+RELATIVE_ERROR_MAX = 0.06
+"""The allowed deviation of a measured rate, averaged over seeds, from theory."""
 DRIFT_MAX = 1.5
-"""How far mixing may move the mean, in standard deviations of a mean of n."""
+"""The allowed drift of the mean, in standard errors of a mean of n."""
 
 
 def judge(results: Sequence[SeedResult]) -> Verdict:
-    """The product's pull contracts as theory says, as fast as the research exchange that it is."""
-    found = Results(results)
+    """Check that the measured contraction matches theory and that the mean barely drifts."""
+    by_variant = Results(results)
     table: list[tuple[str, ...]] = [
         ("nodes", "exchange", "models sent", "rho", "theory", "rho per model", "mean moves")
     ]
     worst, drift = 0.0, 0.0
-    sizes = sorted({_read(variant)[0] for variant in found.variants})
+    sizes = sorted({_parse_variant(variant)[0] for variant in by_variant.variants})
     for members in sizes:
-        for variant in found.variants:
-            size, s, pace = _read(variant)
+        for variant in by_variant.variants:
+            size, s, pace = _parse_variant(variant)
             if size != members:
                 continue
             theory = (staggered_rho if pace == "staggered" else lockstep_rho)(members, s)
-            measured = float(np.mean(found.values(variant, "contraction") or [np.nan]))
-            moved = float(np.mean(found.values(variant, "mean_drift") or [np.nan]))
-            # Written so that a figure that is missing counts as far off.
+            measured = float(np.mean(by_variant.values(variant, "contraction") or [np.nan]))
+            moved = float(np.mean(by_variant.values(variant, "mean_drift") or [np.nan]))
+            # A missing figure is NaN, which fails these comparisons and counts as infinitely far off.
             worst = max(worst, abs(measured / theory - 1)) if measured > 0 else np.inf
             drift = max(drift, moved) if moved >= 0 else np.inf
             table.append(
                 (
                     str(members),
-                    f"the product, s={s}, {pace}",
+                    f"Gossamer, s={s}, {pace}",
                     str(s),
-                    found.spread(variant, "contraction"),
+                    by_variant.spread(variant, "contraction"),
                     f"{theory:.3f}",
                     f"{measured ** (1 / s):.3f}",
                     f"{moved:.2f}",
                 )
             )
     return Verdict(
-        passed=bool(sizes) and worst <= OFF_MAX and drift <= DRIFT_MAX,
+        passed=bool(sizes) and worst <= RELATIVE_ERROR_MAX and drift <= DRIFT_MAX,
         table=tuple(table),
         sentence=(
-            f"the product's pull contracts within {worst:.1%} of what theory says, in lockstep and staggered, and "
-            f"moves the mean by {drift:.2f} standard deviations at most"
+            f"Gossamer's exchange contracts within {worst:.1%} of the theoretical rate, in lockstep and staggered, and "
+            f"moves the mean by at most {drift:.2f} standard deviations"
         ),
     )
 
 
 def lockstep_rho(members: int, s: int) -> float:
-    """Contraction per round when all pull at the same moments."""
+    """Return the contraction per round if all members pull at the same time from ``s`` random others."""
     variance = (1 - s / (members - 1)) / (s + 1)
     return math.sqrt(variance - variance * (1 - variance) / members)
 
 
 def staggered_rho(members: int, s: int, rounds: int = ROUNDS) -> float:
-    """Contraction per round when members mix one after the other, in the same order each round.
+    """Return the contraction per round if members mix one at a time, in the same order each round.
 
-    Exact for the expected square of the deviation: the second moments E[x x^T] of the members' values, uncorrelated
-    at first, are followed through each mix of one with a random s of the others.
+    The result is exact for the expected squared deviation. It propagates the second moments E[x x^T] of the
+    initially uncorrelated values through each member's mix with ``s`` random others.
     """
     moments = np.eye(members)
     each, both = s / (members - 1), s * (s - 1) / ((members - 1) * max(1, members - 2))
@@ -99,7 +99,7 @@ def staggered_rho(members: int, s: int, rounds: int = ROUNDS) -> float:
     return float((deviation() / first) ** (1 / (2 * rounds)))
 
 
-def _read(variant: str) -> tuple[int, int, str]:
+def _parse_variant(variant: str) -> tuple[int, int, str]:
     match = NAME.fullmatch(variant)
-    assert match is not None, f"{variant} is no variant of this experiment"
+    assert match is not None, f"{variant} is not a variant of this experiment"
     return int(match[1]), int(match[2]), match[3]

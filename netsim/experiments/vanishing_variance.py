@@ -1,7 +1,8 @@
-"""Averaging networks that began differently shrinks their weights until nothing is learned; correction mends that.
+"""The criterion of ``paper/vanishing-variance``: plain averaging stalls learning, and variance correction fixes it.
 
-The criterion of ``paper/vanishing-variance`` (Tian, Al-Ars, Kitsak, Hofstee, arXiv 2404.04616). Variants are called
-``SETTING RULE``; a setting is what the rules ``none``, ``mean`` and ``corrected`` are compared in.
+Averaging independently initialized networks shrinks their weights (Tian, Al-Ars, Kitsak, Hofstee, arXiv
+2404.04616). Variants are named ``SETTING RULE``, and each setting compares the rules ``none``, ``mean`` and
+``corrected``.
 """
 
 from __future__ import annotations
@@ -14,32 +15,35 @@ from gossamer.netsim.results import SeedResult
 
 RULES = ("none", "mean", "corrected")
 SAME_START = "same-start"
-"""In the name of settings in which all begin with the same weights."""
+"""Marks settings in which all nodes start from the same weights."""
 DEEP = "depth=6"
-"""In the name of settings deep enough for signals to vanish."""
+"""Marks settings that are deep enough for signals to vanish."""
 
 RATIO_STALLED = 0.25
-"""A layer that has lost more of its variance than this no longer passes signals on; 1/n is what is left in the end."""
-RATIO_KEPT = 0.8
+"""A layer with less than this fraction of its initial variance no longer propagates signals. The limit is 1/n."""
+RATIO_PRESERVED = 0.8
 SLOWER_MAX = 1.25
-"""Corrected mixing may take so many times the steps that learning alone takes, noise and sampling included."""
-SAME = 0.03
-"""Accuracies closer than this are the same, of 180 examples."""
+"""Corrected mixing may need this many times the steps of training alone, which allows for noise and sampling."""
+ACCURACY_TOLERANCE = 0.03
+"""Closer accuracies count as equal, given 180 held-out examples."""
 
 
 def judge(results: Sequence[SeedResult]) -> Verdict:
-    """Deep networks: plain averaging stalls, corrected averaging learns as fast as alone; nothing from equal starts."""
-    found = Results(results)
-    settings = list(dict.fromkeys(variant.rpartition(" ")[0] for variant in found.variants))
+    """Check that plain averaging stalls deep networks, while corrected averaging learns as fast as training alone.
+
+    With equal initial weights, the correction must make no difference.
+    """
+    by_variant = Results(results)
+    settings = list(dict.fromkeys(variant.rpartition(" ")[0] for variant in by_variant.variants))
     table: list[tuple[str, ...]] = [
         ("setting", "rule", "steps to 80 %", "seeds", "accuracy", "variance left")
     ]
     for setting in settings:
-        table += [_row(found, setting, rule) for rule in RULES if f"{setting} {rule}" in found]
+        table += [_row(by_variant, setting, rule) for rule in RULES if f"{setting} {rule}" in by_variant]
     deep = [setting for setting in settings if DEEP in setting and SAME_START not in setting]
-    stalls = [_stalls(found, f"{setting} mean") for setting in deep]
-    learns = [_learns(found, setting) for setting in deep]
-    same = [_makes_no_difference(found, setting) for setting in settings if SAME_START in setting]
+    stalls = [_stalls(by_variant, f"{setting} mean") for setting in deep]
+    learns = [_learns(by_variant, setting) for setting in deep]
+    same = [_makes_no_difference(by_variant, setting) for setting in settings if SAME_START in setting]
     passed = bool(deep) and bool(same) and all((*stalls, *learns, *same))
     return Verdict(
         passed=passed,
@@ -52,37 +56,39 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
     )
 
 
-def _row(found: Results, setting: str, rule: str) -> tuple[str, ...]:
+def _row(by_variant: Results, setting: str, rule: str) -> tuple[str, ...]:
     variant = f"{setting} {rule}"
-    reached = len(found.values(variant, "steps_to_80"))
+    reached = len(by_variant.values(variant, "steps_to_80"))
     return (
         setting,
         rule,
-        found.spread(variant, "steps_to_80", ".0f") if reached else "never",
-        f"{reached} of {found.seeds(variant)}",
-        found.spread(variant, "local_accuracy"),
-        found.spread(variant, "variance_ratio_min"),
+        by_variant.spread(variant, "steps_to_80", ".0f") if reached else "never",
+        f"{reached} of {by_variant.seeds(variant)}",
+        by_variant.spread(variant, "local_accuracy"),
+        by_variant.spread(variant, "variance_ratio_min"),
     )
 
 
-def _stalls(found: Results, variant: str) -> bool:
-    ratios = found.values(variant, "variance_ratio_min")
-    return not found.values(variant, "steps_to_80") and bool(ratios) and max(ratios) < RATIO_STALLED
+def _stalls(by_variant: Results, variant: str) -> bool:
+    ratios = by_variant.values(variant, "variance_ratio_min")
+    return not by_variant.values(variant, "steps_to_80") and bool(ratios) and max(ratios) < RATIO_STALLED
 
 
-def _learns(found: Results, setting: str) -> bool:
-    """Corrected mixing gets there in all seeds, about as fast as no mixing gets there, if it does."""
+def _learns(by_variant: Results, setting: str) -> bool:
+    """Return whether corrected mixing reaches 80 % in every seed, about as fast as training alone (if that does)."""
     variant = f"{setting} corrected"
-    steps = found.values(variant, "steps_to_80")
-    ratios = found.values(variant, "variance_ratio_min")
-    if len(steps) < found.seeds(variant) or not steps or min(ratios) < RATIO_KEPT:
+    steps = by_variant.values(variant, "steps_to_80")
+    ratios = by_variant.values(variant, "variance_ratio_min")
+    if len(steps) < by_variant.seeds(variant) or not steps or min(ratios) < RATIO_PRESERVED:
         return False
-    # Who learns alone has no graph: settings that differ by it share what a depth comes to without mixing.
-    reference = f"{setting} none" if f"{setting} none" in found else f"{setting.split(' ')[0]} none"
-    alone = found.median(reference, "steps_to_80")
-    return math.isnan(alone) or found.median(variant, "steps_to_80") <= SLOWER_MAX * alone
+    # The topology is irrelevant without mixing, so settings that differ only in topology share one baseline.
+    reference = f"{setting} none" if f"{setting} none" in by_variant else f"{setting.split(' ')[0]} none"
+    alone = by_variant.median(reference, "steps_to_80")
+    return math.isnan(alone) or by_variant.median(variant, "steps_to_80") <= SLOWER_MAX * alone
 
 
-def _makes_no_difference(found: Results, setting: str) -> bool:
-    plain, corrected = (found.median(f"{setting} {rule}", "local_accuracy") for rule in ("mean", "corrected"))
-    return abs(plain - corrected) <= SAME
+def _makes_no_difference(by_variant: Results, setting: str) -> bool:
+    plain, corrected = (
+        by_variant.median(f"{setting} {rule}", "local_accuracy") for rule in ("mean", "corrected")
+    )
+    return abs(plain - corrected) <= ACCURACY_TOLERANCE

@@ -1,7 +1,6 @@
-"""What a criterion finds, and how it reads results: by variant, a figure of all seeds at a time.
+"""The verdict of an experiment's criterion, and access to results by variant.
 
-Owns the form of verdicts and of the figures in their tables. What a variant is called is the scenario's; a criterion
-asks for variants by name and finds those missing that a small form leaves out.
+Criteria look variants up by name and must tolerate missing ones, because an experiment's small form omits some.
 """
 
 from __future__ import annotations
@@ -16,57 +15,58 @@ from gossamer.netsim.results import SeedResult
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What a criterion found."""
+    """The result of judging an experiment."""
 
     passed: bool
     table: tuple[tuple[str, ...], ...]
-    """Rows of text, the first one being the header."""
+    """Rows of text. The first is the header."""
     sentence: str
-    """The finding, and what was measured of it."""
+    """A summary of the finding and its measurements."""
 
 
 class Results:
-    """The results of an experiment, by variant."""
+    """The results of an experiment, grouped by variant."""
 
     def __init__(self, results: Sequence[SeedResult]) -> None:
-        self._of: dict[str, list[SeedResult]] = {}
+        self._by_variant: dict[str, list[SeedResult]] = {}
         for result in results:
-            self._of.setdefault(result.variant, []).append(result)
+            self._by_variant.setdefault(result.variant, []).append(result)
 
     @property
     def variants(self) -> list[str]:
-        """The names of all variants that were run, in their order."""
-        return list(self._of)
+        """The names of the variants that were run, in order."""
+        return list(self._by_variant)
 
     def __contains__(self, variant: str) -> bool:
-        return variant in self._of
+        return variant in self._by_variant
 
     def seeds(self, variant: str) -> int:
-        """How many seeds were run."""
-        return len(self._of.get(variant, ()))
+        """Return the number of seeds that were run."""
+        return len(self._by_variant.get(variant, ()))
 
     def values(self, variant: str, metric: str) -> list[float]:
-        """The figure of each seed that has it."""
-        found = (result.summary.get(metric, math.nan) for result in self._of.get(variant, ()))
-        return [value for value in found if math.isfinite(value)]
+        """Return the finite values of ``metric``, one per seed."""
+        figures = (result.summary.get(metric, math.nan) for result in self._by_variant.get(variant, ()))
+        return [value for value in figures if math.isfinite(value)]
 
     def by_seed(self, variant: str, metric: str) -> dict[int, float]:
-        """The figure of each seed that has it, by seed."""
-        found = {result.seed: result.summary.get(metric, math.nan) for result in self._of.get(variant, ())}
-        return {seed: value for seed, value in found.items() if math.isfinite(value)}
+        """Return the finite values of ``metric``, keyed by seed."""
+        figures = {
+            result.seed: result.summary.get(metric, math.nan) for result in self._by_variant.get(variant, ())
+        }
+        return {seed: value for seed, value in figures.items() if math.isfinite(value)}
 
     def median(self, variant: str, metric: str) -> float:
-        """Over the seeds that have it; NaN where none has."""
+        """Return the median of ``metric`` over seeds, or NaN if no seed has it."""
         values = self.values(variant, metric)
         return statistics.median(values) if values else math.nan
 
     def spread(self, variant: str, metric: str, form: str = ".3f") -> str:
-        """The median and, of several seeds, the lowest and the highest, as text; ``-`` where no seed has it."""
         return spread(self.values(variant, metric), form)
 
 
 def spread(values: Sequence[float], form: str = ".3f") -> str:
-    """The median and, of several, the lowest and the highest; ``-`` for none."""
+    """Format ``values`` as their median, followed by their range if there are several. Return ``-`` if empty."""
     if not values:
         return "-"
     middle = format(statistics.median(values), form)

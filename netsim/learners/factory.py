@@ -1,7 +1,7 @@
-"""What the machines of a scenario learn: an analytic quadratic, or the run's own model on real data.
+"""Build a scenario's learners: an analytic quadratic, or the run's own model on real data.
 
-Owns which of these a scenario asks for, and which part of the data each machine has. Data is loaded once for all
-machines of a process; machines that join later share the parts of the first ones.
+Data is loaded once per process and split among the machines. Machines that join later reuse the parts of the
+initial ones.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
 def learners(scenario: Scenario, seed: int) -> LearnerFactory:
-    """The factory of ``scenario``. Raises GossamerError when its data is not to be had, or is of another kind."""
+    """Return the scenario's learner factory. Raises GossamerError if the data is missing or of the wrong kind."""
     learner, model = scenario.learner, scenario.run.model
     if learner.kind == "quadratic":
-        _no_data(learner)
+        _reject_dataset(learner)
         return _quadratics(scenario)
     if isinstance(model, MlpSpec):
         return _labelled_learners(scenario.run, _parts(scenario, model, seed))
-    _no_data(learner)
+    _reject_dataset(learner)
     return text_learners(scenario.run, _standard_library(), machines=scenario.nodes)
 
 
@@ -66,11 +66,11 @@ def _labelled_learners(spec: RunSpec, parts: Sequence[LabelledData]) -> LearnerF
 
 
 def _parts(scenario: Scenario, model: MlpSpec, seed: int) -> list[LabelledData]:
-    """The labelled data of each machine."""
+    """Return the labelled data of each machine."""
     learner = scenario.learner
     if learner.dataset != "digits":
         raise ScenarioError(
-            f"cannot run the scenario {scenario.name}: learner.dataset says nothing",
+            f"cannot run the scenario {scenario.name}: learner.dataset is not set",
             why="machines with a model of kind mlp learn from labelled examples",
             fix="--set learner.dataset=digits",
         )
@@ -90,10 +90,10 @@ def _parts(scenario: Scenario, model: MlpSpec, seed: int) -> list[LabelledData]:
     return preferring(data, scenario.nodes, alpha=alpha, rng=rng)
 
 
-def _no_data(learner: LearnerSpec) -> None:
+def _reject_dataset(learner: LearnerSpec) -> None:
     if learner.dataset:
         raise ScenarioError(
-            f"learner.dataset = {learner.dataset} belongs to a model of kind mlp",
+            f"learner.dataset = {learner.dataset} requires a model of kind mlp",
             why="a quadratic has no data, and other models learn from text",
             fix="set learner.kind = torch and run.model.kind = mlp, or leave learner.dataset out",
         )

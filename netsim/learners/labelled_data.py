@@ -1,10 +1,10 @@
-"""Labelled data dealt out among the machines of a simulation, evenly or by labels.
+"""Split labelled data among simulated machines, either IID or with label skew.
 
-Owns who learns from what in experiments on data that differs between nodes; in life every node brings its own. Pure
-functions of their arguments and a random generator. All machines keep one held-out set, so their losses compare.
+The functions depend only on their arguments and an RNG. All machines share one held-out set, so their losses
+are comparable.
 
-How unlike machines are is said by ``alpha``, the concentration of a symmetric Dirichlet distribution over the classes,
-from which each machine draws its own mix of them: 100 is nearly even, 0.1 leaves it with about three classes of ten.
+``alpha`` is the concentration of the symmetric Dirichlet distribution from which each machine draws its class
+mix. 100 is nearly uniform, and 0.1 leaves a machine with about three classes out of ten.
 """
 
 from __future__ import annotations
@@ -23,37 +23,37 @@ from gossamer.training.data.labelled import Examples, LabelledData
 
 @functools.cache
 def digits() -> LabelledData:
-    """The 1,797 handwritten digits of scikit-learn: 64 features, ten classes. Raises GossamerError.
+    """Load scikit-learn's 1,797 handwritten digits (64 features, ten classes). Raises GossamerError.
 
-    Features are standardised by the mean and the deviation of all pixels, so that what is always white stays constant.
+    Features are standardized with the mean and deviation of all pixels, so that always-blank pixels stay constant.
     """
     try:
         from sklearn.datasets import load_digits
     except ImportError as error:
         raise GossamerError(
-            "the digits are not here",
-            why="they come with scikit-learn, which only experiments need",
+            "the digits dataset is not installed",
+            why="it comes with scikit-learn, which only experiments need",
             fix="pip install 'scikit-learn>=1.7'",
         ) from error
-    found = load_digits()
-    x = (found.data - found.data.mean()) / found.data.std()
-    return LabelledData.of(Examples(x.astype(np.float32), found.target.astype(np.int64)))
+    dataset = load_digits()
+    x = (dataset.data - dataset.data.mean()) / dataset.data.std()
+    return LabelledData.of(Examples(x.astype(np.float32), dataset.target.astype(np.int64)))
 
 
 def dealt(
     data: LabelledData, machines: int, *, alpha: float | None, rng: random.Random
 ) -> list[LabelledData]:
-    """``data`` dealt out among ``machines``, no training example to two of them, as many to each.
+    """Split the training examples into ``machines`` disjoint parts of equal size.
 
-    ``alpha`` None deals them out at random. Otherwise each machine in turn draws its mix of classes, and by it its
-    examples, without replacement; a class that runs out leaves the mix (Hsu, Qi, Brown, arXiv 1909.06335, with a
-    uniform prior). Batches are drawn with replacement, so that a single example is enough for one. Raises DataError
-    when there are more machines than examples.
+    If ``alpha`` is None, the split is uniformly random. Otherwise each machine in turn draws a class mix and
+    samples its examples without replacement, dropping classes that run out (Hsu, Qi, Brown, arXiv 1909.06335,
+    with a uniform prior). Batches are sampled with replacement, so one example per machine is enough. Raises
+    DataError if there are more machines than examples.
     """
     share = len(data.train) // machines
     if not share:
         raise DataError(
-            f"{len(data.train)} examples cannot be dealt out among {machines} machines",
+            f"{len(data.train)} examples cannot be split among {machines} machines",
             why="every machine learns from examples of its own",
             fix="run fewer machines, or let them draw from all of the data: learner.resampled = true",
         )
@@ -73,9 +73,9 @@ def dealt(
 
 
 def preferring(data: LabelledData, machines: int, *, alpha: float, rng: random.Random) -> list[LabelledData]:
-    """All of ``data`` for each of ``machines``, which draw every batch by a mix of classes of their own.
+    """Give every machine all of ``data``, with its own class weights for sampling batches.
 
-    How arXiv 2507.06542 makes nodes unlike without making their data few.
+    arXiv 2507.06542 uses this to make nodes heterogeneous without shrinking their datasets.
     """
     generator = _numpy_generator(rng)
     classes = np.unique(data.train.y)
@@ -90,14 +90,14 @@ def preferring(data: LabelledData, machines: int, *, alpha: float, rng: random.R
 def _drawn_without_replacement(
     generator: np.random.Generator, mix: NDArray[np.float64], left: list[int], count: int
 ) -> list[int]:
-    """How many of each class ``count`` draws by ``mix`` take when ``left`` are there."""
+    """Return the per-class counts of ``count`` draws weighted by ``mix``, taking at most ``left`` of each class."""
     taken = np.zeros(len(left), np.int64)
     while missing := count - int(taken.sum()):
-        room = np.array(left) - taken
-        weights = np.where(room > 0, mix, 0.0)
+        available = np.array(left) - taken
+        weights = np.where(available > 0, mix, 0.0)
         if not weights.any():
-            weights = room.astype(np.float64)
-        taken += np.minimum(generator.multinomial(missing, weights / weights.sum()), room)
+            weights = available.astype(np.float64)
+        taken += np.minimum(generator.multinomial(missing, weights / weights.sum()), available)
     return [int(number) for number in taken]
 
 

@@ -1,19 +1,19 @@
-"""Quadratic: a Learner whose loss is a parabola, for simulations of faults and of scale. Steps cost microseconds.
+"""An analytic learner with a quadratic loss, for fault and scale simulations. Its steps take microseconds.
 
-Owns the problem, its exact solution, and one machine's weights on it. Machine i descends on
-f_i(x) = 1/2 sum_k a_k (x_k - c_ik)^2 by stochastic gradients, a_k (x_k - c_ik) + noise * xi with iid Gaussian xi. The
-centres c_i differ from machine to machine as their data would; their mean over the parts of a run is ``optimum``, and
-as all share the curvatures a_k, that is the minimum of the mean of all f_i.
+Machine i runs SGD on f_i(x) = 1/2 sum_k a_k (x_k - c_ik)^2, with gradients a_k (x_k - c_ik) + noise * xi and
+iid Gaussian xi. The centres c_i differ between machines, as their data would. All machines share the
+curvatures a_k, so the mean of the centres (``optimum``) minimizes the mean of all f_i.
 
-Any number of steps costs as much as one. With r_k = 1 - rate * a_k, n steps are the affine map
-x_k <- c_ik + r_k^n (x_k - c_ik) plus rate * noise * sum_j r_k^(n-1-j) xi_j, one Gaussian of variance
-(rate * noise)^2 (1 - r_k^(2n)) / (1 - r_k^2); it is drawn from (run, peer, step at which the slice begins).
+Any number of steps costs the same as one. With r_k = 1 - rate * a_k, n steps are the affine map x_k <- c_ik +
+r_k^n (x_k - c_ik) plus rate * noise * sum_j r_k^(n-1-j) xi_j. That sum is one Gaussian of variance (rate *
+noise)^2 (1 - r_k^(2n)) / (1 - r_k^2), seeded by the run, the peer and the slice's first step.
 
-Guarantees: the same slices give the same bits, before and after ``save`` and ``load``. Other slices of as many steps
-give the same weights without noise, up to rounding, and weights of the same distribution with it.
+The same sequence of slices gives bit-identical weights, also across ``save`` and ``load``. Slicing the same
+steps differently gives the same weights up to rounding without noise, and the same distribution with noise.
 
-It looks to its peers like a network: two machines' weights are uncorrelated before they train but of equal variance,
-biases and norms start alike, and nobody's small tensors pass near zero, where honest members would refuse each other.
+To peers, the weights look like a neural network's. Two machines' initial weights are uncorrelated but have
+equal variance, and their biases and norms start equal. Small tensors never pass near zero, where honest
+members would reject each other's values.
 """
 
 from __future__ import annotations
@@ -40,12 +40,13 @@ from gossamer.training.spec.run_spec import RunSpec
 
 CHECKPOINT_FORMAT = 1
 NOISE_STEPS = 64
-"""Steps whose noise is drawn at once: to put the generator somewhere costs more than to draw from it."""
+"""The number of steps whose noise is drawn at once, because seeking the generator costs more than drawing."""
 FRAGMENT_SIZE_MIN = 32
-"""Elements of a fragment. The moments of smaller tensors differ so much by chance that honest members would ban each
-other for them."""
+"""The minimum number of elements in a fragment. The moments of smaller tensors vary so much by chance that
+honest members would ban each other.
+"""
 LOSS_MIN = 1.0
-"""Added to every loss: what is left at the optimum, as data always leaves something."""
+"""Added to every loss, to mimic the irreducible loss of real data."""
 
 Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
@@ -53,7 +54,7 @@ Doubles = NDArray[np.float64]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuadraticProblem:
-    """What all machines of a run descend on. Raises ValueError for a rate at which descent diverges."""
+    """The problem that all machines of a run optimize. Raises ValueError for a learning rate that would diverge."""
 
     dimension: int = 64
     noise: float = 0.3
@@ -61,7 +62,7 @@ class QuadraticProblem:
     heterogeneity: float = 1.0
     """Standard deviation of a machine's centre about the optimum, in each element of its weight tensors."""
     curvature_spread: float = 10.0
-    """The largest curvature, which is 1, over the smallest."""
+    """The ratio of the largest curvature, which is 1, to the smallest."""
     learning_rate: float = 0.05
 
     def __post_init__(self) -> None:
@@ -72,7 +73,7 @@ class QuadraticProblem:
 
 
 class _Saved(Message, frozen=True):
-    """A checkpoint; sealed by its hash."""
+    """A checkpoint, stored with its hash."""
 
     format: int
     run: Hash
@@ -83,7 +84,7 @@ class _Saved(Message, frozen=True):
 
 
 class Quadratic:
-    """One machine's weights in training. Implements training.learner.Learner."""
+    """One machine's learner. Implements the ``Learner`` interface."""
 
     def __init__(
         self,
@@ -94,10 +95,11 @@ class Quadratic:
         peer: str,
         part: tuple[int, int] | None,
     ) -> None:
-        """``part = (k, n)``: the centre of the k-th of n machines (k > n: of one more); None: the optimum itself.
+        """``part = (k, n)`` selects the centre of machine k of n, where k > n is a later joiner. None uses
+        the optimum.
 
-        The spec gives fragments, batch (a sample counts as a token) and whether machines start alike.
-        Raises GossamerError when fragments would be too small.
+        ``spec`` supplies the fragments, the batch size (a sample counts as a token) and the initialization
+        mode. Raises GossamerError if fragments would be too small.
         """
         self.spec = spec
         self.problem = problem
@@ -110,14 +112,14 @@ class Quadratic:
         self._run = run
         self._slices = [self.layout.fragment_slice(fragment) for fragment in range(self.layout.fragments)]
         author = peer if spec.init == "per-peer" else ""
-        self._live, self._optimum, curvature = _terrain(self.layout, problem, run, author)
+        self._live, self._optimum, curvature = _landscape(self.layout, problem, run, author)
         self._centre = self._optimum
         if part is not None:
             self._centre = self._optimum + _offset(self.layout, problem, run, part)
         self._half_curvature = (0.5 * curvature).astype(np.float32)
         self._rate: Doubles = 1.0 - problem.learning_rate * curvature
         self._slice_steps = 0
-        self._decay = self._spread = np.zeros_like(self._live)
+        self._decay = self._noise_scale = np.zeros_like(self._live)
         self._bits = np.random.Philox(key=_seed("noise", run.hex(), peer))
         self._normal = np.random.Generator(self._bits)
         self._bits_state = self._bits.state
@@ -132,14 +134,14 @@ class Quadratic:
     # --- training ---------------------------------------------------------------------------------------------
 
     def run_slice(self, steps: int) -> SliceReport:
-        """Take ``steps`` inner steps; the loss is f_i at their end."""
+        """Take ``steps`` inner steps and report f_i after the last one."""
         if steps != self._slice_steps:
             self._prepare(steps)
         live = self._live
         live -= self._centre
         live *= self._decay
         if self.problem.noise:
-            live += self._spread * self._draw(self.step)
+            live += self._noise_scale * self._draw(self.step)
         loss = float(np.dot(self._half_curvature * live, live))
         live += self._centre
         tokens = steps * self.spec.train.batch
@@ -148,15 +150,15 @@ class Quadratic:
         return SliceReport(steps, tokens, LOSS_MIN + loss)
 
     def _prepare(self, steps: int) -> None:
-        """Slices are mostly of one length: keep the transition of the last."""
+        """Cache the transition for slices of ``steps`` steps. Most slices have the same length."""
         decay = self._rate**steps
         deviation = self.problem.learning_rate * self.problem.noise
         self._slice_steps = steps
         self._decay = decay.astype(np.float32)
-        self._spread = (deviation * np.sqrt((1 - decay**2) / (1 - self._rate**2))).astype(np.float32)
+        self._noise_scale = (deviation * np.sqrt((1 - decay**2) / (1 - self._rate**2))).astype(np.float32)
 
     def _draw(self, step: int) -> Floats:
-        """Standard normals that belong to ``step``: a counter-based generator is put there, not run up to it."""
+        """Return the standard normals for ``step``, by seeking a counter-based generator."""
         block, row = divmod(step, NOISE_STEPS)
         if block != self._noise_block:
             state = self._bits_state
@@ -169,11 +171,9 @@ class Quadratic:
     # --- weights ----------------------------------------------------------------------------------------------
 
     def read(self, fragment: int | None = None) -> Tensor:
-        """A copy of the live weights, or of one fragment of them: flat fp32 in layout order."""
         return torch.from_numpy(self._slot(fragment).copy())
 
     def reading(self) -> Callable[[], Tensor]:
-        """The live weights as they are now."""
         values = self.read()
         return lambda: values
 
@@ -187,27 +187,25 @@ class Quadratic:
         self._live[:] = _checked(values, len(self._live))
 
     def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
-        """Put the live weights from ``start`` on onto ``anchor``, and what they have beyond ``base`` on top."""
+        """Rebase the live weights from ``start`` onto the new global weights, keeping their progress since ``base``."""
         rebase(torch.from_numpy(self._live[start : start + len(anchor)]), anchor, base)
 
     def _slot(self, fragment: int | None) -> Floats:
         return self._live if fragment is None else self._live[self._slices[fragment]]
 
-    # --- use --------------------------------------------------------------------------------------------------
+    # --- evaluation -------------------------------------------------------------------------------------------
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        """``LOSS_MIN`` plus how much the mean of all f_i lies above its minimum, at the live weights or ``values``."""
+        """Return ``LOSS_MIN`` plus the excess of the mean f_i over its minimum, at ``values`` or the live weights."""
         distance = (self._live if values is None else values.numpy()) - self._optimum
         return LOSS_MIN + float(np.dot(self._half_curvature * distance, distance))
 
     # --- checkpoints ------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Snapshot:
-        """The same as of now."""
         return [self.save()]
 
     def save(self) -> bytes:
-        """Everything needed to go on, behind its hash."""
         saved = _Saved(
             format=CHECKPOINT_FORMAT,
             run=self._run,
@@ -219,13 +217,13 @@ class Quadratic:
         return sealed(encode(saved))
 
     def load(self, data: bytes) -> None:
-        """Go on from what ``save`` returned. Raises CheckpointError, and changes nothing, unless all of it is sound."""
+        """Restore a checkpoint from ``save``. If it is invalid, raise CheckpointError and change nothing."""
         try:
             saved = decode(unsealed(data), _Saved, bytes_max=len(data))
         except MalformedMessage as error:
             raise _bad_checkpoint(error.what) from error
         if (saved.format, saved.run, saved.layout) != (CHECKPOINT_FORMAT, self._run, self.layout.digest):
-            raise _bad_checkpoint("it is of another run, problem or version")
+            raise _bad_checkpoint("it belongs to another run, problem or version")
         if len(saved.weights) != self._live.nbytes:
             raise _bad_checkpoint(f"it has {len(saved.weights)} bytes of weights")
         weights = np.frombuffer(saved.weights, dtype=np.float32)
@@ -237,16 +235,16 @@ class Quadratic:
 
 @lru_cache(maxsize=8)
 def quadratic_layout(dimension: int, fragments: int) -> ParameterLayout:
-    """``dimension`` elements in equal fragments, each a weight of three quarters of it, a bias and a norm.
+    """Lay out ``dimension`` elements in equal fragments, each with a weight (three quarters), a bias and a norm.
 
-    Raises GossamerError when a fragment would have fewer than FRAGMENT_SIZE_MIN elements.
+    Raises GossamerError if a fragment would have fewer than FRAGMENT_SIZE_MIN elements.
     """
     if dimension < fragments * FRAGMENT_SIZE_MIN:
         raise GossamerError(
             f"a quadratic of {dimension} elements is too small for {fragments} fragments",
-            why=f"members of the run compare the variances of each other's fragments, which takes {FRAGMENT_SIZE_MIN} "
-            "elements to mean anything",
-            fix=f"set learner.dimension to {fragments * FRAGMENT_SIZE_MIN} or more, or run.exchange.fragments to less",
+            why=f"members compare the variances of each other's fragments, which needs at least {FRAGMENT_SIZE_MIN} "
+            "elements per fragment",
+            fix=f"set learner.dimension to {fragments * FRAGMENT_SIZE_MIN} or more, or lower run.exchange.fragments",
         )
     bounds = [dimension * fragment // fragments for fragment in range(fragments + 1)]
     spans = [
@@ -266,12 +264,13 @@ def _fragment_spans(fragment: int, start: int, stop: int) -> Iterator[TensorSpan
         start += size
 
 
-def _terrain(
+def _landscape(
     layout: ParameterLayout, problem: QuadraticProblem, run: bytes, author: str
 ) -> tuple[Floats, Floats, Doubles]:
-    """Where ``author`` starts, the optimum and the curvatures.
+    """Return the initial weights of ``author``, the optimum and the curvatures.
 
-    Weights are +1 and -1 in equal numbers at both ends, so that all have variance 1, and differ in which is which.
+    The initial and the optimal weight tensors are different arrangements of equally many +1 and -1, so both
+    have variance 1.
     """
     start, optimum = np.empty(layout.total, np.float32), np.empty(layout.total, np.float32)
     curvature = np.ones(layout.total)
@@ -290,13 +289,13 @@ def _terrain(
 
 
 def _signs(size: int, *names: str) -> Floats:
-    """+1 and -1, as many of each as possible, in random order."""
+    """Return a random arrangement of +1 and -1 in nearly equal numbers."""
     signs: Floats = np.where(_generator(*names).permutation(size) % 2, -1.0, 1.0).astype(np.float32)
     return signs
 
 
 def _offset(layout: ParameterLayout, problem: QuadraticProblem, run: bytes, part: tuple[int, int]) -> Floats:
-    """From the optimum to the centre of ``part``: Gaussian, with a mean over all parts of exactly zero."""
+    """Return the Gaussian offset of a part's centre from the optimum. The offsets of all parts sum to zero."""
     number, parts = part
     heterogeneous = np.concatenate(
         [np.full(span.stop - span.start, span.kind == "weight") for span in layout.spans]
@@ -336,7 +335,7 @@ def _checked(values: Tensor, size: int) -> Floats:
 
 def _bad_checkpoint(reason: str) -> CheckpointError:
     return CheckpointError(
-        f"cannot go on from this checkpoint: {reason}",
+        f"cannot resume from this checkpoint: {reason}",
         why="training must not continue from weights that may be damaged",
-        fix="the node tries the checkpoint before it; without one it starts from the last merged model",
+        fix="the node tries the previous checkpoint, and otherwise starts from the last merged model",
     )

@@ -1,7 +1,7 @@
-"""What a seed decides about a scenario: the machines, their lines, the ways between them, and what goes wrong when.
+"""Sample a scenario's random choices from a seed: hardware, latencies and the fault schedule.
 
-Owns every draw that is made before or beside the run itself. Each has a generator of its own, named by the seed and by
-what is drawn, so that one more machine or fault changes nothing about the others. Pure: nothing here runs anything.
+Each choice has its own RNG, derived from the seed and a name, so adding a machine or a fault does not change
+the other choices. All functions are pure.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.links import LinkModel
 from gossamer.training.spec.sections import Init, OuterSpec
 
-ATTACKERS_DRAWN = tuple(sorted(ATTACKERS))
-"""Hostile members that random faults may bring."""
+ATTACKER_NAMES = tuple(sorted(ATTACKERS))
+"""The attackers from which random faults choose."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hardware:
-    """One machine, as drawn."""
+    """The sampled hardware of one machine."""
 
     slowness: float
     up_bytes_per_s: float
@@ -55,7 +55,7 @@ class Hardware:
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """One fault at one time. ``name`` is that of its generator, which decides what is only known then."""
+    """A fault at a concrete time. ``name`` seeds the RNG for choices that are made when it fires."""
 
     name: str
     at_s: float
@@ -65,26 +65,26 @@ class Strike:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """All that is known of a seed in advance."""
+    """The choices that a seed makes before the simulation starts."""
 
     strikes: tuple[Strike, ...]
     rates: dict[str, float]
-    """Kinds of random faults that are on, and how often each strikes per hour."""
+    """The enabled kinds of random faults, and their rates per hour."""
     churn_per_hour: float
     calm_at_s: float
-    """When faults end and the liveness phase begins; the end of the run when there is none."""
+    """When faults stop and the liveness phase begins, or the end of the run if there is no such phase."""
     outer: OuterSpec | None
-    """The run's outer step, where the scenario leaves it to the seed."""
+    """The outer optimizer, if the scenario lets the seed choose it."""
     init: Init | None
-    """Likewise, whether members begin alike."""
+    """The initialization mode, if the scenario lets the seed choose it."""
 
     def of(self, scenario: Scenario) -> Scenario:
-        """``scenario`` with all that the seed has drawn for its run."""
+        """Return ``scenario`` with the chosen outer optimizer and initialization mode."""
         run = scenario.run
         return replace(scenario, run=replace(run, outer=self.outer or run.outer, init=self.init or run.init))
 
     def told(self) -> dict[str, Any]:
-        """For people and results files."""
+        """Return a summary for display and for results files."""
         run: dict[str, Any] = {} if self.outer is None else {"outer": msgspec.to_builtins(self.outer)}
         if self.init is not None:
             run["init"] = self.init
@@ -97,12 +97,12 @@ class Plan:
 
 
 def generator(seed: int, *names: object) -> random.Random:
-    """The generator of one thing."""
+    """Return an independent RNG for the choice identified by ``names``."""
     return random.Random("/".join(map(str, (seed, *names))))
 
 
 def drawn(rng: random.Random, value: Range, *, logarithmic: bool = False) -> float:
-    """A number from a range; the number itself when it is one."""
+    """Sample a number from a range. A plain number is returned as it is."""
     if not isinstance(value, tuple):
         return value
     low, high = value
@@ -112,7 +112,7 @@ def drawn(rng: random.Random, value: Range, *, logarithmic: bool = False) -> flo
 
 
 def hardware(scenario: Scenario, seed: int, number: int) -> Hardware:
-    """The machine ``number``. The founder, 0, can always be dialled."""
+    """Sample the hardware of machine ``number``. The founder, machine 0, can always be dialled."""
     rng = generator(seed, "machine", number)
     network = scenario.network
     return Hardware(
@@ -125,7 +125,7 @@ def hardware(scenario: Scenario, seed: int, number: int) -> Hardware:
 
 
 def link(scenario: Scenario, seed: int, source: int, target: int) -> LinkModel:
-    """The way from one machine to another: as long in both directions."""
+    """Return the link model between two machines. Sampled latencies are symmetric."""
     network = scenario.network
     if matrix := network.latency_matrix_s:
         latency_s = matrix[source % len(matrix)][target % len(matrix)]
@@ -138,12 +138,11 @@ def link(scenario: Scenario, seed: int, source: int, target: int) -> LinkModel:
 
 
 def plan(scenario: Scenario, seed: int) -> Plan:
-    """Everything that can be known before the run begins."""
     calm_at_s = scenario.duration_s - scenario.liveness.last_s
-    strikes = []
+    scheduled = []
     for number, fault in enumerate(scenario.fault):
         rng = generator(seed, "fault", number)
-        strikes.append(Strike(f"fault/{number}", drawn(rng, fault.at_s), drawn(rng, fault.for_s), fault))
+        scheduled.append(Strike(f"fault/{number}", drawn(rng, fault.at_s), drawn(rng, fault.for_s), fault))
     rates = {}
     spec = scenario.random_faults
     for kind in spec.kinds:
@@ -154,10 +153,10 @@ def plan(scenario: Scenario, seed: int) -> Plan:
         at_s = rng.expovariate(rate / 3600)
         while at_s < calm_at_s:
             for_s = drawn(rng, spec.for_s, logarithmic=True)
-            strikes.append(Strike(f"{kind}/{at_s}", at_s, for_s, RANDOM_FAULTS[kind](rng)))
+            scheduled.append(Strike(f"{kind}/{at_s}", at_s, for_s, RANDOM_FAULTS[kind](rng)))
             at_s += rng.expovariate(rate / 3600)
     return Plan(
-        strikes=tuple(sorted(strikes, key=lambda strike: strike.at_s)),
+        strikes=tuple(sorted(scheduled, key=lambda entry: entry.at_s)),
         rates=rates,
         churn_per_hour=drawn(generator(seed, "churn"), scenario.churn.per_hour, logarithmic=True),
         calm_at_s=calm_at_s,
@@ -167,20 +166,20 @@ def plan(scenario: Scenario, seed: int) -> Plan:
 
 
 def core(scenario: Scenario, seed: int, machines: list[int]) -> tuple[int, ...]:
-    """The machines that stay for the liveness phase."""
+    """Choose the machines that stay up for the liveness phase."""
     count = math.ceil(scenario.liveness.core * len(machines))
     return tuple(sorted(generator(seed, "core").sample(machines, count)))
 
 
-def _how_many(rng: random.Random) -> int:
-    """Mostly one machine, now and then many."""
+def _target_count(rng: random.Random) -> int:
+    """Sample how many machines a fault affects: usually one, occasionally many."""
     return 1 + min(int(rng.expovariate(1.0)), 15)
 
 
 def _partition(rng: random.Random) -> Partition:
     return Partition(
         at_s=0.0,
-        count=_how_many(rng) if rng.random() < 0.5 else 0,
+        count=_target_count(rng) if rng.random() < 0.5 else 0,
         parts=rng.randint(2, 4),
         one_way=rng.random() < 0.3,
         flaps=rng.choice((1, 1, 3, 10)),
@@ -188,21 +187,21 @@ def _partition(rng: random.Random) -> Partition:
 
 
 RANDOM_FAULTS: dict[str, Callable[[random.Random], Fault]] = {
-    "kill": lambda rng: Kill(at_s=0.0, count=_how_many(rng)),
-    "power-cut": lambda rng: PowerCut(at_s=0.0, count=_how_many(rng)),
-    "leave": lambda rng: Leave(at_s=0.0, count=_how_many(rng)),
+    "kill": lambda rng: Kill(at_s=0.0, count=_target_count(rng)),
+    "power-cut": lambda rng: PowerCut(at_s=0.0, count=_target_count(rng)),
+    "leave": lambda rng: Leave(at_s=0.0, count=_target_count(rng)),
     "partition": _partition,
-    "stall": lambda rng: Stall(at_s=0.0, count=_how_many(rng)),
-    "suspend": lambda rng: Suspend(at_s=0.0, count=_how_many(rng)),
-    "slow": lambda rng: Slow(at_s=0.0, count=_how_many(rng), times=rng.uniform(2, 20)),
+    "stall": lambda rng: Stall(at_s=0.0, count=_target_count(rng)),
+    "suspend": lambda rng: Suspend(at_s=0.0, count=_target_count(rng)),
+    "slow": lambda rng: Slow(at_s=0.0, count=_target_count(rng), times=rng.uniform(2, 20)),
     "throttle": lambda rng: Throttle(
-        at_s=0.0, count=_how_many(rng), bytes_per_s=math.exp(rng.uniform(math.log(4e3), math.log(1e6)))
+        at_s=0.0, count=_target_count(rng), bytes_per_s=math.exp(rng.uniform(math.log(4e3), math.log(1e6)))
     ),
-    "break": lambda rng: Break(at_s=0.0, count=_how_many(rng)),
-    "disk-full": lambda rng: DiskFull(at_s=0.0, count=_how_many(rng)),
-    "disk-slow": lambda rng: DiskSlow(at_s=0.0, count=_how_many(rng), operation_s=rng.uniform(0.05, 2.0)),
+    "break": lambda rng: Break(at_s=0.0, count=_target_count(rng)),
+    "disk-full": lambda rng: DiskFull(at_s=0.0, count=_target_count(rng)),
+    "disk-slow": lambda rng: DiskSlow(at_s=0.0, count=_target_count(rng), operation_s=rng.uniform(0.05, 2.0)),
     "bit-flip": lambda rng: BitFlip(at_s=0.0, count=1),
-    "crash": lambda rng: Crash(at_s=0.0, count=_how_many(rng)),
-    "attack": lambda rng: Attack(at_s=0.0, attacker=rng.choice(ATTACKERS_DRAWN)),
+    "crash": lambda rng: Crash(at_s=0.0, count=_target_count(rng)),
+    "attack": lambda rng: Attack(at_s=0.0, attacker=rng.choice(ATTACKER_NAMES)),
 }
-"""One fault of each kind that random faults may bring, with its strength drawn."""
+"""For each kind of random fault, a function that samples one fault and its severity."""

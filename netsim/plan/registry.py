@@ -1,7 +1,6 @@
-"""Scenarios by name: the ones that come with gossamer, files of one's own, and changes to either.
+"""Load built-in and user scenarios, write them as TOML, and apply ``--set`` overrides and experiment variants.
 
-Owns names, reading and writing scenario files, and ``--set``. What a file may say is ``netsim.scenario``'s, whether
-what it says is possible ``netsim.plan.validation``'s to judge; nothing is run here.
+This module checks scenarios only against their schema. ``netsim.plan.validation`` checks whether they can run.
 """
 
 from __future__ import annotations
@@ -22,24 +21,23 @@ from gossamer.common.schema_errors import explain, fields_of, nearest, with_defa
 from gossamer.netsim.scenario import Scenario
 
 SCENARIO_BYTES_MAX = 256 << 10
-"""The longest scenario file."""
 
 _BARE_WORD = re.compile(r"[A-Za-z0-9_./ +:-]*")
-_PLACE = re.compile(r"\[(\d+)\]")
+_INDEX = re.compile(r"\[(\d+)\]")
 
 
 class ScenarioError(GossamerError):
-    """A scenario that cannot be used: the file, the key, what is wrong and what would be right."""
+    """A scenario is invalid or cannot be run."""
 
 
 def builtin_names() -> list[str]:
-    """The names of the scenarios that come with gossamer, ``paper/...`` last."""
-    found = [path.relative_to(_folder()).with_suffix("").as_posix() for path in _folder().rglob("*.toml")]
-    return sorted(found, key=lambda name: ("/" in name, name))
+    """Return the names of the built-in scenarios, with ``paper/...`` last."""
+    names = [path.relative_to(_folder()).with_suffix("").as_posix() for path in _folder().rglob("*.toml")]
+    return sorted(names, key=lambda name: ("/" in name, name))
 
 
 def load_scenario(name: str) -> Scenario:
-    """The scenario called ``name``, or in the file ``name``. Raises ScenarioError."""
+    """Load the built-in scenario or the file called ``name``. Raises ScenarioError."""
     if name in builtin_names():
         return parse_scenario((_folder() / f"{name}.toml").read_text("utf-8"), origin=name)
     path = Path(name)
@@ -65,7 +63,7 @@ def load_scenario(name: str) -> Scenario:
 
 
 def parse_scenario(toml: str, *, origin: str = "given as text") -> Scenario:
-    """The scenario that ``toml`` describes; ``origin`` names it in errors. Raises ScenarioError."""
+    """Parse a scenario from TOML. ``origin`` identifies it in errors. Raises ScenarioError."""
     if len(toml.encode()) > SCENARIO_BYTES_MAX:
         raise _unusable(origin, f"it is longer than {SCENARIO_BYTES_MAX:,} bytes")
     try:
@@ -75,12 +73,15 @@ def parse_scenario(toml: str, *, origin: str = "given as text") -> Scenario:
 
 
 def scenario_as_toml(scenario: Scenario) -> str:
-    """``scenario`` as TOML with every key written out, so that it means the same when defaults have changed."""
+    """Return ``scenario`` as TOML with every key explicit, so that later changes to defaults do not affect it."""
     return tomli_w.dumps(_without_none(msgspec.to_builtins(scenario)))
 
 
 def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
-    """``a.b.c=value`` each, as for ``--set``: values as TOML has them, bare words as text. Raises ScenarioError."""
+    """Parse ``--set`` arguments of the form ``a.b.c=value``. Raises ScenarioError.
+
+    Values are TOML, and bare words are strings.
+    """
     changes: dict[str, Any] = {}
     for setting in settings:
         key, equals, text = setting.partition("=")
@@ -91,22 +92,22 @@ def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
                 why="a change names a key of the scenario and its value",
                 fix="for example --set churn.per_hour=0.8 or --set fault.0.at_s=5",
             )
-        changes[key] = _value(text.strip(), setting)
+        changes[key] = _parse_value(text.strip(), setting)
     return changes
 
 
 def with_changes(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
-    """``scenario`` with the values of some dotted keys changed. Raises ScenarioError."""
+    """Return ``scenario`` with the given dotted keys overridden. Raises ScenarioError."""
     if not changes:
         return scenario
-    data = _written(scenario)
+    data = _without_defaults(scenario)
     for key, value in changes.items():
-        _put(data, key, value)
+        _set_key(data, key, value)
     return _converted(data, f"{scenario.name} with {', '.join(changes)} changed")
 
 
 def variant_of(scenario: Scenario, name: str) -> Scenario:
-    """``scenario`` as its experiment's variant ``name`` has it; no name: as it is. Raises ScenarioError."""
+    """Return the experiment's variant ``name``, or ``scenario`` itself if ``name`` is empty. Raises ScenarioError."""
     if not name:
         return scenario
     variants = scenario.experiment.variants if scenario.experiment else ()
@@ -122,7 +123,7 @@ def variant_of(scenario: Scenario, name: str) -> Scenario:
 
 
 def small_form(scenario: Scenario) -> Scenario:
-    """An experiment's small form: its changes made, only the variants that belong to it. Raises ScenarioError."""
+    """Return an experiment's small form, with its overrides and only its variants. Raises ScenarioError."""
     assert scenario.experiment is not None, "only experiments have a small form"
     small = with_changes(scenario, scenario.experiment.small)
     assert small.experiment is not None
@@ -131,13 +132,13 @@ def small_form(scenario: Scenario) -> Scenario:
         raise ScenarioError(
             f"no variant of {scenario.name} belongs to its small form",
             why="an experiment without variants compares nothing",
-            fix="leave small = false out where a variant costs little",
+            fix="remove small = false from at least one cheap variant",
         )
     return replace(small, experiment=replace(small.experiment, variants=variants))
 
 
 def _folder() -> Path:
-    # Installed packages lie in folders: setuptools marks nothing of ours as fit to run from an archive.
+    # The package is always installed as a directory, because it is not marked zip-safe.
     return Path(str(resources.files("gossamer.netsim"))) / "scenarios"
 
 
@@ -146,9 +147,9 @@ def _converted(data: dict[str, Any], origin: str) -> Scenario:
     try:
         return msgspec.convert(data, Scenario)
     except msgspec.ValidationError as error:
-        found = explain(error, data, Scenario)
+        problem = explain(error, data, Scenario)
         raise ScenarioError(
-            f"cannot use the scenario {origin}: {found.what}", why=found.why, fix=found.fix
+            f"cannot use the scenario {origin}: {problem.what}", why=problem.why, fix=problem.fix
         ) from error
 
 
@@ -163,11 +164,11 @@ def _unusable(origin: str, reason: str) -> ScenarioError:
 def _did_you_mean(path: Path) -> str:
     near = nearest(path.stem, [name.rpartition("/")[2] for name in builtin_names()])
     beside = nearest(path.name, [other.name for other in path.parent.glob("*.toml")])
-    found = str(path.parent / beside) if beside else near
-    return f"did you mean {found}?" if found else ""
+    suggestion = str(path.parent / beside) if beside else near
+    return f"did you mean {suggestion}?" if suggestion else ""
 
 
-def _value(text: str, setting: str) -> Any:
+def _parse_value(text: str, setting: str) -> Any:
     try:
         document = tomllib.loads(f"value = {text}")
         if len(document) > 1:
@@ -178,56 +179,56 @@ def _value(text: str, setting: str) -> Any:
         raise ScenarioError(
             f"cannot use --set {setting}: {error}",
             why="the value is read as TOML, bare words as text",
-            fix="""quote it for the shell as a whole, for example --set 'network.latency_s=[0.01, 0.2]'""",
+            fix="""quote the whole argument, for example --set 'network.latency_s=[0.01, 0.2]'""",
         ) from error
     return document["value"]
 
 
-def _put(data: dict[str, Any], key: str, value: Any) -> None:
-    """Set ``key`` in ``data``; keys that no scenario has are found when it is converted."""
+def _set_key(data: dict[str, Any], key: str, value: Any) -> None:
+    """Set the dotted ``key`` in ``data``. Unknown keys are rejected later, during conversion."""
     at: Any = data
-    *sections, last = steps = _PLACE.sub(r".\1", key).split(".")
+    *sections, last = steps = _INDEX.sub(r".\1", key).split(".")
     for number, step in enumerate(sections):
         missing: list[Any] | dict[str, Any] = [] if steps[number + 1].isdecimal() else {}
-        at = at[_place(at, step, key)] if isinstance(at, list) else at.setdefault(step, missing)
+        at = at[_list_index(at, step, key)] if isinstance(at, list) else at.setdefault(step, missing)
         if not isinstance(at, dict | list):
             raise ScenarioError(
                 f"cannot set {key}: {'.'.join(sections[: number + 1])} is a value",
-                why="only sections and lists have keys within",
+                why="only sections and lists contain keys",
                 fix=f"set {'.'.join(sections[: number + 1])} as a whole",
             )
     if isinstance(at, list):
-        at[_place(at, last, key)] = value
+        at[_list_index(at, last, key)] = value
     else:
         at[last] = value
 
 
-def _place(items: list[Any], step: str, key: str) -> int:
+def _list_index(items: list[Any], step: str, key: str) -> int:
     if step.isdecimal() and int(step) < len(items):
         return int(step)
     raise ScenarioError(
         f"cannot set {key}: there is no {step} in that list",
-        why=f"it has the places 0 to {len(items) - 1}" if items else "the scenario says nothing of it",
-        fix="name one of its places, or set the list as a whole",
+        why=f"its indices are 0 to {len(items) - 1}" if items else "the list is empty",
+        fix="use an existing index, or set the whole list",
     )
 
 
-def _written(value: Any) -> Any:
-    """``value`` as a file would say it that leaves out every default, so that changing a kind leaves nothing behind."""
+def _without_defaults(value: Any) -> Any:
+    """Convert ``value`` to builtins without default values, so that changing a ``kind`` leaves no stale keys."""
     if isinstance(value, tuple | list):
-        return [_written(item) for item in value]
+        return [_without_defaults(item) for item in value]
     if not isinstance(value, msgspec.Struct):
         return msgspec.to_builtins(value)
     config = value.__struct_config__
     written = {config.tag_field: config.tag} if config.tag_field is not None else {}
     for field in fields_of(type(value)):
         if (inner := getattr(value, field.name)) != field.default:
-            written[field.encode_name] = _written(inner)
+            written[field.encode_name] = _without_defaults(inner)
     return written
 
 
 def _without_none(value: Any) -> Any:
-    """TOML has no null; a key that is absent means it."""
+    """Drop keys whose value is None, because TOML has no null."""
     if isinstance(value, dict):
         return {key: _without_none(inner) for key, inner in value.items() if inner is not None}
     if isinstance(value, list | tuple):

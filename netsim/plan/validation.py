@@ -1,7 +1,6 @@
-"""Whether a scenario can be run at all: what its values, each allowed by itself, cannot be together, and its memory.
+"""Check that a scenario's values are consistent with each other, and that it fits in memory.
 
-Everything here is decided before anything runs, and in well under a second; ``netsim.run.runner`` relies on it
-having been asked. Never reads files.
+The checks take well under a second. ``netsim.run.runner`` assumes that they have passed.
 """
 
 from __future__ import annotations
@@ -39,18 +38,18 @@ from gossamer.training.spec.sections import PHASE_MERGES_MAX, OneByteSpec
 
 # Measured: 0.28 GB with 20 nodes, 0.40 with 200, 0.63 with 400 and 2.0 with 1,000; after an hour of 16, 0.37.
 PROCESS_BYTES = 400 << 20
-"""A process with torch and everything else imported, and what is kept of its results."""
+"""The base memory of a process, with torch and all other imports and its buffered results."""
 NODE_BYTES = 512 << 10
-"""A node without its weights: tasks, connections, caches."""
+"""The memory of a node without its weights: tasks, connections and caches."""
 MEMBER_BYTES = 2 << 10
-"""What one node knows of one other member."""
+"""The memory that a node uses for each other member."""
 MODEL_COPIES = 12
-"""Of the weights that a node comes to hold: live, anchor, two moments, snapshots, and shards on its simulated disk."""
+"""Copies of the weights per node: live, global, two optimizer moments, snapshots, and blobs on the simulated disk."""
 MEMORY_SHARE = 0.9
-"""Of the memory that is available may be used."""
+"""The share of available memory that simulations may use."""
 
 NOT_ZERO = ("step_s", "slowness", "times", "per_hour")
-"""Keys by which something is divided, or without which virtual time would stand still."""
+"""Keys that must not be 0, because they are divisors or virtual time would stop advancing."""
 
 
 def check_scenario(scenario: Scenario) -> None:
@@ -59,11 +58,14 @@ def check_scenario(scenario: Scenario) -> None:
     if scenario.experiment is not None:
         for what, why, fix in _criterion_problems(scenario.experiment):
             raise ScenarioError(f"cannot run the scenario {scenario.name}: {what}", why=why, fix=fix)
-        for name, whole in ((scenario.name, scenario), (f"{scenario.name} --small", small_form(scenario))):
-            assert whole.experiment is not None
+        for name, experiment_form in (
+            (scenario.name, scenario),
+            (f"{scenario.name} --small", small_form(scenario)),
+        ):
+            assert experiment_form.experiment is not None
             forms += [
-                (f"{name}, variant {variant.name}", variant_of(whole, variant.name))
-                for variant in whole.experiment.variants
+                (f"{name}, variant {variant.name}", variant_of(experiment_form, variant.name))
+                for variant in experiment_form.experiment.variants
             ]
     for name, form in forms:
         for what, why, fix in _problems(form):
@@ -71,7 +73,7 @@ def check_scenario(scenario: Scenario) -> None:
 
 
 def check_memory(scenario: Scenario, *, processes: int, available_bytes: int | None = None) -> None:
-    """Raise ScenarioError unless ``processes`` at once, each with one seed of ``scenario``, fit into memory."""
+    """Raise ScenarioError unless ``processes`` simultaneous seeds of ``scenario`` fit in memory."""
     available = memory_available_bytes() if available_bytes is None else available_bytes
     fitting = processes_that_fit(scenario, available_bytes=available)
     if processes <= fitting:
@@ -80,50 +82,50 @@ def check_memory(scenario: Scenario, *, processes: int, available_bytes: int | N
     fewer = _nodes_that_fit(scenario, int(available * MEMORY_SHARE))
     raise ScenarioError(
         f"{nodes} need about {_gib(memory_bytes(scenario) * processes)} of memory",
-        why=f"{_gib(available)} are available, and a machine that swaps gets nowhere",
+        why=f"{_gib(available)} are available, and swapping would make the simulation far too slow",
         fix=f"run fewer at once: -j {fitting}" if fitting else f"--nodes {fewer}, or a smaller model",
     )
 
 
 def processes_that_fit(scenario: Scenario, *, available_bytes: int | None = None) -> int:
-    """How many seeds of ``scenario`` at once fit into memory; 0 if not even one."""
+    """Return how many simultaneous seeds of ``scenario`` fit in memory, which may be 0."""
     available = memory_available_bytes() if available_bytes is None else available_bytes
     return int(available * MEMORY_SHARE) // memory_bytes(scenario)
 
 
 def memory_bytes(scenario: Scenario) -> int:
-    """About what one process takes that runs one seed of ``scenario``."""
+    """Estimate the memory of a process that runs one seed of ``scenario``."""
     machines = scenario.nodes + sum(fault.count for fault in scenario.fault if isinstance(fault, Join))
     weights_bytes = 4 * scenario.parameters
     return PROCESS_BYTES + machines * (NODE_BYTES + machines * MEMBER_BYTES + MODEL_COPIES * weights_bytes)
 
 
 def memory_available_bytes() -> int:
-    """Memory that can be had without swapping."""
+    """Return the memory that is available without swapping."""
     try:
         for line in Path("/proc/meminfo").read_text("ascii").splitlines():
             if line.startswith("MemAvailable:"):
                 return int(line.split()[1]) << 10
-    except OSError:  # no Linux: all there is has to do as an estimate
+    except OSError:  # not Linux: fall back to the total memory
         pass
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 Problem = tuple[str, str, str]
-"""What is wrong, why it matters, what to do."""
+"""The ``what``, ``why`` and ``fix`` of an error."""
 
 
 def _problems(scenario: Scenario) -> Iterator[Problem]:
     if isinstance(scenario.run.one_byte, OneByteSpec):
         yield (
             "its run is in one-byte mode",
-            "scenarios measure and check merges and exchanges of weights, of which there are none in it",
+            "scenarios measure and check merges and exchanges of weights, which this mode does not have",
             "leave out the section run.one_byte",
         )
     if scenario.learner.kind == "torch" and isinstance(scenario.run.model, HuggingFaceSpec):
         yield (
             "its machines would train a Hugging Face model",
-            "scenarios train models that begin with nothing",
+            "scenarios only train models from scratch",
             "train a swarm of such models with: gossamer sim compare RUN.toml",
         )
         return
@@ -141,7 +143,7 @@ def _problems(scenario: Scenario) -> Iterator[Problem]:
 
 
 def _range_problems(scenario: Scenario) -> Iterator[Problem]:
-    """Ranges run from low to high, and some values cannot be 0."""
+    """Check that ranges are ordered and that the NOT_ZERO keys are positive."""
     sections: dict[str, msgspec.Struct] = {
         "network": scenario.network,
         "machines": scenario.machines,
@@ -163,13 +165,13 @@ def _range_problems(scenario: Scenario) -> Iterator[Problem]:
                 case (0.0, float()) | 0.0 if field in NOT_ZERO and section != "churn":
                     yield (
                         f"{key} may be 0",
-                        "then it would come again and again without any time passing",
+                        "events would repeat endlessly without virtual time passing",
                         "use a number above 0, for example 0.1",
                     )
 
 
 def _size_problems(scenario: Scenario) -> Iterator[Problem]:
-    """The graph, the regions, and how many machines there are in the end."""
+    """Check the topology, the latency matrix and the number of machines."""
     if scenario.nodes > 1 or scenario.topology != "full":
         try:
             draw_topology(scenario.topology, scenario.nodes, random.Random(0))
@@ -179,33 +181,33 @@ def _size_problems(scenario: Scenario) -> Iterator[Problem]:
     if any(len(row) != len(matrix) for row in matrix):
         yield (
             f"network.latency_matrix_s has {len(matrix)} rows of {', '.join(str(len(row)) for row in matrix)}",
-            "it says how far each region is from each",
+            "it gives the latency between every pair of regions",
             "give every row as many numbers as there are rows",
         )
     if scenario.arrivals.later >= scenario.nodes:
         yield (
             f"arrivals.later = {scenario.arrivals.later} of {scenario.nodes} nodes",
-            "the founder is there from the beginning",
+            "the founder always starts at time 0",
             f"use at most {scenario.nodes - 1}, or more nodes",
         )
     joining = sum(fault.count for fault in scenario.fault if isinstance(fault, Join))
     if scenario.nodes + joining > NODES_MAX:
         yield (
             f"{scenario.nodes} nodes and {joining} that join are more than {NODES_MAX:,}",
-            "a swarm has no more members than that",
+            "that is the largest allowed swarm",
             f"let at most {NODES_MAX - scenario.nodes} join",
         )
 
 
 def _time_problems(scenario: Scenario) -> Iterator[Problem]:
-    """The schedule of merges, the end, and what is to happen after it."""
+    """Check that merges, the liveness phase and arrivals fit within the duration."""
     end_s = scenario.duration_s
     if every_s := scenario.merge_every_s:
         merges = int(end_s / every_s + 1e-9)
         if merges < 1:
             yield (
                 f"a merge every {every_s:g} s never comes due in {end_s:g} s",
-                "a scenario with a schedule of merges is about merges",
+                "the scenario would test no merge",
                 f"--duration {1.5 * every_s:g}s or longer, or --set merge_every_s={end_s / 2:g}",
             )
         if merges > PHASE_MERGES_MAX:
@@ -244,25 +246,25 @@ def _fault_problems(scenario: Scenario, fault: Fault, where: str) -> Iterator[Pr
             )
     if fault.count > scenario.nodes and not isinstance(fault, Join):
         yield (
-            f"{where} ({kind}) happens to {fault.count} of {scenario.nodes} machines",
-            "there are not so many",
+            f"{where} ({kind}) affects {fault.count} of {scenario.nodes} machines",
+            "the scenario does not have that many machines",
             f"use a count of at most {scenario.nodes}",
         )
     named = [bool(fault.machines), bool(fault.count), bool(fault.share)]
     if sum(named) > 1:
         yield (
-            f"{where} ({kind}) says more than one of machines, count and share",
-            "each says to whom it happens",
+            f"{where} ({kind}) sets more than one of machines, count and share",
+            "each of them selects the affected machines",
             "keep one of them",
         )
     if isinstance(fault, Throttle) and not _lowest(fault.bytes_per_s):
         yield (
             f"{where}.bytes_per_s may be 0",
-            "a line that carries nothing is no slow line",
-            'use a number above 0, or kind = "stall" for a machine that nothing reaches or leaves',
+            "a throttled link must still carry data",
+            'use a number above 0, or kind = "stall" to block all traffic',
         )
     if isinstance(fault, Join) and not fault.count:
-        yield (f"{where} (join) brings nobody", "it has no count", f"for example count = 4 in {where}")
+        yield (f"{where} (join) adds no machines", "it has no count", f"for example count = 4 in {where}")
     if isinstance(fault, Attack):
         from gossamer.netsim.world.attackers import ATTACKERS  # which brings torch
 
@@ -288,7 +290,7 @@ def _expect_problems(scenario: Scenario) -> Iterator[Problem]:
         bounds = [bound for bound in (expected.at_least, expected.at_most) if bound is not None]
         if not bounds or any(math.isnan(bound) for bound in bounds):
             yield (
-                f"expect[{number}] ({expected.metric}) bounds nothing",
+                f"expect[{number}] ({expected.metric}) has no bound",
                 "an expectation without a bound is always met",
                 "give it at_least or at_most",
             )
@@ -302,15 +304,15 @@ def _criterion_problems(experiment: ExperimentSpec) -> Iterator[Problem]:
         if not re.fullmatch(VARIANTS.get(criterion, ".*"), variant.name):
             yield (
                 f"the criterion {criterion} cannot judge a variant named {variant.name}",
-                "it belongs to a published experiment, and reads from a name what the variant is",
-                "leave out experiment.criterion: the variants are shown beside each other without one",
+                "the criterion belongs to a published experiment and parses the names of its variants",
+                "leave out experiment.criterion: the variants are then shown side by side",
             )
 
 
 def _too_late(what: str, at_s: float, end_s: float) -> Problem:
     return (
-        f"{what} comes at {at_s:g} s, when all is over since {end_s:g} s",
-        "it would never happen, and the scenario would show nothing",
+        f"{what} is scheduled at {at_s:g} s, but must come before {end_s:g} s",
+        "it would never happen",
         f"a --duration beyond {at_s:g} s, or set it earlier",
     )
 

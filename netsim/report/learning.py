@@ -1,9 +1,9 @@
-"""What learning and mixing come to, beyond a loss: accuracies, the average nobody holds yet, and the spread of weights.
+"""Learning metrics of a simulation: accuracy, the quality of the averaged model, and how fast mixing converges.
 
-Owns these figures of one simulation; ``netsim.report.metrics`` asks for them at every sample and at the end. Looks
-at learners from outside and changes nothing about them. Accuracies exist where labelled examples are learned from,
-the contraction where no merge is scheduled, so that only mixing draws nodes together, and the loss of the average
-wherever measuring costs next to nothing: of a language model it would cost more than training does.
+``netsim.report.metrics`` collects them at every sample and at the end. They never modify a learner. Accuracy
+needs labelled data. Contraction is measured only if no merge is scheduled, so that it reflects mixing alone.
+The averaged model's loss is measured only if evaluation is cheap; for a language model it would cost more
+than training.
 """
 
 from __future__ import annotations
@@ -20,80 +20,83 @@ from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.schedules import Schedule
 
-GOAL = 0.8
-"""The accuracy whose first time is told (``steps_to_80``)."""
+TARGET_ACCURACY = 0.8
+"""The accuracy that ``steps_to_80`` refers to."""
 
 DEVIATION_MIN = 1e-5
-"""A deviation below this share of the first one has met the rounding of fp32."""
+"""A deviation below this fraction of the initial one is dominated by fp32 rounding."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lesson:
-    """What a swarm that learns from labelled examples knows at one moment."""
+    """A snapshot of the accuracy of a swarm that trains on labelled data."""
 
     accuracy: list[float | None]
-    """Of each machine, on what all of them hold out; None where it is off."""
+    """Each machine's accuracy on the shared held-out set, or None if it is off."""
     merged_accuracy: float
-    """Of the plain average of all live weights, which nobody need hold."""
+    """The accuracy of the average of all live weights."""
     variance_ratio: float
-    """Variance of a layer's weights over that at the beginning: the smallest of all layers, mean over the nodes."""
+    """A layer's weight variance relative to the start: the minimum over layers, averaged over nodes."""
 
     @property
     def local_accuracy(self) -> float:
-        """Mean over the machines that are up."""
+        """The mean accuracy of the running machines."""
         return statistics.fmean(value for value in self.accuracy if value is not None)
 
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """Of all nodes that are up, measured at one moment."""
+    """A snapshot of the losses of the running nodes."""
 
     merged: float
-    """Of the plain average of their live weights, which nobody need hold."""
+    """The loss of the average of their live weights."""
     local: float
-    """Mean of their own."""
+    """The mean of their individual losses."""
 
 
 @dataclass(slots=True)
 class Learning:
-    """Watches one world."""
+    """Collects the learning metrics of one world."""
 
     world: World
     exact_loss: bool
-    """Whether a learner's ``evaluate`` costs next to nothing; that of labelled examples does in any case."""
-    _beginnings: dict[int, list[float]] = field(default_factory=dict)
-    """By machine: the variance of each weight tensor when its first process was built."""
+    """Whether ``evaluate`` is cheap. With labelled data it is assumed to be cheap regardless."""
+    _initial_variances: dict[int, list[float]] = field(default_factory=dict)
+    """For each machine, the variance of each weight tensor when its first node was built."""
     _steps_to_goal: float = math.nan
     _at_merge: Lesson | None = None
-    """As it was when the last merge came due."""
+    """This and ``_losses_at_merge`` are measured when a merge comes due."""
     _losses_at_merge: Losses | None = None
-    """Likewise."""
     _first: tuple[Tensor, float] | None = None
     """Mean weights and deviation at the last sample before the first mix."""
     _last: tuple[Tensor, float, float] | None = None
-    """Mean weights, deviation and mixes per node at the last sample above rounding."""
+    """Mean weights, deviation and mixes per node at the last sample whose deviation exceeded rounding error."""
 
     def started(self, machine: Machine) -> None:
-        """A process was built."""
+        """Record the initial weight variances of a machine's first node."""
         assert machine.gossip_node is not None
-        if machine.number not in self._beginnings and _labelled(machine.gossip_node):
-            self._beginnings[machine.number] = _variances(machine.gossip_node)
+        if machine.number not in self._initial_variances and _labelled(machine.gossip_node):
+            self._initial_variances[machine.number] = _variances(machine.gossip_node)
 
     def merge_due(self) -> None:
-        """A scheduled merge has come due and changed nothing yet."""
-        self._at_merge, self._losses_at_merge = self._look(), self.losses()
+        """Take measurements just before a scheduled merge."""
+        self._at_merge, self._losses_at_merge = self._accuracies(), self.losses()
 
     def sample(self) -> Lesson | None:
-        """The swarm now; None where accuracy means nothing, or nobody is up."""
-        lesson = self._look()
-        if lesson is not None and math.isnan(self._steps_to_goal) and lesson.local_accuracy >= GOAL:
+        """Return the current accuracies, or None without labelled data or running nodes."""
+        accuracies = self._accuracies()
+        if (
+            accuracies is not None
+            and math.isnan(self._steps_to_goal)
+            and accuracies.local_accuracy >= TARGET_ACCURACY
+        ):
             self._steps_to_goal = statistics.fmean(node.trainer.step for node in self._up())
         if not Schedule.of(self.world.spec).merge_points:
             self._follow_mixing()
-        return lesson
+        return accuracies
 
     def losses(self) -> Losses | None:
-        """What averaging would come to now; None where measuring it costs too much, or nobody is up."""
+        """Return the current losses, or None if evaluation is expensive or no node is running."""
         up = self._up()
         if not up or not (self.exact_loss or all(map(_labelled, up))):
             return None
@@ -104,9 +107,9 @@ class Learning:
         )
 
     def summary(self) -> dict[str, float]:
-        """Figures by name; those that make no sense here are missing."""
+        """Return the metrics that apply to this simulation, by name."""
         figures: dict[str, float] = {}
-        if (end := self._look()) is not None:
+        if (end := self._accuracies()) is not None:
             before_merge = self._at_merge or end
             figures |= {
                 "local_accuracy": before_merge.local_accuracy,
@@ -130,19 +133,22 @@ class Learning:
         return [machine.gossip_node for machine in self.world.up() if machine.gossip_node is not None]
 
     def _mean_model(self) -> tuple[Tensor, float]:
-        """The mean of all live weights, in fp64, and the root mean square distance from it."""
+        """Return the fp64 mean of all live weights, and the RMS distance from it."""
         models = torch.stack([node.trainer.read() for node in self._up()]).double()
         mean = models.mean(dim=0)
         return mean, float((models - mean).square().sum(dim=1).mean().sqrt())
 
-    def _look(self) -> Lesson | None:
+    def _accuracies(self) -> Lesson | None:
         nodes = [machine.gossip_node for machine in self.world.machines]
         up = self._up()
         if not up or not all(map(_labelled, up)):
             return None
         mean, _ = self._mean_model()
         ratios = [
-            min(now / first for now, first in zip(_variances(node), self._beginnings[number], strict=True))
+            min(
+                now / first
+                for now, first in zip(_variances(node), self._initial_variances[number], strict=True)
+            )
             for number, node in enumerate(nodes)
             if node is not None
         ]
@@ -153,7 +159,7 @@ class Learning:
         )
 
     def _follow_mixing(self) -> None:
-        """Keep where mixing began, and the last moment before rounding is all there is to see."""
+        """Record the state before mixing starts, and the latest state that is not dominated by rounding."""
         up = self._up()
         if len(up) < 2:
             return
@@ -175,7 +181,7 @@ def _trainer(node: GossipNode) -> Trainer:
 
 
 def _variances(node: GossipNode) -> list[float]:
-    """Of each weight tensor, in layout order."""
+    """Return the variance of each weight tensor, in layout order."""
     weights = node.trainer.read()
     return [
         float(weights[span.start : span.stop].double().var(correction=0))

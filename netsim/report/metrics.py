@@ -1,6 +1,6 @@
-"""What a simulation measures: the swarm at intervals, its merges as they are due and commit, and the final figures.
+"""Simulation metrics: periodic samples of the swarm, merge latency and participation, and each seed's summary.
 
-Owns the samples, the commits and the summary of a seed. Looks at nodes from outside and changes nothing about them.
+Collecting them does not change the behaviour of any node.
 """
 
 from __future__ import annotations
@@ -22,67 +22,66 @@ from gossamer.netsim.world.world import Machine, World
 from gossamer.node.weights.gossip_node import GossipNode
 
 MEMBER_AFTER_S = 10.0
-"""A machine counts as a member once it has been up for this long: it must have been heard of."""
+"""A machine counts as a member once it has been up this long, so that its peers have heard of it."""
 COMMIT_SHARE_OF_MEMBERS = 0.9
-"""A commit counts if this share of the members that lived through it are in it."""
+"""A commit counts only if it includes this share of the members that stayed up throughout the merge."""
 
-Tell = Callable[[str, Sequence[int], str, float | None], None]
+RecordEvent = Callable[[str, Sequence[int], str, float | None], None]
 
 
 @dataclass(slots=True)
 class _Merge:
-    """One scheduled merge, from the moment the first node found it due."""
+    """A scheduled merge, tracked from when it first came due on any node."""
 
     due_s: float
     members: dict[int, int]
-    """Machines that were members then, and the life each was in."""
+    """The machines that were members at that time, and their incarnations."""
     committed_s: float = math.inf
     share: float = 0.0
-    """Of the members that lived through it, how many are in it."""
+    """The share of the members that stayed up throughout whose contributions were included."""
 
 
 @dataclass(slots=True)
 class _Newcomer:
-    """A machine that was not there at the beginning, until it contributes."""
+    """A machine that joined after the start."""
 
     began_s: float
     commits_before: int
     rounds: int | None = None
-    """Commits from its start to the first that it is in."""
+    """The number of commits from its start up to the first that includes it."""
 
 
 @dataclass(slots=True)
 class Metrics:
-    """Observes one world. Implements netsim.world.Observer."""
+    """Collects the metrics of one world. Implements ``netsim.world.world.Observer``."""
 
     world: World
-    tell: Tell
+    tell: RecordEvent
     exact_loss: bool
-    """Whether a learner's ``evaluate`` costs next to nothing."""
+    """Whether a learner's ``evaluate`` is cheap."""
     founders: int
-    """Machines there at the beginning."""
+    """The number of initial machines."""
     commits: dict[bytes, float] = field(default_factory=dict)
-    """Record hash -> when the first node held its anchor."""
+    """Record hash -> when the first node adopted its global weights."""
     _merges: dict[int, _Merge] = field(default_factory=dict)
     _newcomers: dict[int, _Newcomer] = field(default_factory=dict)
     _mixes: int = 0
     _mixes_failed: int = 0
     _up_s: float = 0.0
-    _there_s: float = 0.0
-    """Of all machines, up or not, from their first start until they are gone."""
+    _existing_s: float = 0.0
+    """The machine-seconds from each machine's first start until it is retired, whether up or not."""
     _last_sample_s: float = 0.0
-    _moved_last: list[tuple[int, int]] = field(default_factory=list)
-    _moved_last_s: float = 0.0
+    _last_traffic: list[tuple[int, int]] = field(default_factory=list)
+    _last_traffic_s: float = 0.0
     _bytes_per_s_peak: float = 0.0
     _learning: Learning = field(init=False)
 
     def __post_init__(self) -> None:
         self._learning = Learning(self.world, self.exact_loss)
 
-    # --- what the world tells ---------------------------------------------------------------------------------
+    # --- Observer interface -----------------------------------------------------------------------------------
 
     def started(self, machine: Machine) -> None:
-        """Listen to a new process."""
         node = machine.gossip_node
         assert node is not None
         if machine.number >= self.founders and machine.honest and machine.number not in self._newcomers:
@@ -108,7 +107,6 @@ class Metrics:
         node.merge_host.adopt = watched_adopt  # type: ignore[method-assign]
 
     def stopped(self, machine: Machine, how: str) -> None:
-        """Keep what a process counted."""
         assert machine.gossip_node is not None
         self._mixes += machine.gossip_node.exchanger.mixes
         self._mixes_failed += machine.gossip_node.exchanger.mixes_failed
@@ -129,15 +127,17 @@ class Metrics:
         self.commits[record_hash] = now_s
         record = committed.record
         names = {contribution.peer for contribution in record.contributors}
-        inside = [machine.number for machine in self.world.machines if machine.peer in names]
-        self.tell("commit", inside, f"height {record.height}, point {record.point}", None)
+        contributors = [machine.number for machine in self.world.machines if machine.peer in names]
+        self.tell("commit", contributors, f"height {record.height}, point {record.point}", None)
         merge = self._merges.get(record.point)
         if merge is not None and merge.committed_s == math.inf:
             alive = {machine.number: len(machine.starts_s) for machine in self.world.up()}
-            lived = [number for number, life in merge.members.items() if alive.get(number) == life]
+            stayed_up = [
+                number for number, incarnation in merge.members.items() if alive.get(number) == incarnation
+            ]
             merge.committed_s = now_s
-            merge.share = len(set(lived) & set(inside)) / len(lived) if lived else 1.0
-        for number in inside:
+            merge.share = len(set(stayed_up) & set(contributors)) / len(stayed_up) if stayed_up else 1.0
+        for number in contributors:
             newcomer = self._newcomers.get(number)
             if newcomer is not None and newcomer.rounds is None:
                 newcomer.rounds = len(self.commits) - newcomer.commits_before
@@ -145,36 +145,35 @@ class Metrics:
     # --- traffic ----------------------------------------------------------------------------------------------
 
     def meter(self) -> None:
-        """Measure what the lines have carried since the last time; the peak is a mean over as long as that."""
+        """Update the peak transfer rate with the mean rate since the previous call."""
         now_s, moved = trio.current_time(), [machine.moved for machine in self.world.machines]
-        if now_s > self._moved_last_s:
-            rate = self._most_moved(moved) / (now_s - self._moved_last_s)
+        if now_s > self._last_traffic_s:
+            rate = self._most_transferred(moved) / (now_s - self._last_traffic_s)
             self._bytes_per_s_peak = max(self._bytes_per_s_peak, rate)
-        self._moved_last_s, self._moved_last = now_s, moved
+        self._last_traffic_s, self._last_traffic = now_s, moved
 
-    def _most_moved(self, moved: list[tuple[int, int]]) -> int:
-        """Since the last time, by any one machine in either direction."""
-        newcomers = [(0, 0)] * (len(moved) - len(self._moved_last))
+    def _most_transferred(self, moved: list[tuple[int, int]]) -> int:
+        """Return the most bytes that any machine sent, or received, since the previous measurement."""
+        newcomers = [(0, 0)] * (len(moved) - len(self._last_traffic))
         return max(
             now - before
-            for machine, last in zip(moved, self._moved_last + newcomers, strict=True)
+            for machine, last in zip(moved, self._last_traffic + newcomers, strict=True)
             for now, before in zip(machine, last, strict=True)
         )
 
     # --- samples ----------------------------------------------------------------------------------------------
 
     def sample(self, seed: int, variant: str) -> Sample:
-        """The swarm now."""
         now_s = trio.current_time()
         nodes = [machine.gossip_node for machine in self.world.machines]
         up = [node for node in nodes if node is not None]
         elapsed_s = now_s - self._last_sample_s
         if elapsed_s > 0:
             self._up_s += elapsed_s * len(up)
-            there = [machine for machine in self.world.machines if machine.starts_s and not machine.gone]
-            self._there_s += elapsed_s * len(there)
+            existing = [machine for machine in self.world.machines if machine.starts_s and not machine.gone]
+            self._existing_s += elapsed_s * len(existing)
         self._last_sample_s = now_s
-        lesson, losses = self._learning.sample(), self._learning.losses()
+        accuracies, losses = self._learning.sample(), self._learning.losses()
         return Sample(
             seed=seed,
             variant=variant,
@@ -187,18 +186,18 @@ class Metrics:
             dispersion=dispersion([node.trainer.read() for node in up]),
             height=[node.merger.head_height if node else None for node in nodes],
             bytes_sent=[machine.bytes_sent for machine in self.world.machines],
-            accuracy=lesson.accuracy if lesson else [],
-            merged_accuracy=lesson.merged_accuracy if lesson else None,
-            variance_ratio=lesson.variance_ratio if lesson else None,
+            accuracy=accuracies.accuracy if accuracies else [],
+            merged_accuracy=accuracies.merged_accuracy if accuracies else None,
+            variance_ratio=accuracies.variance_ratio if accuracies else None,
         )
 
     def _loss(self, node: GossipNode) -> float | None:
         return _finite(node.trainer.evaluate() if self.exact_loss else node.loss)
 
-    # --- the end ----------------------------------------------------------------------------------------------
+    # --- summary ----------------------------------------------------------------------------------------------
 
     def summary(self) -> dict[str, float]:
-        """Figures by name (netsim/scenarios bounds some of them)."""
+        """Return the seed's metrics by name (see ``netsim.results.METRICS``)."""
         now_s = trio.current_time()
         up = self.world.up()
         nodes = [machine.gossip_node for machine in up if machine.gossip_node is not None]
@@ -223,14 +222,14 @@ class Metrics:
             "bytes_per_s_peak": self._bytes_per_s_peak,
             "mixes_per_node": mixes * now_s / node_s,
             "mix_failure_share": failed / max(1, rounds),
-            "up_share": self._up_s / max(self._there_s, 1e-9),
+            "up_share": self._up_s / max(self._existing_s, 1e-9),
             "messages": float(self.world.network.messages),
             "deliveries_per_node_s": deliveries / node_s,
             "deliveries_per_node_round": deliveries / rounds if rounds else math.nan,
         } | self._learning.summary()
 
     def _join_rounds(self) -> list[int]:
-        """Of each newcomer that is up or has contributed; who has not yet counts with the commits it has seen."""
+        """Return how many commits each newcomer needed to contribute. One that is still waiting counts those so far."""
         alive = {machine.number for machine in self.world.up()}
         rounds = []
         for number, newcomer in self._newcomers.items():
@@ -246,7 +245,7 @@ def _finite(loss: float | None) -> float | None:
 
 
 def dispersion(models: Sequence[torch.Tensor]) -> float:
-    """Root mean square distance of flat models from their mean, over the norm of the mean; 0 for fewer than two."""
+    """Return the RMS distance of flat models from their mean, divided by the mean's norm. 0 for fewer than two."""
     if len(models) < 2:
         return 0.0
     stacked = torch.stack(list(models)).double()

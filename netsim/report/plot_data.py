@@ -1,4 +1,4 @@
-"""What a figure of a results file shows, read and put into groups."""
+"""Read a results file and group its samples for plotting."""
 
 from __future__ import annotations
 
@@ -11,12 +11,9 @@ from gossamer.netsim.results import Event, ResultsError, Sample, SeedResult, rea
 from gossamer.netsim.scenario import Scenario
 
 Group: TypeAlias = str
-"""What has one colour: a variant, a seed, or everything."""
+"""The label of a set of samples drawn in one colour: a variant, a seed, or all seeds."""
 SEEDS_APART_MAX = 5
-"""More seeds than these are drawn as one."""
-
-
-# --- reading ------------------------------------------------------------------------------------------------------
+"""Larger numbers of seeds are drawn as one group."""
 
 
 @dataclass(slots=True)
@@ -24,29 +21,28 @@ class Moment:
     """All samples of one group at one time."""
 
     losses: list[float] = field(default_factory=list)
-    """Of every node of every seed."""
+    """One value per node and seed."""
     accuracies: list[float] = field(default_factory=list)
-    """Likewise; none unless there are labelled examples."""
+    """One value per node and seed. Empty without labelled data."""
     merged_losses: list[float] = field(default_factory=list)
-    """Of the plain average of all nodes, of each seed."""
+    """The loss of the averaged model, one value per seed."""
     merged_accuracies: list[float] = field(default_factory=list)
-    """Likewise."""
     dispersions: list[float] = field(default_factory=list)
     rates: list[float] = field(default_factory=list)
-    """Bytes per second and node that is up, of each seed."""
+    """Bytes sent per second and running node, one value per seed."""
     up: list[int] = field(default_factory=list)
     seen: list[float] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class Story:
-    """What is drawn."""
+    """The data of one figure."""
 
     moments: dict[Group, dict[float, Moment]]
     events: list[Event]
-    """Of the first seed only."""
+    """The events of the first seed only."""
     first: str
-    """Which one that is, in words."""
+    """The label of that seed."""
     verdicts: dict[str, int]
     ends_s: float
 
@@ -73,8 +69,8 @@ def read_story(results: Path, scenario: Scenario) -> Story:
     if not moments:
         raise ResultsError(
             f"there is nothing to draw in {results}",
-            why="it holds no sample: no seed came so far",
-            fix="gossamer sim run, with a --duration of some samples",
+            why="the file contains no samples",
+            fix="gossamer sim run, with a --duration that covers several samples",
         )
     assert first is not None
     return Story(
@@ -87,7 +83,7 @@ def read_story(results: Path, scenario: Scenario) -> Story:
 
 
 def _grouping(results: Path) -> dict[tuple[str, int], Group]:
-    """Which group each seed of each variant belongs to, in the order of the file."""
+    """Map each (variant, seed) to its group, in file order."""
     keys = dict.fromkeys(
         (line.variant, line.seed) for line in read_lines(results) if isinstance(line, Sample)
     )

@@ -1,7 +1,7 @@
-"""One figure from a results file: loss, dispersion, bytes and membership over virtual time, and the faults below them.
+"""Plot a results file: loss, dispersion, traffic and membership over virtual time, with the faults below.
 
-Owns the drawing and what is drawn together: the variants of an experiment, or a few seeds, each in a colour of its own;
-many seeds as one. Reads line by line and keeps no more than it draws. Nothing here touches matplotlib's global state.
+Each variant of an experiment, or each of a few seeds, gets its own colour. Many seeds are drawn as one group.
+The file is streamed, only the plotted values are retained, and matplotlib's global state is left alone.
 """
 
 from __future__ import annotations
@@ -28,65 +28,58 @@ from gossamer.netsim.results import read_header
 from gossamer.netsim.scenario import Scenario
 
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-"""Okabe and Ito's, which people tell apart whatever their eyes do."""
+"""Okabe and Ito's colour-blind-safe palette."""
 STYLES = ("-", "--", ":")
 BANDS_MAX = 7
-"""More groups than these are drawn without bands, which would hide each other."""
+"""With more groups, percentile bands would overlap and are omitted."""
 INCHES, DPI = (32 / 3, 8.0), 150
 """1600 x 1200 pixels."""
 SUFFIXES = (".png", ".svg", ".pdf")
 DOWN = ("kill", "power-cut", "leave")
-"""Kinds that take a machine down until it is started again."""
-MOMENTS = ("break", "bit-flip", "join", "crash")
-"""Kinds that are over at once."""
+"""Faults that take a machine down until it restarts."""
+INSTANTANEOUS = ("break", "bit-flip", "join", "crash")
 COMMIT = "commit"
-QUIET = ("start", "stop", "heal", "phase", COMMIT)
-"""Events that are no faults."""
+NON_FAULTS = ("start", "stop", "heal", "phase", COMMIT)
 
 Bars: TypeAlias = dict[str, list[tuple[float, float]]]
-"""Kind of fault -> from when to when, in seconds."""
+"""Fault kind -> (start, end) intervals in seconds."""
 
 
 def plot_results(results: Path, out: Path) -> None:
-    """Draw ``results`` into ``out``, a .png, .svg or .pdf file. Raises ResultsError, GossamerError."""
+    """Plot ``results`` to ``out``, a .png, .svg or .pdf file. Raises ResultsError or GossamerError."""
     if out.suffix not in SUFFIXES:
         raise GossamerError(
             f"cannot draw into {out}",
-            why=f"the kind of picture follows from the name, which must end in {', '.join(SUFFIXES)}",
+            why=f"the file name determines the image format and must end in {', '.join(SUFFIXES)}",
             fix=f"--out {out.with_suffix('.png')}",
         )
     scenario = parse_scenario(read_header(results).scenario, origin=f"in {results}")
-    story = read_story(results, scenario)
-    figure = _figure(story, scenario)
+    data = read_story(results, scenario)
+    figure = _figure(data, scenario)
     try:
         with rc_context({"svg.fonttype": "none", "svg.hashsalt": scenario.name}):
             figure.savefig(out, dpi=DPI, metadata={"Date": None} if out.suffix == ".svg" else None)
     except OSError as error:
         raise GossamerError(
             f"cannot write {out}: {error.strerror}",
-            why="the picture has to go somewhere",
+            why="the plot is saved to this file",
             fix="name a file in a folder that exists: --out FILE.png",
         ) from error
 
 
-# --- drawing ------------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True)
-class _Look:
-    """How one group is drawn."""
-
+class _GroupStyle:
     group: Group
     colour: str
-    style: str
+    dash: str
     banded: bool
 
 
-def _figure(story: Story, scenario: Scenario) -> Figure:
+def _figure(data: Story, scenario: Scenario) -> Figure:
     figure = Figure(figsize=INCHES, dpi=DPI, layout="constrained")
-    bars, marks = _faults(story)
+    bars, marks = _faults(data)
     kinds = sorted([*bars, *(kind for kind in marks if kind not in bars)], key=lambda kind: kind != COMMIT)
-    labelled = any(moment.accuracies for moments in story.moments.values() for moment in moments.values())
+    labelled = any(moment.accuracies for moments in data.moments.values() for moment in moments.values())
     heights = {"loss": 3.0} | ({"accuracy": 2.2} if labelled else {})
     heights |= {"dispersion": 1.6, "rate": 1.6, "members": 1.6, "faults": 0.35 + 0.24 * max(1, len(kinds))}
     panels = dict(
@@ -96,21 +89,21 @@ def _figure(story: Story, scenario: Scenario) -> Figure:
             strict=True,
         )
     )
-    for number, (group, moments) in enumerate(story.moments.items()):
-        look = _Look(
+    for number, (group, moments) in enumerate(data.moments.items()):
+        style = _GroupStyle(
             group=group,
             colour=COLOURS[number % len(COLOURS)],
-            style=STYLES[number // len(COLOURS) % len(STYLES)],
-            banded=len(story.moments) <= BANDS_MAX,
+            dash=STYLES[number // len(COLOURS) % len(STYLES)],
+            banded=len(data.moments) <= BANDS_MAX,
         )
-        _draw_spread(panels["loss"], moments, "losses", look)
-        _draw_merged(panels["loss"], moments, "merged_losses", look)
-        _draw_spread(panels["dispersion"], moments, "dispersions", look)
-        _draw_spread(panels["rate"], moments, "rates", look)
-        _draw_members(panels["members"], moments, look)
+        _draw_spread(panels["loss"], moments, "losses", style)
+        _draw_merged(panels["loss"], moments, "merged_losses", style)
+        _draw_spread(panels["dispersion"], moments, "dispersions", style)
+        _draw_spread(panels["rate"], moments, "rates", style)
+        _draw_members(panels["members"], moments, style)
         if labelled:
-            _draw_spread(panels["accuracy"], moments, "accuracies", look)
-            _draw_merged(panels["accuracy"], moments, "merged_accuracies", look)
+            _draw_spread(panels["accuracy"], moments, "accuracies", style)
+            _draw_merged(panels["accuracy"], moments, "merged_accuracies", style)
     for name, (label, what) in _PANELS.items():
         if name in panels:
             _label(panels[name], label, what)
@@ -121,51 +114,51 @@ def _figure(story: Story, scenario: Scenario) -> Figure:
     panels["members"].set_ylim(bottom=0)
     panels["members"].yaxis.set_major_locator(MaxNLocator(integer=True, nbins=5))
     _draw_faults(panels["faults"], kinds, bars, marks)
-    panels["faults"].set_title(f"what happened in {story.first}", loc="left", fontsize=8, color="#555555")
-    _draw_phases(panels.values(), story)
-    _time_axis(panels["faults"], story.ends_s)
-    if len(story.moments) > 1:
+    panels["faults"].set_title(f"what happened in {data.first}", loc="left", fontsize=8, color="#555555")
+    _draw_phases(panels.values(), data)
+    _time_axis(panels["faults"], data.ends_s)
+    if len(data.moments) > 1:
         handles = panels["loss"].get_legend_handles_labels()
         figure.legend(*handles, loc="outside right upper", fontsize=8, frameon=False)
     figure.align_ylabels(list(panels.values()))
-    figure.suptitle(_title(story, scenario), x=0.01, ha="left", fontsize=11, fontweight="bold")
+    figure.suptitle(_title(data, scenario), x=0.01, ha="left", fontsize=11, fontweight="bold")
     return figure
 
 
-_SPREAD = "median of the nodes; band: 10 % to 90 % of them; thin: of the average of their weights"
+_SPREAD = "median over nodes; band: 10th to 90th percentile; thin line: averaged weights"
 
 _PANELS = {
     "loss": ("loss", _SPREAD),
     "accuracy": ("accuracy", _SPREAD),
-    "dispersion": ("dispersion", "how far the nodes' weights are from their mean, relative"),
+    "dispersion": ("dispersion", "relative distance of the nodes' weights from their mean"),
     "rate": ("sent per node", "bytes per second, mean over the nodes that are up"),
-    "members": ("machines", "line: up; dashed: believed alive, median; dotted: by the node that sees fewest"),
+    "members": ("machines", "solid: up; dashed: believed alive, median over nodes; dotted: minimum"),
 }
-"""What stands at the side of a panel, and above it."""
+"""The y-axis label and the title of each panel."""
 
 
-def _draw_spread(axes: Axes, moments: dict[float, Moment], name: str, look: _Look) -> None:
-    """The median over time, and the band within which 80 % lie."""
+def _draw_spread(axes: Axes, moments: dict[float, Moment], name: str, style: _GroupStyle) -> None:
+    """Draw the median over time, with a band from the 10th to the 90th percentile."""
     times = list(moments)
     values = [getattr(moment, name) for moment in moments.values()]
     if not any(values):
         return
     low, middle, high = np.array([np.percentile(some or [math.nan], (10, 50, 90)) for some in values]).T
-    axes.plot(times, middle, label=look.group, linewidth=1.4, color=look.colour, linestyle=look.style)
-    if look.banded:
-        axes.fill_between(times, low, high, color=look.colour, alpha=0.18, linewidth=0)
+    axes.plot(times, middle, label=style.group, linewidth=1.4, color=style.colour, linestyle=style.dash)
+    if style.banded:
+        axes.fill_between(times, low, high, color=style.colour, alpha=0.18, linewidth=0)
 
 
-def _draw_merged(axes: Axes, moments: dict[float, Moment], name: str, look: _Look) -> None:
-    """What averaging at that moment would come to; nothing where nobody measured it."""
+def _draw_merged(axes: Axes, moments: dict[float, Moment], name: str, style: _GroupStyle) -> None:
+    """Draw the averaged model's metric over time, if it was measured."""
     if not any(values := [getattr(moment, name) for moment in moments.values()]):
         return
     merged = [statistics.median(some or [math.nan]) for some in values]
-    axes.plot(list(moments), merged, color=look.colour, linestyle=look.style, linewidth=0.7)
+    axes.plot(list(moments), merged, color=style.colour, linestyle=style.dash, linewidth=0.7)
 
 
-def _draw_members(axes: Axes, moments: dict[float, Moment], look: _Look) -> None:
-    colour = look.colour
+def _draw_members(axes: Axes, moments: dict[float, Moment], style: _GroupStyle) -> None:
+    colour = style.colour
     times = list(moments)
     axes.plot(
         times, [statistics.fmean(moment.up) for moment in moments.values()], color=colour, linewidth=1.6
@@ -176,7 +169,7 @@ def _draw_members(axes: Axes, moments: dict[float, Moment], look: _Look) -> None
 
 
 def _draw_faults(axes: Axes, kinds: Sequence[str], bars: Bars, marks: dict[str, list[float]]) -> None:
-    """A row for each kind: bars for what lasts, marks for what does not."""
+    """Draw one row per kind of event, with bars for intervals and ticks for instants."""
     for row, kind in enumerate(kinds):
         colour = "#009E73" if kind == COMMIT else "#D55E00"
         spans = [(begins_s, ends_s - begins_s) for begins_s, ends_s in bars.get(kind, ())]
@@ -196,12 +189,12 @@ def _draw_faults(axes: Axes, kinds: Sequence[str], bars: Bars, marks: dict[str, 
     axes.tick_params(axis="y", length=0)
 
 
-def _draw_phases(panels: Iterable[Axes], story: Story) -> None:
-    """The liveness phase as a shade over all panels."""
-    for event in story.events:
+def _draw_phases(panels: Iterable[Axes], data: Story) -> None:
+    """Shade the liveness phase in all panels."""
+    for event in data.events:
         if event.what == "phase":
             for number, axes in enumerate(panels):
-                axes.axvspan(event.at_s, story.ends_s, color="#000000", alpha=0.06, linewidth=0)
+                axes.axvspan(event.at_s, data.ends_s, color="#000000", alpha=0.06, linewidth=0)
                 if not number:
                     axes.text(
                         event.at_s, 0.99, " no more faults", transform=axes.get_xaxis_transform(),
@@ -209,32 +202,32 @@ def _draw_phases(panels: Iterable[Axes], story: Story) -> None:
                     )  # fmt: skip
 
 
-def _faults(story: Story) -> tuple[Bars, dict[str, list[float]]]:
-    """What lasted, and what was over at once; merges are among the latter, above everything."""
+def _faults(data: Story) -> tuple[Bars, dict[str, list[float]]]:
+    """Return the intervals and the instants of events, by kind. Commits are instants and come first."""
     marks: dict[str, list[float]] = defaultdict(list)
     bars: Bars = defaultdict(list)
-    for event in story.events:
+    for event in data.events:
         if event.what == COMMIT:
             marks[COMMIT].append(event.at_s)
-    for event in story.events:
-        if event.what in QUIET:
+    for event in data.events:
+        if event.what in NON_FAULTS:
             continue
-        if event.what in MOMENTS:
+        if event.what in INSTANTANEOUS:
             marks[event.what].append(event.at_s)
         elif event.what in DOWN and event.until_s is None:
             for machine in event.machines:
-                if (back_s := _back_s(story, machine, event.at_s)) is None:
+                if (restart_s := _restart_time_s(data, machine, event.at_s)) is None:
                     marks[event.what].append(event.at_s)
                 else:
-                    bars[event.what].append((event.at_s, back_s))
+                    bars[event.what].append((event.at_s, restart_s))
         else:
-            bars[event.what].append((event.at_s, story.ends_s if event.until_s is None else event.until_s))
+            bars[event.what].append((event.at_s, data.ends_s if event.until_s is None else event.until_s))
     return bars, marks
 
 
-def _back_s(story: Story, machine: int, down_s: float) -> float | None:
-    """When a machine that went down was started again; None if it never was."""
-    starts = (event for event in story.events if event.what == "start" and machine in event.machines)
+def _restart_time_s(data: Story, machine: int, down_s: float) -> float | None:
+    """Return when a machine first restarted after ``down_s``, or None if it never did."""
+    starts = (event for event in data.events if event.what == "start" and machine in event.machines)
     return next((event.at_s for event in starts if event.at_s > down_s), None)
 
 
@@ -248,7 +241,7 @@ def _label(axes: Axes, name: str, what: str) -> None:
 
 
 def _scale(axes: Axes) -> None:
-    """Logarithmic where what is drawn spans more than a decade."""
+    """Use a logarithmic y-axis if the values span more than a decade."""
     values: list[NDArray[np.float64]] = [
         np.asarray(line.get_ydata(), dtype=float) for line in axes.get_lines()
     ]
@@ -276,7 +269,7 @@ def _time_axis(axes: Axes, ends_s: float) -> None:
 
 
 def _bytes_axis(axes: Axes) -> None:
-    """Round numbers of the unit that fits."""
+    """Put the y-axis ticks at round numbers of a suitable unit."""
     top = axes.get_ylim()[1]
     unit, size = next(((unit, size) for unit, size in _UNITS if top >= 2 * size), _UNITS[-1])
     ticks = MaxNLocator(nbins=4).tick_values(0, top / size)
@@ -287,8 +280,8 @@ def _bytes_axis(axes: Axes) -> None:
 _UNITS = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1))
 
 
-def _title(story: Story, scenario: Scenario) -> str:
-    ended = {verdict: count for verdict, count in story.verdicts.items() if count}
+def _title(data: Story, scenario: Scenario) -> str:
+    ended = {verdict: count for verdict, count in data.verdicts.items() if count}
     match sum(ended.values()):
         case 0:
             seeds = "no seed has ended"

@@ -1,11 +1,10 @@
-"""Many seeds of a scenario, and of its variants, in processes beside each other: one after the other into one file.
+"""Run many seeds and variants of a scenario in parallel worker processes, and write one results file.
 
-Owns the worker processes, what becomes of a seed whose worker fails, and the order of the lines: header first, then
-seed for seed in the order of the jobs, however many run at once. What a seed does is ``netsim.run.runner``'s; the
-parent process never imports it, nor torch.
+The file has the header and then each seed's lines in job order, regardless of the parallelism. The parent
+process imports neither ``netsim.run.runner`` nor torch.
 
-A worker that raises or dies costs that seed, which counts as failed, and is replaced. Ctrl-C reaches the parent alone;
-it ends the workers and keeps every seed that was finished.
+If a worker raises or dies, its seed counts as failed, and a dead worker is replaced. Ctrl-C reaches only the
+parent, which ends the workers and keeps all finished seeds.
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ from gossamer.netsim.results import Event, Failure, Header, Sample, SeedResult, 
 from gossamer.netsim.scenario import Scenario
 
 RUNNER = "gossamer.netsim.run.runner"
-"""The module that simulates; see ``Runner``."""
+"""The module that runs a seed. See ``Runner``."""
 
 AHEAD_MAX = 16
-"""Finished seeds that may wait in memory for an earlier one, for each process."""
+"""The number of finished seeds per process that may wait in memory for an earlier one."""
 POLL_S = 0.5
-"""How often Ctrl-C is looked for at the least; reports wake the parent at once."""
+"""The longest delay before the parent handles Ctrl-C. Reports wake it immediately."""
 EXIT_S_MAX = 2.0
-"""A worker that has been told to end is killed after this long."""
+"""A terminated worker is killed if it has not exited after this long."""
 
 
 class Runner(Protocol):
-    """What a module must have to simulate: ``netsim.run.runner``, or a test's."""
+    """The interface of the module that runs a seed: ``netsim.run.runner``, or a fake in tests."""
 
     def run_seed(
         self,
@@ -59,27 +58,27 @@ class Runner(Protocol):
         """Run one seed to its end, or to ``until_s``."""
 
     def plan(self, scenario: Scenario, seed: int) -> dict[str, Any]:
-        """What ``seed`` decides about ``scenario``, without running it."""
+        """Return the random choices of ``seed``, without running it."""
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """One seed of one variant; ``scenario`` is what is run, the variant's changes applied."""
+    """One seed of one variant. ``scenario`` already has the variant's overrides."""
 
     scenario: Scenario
     seed: int
     variant: str = ""
     trace: str | None = None
-    """The file that the trace goes to, if any."""
+    """The path of the trace file, if any."""
 
 
 class View(Protocol):
-    """Is told how a campaign gets on."""
+    """Receives the progress of a campaign."""
 
     def progress(self, job: Job, virtual_s: float) -> None:
-        """``job`` has come so far."""
+        """Report the virtual time that ``job`` has reached."""
 
     def finished(self, result: SeedResult) -> None:
-        """A seed has ended; called in the order in which seeds end."""
+        """Report a finished seed. Calls come in order of completion."""
 
 
 def run_campaign(
@@ -91,45 +90,46 @@ def run_campaign(
     view: View,
     runner: str = RUNNER,
 ) -> list[SeedResult]:
-    """Run ``jobs`` in so many ``processes``, writing all lines to ``out``; results are in the order of the jobs.
+    """Run ``jobs`` in ``processes`` workers, write all lines to ``out``, and return the results in job order.
 
-    Raises ScenarioError if the runner refuses a scenario, OSError if ``out`` cannot be written, KeyboardInterrupt on
-    Ctrl-C; in each case what was finished is in ``out``, which keeps what it has until the first seed has ended.
+    Raises ScenarioError if the runner rejects a scenario, OSError if ``out`` cannot be written, and
+    KeyboardInterrupt on Ctrl-C. In each case the finished seeds are in ``out``. Its old contents are replaced
+    only once the first seed finishes.
     """
     processes = min(processes, len(jobs))
     waiting = deque(enumerate(jobs))
     workers: list[_Worker] = []
     holds_results = out.is_file() and out.stat().st_size > 0
     with out.open("ab") as file:
-        ready = _InOrder(file, encode_line(header), replaces=holds_results)
+        writer = _OrderedWriter(file, encode_line(header), replaces=holds_results)
         try:
-            while ready.next < len(jobs):
-                _hand_out(waiting, workers, processes, runner, before=ready.next + AHEAD_MAX * processes)
-                for worker in _reporting(workers):
+            while writer.next < len(jobs):
+                _assign_jobs(waiting, workers, processes, runner, before=writer.next + AHEAD_MAX * processes)
+                for worker in _workers_with_reports(workers):
                     assert worker.job is not None
-                    match worker.take():
+                    match worker.receive():
                         case _Reached(virtual_s=virtual_s):
                             view.progress(worker.job, virtual_s)
                         case _Refused(what=what, why=why, fix=fix):
                             raise ScenarioError(what, why=why, fix=fix)
                         case _Done() as done:
-                            ready.add(worker.number, done)
+                            writer.add(worker.number, done)
                             view.finished(done.result)
                             worker.job = None
                             if not worker.alive:
                                 worker.end()
                                 workers.remove(worker)
         finally:
-            ready.flush()
+            writer.flush()
             for worker in workers:
                 worker.end()
-    return ready.results
+    return writer.results
 
 
-def _hand_out(
+def _assign_jobs(
     waiting: deque[tuple[int, Job]], workers: list[_Worker], processes: int, runner: str, *, before: int
 ) -> None:
-    """Give each idle worker a job, of those with a number below ``before``, and start workers that are missing."""
+    """Assign waiting jobs numbered below ``before`` to idle workers, starting workers as needed."""
     while waiting and waiting[0][0] < before:
         idle = next((worker for worker in workers if worker.job is None), None)
         if idle is None:
@@ -137,28 +137,28 @@ def _hand_out(
                 return
             idle = _Worker(runner)
             workers.append(idle)
-        idle.give(*waiting.popleft())
+        idle.assign(*waiting.popleft())
 
 
-def _reporting(workers: Sequence[_Worker]) -> list[_Worker]:
+def _workers_with_reports(workers: Sequence[_Worker]) -> list[_Worker]:
     readable = wait([worker.pipe for worker in workers if worker.job is not None], timeout=POLL_S)
     return [worker for worker in workers if worker.pipe in readable]
 
 
 class _Began(msgspec.Struct, tag=True):
-    """The worker has drawn what the seed decides."""
+    """The worker has made the seed's random choices."""
 
     drawn: dict[str, Any]
 
 
 class _Reached(msgspec.Struct, tag=True):
-    """The seed has come so far."""
+    """The seed has reached this virtual time."""
 
     virtual_s: float
 
 
 class _Refused(msgspec.Struct, tag=True):
-    """The runner says that the scenario is impossible, before anything ran."""
+    """The runner rejected the scenario before running anything."""
 
     what: str
     why: str
@@ -166,7 +166,7 @@ class _Refused(msgspec.Struct, tag=True):
 
 
 class _Done(msgspec.Struct, tag=True):
-    """The seed has ended; ``lines`` are all that it wrote, the result's line included."""
+    """The seed has finished. ``lines`` is all of its output, including the result line."""
 
     lines: bytes
     result: SeedResult
@@ -175,10 +175,10 @@ class _Done(msgspec.Struct, tag=True):
 _Report: TypeAlias = _Began | _Reached | _Refused | _Done
 
 
-class _InOrder:
-    """Writes what seeds wrote in the order of the jobs, behind ``header``.
+class _OrderedWriter:
+    """Writes ``header`` and then the output of seeds in job order.
 
-    ``replaces``: the file holds earlier results, which go once there are others.
+    If ``replaces`` is true, the file holds older results, which are truncated when the first new seed is written.
     """
 
     def __init__(self, file: BinaryIO, header: bytes, *, replaces: bool) -> None:
@@ -193,14 +193,14 @@ class _InOrder:
         self.results: list[SeedResult] = []
 
     def add(self, number: int, done: _Done) -> None:
-        """The seed of job ``number`` has ended."""
+        """Queue the output of job ``number``, and write everything that is now in order."""
         self._early[number] = done
         while self.next in self._early:
             self._put(self.next)
             self.next += 1
 
     def flush(self) -> None:
-        """Write what still waits for seeds that will not end any more."""
+        """Write the queued output that is waiting for seeds that will never finish."""
         for number in sorted(self._early):
             self._put(number)
 
@@ -220,35 +220,34 @@ class _InOrder:
 
 
 class _Worker:
-    """The parent's side of one process."""
+    """The parent's handle on a worker process."""
 
     def __init__(self, runner: str) -> None:
         context = multiprocessing.get_context("spawn")
-        self.pipe, theirs = context.Pipe()
-        self._process = context.Process(target=_work, args=(theirs, runner), daemon=True)
-        with _interrupts_held_back():
+        self.pipe, child_end = context.Pipe()
+        self._process = context.Process(target=_work, args=(child_end, runner), daemon=True)
+        with _sigint_blocked():
             self._process.start()
-        theirs.close()  # else the end of the process would not be the end of the pipe
+        child_end.close()  # otherwise the worker's exit would not close the pipe
         self.job: Job | None = None
         self.number = -1
         self._drawn: dict[str, Any] = {}
         self._reached_s = 0.0
 
-    def give(self, number: int, job: Job) -> None:
-        """Start on ``job``, the one with this number."""
+    def assign(self, number: int, job: Job) -> None:
         self.number, self.job = number, job
         self._drawn, self._reached_s = {}, 0.0
-        with contextlib.suppress(OSError):  # dead: found, and told, where its report is awaited
+        with contextlib.suppress(OSError):  # a dead worker is detected and reported by ``receive``
             self.pipe.send_bytes(msgspec.msgpack.encode(job))
 
-    def take(self) -> _Report:
-        """The next report; if there will be none, that the seed failed with its process."""
+    def receive(self) -> _Report:
+        """Return the next report, or a failed result if the process has died."""
         assert self.job is not None
         try:
             report: _Report = _REPORTS.decode(self.pipe.recv_bytes())
         except (EOFError, OSError):
             self._process.join(EXIT_S_MAX)
-            what = _ended_by(self._process.exitcode)
+            what = _describe_exit(self._process.exitcode)
             return _failed(self.job, "process", what, self._drawn, self._reached_s)
         if isinstance(report, _Began):
             self._drawn = report.drawn
@@ -258,11 +257,10 @@ class _Worker:
 
     @property
     def alive(self) -> bool:
-        """Whether the process still runs."""
         return self._process.is_alive()
 
     def end(self) -> None:
-        """End the process, whatever it is doing."""
+        """Terminate the process, and kill it if it does not exit."""
         self._process.terminate()
         self._process.join(EXIT_S_MAX)
         if self._process.is_alive():
@@ -276,8 +274,8 @@ _JOBS = msgspec.msgpack.Decoder(Job)
 
 
 def _work(pipe: Connection, runner: str) -> None:
-    """A worker process: one job after the other, until the parent is gone."""
-    os.environ["OMP_NUM_THREADS"] = "1"  # processes are the parallelism; read when torch is imported
+    """Run jobs in a worker process until the parent exits."""
+    os.environ["OMP_NUM_THREADS"] = "1"  # one thread per process; torch reads this on import
     module: Runner = importlib.import_module(runner)
     with contextlib.suppress(EOFError, BrokenPipeError):
         while True:
@@ -315,7 +313,9 @@ def _simulate(job: Job, runner: Runner, pipe: Connection) -> _Done | _Refused:
     except Exception as error:
         if isinstance(error, GossamerError) and not lines and not reached_s:
             return _Refused(error.what, error.why, error.fix)
-        failed = _failed(job, "simulator", _described(error), drawn, reached_s, time.perf_counter() - began_s)
+        failed = _failed(
+            job, "simulator", _describe_error(error), drawn, reached_s, time.perf_counter() - began_s
+        )
         return _Done(bytes(lines) + failed.lines, failed.result)
     return _Done(bytes(lines), result)
 
@@ -338,24 +338,24 @@ def _failed(
     return _Done(encode_line(result), result)
 
 
-def _described(error: BaseException) -> str:
-    """An error in one line: what, and where it was raised."""
+def _describe_error(error: BaseException) -> str:
+    """Format an error and the place where it was raised on one line."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     where = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__}: {error} ({Path(where.filename).name}:{where.lineno})"
 
 
-def _ended_by(exit_code: int | None) -> str:
+def _describe_exit(exit_code: int | None) -> str:
     if exit_code is not None and exit_code < 0:
         return f"the process was ended by {signal.Signals(-exit_code).name}"
-    return f"the process ended by itself, with exit code {exit_code}"
+    return f"the process exited with exit code {exit_code}"
 
 
 @contextlib.contextmanager
-def _interrupts_held_back() -> Iterator[None]:
-    """Children started within inherit that Ctrl-C does not reach them; here it arrives at the end of the block."""
-    resource_tracker.ensure_running()  # which the first child would start first, letting interrupts through again
+def _sigint_blocked() -> Iterator[None]:
+    """Block SIGINT, so that children started in the block never receive it. The parent receives it afterwards."""
+    resource_tracker.ensure_running()  # otherwise the first child starts it, which unblocks SIGINT
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield

@@ -1,8 +1,8 @@
-"""What goes wrong in a world, and that it ends: carries out the strikes of a plan, the arrivals and the churn.
+"""Fault injection: carry out a plan's scheduled faults, machine arrivals and churn.
 
-Owns the tasks of a scenario. Each strike undoes itself: after its time, and at the latest when it is cancelled because
-the safety phase is over. Everything that happens is told to ``tell`` as an event. Decides nothing in advance, which is
-``netsim.plan.draw``'s; what is only known then (who is up) is drawn from the strike's own generator.
+Each fault undoes itself when its time is up, or when it is cancelled at the end of the safety phase.
+Everything that happens is recorded as an event. ``netsim.plan.draw`` makes the choices that are possible in
+advance. Choices that depend on the current state, such as which machines are up, use the fault's own RNG.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.links import PartOf
 from gossamer.netsim.world.world import Machine, World
 
-Tell = Callable[[str, Sequence[int], str, float | None], None]
-"""Told what happened, to which machines, in what words, and until when."""
-Ailment: TypeAlias = Slow | Throttle | DiskFull | DiskSlow
-"""What makes hardware worse for as long as it lasts."""
+RecordEvent = Callable[[str, Sequence[int], str, float | None], None]
+"""Records an event, given its kind, machines, detail and end time."""
+Degradation: TypeAlias = Slow | Throttle | DiskFull | DiskSlow
+"""A fault that degrades a machine's hardware while it lasts."""
 
 
 class Faults:
-    """The tasks of one scenario in one world."""
+    """Injects the faults of one scenario into one world."""
 
     def __init__(
         self,
@@ -56,32 +56,32 @@ class Faults:
         plan: Plan,
         *,
         seed: int,
-        tell: Tell,
+        tell: RecordEvent,
         add_machine: Callable[[], Machine],
         neighbours: Callable[[int], Sequence[int]],
     ) -> None:
-        """``neighbours``: of a machine in the topology, by number."""
+        """``neighbours`` maps a machine's number to its neighbours in the topology."""
         self._world = world
         self._scenario = scenario
         self._plan = plan
         self._seed = seed
-        self._tell = tell
+        self._record_event = tell
         self._add_machine = add_machine
         self._neighbours = neighbours
-        self._going_on = 0
-        self._ailing: dict[int, list[tuple[Ailment, float]]] = {}
-        """By machine, what ails it now and how badly: strikes of one kind may overlap."""
+        self._active_faults = 0
+        self._degradations: dict[int, list[tuple[Degradation, float]]] = {}
+        """Each machine's active degradations and their severities. Faults of the same kind may overlap."""
 
     async def run(self) -> None:
-        """Everything up to the end of the safety phase; returns once nothing is left to go wrong."""
+        """Run arrivals, faults and churn until they finish or the safety phase is cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._arrive)
             for strike in self._plan.strikes:
-                nursery.start_soon(self._strike, strike)
+                nursery.start_soon(self._inject, strike)
             if self._plan.churn_per_hour:
                 nursery.start_soon(self._churn, nursery)
 
-    # --- coming and going -------------------------------------------------------------------------------------
+    # --- arrivals and churn -----------------------------------------------------------------------------------
 
     async def _arrive(self) -> None:
         scenario, arrivals = self._scenario, self._scenario.arrivals
@@ -100,7 +100,7 @@ class Faults:
                 self._switch_on(machine, generator(self._seed, "arrival", number))
 
     def _switch_on(self, machine: Machine, rng: random.Random) -> None:
-        """Start a machine: one that was there before with what it has, a new one told of some that are up."""
+        """Start a machine. A new one gets bootstrap peers, and a returning one uses those it had."""
         if machine.wanted:
             return
         known: list[int] | None = None
@@ -109,7 +109,7 @@ class Faults:
             known = [0]
             if up and (self._scenario.arrivals.bootstrap == "random" or 0 not in up):
                 known = rng.sample(up, min(3, len(up)))
-        self._tell("start", [machine.number], "", None)
+        self._record_event("start", [machine.number], "", None)
         self._world.switch_on(machine.number, bootstrap=known)
 
     async def _churn(self, nursery: trio.Nursery) -> None:
@@ -120,12 +120,12 @@ class Faults:
             await trio.sleep(rng.expovariate(self._plan.churn_per_hour * len(machines) / 3600))
             machine = rng.choice(machines)
             if machine.node is None:
-                continue  # Each machine that is up leaves at the rate given, whoever else is.
+                continue  # This keeps each running machine's departure rate independent of how many are up.
             away_s = drawn(rng, churn.away_s, logarithmic=True)
-            violent = rng.random() < churn.killed
-            how = ("kill" if rng.random() < 0.5 else "power-cut") if violent else "leave"
+            abrupt = rng.random() < churn.killed
+            how = ("kill" if rng.random() < 0.5 else "power-cut") if abrupt else "leave"
             replaced = rng.random() < churn.replaced
-            self._tell(how, [machine.number], "churn" + (", for good" if replaced else ""), None)
+            self._record_event(how, [machine.number], "churn" + (", for good" if replaced else ""), None)
             nursery.start_soon(self._depart, machine, how, away_s, replaced, random.Random(rng.random()))
 
     async def _depart(
@@ -144,24 +144,24 @@ class Faults:
         else:
             self._world.power_cut(machine.number)
 
-    # --- strikes ----------------------------------------------------------------------------------------------
+    # --- scheduled faults -------------------------------------------------------------------------------------
 
-    async def _strike(self, strike: Strike) -> None:
+    async def _inject(self, strike: Strike) -> None:
         await trio.sleep_until(strike.at_s)
         rng = generator(self._seed, "strike", strike.name)
         targets = self._targets(strike, rng)
         until_s = strike.at_s + strike.for_s if strike.for_s else None
         kind = strike.fault.__struct_config__.tag
         about = ATTACKERS[strike.fault.attacker].about if isinstance(strike.fault, Attack) else ""
-        self._tell(str(kind), [machine.number for machine in targets], about, until_s)
-        with self._disturbance():
+        self._record_event(str(kind), [machine.number for machine in targets], about, until_s)
+        with self._fault_active():
             await self._carry_out(strike, targets, rng)
 
     def _targets(self, strike: Strike, rng: random.Random) -> list[Machine]:
         fault = strike.fault
         if isinstance(fault, Join | Attack):
             return [self._add_machine() for _ in range(fault.count if isinstance(fault, Join) else 1)]
-        # Who strikes a hostile member would start it again when its time is over, or wait for it for ever.
+        # Skip attackers. A fault would restart one after its attack ended, or would wait for it forever.
         up = [machine for machine in self._world.up() if machine.honest]
         if fault.machines:
             named: set[object] = set()
@@ -171,7 +171,7 @@ class Faults:
         count = math.ceil(fault.share * len(up)) if fault.share else max(1, fault.count)
         count = min(count, len(up))
         if fault.pick == "hubs":
-            # Shuffled first: whom a tie spares is chance, and not who came first.
+            # Shuffle first, so that ties are broken randomly and not by machine number.
             shuffled = rng.sample(up, len(up))
             chosen = sorted(shuffled, key=lambda machine: -len(self._neighbours(machine.number)))[:count]
         else:
@@ -179,15 +179,15 @@ class Faults:
         return sorted(chosen, key=lambda machine: machine.number)
 
     @contextlib.contextmanager
-    def _disturbance(self) -> Iterator[None]:
-        """The world is not calm within."""
-        self._going_on += 1
+    def _fault_active(self) -> Iterator[None]:
+        """Mark the world as having an active fault for the duration of the block."""
+        self._active_faults += 1
         self._world.calm_since_s = None
         try:
             yield
         finally:
-            self._going_on -= 1
-            if not self._going_on:
+            self._active_faults -= 1
+            if not self._active_faults:
                 self._world.calm_since_s = trio.current_time()
 
     async def _carry_out(self, strike: Strike, targets: list[Machine], rng: random.Random) -> None:
@@ -201,7 +201,7 @@ class Faults:
             case Partition():
                 await self._partition(fault, targets, for_s, rng)
             case Stall():
-                alone = {machine.peer: place for place, machine in enumerate(targets)}
+                alone = {machine.peer: index for index, machine in enumerate(targets)}
                 await self._split(lambda peer: alone.get(peer, len(alone)), for_s)
             case Break():
                 for machine in targets:
@@ -209,13 +209,13 @@ class Faults:
             case Suspend():
                 await self._suspend(targets, for_s)
             case Slow():
-                await self._ail(fault, targets, [drawn(rng, fault.times)] * len(targets), for_s)
+                await self._degrade(fault, targets, [drawn(rng, fault.times)] * len(targets), for_s)
             case Throttle():
-                await self._ail(fault, targets, [drawn(rng, fault.bytes_per_s)] * len(targets), for_s)
+                await self._degrade(fault, targets, [drawn(rng, fault.bytes_per_s)] * len(targets), for_s)
             case DiskFull():
-                await self._ail(fault, targets, [0.0] * len(targets), for_s)
+                await self._degrade(fault, targets, [0.0] * len(targets), for_s)
             case DiskSlow():
-                await self._ail(fault, targets, [drawn(rng, fault.operation_s) for _ in targets], for_s)
+                await self._degrade(fault, targets, [drawn(rng, fault.operation_s) for _ in targets], for_s)
             case BitFlip():
                 for machine in targets:
                     machine.disk.flip_random_bit(rng)
@@ -234,7 +234,7 @@ class Faults:
                 self._switch_on(machine, rng)
 
     async def _crash(self, targets: list[Machine], operation: int, for_s: float, rng: random.Random) -> None:
-        """The power goes in the midst of a disk operation of each that does not await its own already."""
+        """Cut each target's power during a disk operation, unless a crash is already pending on it."""
         async with trio.open_nursery() as nursery:
             for machine in targets:
                 before, own = rng.random() < 0.5, random.Random(rng.random())
@@ -248,11 +248,11 @@ class Faults:
             return
         down = trio.Event()
 
-        def pull_the_plug() -> None:
+        def cut_power() -> None:
             down.set()
             self._world.power_cut(machine.number)
 
-        at_operation(disk, disk.operations + 1 + operation, "before" if before else "after", pull_the_plug)
+        at_operation(disk, disk.operations + 1 + operation, "before" if before else "after", cut_power)
         try:
             await down.wait()
         finally:
@@ -270,13 +270,13 @@ class Faults:
             self._world.network.heal([cut])
 
     def _parts(self, fault: Partition, targets: list[Machine], rng: random.Random) -> PartOf:
-        """Whoever comes later is in one of them too, or it would relay between them."""
+        """Assign every peer to a side, including later joiners, which would otherwise relay between the sides."""
         if fault.machines or fault.count or fault.share:
             cut_off = {machine.peer for machine in targets}
             return lambda peer: int(peer not in cut_off)
-        everybody = list(self._world.machines)
-        rng.shuffle(everybody)
-        parts = {machine.peer: place % fault.parts for place, machine in enumerate(everybody)}
+        machines = list(self._world.machines)
+        rng.shuffle(machines)
+        parts = {machine.peer: index % fault.parts for index, machine in enumerate(machines)}
         return lambda peer: parts.get(peer, zlib.crc32(peer.encode()) % fault.parts)
 
     async def _partition(
@@ -298,27 +298,27 @@ class Faults:
             for machine in targets:
                 machine.compute.resume()
 
-    async def _ail(
-        self, fault: Ailment, targets: list[Machine], amounts: Sequence[float], for_s: float
+    async def _degrade(
+        self, fault: Degradation, targets: list[Machine], amounts: Sequence[float], for_s: float
     ) -> None:
-        """Have ``fault`` hold for each machine with its amount."""
+        """Apply ``fault`` to each target with the corresponding severity, for ``for_s`` seconds."""
         for machine, amount in zip(targets, amounts, strict=True):
-            self._ailing.setdefault(machine.number, []).append((fault, amount))
-            self._settle(machine)
+            self._degradations.setdefault(machine.number, []).append((fault, amount))
+            self._update_hardware(machine)
         try:
             await trio.sleep(for_s or math.inf)
         finally:
             for machine, amount in zip(targets, amounts, strict=True):
-                self._ailing[machine.number].remove((fault, amount))
-                self._settle(machine)
+                self._degradations[machine.number].remove((fault, amount))
+                self._update_hardware(machine)
 
-    def _settle(self, machine: Machine) -> None:
-        """Make the hardware what it is, less what ails it now: the worst of each kind."""
+    def _update_hardware(self, machine: Machine) -> None:
+        """Reset a machine's hardware to its baseline, degraded by the worst active fault of each kind."""
         own = hardware(self._scenario, self._seed, machine.number)
-        ailing = self._ailing[machine.number]
+        active = self._degradations[machine.number]
 
-        def amounts(kind: type[Ailment]) -> list[float]:
-            return [amount for fault, amount in ailing if isinstance(fault, kind)]
+        def amounts(kind: type[Degradation]) -> list[float]:
+            return [amount for fault, amount in active if isinstance(fault, kind)]
 
         machine.compute.slowness = own.slowness * max(amounts(Slow), default=1.0)
         machine.disk.operation_s = max([own.disk_s, *amounts(DiskSlow)])
@@ -330,8 +330,8 @@ class Faults:
         )
 
     async def _join(self, targets: list[Machine], for_s: float, rng: random.Random) -> None:
-        for place, machine in enumerate(targets):
-            if place:
+        for index, machine in enumerate(targets):
+            if index:
                 await trio.sleep(for_s / (len(targets) - 1))
             self._switch_on(machine, rng)
 

@@ -1,11 +1,8 @@
-"""One seed of a scenario, from nothing to its result: builds the world, lets it run, looks at it, and judges.
+"""Run one seed of a scenario: build the world, inject faults, run the checkers and produce the result.
 
-Owns the order of a simulation: the safety phase in which anything may go wrong, the liveness phase in which a healthy
-core must agree, and the end. A run stops at its first failure, because what follows from it explains nothing. Nothing
-outside of the run is touched; equal scenarios and seeds give equal traces in every process.
-
-Relies on ``netsim.plan.draw`` for what a seed decides, ``netsim.run.faults`` for carrying it out,
-``netsim.checkers`` for what must hold.
+A simulation has a safety phase, in which any fault may occur, and then a liveness phase, in which a healthy
+core must converge. It stops at the first failure, because later ones are usually consequences of it. The same
+scenario and seed give the same trace in every process.
 """
 
 from __future__ import annotations
@@ -47,17 +44,17 @@ from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import PHASE_MERGES_MAX, ScheduleSpec
 
 CHECK_EVERY_S = 1.0
-"""Virtual time between two looks of the checkers, and over which the busiest line is measured."""
-FAILURES_TOLD = 20
+"""The virtual time between checker calls. Also the window over which peak bandwidth is measured."""
+FAILURES_MAX = 20
 
-GARBAGE_OBJECTS, GARBAGE_LOOKS = 70_000, 1_000
-"""Objects made and not let go of before cycles among them are looked for, and such looks before one at everything."""
+GC_THRESHOLD, GC_FULL_EVERY = 70_000, 1_000
+"""The net allocations between young-generation collections, and the number of those per full collection."""
 
 Emit = Callable[[Sample | Event | SeedResult], None]
 
 
 def plan(scenario: Scenario, seed: int) -> dict[str, Any]:
-    """What the seed decides in advance, for people."""
+    """Return a summary of the seed's random choices."""
     return draw.plan(fitted(scenario), seed).told()
 
 
@@ -71,10 +68,10 @@ def run_seed(
     emit: Emit,
     progress: Callable[[float], None] | None = None,
 ) -> SeedResult:
-    """Run one seed in this thread and return how it ended; ``emit`` gets every line as it happens, the result last.
+    """Run one seed in this thread and return its result. ``emit`` receives each line as it occurs, the result last.
 
-    ``until_s`` ends it earlier: what must hold at the end is not asked then. ``trace``: a file that gets a JSON line
-    for each delivery and event. Raises GossamerError for a scenario that cannot be run, before anything does.
+    ``until_s`` stops the run early and skips the end-of-run checks. ``trace`` is a file that receives a JSON
+    line for each delivery and event. If the scenario cannot be run, raises GossamerError before starting.
     """
     run = _Run(fitted(scenario), seed, variant=variant, until_s=until_s, emit=emit, progress=progress)
     torch.set_num_threads(1)
@@ -86,7 +83,7 @@ def run_seed(
         notices_worked_out_once(),
         own_encodings_known(),
         torch.inference_mode(scenario.learner.kind == "quadratic"),
-        _rare_collection(),
+        _reduced_gc(),
     ):
         began_s = time.perf_counter()
         trio.run(run.main, clock=SimClock())
@@ -96,22 +93,22 @@ def run_seed(
 
 
 @contextlib.contextmanager
-def _rare_collection() -> Iterator[None]:
-    """Within the block cycles are looked for a hundred times less often: a world keeps most of what it makes."""
+def _reduced_gc() -> Iterator[None]:
+    """Collect garbage 100 times less often within the block, because most objects of a simulation are long-lived."""
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GARBAGE_OBJECTS, before[1], GARBAGE_LOOKS // before[1])
+    gc.set_threshold(GC_THRESHOLD, before[1], GC_FULL_EVERY // before[1])
     try:
         yield
     finally:
         gc.set_threshold(*before)
-        if not frozen:  # Otherwise somebody else wants it so, and there is no telling whose is whose.
+        if not frozen:  # Otherwise the caller had frozen objects too, and unfreezing cannot be selective.
             gc.unfreeze()
 
 
 def fitted(scenario: Scenario) -> Scenario:
-    """The scenario with steps and merges of its run made to fit its duration, where it asks for that."""
+    """Return ``scenario`` with its run's steps and merges fitted to ``merge_every_s``, if that is set."""
     if not scenario.merge_every_s:
         return scenario
     count = min(PHASE_MERGES_MAX, max(1, round(scenario.duration_s / scenario.merge_every_s)))
@@ -126,7 +123,7 @@ def fitted(scenario: Scenario) -> Scenario:
 
 
 class _Run:
-    """The state of one run."""
+    """The state of one simulation."""
 
     def __init__(
         self,
@@ -142,7 +139,7 @@ class _Run:
         self._scenario = scenario = self._plan.of(scenario)
         self._seed = seed
         self._variant = variant
-        self._whole = until_s is None or until_s >= scenario.duration_s
+        self._runs_to_end = until_s is None or until_s >= scenario.duration_s
         self._end_s = scenario.duration_s if until_s is None else min(until_s, scenario.duration_s)
         self._emit = emit
         self._progress = progress
@@ -158,7 +155,7 @@ class _Run:
 
     @contextlib.contextmanager
     def traced(self, path: Path | None) -> Iterator[None]:
-        """Write the trace to ``path`` within."""
+        """Write the trace to ``path`` within the block."""
         if path is None:
             yield
             return
@@ -174,10 +171,9 @@ class _Run:
             self._trace = Trace(file)
             yield
 
-    # --- the run ----------------------------------------------------------------------------------------------
+    # --- simulation -------------------------------------------------------------------------------------------
 
     async def main(self) -> None:
-        """Build the world and let it run."""
         scenario = self._scenario
         async with (
             open_sim_network(draw.generator(self._seed, "network")) as network,
@@ -187,16 +183,16 @@ class _Run:
             world = self._build(network, nursery)
             metrics = Metrics(
                 world,
-                self._tell,
+                self._record_event,
                 exact_loss=scenario.learner.kind == "quadratic",
                 founders=scenario.nodes - scenario.arrivals.later,
             )
-            guards = checkers.build(world, self._fail)
-            world.observers += [metrics, *guards]
+            all_checkers = checkers.build(world, self._fail)
+            world.observers += [metrics, *all_checkers]
             with self._scope:
-                await self._phases(world, metrics, guards)
-                for guard in guards if self._whole else ():
-                    guard.finished(trio.current_time())
+                await self._phases(world, metrics, all_checkers)
+                for checker in all_checkers if self._runs_to_end else ():
+                    checker.finished(trio.current_time())
                 self._judge(metrics)
             self._now_s = trio.current_time()
             self._deliveries = network.deliveries
@@ -247,43 +243,43 @@ class _Run:
         return machine
 
     def _eligible(self, peer: PeerId, other: PeerId) -> bool:
-        """Who may mix with whom; machines that joined later may mix with anybody."""
+        """Return whether the topology lets two peers mix. Machines that joined later may mix with any peer."""
         mine, theirs = self._numbers[peer], self._numbers.get(other, math.inf)
         if max(mine, theirs) >= self._topology.members:
             return True
         return theirs in self._neighbours(mine)
 
     def _neighbours(self, number: int) -> tuple[int, ...]:
-        """In the topology, which those who joined later are no part of."""
+        """Return a machine's neighbours in the topology. Machines that joined later have none."""
         return self._topology.neighbours(number) if number < self._topology.members else ()
 
-    async def _phases(self, world: World, metrics: Metrics, guards: Sequence[checkers.Checker]) -> None:
+    async def _phases(self, world: World, metrics: Metrics, all_checkers: Sequence[checkers.Checker]) -> None:
         end_s = self._end_s
         faults = Faults(
             world,
             self._scenario,
             self._plan,
             seed=self._seed,
-            tell=self._tell,
+            tell=self._record_event,
             add_machine=self._add_machine,
             neighbours=self._neighbours,
         )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._look, metrics, guards)
+            nursery.start_soon(self._monitor, metrics, all_checkers)
             with trio.move_on_at(min(self._plan.calm_at_s, end_s)):
                 await faults.run()
                 await trio.sleep_forever()
             if self._scenario.liveness.last_s and end_s > self._plan.calm_at_s:
-                self._calm_down(world)
+                self._start_liveness_phase(world)
                 await trio.sleep_until(end_s)
             nursery.cancel_scope.cancel()
 
-    def _calm_down(self, world: World) -> None:
-        """Only a core stays, on a network that works."""
+    def _start_liveness_phase(self, world: World) -> None:
+        """Heal the network, start the core machines and kill all others."""
         self._core = world.core = draw.core(
             self._scenario, self._seed, [machine.number for machine in world.machines if machine.honest]
         )
-        self._tell("phase", world.core, "liveness: faults are over, this core stays", None)
+        self._record_event("phase", world.core, "liveness: faults are over, this core stays", None)
         world.network.heal()
         for machine in world.machines:
             if machine.number not in world.core:
@@ -292,12 +288,12 @@ class _Run:
                 world.switch_on(machine.number, bootstrap=None if machine.starts_s else world.core[:3])
         world.calm_since_s = trio.current_time()
 
-    async def _look(self, metrics: Metrics, guards: Sequence[checkers.Checker]) -> None:
+    async def _monitor(self, metrics: Metrics, all_checkers: Sequence[checkers.Checker]) -> None:
         next_sample_s = 0.0
         while True:
             now_s = trio.current_time()
-            for guard in guards:
-                guard.sample(now_s)
+            for checker in all_checkers:
+                checker.sample(now_s)
             metrics.meter()
             if now_s >= next_sample_s:
                 next_sample_s = now_s + self._scenario.sample_every_s
@@ -306,12 +302,12 @@ class _Run:
                     self._progress(now_s)
             await trio.sleep(CHECK_EVERY_S)
 
-    # --- judging ----------------------------------------------------------------------------------------------
+    # --- results ----------------------------------------------------------------------------------------------
 
     def _judge(self, metrics: Metrics) -> None:
         self._emit(metrics.sample(self._seed, self._variant))
         self._summary = metrics.summary()
-        for expected in self._scenario.expect if self._whole else ():
+        for expected in self._scenario.expect if self._runs_to_end else ():
             self._expect(expected)
 
     def _expect(self, expected: ExpectSpec) -> None:
@@ -321,7 +317,7 @@ class _Run:
         if math.isnan(value):
             self._fail(
                 "expect",
-                f"{expected.metric} was never measured, perhaps for want of time: see --duration",
+                f"{expected.metric} was never measured, perhaps because the run was too short: see --duration",
                 None,
             )
         elif not low <= value <= high:
@@ -330,7 +326,7 @@ class _Run:
             self._fail("expect", f"{expected.metric} is {value:g}, expected {bounds.strip()}", None)
 
     def _fail(self, checker: str, what: str, machine: int | None) -> None:
-        if len(self._failures) < FAILURES_TOLD:
+        if len(self._failures) < FAILURES_MAX:
             at_s = _virtual_time_s()
             self._failures.append(Failure(checker=checker, what=what, at_s=at_s, machine=machine))
         self._scope.cancel()
@@ -340,10 +336,10 @@ class _Run:
             self._fail("crash", f"a node ended with {told(error)}", machine.number)
 
     def log_failure(self, text: str) -> None:
-        """The product has logged an error: nothing a peer or a disk does may be one."""
+        """Fail the seed because a node logged an error. No behaviour of a peer or a disk should cause one."""
         self._fail("log", text, None)
 
-    def _tell(self, what: str, machines: Sequence[int], detail: str, until_s: float | None) -> None:
+    def _record_event(self, what: str, machines: Sequence[int], detail: str, until_s: float | None) -> None:
         event = Event(
             seed=self._seed,
             variant=self._variant,
@@ -357,7 +353,6 @@ class _Run:
         self._emit(event)
 
     def result(self, wall_s: float) -> SeedResult:
-        """How it ended."""
         return SeedResult(
             seed=self._seed,
             variant=self._variant,

@@ -1,8 +1,7 @@
-"""A swarm that really trains over simulated lines: what it learns, what it sends and how long it takes.
+"""Really train a swarm on a simulated network, and measure its loss, traffic and duration.
 
-Owns the way from the first step to the last merge. Nodes and trainers are the product's own; only the machines and the
-network between them are simulated, so time is virtual: a step takes what the caller says. Bytes are counted where the
-simulated network takes them. Never chooses what is trained, and compares nothing.
+Nodes and trainers are the production code. Only the machines and the network are simulated, so time is
+virtual and the caller chooses how long a step takes. Bytes are counted by the simulated network.
 """
 
 from __future__ import annotations
@@ -28,41 +27,40 @@ from gossamer.training.inner.learner import SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec
 
-QUICK_BYTES = 4096
-"""Of held-out text, where nodes measure for themselves: here only the last figure counts."""
+INTERIM_EVAL_BYTES = 4096
+"""The held-out bytes for the nodes' own evaluations. It is small because only the final loss is reported."""
 STUCK_S, STUCK_STEPS, STUCK_PASSES = 600.0, 20, 20
-"""A swarm in which nobody comes any further for so long is given up; beside that, for as long as so many steps take,
-and so many times all weights over a line."""
+"""A swarm is abandoned if it makes no progress for STUCK_S, plus the time of STUCK_STEPS steps, plus the time
+to send the weights STUCK_PASSES times.
+"""
 DISK_BYTES_MIN = 1 << 30
 LOCALS_EXAMINED = 3
-"""Nodes whose own models are measured before the last merge."""
+"""The number of nodes whose local models are evaluated."""
 
 
 class Examined(Trainer):
-    """The daemon's trainer, which measures less on the way, and remembers what it came to by itself."""
+    """The production trainer, with cheaper interim evaluations and a copy of its final local weights."""
 
     own: torch.Tensor | None = None
-    """Its weights after the last step, before the last merge."""
+    """The weights after the last step and before the last merge."""
 
     def run_slice(self, steps: int) -> SliceReport:
-        """As the daemon's."""
         report = super().run_slice(steps)
         if self.step == self.spec.train.steps:
             self.own = self.read()
         return report
 
     def evaluate(self, values: torch.Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        """As the daemon's, on a little text."""
-        return super().evaluate(values, bytes_max=bytes_max or QUICK_BYTES)
+        return super().evaluate(values, bytes_max=bytes_max or INTERIM_EVAL_BYTES)
 
     def examine(self, values: torch.Tensor | None = None) -> float:
-        """On all of it."""
+        """Evaluate on the full held-out set."""
         return super().evaluate(values)
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """What connects each machine: the same up and down."""
+    """Each machine's network link, with equal bandwidth up and down."""
 
     bytes_per_s: float
     latency_s: float
@@ -70,7 +68,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """What all nodes begin with: a checkpoint, and the step that it is of."""
+    """The checkpoint from which all nodes start, and its step."""
 
     step: int
     state: bytes
@@ -78,22 +76,25 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Course:
-    """How it went. ``loss`` is held out, of the merged model, or of what most came to where ``together`` is false."""
+    """The outcome of training a swarm.
+
+    ``loss`` is the held-out loss of the merged model, or of the most widely held model if ``together`` is false.
+    """
 
     loss: float
     bytes_per_node: float
-    """Sent, everything included."""
+    """All bytes sent, including protocol overhead."""
     peak_bytes_per_s: float
-    """By the busiest node in its busiest second."""
+    """The bytes sent by the busiest node in its busiest second."""
     time_s: float
-    """Virtual, from the first step until all nodes hold the result."""
+    """The virtual time from the first step until all nodes hold the result."""
     merges: int
     local_loss: float
-    """Mean over some nodes, of their own models before the last merge; of one that was too slow, after it."""
+    """The mean loss of a few nodes' models before the last merge, or after it for a node that was too slow."""
     weights: torch.Tensor
-    """Of the merged model, flat."""
+    """The merged model's flat weights."""
     together: bool
-    """Whether all ended with one model, and something from everybody is in its last merge."""
+    """Whether all nodes ended with the same model, and all contributed to its last merge."""
 
 
 def train_swarm(
@@ -106,9 +107,9 @@ def train_swarm(
     start: Start | None = None,
     progress: Callable[[int], None] = lambda steps: None,
 ) -> Course:
-    """One node for each of ``trainers``, until the run is over. ``progress`` is told how many steps all have taken.
+    """Run one node per trainer until the run ends. ``progress`` receives the total number of steps taken.
 
-    ``step_s``: how long a step takes on all machines, or on each.
+    ``step_s`` is the step time, either for all machines or for each.
     """
     steps_s = step_s if isinstance(step_s, Sequence) else [step_s] * len(trainers)
     with deterministic_scheduling(seed):
@@ -127,7 +128,7 @@ async def _train(
     def learner(machine: Machine) -> Examined:
         trainer = trainers[machine.number]
         if start is not None:
-            # What all begin with, so that the first merge is a difference from it.
+            # Load the shared starting point, so that the first merge is relative to it.
             trainer.load(start.state)
         return trainer
 
@@ -137,23 +138,23 @@ async def _train(
     ):
         world = World(network, nursery, spec=spec, seed=seed, learners=learner)
         weights_bytes = 4 * trainers[0].layout.total
-        patience_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / line.bytes_per_s
+        timeout_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / line.bytes_per_s
         for step_s in steps_s:
             disk = SimDisk(capacity_bytes=max(DISK_BYTES_MIN, WEIGHTS_HELD * weights_bytes))
             machine = world.add_machine(disk=disk, costs=Costs(step_s=step_s, evaluate_s=0.0))
             network.set_line(machine.peer, up_bytes_per_s=line.bytes_per_s, down_bytes_per_s=line.bytes_per_s)
             if start is not None:
                 await Checkpoints(machine.disk).save(start.step, start.state)
-        course = await _watched(world, trainers, patience_s, progress)
+        result = await _run_to_end(world, trainers, timeout_s, progress)
         nursery.cancel_scope.cancel()
-    return course
+    return result
 
 
-async def _watched(
-    world: World, trainers: Sequence[Examined], patience_s: float, progress: Callable[[int], None]
+async def _run_to_end(
+    world: World, trainers: Sequence[Examined], timeout_s: float, progress: Callable[[int], None]
 ) -> Course:
     nodes = [node for node in await world.start_all() if isinstance(node, GossipNode)]
-    began_s = moved_s = trio.current_time()
+    began_s = progressed_s = trio.current_time()
     sent, peak, reached = [0] * len(nodes), 0.0, (0, 0)
     while not all(node.phase == "finished" for node in nodes):
         await trio.sleep(1.0)
@@ -166,11 +167,11 @@ async def _watched(
         )
         progress(reached[0])
         if reached != before:
-            moved_s = trio.current_time()
-        elif trio.current_time() - moved_s > patience_s:
+            progressed_s = trio.current_time()
+        elif trio.current_time() - progressed_s > timeout_s:
             break
     time_s = trio.current_time() - began_s
-    weights, merges, together = _come_to(nodes)
+    weights, merges, together = _majority_model(nodes)
     return Course(
         loss=trainers[0].examine(weights),
         bytes_per_node=sum(sent) / len(nodes),
@@ -183,10 +184,10 @@ async def _watched(
     )
 
 
-def _come_to(nodes: Sequence[GossipNode]) -> tuple[torch.Tensor, int, bool]:
-    """The model that most hold, after how many merges, and whether it is everybody's."""
+def _majority_model(nodes: Sequence[GossipNode]) -> tuple[torch.Tensor, int, bool]:
+    """Return the most widely held model, its number of merges, and whether all nodes hold and contributed to it."""
     head, holders = Counter(node.merge_host.head for node in nodes).most_common(1)[0]
-    one = next(node for node in nodes if node.merge_host.head == head)
-    anchor, last = one.merge_host.anchor, one.merges.last
+    holder = next(node for node in nodes if node.merge_host.head == head)
+    anchor, last = holder.merge_host.anchor, holder.merges.last
     together = holders == len(nodes) and last is not None and len(last.contributors) == len(nodes)
-    return one.trainer.read() if anchor is None else anchor, one.merger.head_height, together
+    return holder.trainer.read() if anchor is None else anchor, holder.merger.head_height, together

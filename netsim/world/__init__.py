@@ -1,1 +1,1 @@
-"""Simulated machines: their network, disks, compute and clock."""
+"""The simulated environment: virtual time, the network, disks, CPUs and machines."""

@@ -1,9 +1,8 @@
-"""Hostile members: whole nodes with one wrong part, so that each comes as far as its one lie lets it.
+"""Byzantine members: real nodes with exactly one faulty component.
 
-Owns the lies. Each is told by spoiling a node that was built and does not run yet: a method of one of its parts, or the
-part itself, is replaced, and everything else goes by the book. It trains, mixes, merges and keeps its links like
-anybody, under its own name. Knows nothing of the world the node lives in; what honest members must make of it is for
-checkers and tests to say.
+Each attacker patches a node after it is built and before it runs, replacing one method or component. The node
+otherwise trains, mixes, merges and keeps its connections normally under its own identity, so the attack
+reaches as deep into the protocol as it can. Checkers and tests define how honest members must respond.
 """
 
 from __future__ import annotations
@@ -41,59 +40,56 @@ from gossamer.training.spec.schedules import Schedule
 P = ParamSpec("P")
 R = TypeVar("R")
 Forge: TypeAlias = Callable[[Tensor, Sequence[TensorSpan]], Tensor]
-"""What is offered in place of a fragment, which is its own to change, given where its tensors lie."""
+"""Maps a fragment and its tensor spans to the forged values. May modify the fragment in place."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attacker:
-    """A lie: what it is, and how a node comes to tell it."""
+    """One kind of Byzantine behaviour."""
 
     about: str
-    """One line for people."""
+    """A one-line description. It is the detail of attack events, so changing it changes trace hashes."""
     refused_as: str
-    """The reason under which the ledgers of honest members count it; empty where it is no offence, but of no use."""
+    """The offence that honest members record in the attacker's reputation. Empty if the attack is merely useless."""
     spoil: Callable[[GossipNode], None]
-    """Makes a node that does not run yet tell the lie, for one life."""
+    """Patches a node that has not started yet. The patch lasts for one incarnation."""
 
 
 # --- weights ------------------------------------------------------------------------------------------------------
 
 
 def with_a_nan(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
-    """One element is not a number."""
     values[len(values) // 2] = torch.nan
     return values
 
 
 def one_short(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
-    """One element is missing."""
     return values[:-1]
 
 
 def a_million_times(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
-    """Out of all proportion."""
     return 1e6 * values
 
 
 def one_tensor_five_times(values: Tensor, spans: Sequence[TensorSpan]) -> Tensor:
-    """The norm is still within bounds; the variance of one tensor is not."""
+    """Scale one tensor, so that the norm stays within bounds but that tensor's variance does not."""
     span = next(span for span in spans if span.kind == "weight")
     values[span.start : span.stop] *= 5
     return values
 
 
 def turned_round(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
-    """Away from where everybody goes, and about as large as may be."""
+    """Reverse the direction, with a norm near the largest that is accepted."""
     return -2.5 * values
 
 
 def one_and_a_half_times(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
-    """Such as might well be true."""
+    """Scale by a factor small enough to be plausible."""
     return 1.5 * values
 
 
 class _ForgingLearner:
-    """A learner as far as snapshots need one."""
+    """The part of the Learner interface that snapshots use, returning forged weights."""
 
     def __init__(self, learner: Learner, forge: Forge) -> None:
         self.layout, self.device = learner.layout, learner.device
@@ -101,7 +97,6 @@ class _ForgingLearner:
         self._forge = forge
 
     def read(self, fragment: int) -> Tensor:
-        """Not quite the live weights."""
         return self._forge(self._learner.read(fragment), self.layout.fragment_spans(fragment))
 
 
@@ -141,16 +136,16 @@ def _contributing_forged_inputs(forge: Forge) -> Callable[[GossipNode], None]:
                 inputs.append(await node.store.put(forged, owner="forged"))
             return replace(contribution, inputs=inputs)
 
-        _instead(node.merge_host, "contribute", contribute)
+        _override(node.merge_host, "contribute", contribute)
 
     return spoil
 
 
 def _forged(data: bytes, forge: Forge, pieces: Pieces, piece: int, codec: Codec = FP32) -> bytes:
-    """Weights, differences or a state with the forgery in them."""
+    """Apply ``forge`` to encoded weights, pseudo-gradients or optimizer state."""
     count = len(data) // 4 if codec is FP32 else pieces.size(piece)
     forged = forge(codec.decode(data, count), pieces.spans(piece))
-    # What a codec does not take could not be sent in it.
+    # Fall back to fp32 for values that the codec cannot encode.
     fits = codec is not FP32 and len(forged) == count and bool(torch.isfinite(forged).all())
     return codec.encode(forged) if fits else FP32.encode(forged)
 
@@ -169,7 +164,7 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[GossipNode], None]:
             forged = _forged(await node.store.get(result.shard), forge, pieces, piece)
             return replace(result, shard=await node.store.put(forged))
 
-        _instead(node.merge_host, "sum_piece", sum_piece)
+        _override(node.merge_host, "sum_piece", sum_piece)
 
     return spoil
 
@@ -178,76 +173,75 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[GossipNode], None]:
 
 
 class RottenStore:
-    """A shard store as far as serving needs one, which hands out what it holds with one bit of each chunk turned."""
+    """The part of the blob store that the server uses, with one bit flipped in every chunk."""
 
     def __init__(self, store: ShardStore) -> None:
         self.outline = store.outline
         self._store = store
 
     async def chunk(self, ref: ShardRef, index: int) -> bytes:
-        """Almost the bytes of a chunk of ``ref``."""
         data = bytearray(await self._store.chunk(ref, index))
         data[-1] ^= 1
         return bytes(data)
 
     def at_hand(self, ref: ShardRef) -> None:
-        """No shard as a whole."""
+        """Return None, so that blobs are always served through ``chunk``."""
 
 
-def _serve_rotten_shards(node: GossipNode) -> None:
+def _serve_corrupt_shards(node: GossipNode) -> None:
     node.shard_server = ShardServer(
         transport=node.runtime.transport, store=cast(ShardStore, RottenStore(node.store)), ledger=node.ledger
     )
 
 
-# --- words --------------------------------------------------------------------------------------------------------
+# --- messages -----------------------------------------------------------------------------------------------------
 
 
 def _scramble_signatures(node: GossipNode) -> None:
     def sign(honest: Callable[[str, bytes], bytes], purpose: str, payload: bytes) -> bytes:
         return bytes(len(honest(purpose, payload)))
 
-    _instead(node.runtime.signer, "sign", sign)
+    _override(node.runtime.signer, "sign", sign)
 
 
-def _boasting(**claims: object) -> Callable[[GossipNode], None]:
+def _falsifying_heartbeats(**claims: object) -> Callable[[GossipNode], None]:
     def publish(
         honest: Callable[[str, Message, float], Notice], kind: str, body: Message, now_s: float
     ) -> Notice:
         return honest(kind, replace(body, **claims) if isinstance(body, Heartbeat) else body, now_s)
 
-    return lambda node: _instead(node.notices, "publish", publish)
+    return lambda node: _override(node.notices, "publish", publish)
 
 
 def _replay_old_notices(node: GossipNode) -> None:
-    """Of others their first words are offered, in every round, to everybody."""
-    hoard: dict[PeerId, bytes] = {}
+    """Make the node offer the first register it saw from each peer, to every peer in every gossip round."""
+    first_seen: dict[PeerId, bytes] = {}
 
     def offer(honest: Callable[[bytes, float], Verdict], packed: bytes, now_s: float) -> Verdict:
         verdict = honest(packed, now_s)
-        if verdict is Verdict.ACCEPTED and len(hoard) < node.limits.members_max:
-            hoard.setdefault(author_of(packed), packed)
+        if verdict is Verdict.ACCEPTED and len(first_seen) < node.limits.members_max:
+            first_seen.setdefault(author_of(packed), packed)
         return verdict
 
     def held(honest: Callable[[Iterable[bytes]], list[bytes]], keys: Iterable[bytes]) -> list[bytes]:
-        return [hoard.get(author_of(packed), packed) for packed in honest(keys)]
+        return [first_seen.get(author_of(packed), packed) for packed in honest(keys)]
 
     def compare(honest: Callable[[bytes], Difference], registers: bytes) -> Difference:
         difference = honest(registers)
         own = [packed for packed in difference.missing if author_of(packed) == node.local]
-        return Difference(missing=[*own, *hoard.values()], wanted=difference.wanted)
+        return Difference(missing=[*own, *first_seen.values()], wanted=difference.wanted)
 
     def author_of(packed: bytes) -> PeerId:
         return PeerId(decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX).author)
 
-    _instead(node.notices, "offer", offer)
-    _instead(node.notices, "held", held)
-    _instead(node.notices, "compare", compare)
+    _override(node.notices, "offer", offer)
+    _override(node.notices, "held", held)
+    _override(node.notices, "compare", compare)
 
 
-def _instead(part: object, method: str, lie: Callable[Concatenate[Callable[P, R], P], R]) -> None:
-    """Have ``lie(honest, ...)`` answer for ``part.method(...)``, where ``honest`` is what answered before."""
-    setattr(part, method, partial(lie, getattr(part, method)))
+def _override(part: object, method: str, replacement: Callable[Concatenate[Callable[P, R], P], R]) -> None:
+    """Replace ``part.method(...)`` with ``replacement(honest, ...)``, where ``honest`` is the original method."""
+    setattr(part, method, partial(replacement, getattr(part, method)))
 
 
 ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
@@ -271,19 +265,23 @@ ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
             "opposed",
             _serving_forged_fragments(turned_round),
         ),
-        "rotten-shards": Attacker("bytes that are not what they are called", "hash", _serve_rotten_shards),
+        "rotten-shards": Attacker("bytes that are not what they are called", "hash", _serve_corrupt_shards),
         "scrambled-signatures": Attacker("signatures that prove nothing", "signature", _scramble_signatures),
         "replays": Attacker("others' old notices, over and over", "", _replay_old_notices),
         "boasts": Attacker(
             "a chain of merges that it cannot show",
             "",
-            _boasting(head=b"h" * 32, head_height=1000, head_participants=1_000_000),
+            _falsifying_heartbeats(head=b"h" * 32, head_height=1000, head_participants=1_000_000),
         ),
         "endless-run": Attacker(
-            "a run without end, hardly begun", "", _boasting(step=0, steps_total=2**53, steps_per_s=1e-9)
+            "a run without end, hardly begun",
+            "",
+            _falsifying_heartbeats(step=0, steps_total=2**53, steps_per_s=1e-9),
         ),
         "empty-run": Attacker(
-            "a run of no steps, taken fast", "", _boasting(step=0, steps_total=0, steps_per_s=1e9)
+            "a run of no steps, taken fast",
+            "",
+            _falsifying_heartbeats(step=0, steps_total=0, steps_per_s=1e9),
         ),
         "nan-inputs": Attacker(
             "NaN in what it contributes to merges", "non-finite", _contributing_forged_inputs(with_a_nan)
@@ -319,4 +317,4 @@ ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
         ),
     }
 )
-"""All hostile members, by the name scenarios use."""
+"""All attackers, keyed by their names in scenarios."""

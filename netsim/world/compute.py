@@ -1,10 +1,9 @@
-"""SimCompute: mathematics inline, paid for in virtual seconds.
+"""Simulated compute: functions run inline, and their cost is charged in virtual seconds.
 
-Owns the two lanes of one machine and how fast it is. A worker thread would break virtual time: the clock does not see
-it, so every deadline would pass while it works. Each lane does one thing at a time, in order of asking, as a lane of
-``node.compute.ThreadCompute`` does; a call that is cancelled before its time has passed is never made.
-
-Relies on ``netsim.world.determinism.SimClock``, whose timers cost a quarter of trio's.
+A real worker thread would break virtual time: the clock cannot see it, so every deadline would expire while
+it works. Like ``node.compute.ThreadCompute``, each of a machine's two workers runs one call at a time in FIFO
+order. A call that is cancelled before its cost has elapsed never runs. Waiting uses ``SimClock`` timers,
+which cost a quarter as much as trio's.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class _Lane:
+class _WorkerQueue:
     busy: bool = False
     waiting: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
 
 
 @dataclass(slots=True)
-class _Working:
-    """The task whose time is passing, when that is over, and the suspensions this already allows for."""
+class _Job:
+    """A task that is waiting out its cost, its end time, and the suspended time that this end already includes."""
 
     task: trio.lowlevel.Task | None
     due_s: float
@@ -37,36 +36,36 @@ class _Working:
 
 
 class SimCompute:
-    """One machine's compute. Implements node.compute.Compute."""
+    """One machine's CPU. Implements ``node.compute.Compute``."""
 
     def __init__(self, *, slowness: float = 1.0) -> None:
         self.slowness = slowness
-        """Multiplies every cost (10.0 is a machine ten times slower). May change; work under way keeps its pace."""
-        self._lanes: dict[Lane, _Lane] = {"train": _Lane(), "side": _Lane()}
+        """A multiplier on every cost. Changing it does not affect work in progress."""
+        self._lanes: dict[Lane, _WorkerQueue] = {"train": _WorkerQueue(), "side": _WorkerQueue()}
         self._suspensions = 0
         self._suspended_at_s = 0.0
         self._suspended_s = 0.0
-        """In all, without the one going on."""
-        self._frozen: list[_Working] = []
-        """Whose time would have been over during the one going on."""
+        """The total suspended time, excluding the current suspension."""
+        self._frozen: list[_Job] = []
+        """Jobs that came due during the current suspension."""
 
     def is_wanted(self, lane: Lane) -> bool:
-        """Never: what runs has been charged for all of it."""
+        """Return False: a running function has been charged in full, so it never needs to yield."""
         return False
 
     def is_loop_busy(self) -> bool:
-        """Never: it takes no virtual time."""
+        """Return False: the event loop takes no virtual time."""
         return False
 
     def busy_s(self, lane: Lane) -> float:
-        """No time, for the same reason."""
+        """Return 0: functions run in no virtual time."""
         return 0.0
 
     async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
-        """``function()``, after its cost has passed: what it reads is as of the moment it ends."""
+        """Wait for the cost to elapse and then call ``function``, which therefore sees the state at the end."""
         queue = self._lanes[lane]
         if queue.busy:
-            await queue.waiting.park()  # and whoever is done hands the lane over
+            await queue.waiting.park()  # the previous call hands the worker over
         queue.busy = True
         try:
             await self._work(cost_s * self.slowness)
@@ -78,43 +77,42 @@ class SimCompute:
                 queue.busy = False
 
     def suspend(self) -> None:
-        """Both lanes stop until ``resume`` was called as often as this: work under way waits."""
+        """Pause both workers, including work in progress, until a matching ``resume``. Calls may nest."""
         if not self._suspensions:
             self._suspended_at_s = trio.current_time()
         self._suspensions += 1
 
     def resume(self) -> None:
-        """One suspension is over."""
         self._suspensions -= 1
         if self._suspensions:
             return
         self._suspended_s += trio.current_time() - self._suspended_at_s
         frozen, self._frozen = self._frozen, []
-        for working in frozen:
-            self._worked(sim_clock(), working)
+        for job in frozen:
+            self._on_due(sim_clock(), job)
 
     async def _work(self, seconds: float) -> None:
         clock = sim_clock()
         now_s, suspended_s = clock.current_time(), self._suspended_s
         if self._suspensions:
             suspended_s += now_s - self._suspended_at_s
-        working = _Working(trio.lowlevel.current_task(), now_s + seconds, suspended_s)
+        job = _Job(trio.lowlevel.current_task(), now_s + seconds, suspended_s)
 
         def abandon(_: object) -> trio.lowlevel.Abort:
-            working.task = None
+            job.task = None
             return trio.lowlevel.Abort.SUCCEEDED
 
-        clock.at(working.due_s, self._worked, clock, working)
+        clock.at(job.due_s, self._on_due, clock, job)
         await trio.lowlevel.wait_task_rescheduled(abandon)
 
-    def _worked(self, clock: SimClock, working: _Working) -> None:
-        if working.task is None:
+    def _on_due(self, clock: SimClock, job: _Job) -> None:
+        if job.task is None:
             return
         if self._suspensions:
-            self._frozen.append(working)
-        elif self._suspended_s > working.suspended_s:
-            working.due_s += self._suspended_s - working.suspended_s
-            working.suspended_s = self._suspended_s
-            clock.at(working.due_s, self._worked, clock, working)
+            self._frozen.append(job)
+        elif self._suspended_s > job.suspended_s:
+            job.due_s += self._suspended_s - job.suspended_s
+            job.suspended_s = self._suspended_s
+            clock.at(job.due_s, self._on_due, clock, job)
         else:
-            trio.lowlevel.reschedule(working.task)
+            trio.lowlevel.reschedule(job.task)

@@ -1,8 +1,7 @@
-"""A connection of the simulated network: two ends that carry frames to each other, and the streams on them.
+"""Simulated connections: two endpoints that exchange frames in order, and the streams on top of them.
 
-Owns the frames, the order in which they arrive, and what each does to a stream at the other end. Streams are the very
-``p2p.flow.FlowStream`` of the real network, so flow control, time limits and errors are not imitated but shared.
-A protocol is proposed in the frame that opens a stream, and what is sent on it follows at once, as on the real network.
+Streams are the production ``FlowStream``, so flow control, timeouts and errors are the real code. As on the
+real network, the frame that opens a stream also proposes its protocol, and data may follow immediately.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName
 
 
 class Frame(IntEnum):
-    """What a frame does at the end it arrives at."""
+    """The type of a frame."""
 
     OPEN = 0
     AGREED = 1
@@ -40,16 +39,16 @@ class Frame(IntEnum):
 
 
 class Trace(Protocol):
-    """Hears of every delivery; hosts by their numbers."""
+    """An observer of every delivery. Hosts are identified by number."""
 
     def delivered(
         self, at_s: float, source: int, target: int, kind: Frame, stream_id: int, payload: bytes
     ) -> None:
-        """A frame is there."""
+        """Record that a frame has arrived."""
 
 
 class Medium:
-    """What all connections of one network have in common: its time, its chance, what is cut, and what is counted."""
+    """The state shared by all connections of a network: the clock, the RNG, network partitions and counters."""
 
     def __init__(self, rng: random.Random, limits: Limits) -> None:
         self.limits = limits
@@ -58,13 +57,13 @@ class Medium:
         self.cuts = Cuts()
         self.trace: Trace | None = None
         self.deliveries = 0
-        """Frames of all kinds."""
+        """The number of frames delivered."""
         self.messages = 0
-        """Those of them that carry bytes of messages."""
+        """The number of data frames delivered."""
 
 
 class End(Protocol):
-    """A host, as its connections need it."""
+    """The host interface that connections use."""
 
     number: int
     lines: Lines
@@ -73,88 +72,92 @@ class End(Protocol):
 
     @property
     def network(self) -> Medium:
-        """The one that it is on."""
+        """The network that the host is on."""
 
     @property
     def local(self) -> PeerRecord:
-        """Whose host it is."""
+        """The host's peer id and addresses."""
 
     def forget(self, side: Side, reason: str, *, broken: bool) -> None:
-        """A connection of it is over."""
+        """Handle the end of one of the host's connections."""
 
 
 class Side:
-    """One end of a connection. Implements FrameSink by carrying frames to the other end."""
+    """One endpoint of a connection. Implements ``FrameSink`` by sending frames to the other endpoint."""
 
     def __init__(self, host: End, peer: PeerId, link: LinkModel, *, outbound: bool) -> None:
         self.host = host
         self.peer = peer
         self.link = link
-        """Of frames that leave here."""
+        """The link model for outgoing frames."""
         self.streams: dict[int, FlowStream] = {}
         self.over = False
         self.dialled: str | None = None
-        """At which address of the peer, if from here."""
+        """The address that was dialled, or None for an inbound connection."""
         self.other: Side = self
-        """The far end; ``join`` names it."""
+        """The remote endpoint, set by ``join``."""
         self._network = host.network
         self._ids = itertools.count(1 if outbound else 2, 2)
         self._last_due_s = self._free_s = 0.0
-        self._held: deque[tuple[Frame, int, bytes]] = deque()
-        """What was to leave here during a partition."""
-        self._caught: deque[tuple[Frame, int, bytes]] = deque()
-        """What was on its way here when one began."""
+        self._held_outbound: deque[tuple[Frame, int, bytes]] = deque()
+        """Outgoing frames held back by a network partition."""
+        self._held_inbound: deque[tuple[Frame, int, bytes]] = deque()
+        """Incoming frames that were in flight when a network partition began."""
         self._unsent = 0
-        """Data frames that wait for our line up."""
-        self._line_taken = trio.lowlevel.ParkingLot()
+        """The number of data frames queued for the uplink."""
+        self._uplink_waiters = trio.lowlevel.ParkingLot()
 
     def join(self, other: Side) -> None:
-        """Make ``other`` the far end."""
         self.other = other
 
-    # --- carrying ---------------------------------------------------------------------------------------------
+    # --- frame transmission -----------------------------------------------------------------------------------
 
     def carry(self, kind: Frame, stream_id: int, payload: bytes = b"") -> None:
-        """Send a frame to the other end: over our line up, the way between, and its line down. Order is kept."""
+        """Send a frame through the local uplink, the network and the remote downlink, preserving order."""
         network = self._network
-        if self._held or (network.cuts.active and network.cuts.blocks(self.host.local.peer, self.peer)):
-            self._held.append((kind, stream_id, payload))
+        if self._held_outbound or (
+            network.cuts.active and network.cuts.blocks(self.host.local.peer, self.peer)
+        ):
+            self._held_outbound.append((kind, stream_id, payload))
             return
         up = self.host.lines.up
         if up.free:
-            self._travel(kind, stream_id, payload)
+            self._propagate(kind, stream_id, payload)
         elif kind is Frame.DATA:
             self._unsent += 1
-            up.carry(self, len(payload), self._leave, stream_id, payload)
+            up.carry(self, len(payload), self._on_uplink_sent, stream_id, payload)
         else:
-            up.carry(self, len(payload), self._travel, kind, stream_id, payload)
+            up.carry(self, len(payload), self._propagate, kind, stream_id, payload)
 
-    def _leave(self, stream_id: int, payload: bytes) -> None:
+    def _on_uplink_sent(self, stream_id: int, payload: bytes) -> None:
         self._unsent -= 1
-        self._line_taken.unpark_all()
-        self._travel(Frame.DATA, stream_id, payload)
+        self._uplink_waiters.unpark_all()
+        self._propagate(Frame.DATA, stream_id, payload)
 
     def resume(self) -> None:
-        """A partition is healed: what it has held on its way here comes now, unless another one holds it.
+        """Deliver the incoming frames that a healed network partition held, unless another one still blocks them.
 
-        Asked of the end that listens: the other one may have been closed meanwhile, and its last word is among it.
+        This is called on the receiving endpoint, because the sender may have closed since and its closing
+        frame may be among those held.
         """
         far = self.other
-        if not (self._caught or far._held) or self._network.cuts.blocks(self.peer, self.host.local.peer):
+        if not (self._held_inbound or far._held_outbound) or self._network.cuts.blocks(
+            self.peer, self.host.local.peer
+        ):
             return
-        caught, self._caught = self._caught, deque()
-        for frame in caught:
+        inbound, self._held_inbound = self._held_inbound, deque()
+        for frame in inbound:
             self.land(*frame)
-        held, far._held = far._held, deque()
+        held, far._held_outbound = far._held_outbound, deque()
         for frame in held:
             far.carry(*frame)
 
     def go_dark(self) -> None:
-        """The machine at this end has lost its power: what it has not sent it never will."""
-        self._held.clear()
+        """Simulate a power loss at this endpoint: unsent frames are dropped."""
+        self._held_outbound.clear()
         self.lose("the power went")
 
-    def _travel(self, kind: Frame, stream_id: int, payload: bytes) -> None:
+    def _propagate(self, kind: Frame, stream_id: int, payload: bytes) -> None:
         network, link = self._network, self.link
         self.host.meter.bytes_sent += len(payload) + FRAME_OVERHEAD_BYTES
         sent_s = network.clock.current_time()
@@ -168,7 +171,7 @@ class Side:
         network.clock.at(due_s, self.other.arrive, kind, stream_id, payload)
 
     def arrive(self, kind: Frame, stream_id: int, payload: bytes) -> None:
-        """A frame is at our line down, where those before it may still be waiting."""
+        """Pass an incoming frame through the downlink, behind any that are already queued."""
         down = self.host.lines.down
         if down.free:
             self.land(kind, stream_id, payload)
@@ -176,12 +179,12 @@ class Side:
             down.carry(self, len(payload), self.land, kind, stream_id, payload)
 
     def land(self, kind: Frame, stream_id: int, payload: bytes) -> None:
-        """A frame is here, unless a partition has caught it on its way."""
+        """Deliver an incoming frame, or hold it if a network partition began while it was in flight."""
         if self.over:
             return
         network = self._network
         if network.cuts.active and network.cuts.blocks(self.peer, self.host.local.peer):
-            self._caught.append((kind, stream_id, payload))
+            self._held_inbound.append((kind, stream_id, payload))
             return
         network.deliveries += 1
         self.host.meter.bytes_received += len(payload) + FRAME_OVERHEAD_BYTES
@@ -196,7 +199,7 @@ class Side:
             )
         match kind:
             case Frame.DATA:
-                self._land_data(stream_id, payload)
+                self._deliver_data(stream_id, payload)
             case Frame.OPEN:
                 self._answer(stream_id, ProtocolName(payload.decode()))
             case Frame.AGREED:
@@ -219,7 +222,7 @@ class Side:
             case Frame.BREAK:
                 self.lose("the connection broke")
 
-    def _land_data(self, stream_id: int, payload: bytes) -> None:
+    def _deliver_data(self, stream_id: int, payload: bytes) -> None:
         self._network.messages += 1
         stream = self.streams.get(stream_id)
         if stream is None:
@@ -232,7 +235,7 @@ class Side:
     # --- streams ----------------------------------------------------------------------------------------------
 
     def open_stream(self, protocol: ProtocolName) -> FlowStream:
-        """A stream whose protocol is proposed to the other end."""
+        """Open a stream and propose ``protocol`` to the remote endpoint."""
         stream = self._new_stream(next(self._ids))
         stream.propose()
         self.carry(Frame.OPEN, stream.stream_id, protocol.encode())
@@ -262,52 +265,49 @@ class Side:
     # --- ending -----------------------------------------------------------------------------------------------
 
     def close(self, reason: str, *, broken: bool = False) -> None:
-        """End the connection here for ``reason``; the other end learns of it once the frames before it are there.
+        """Close the connection. The remote endpoint finds out after all earlier frames have arrived.
 
-        ``broken``: not on purpose, but because the program is gone or the other one is at fault.
+        ``broken`` marks an abnormal close: the process died or the peer violated the protocol.
         """
         self.carry(Frame.BREAK if broken else Frame.CLOSE, 0)
         self.lose(reason, broken=False)
 
     def lose(self, reason: str, *, broken: bool = True) -> None:
-        """The connection is over at this end."""
+        """End the connection locally, without notifying the remote endpoint."""
         if self.over:
             return
         self.over = True
         for stream in self.streams.values():
             stream.break_off(reason)
         self.streams.clear()
-        self._line_taken.unpark_all()
+        self._uplink_waiters.unpark_all()
         self.host.forget(self, reason, broken=broken)
 
     # --- FrameSink --------------------------------------------------------------------------------------------
 
     @property
     def sendable(self) -> bool:
-        """Whether one more data frame may wait for our line now: credit goes behind them, and must not take long."""
+        """Whether the uplink queue can take another data frame. It is short because credit frames wait behind it."""
         return self._unsent < DATA_FRAMES_QUEUED
 
     async def wait_sendable(self) -> None:
-        """Wait for one of the few places before our line, as before a socket; streams take turns."""
+        """Wait for space in the uplink queue, as for a socket buffer. Streams take turns."""
         while self._unsent >= DATA_FRAMES_QUEUED and not self.over:
-            await self._line_taken.park()
+            await self._uplink_waiters.park()
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
-        """Carry bytes; landing outside of the window ends the connection."""
+        """Send data. The receiver closes the connection if the data exceeds its window."""
         self.carry(Frame.DATA, stream.stream_id, bytes(payload))
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
-        """Carry credit."""
         self.carry(Frame.CREDIT, stream.stream_id, count.to_bytes(8, "big"))
 
     def send_eof(self, stream: FlowStream) -> None:
-        """Carry the end of one direction."""
         self.carry(Frame.EOF, stream.stream_id)
 
     def send_reset(self, stream: FlowStream) -> None:
-        """Carry the end of both."""
         self.carry(Frame.RESET, stream.stream_id)
 
     def forget(self, stream: FlowStream) -> None:
-        """Frames for this stream are discarded from now on."""
+        """Discard all further frames for this stream."""
         self.streams.pop(stream.stream_id, None)

@@ -1,8 +1,8 @@
-"""Death at a counted moment: before the n-th step of the tasks of a process, or within its n-th disk operation.
+"""Crash points: run an action before a process's n-th task step or during its n-th disk operation.
 
-Owns the counting. A scenario's faults come at times; these come at places in the program, so that a sweep over all
-numbers visits every place at which a process can be cancelled or lose its power. What is done there is the caller's to
-say, mostly a verb of the world.
+Scenario faults are scheduled by time. These are scheduled by position in the program, so a sweep over n
+visits every point at which a process can be cancelled or lose power. The caller supplies the action, usually
+a ``World`` method.
 """
 
 from __future__ import annotations
@@ -20,34 +20,31 @@ Moment = Literal["before", "after"]
 
 
 class StepCounter(trio.abc.Instrument):
-    """Counts the steps of all tasks of one machine's processes, from checkpoint to checkpoint, and acts before one.
+    """Counts the task steps (checkpoint to checkpoint) of one machine, and runs an action before a chosen step.
 
-    Added with ``trio.lowlevel.add_instrument`` before the machine is switched on. trio logs what ``action`` raises and
-    takes the counter out of the run; ``acted`` is false then.
+    Add it with ``trio.lowlevel.add_instrument`` before the machine is switched on. If ``action`` raises, trio
+    logs the error and removes the instrument, and ``acted`` stays false.
     """
 
     def __init__(self, machine: Machine, *, at: float = math.inf, action: Callable[[], None]) -> None:
-        """``action()`` is called once, before the step with number ``at``; the first one is 0."""
+        """``action()`` is called once, before step number ``at``, counting from 0."""
         self.steps = 0
         self.acted = False
         self.living: set[trio.lowlevel.Task] = set()
-        """The tasks of the process running now."""
+        """The tasks of the current process."""
         self._root = task_name(machine.number)
         self._at = at
         self._action = action
 
     def task_spawned(self, task: trio.lowlevel.Task) -> None:
-        """One more task somewhere."""
         nursery = task.parent_nursery
         if task.name == self._root or (nursery is not None and nursery.parent_task in self.living):
             self.living.add(task)
 
     def task_exited(self, task: trio.lowlevel.Task) -> None:
-        """One task less."""
         self.living.discard(task)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """A step of some task."""
         if task not in self.living:
             return
         self.steps += 1
@@ -57,9 +54,9 @@ class StepCounter(trio.abc.Instrument):
 
 
 def at_operation(disk: SimDisk, number: int, moment: Moment, action: Callable[[], None]) -> None:
-    """Call ``action()`` once, ``before`` or ``after`` the effect of operation ``number`` of ``disk``, or a later one.
+    """Call ``action()`` once, before or after the first operation numbered ``number`` or higher takes effect.
 
-    Takes the place of the disk's hooks until then.
+    This replaces the disk's hooks until then.
     """
 
     def reached(at: int, verb: str, path: str) -> None:

@@ -1,9 +1,9 @@
-"""What makes trio repeat itself: two private switches and a clock that simulations turn, in one place.
+"""Deterministic scheduling and virtual time for trio. All uses of trio's private API are in this module.
 
-trio shuffles each batch of runnable tasks with a module-level generator, and breaks ties between equal deadlines
-by object identity. Both must be pinned before two runs from one seed are equal. ``SimClock`` relies on what
-trio's own MockClock relies on: ``_autojump`` is called when every task is blocked. These names are private to trio:
-``tests/netsim/world/test_determinism.py`` fails loudly when they change.
+trio shuffles each batch of runnable tasks with a module-level RNG, and breaks ties between equal deadlines by
+object identity. Both must be pinned to make a seed reproducible. Like trio's MockClock, ``SimClock`` relies
+on trio calling ``_autojump`` when every task is blocked. ``tests/netsim/world/test_determinism.py`` fails if
+these private names change.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from trio.testing import MockClock
 FLAG, GENERATOR = "_ALLOW_DETERMINISTIC_SCHEDULING", "_r"
 
 IDLE_SLEEP_S = 1e9
-"""How long trio may sleep for real when nothing is due: for ever, but ``_autojump`` comes first."""
+"""The real sleep time given to trio when nothing is due. ``_autojump`` always runs first."""
 
 
 @contextlib.contextmanager
 def deterministic_scheduling(seed: int) -> Iterator[None]:
     """Within the block, ``trio.run`` schedules tasks as a pure function of ``seed`` and the program."""
-    pinned = {FLAG: True, GENERATOR: _Order(seed)}
+    pinned = {FLAG: True, GENERATOR: _FastShuffle(seed)}
     saved = {name: getattr(scheduler, name) for name in pinned}
     for name, value in pinned.items():
         setattr(scheduler, name, value)
@@ -40,11 +40,11 @@ def deterministic_scheduling(seed: int) -> Iterator[None]:
             setattr(scheduler, name, value)
 
 
-class _Order(random.Random):
-    """Draws in which order tasks run that can run at the same time."""
+class _FastShuffle(random.Random):
+    """The RNG that orders simultaneously runnable tasks."""
 
     def shuffle(self, x: MutableSequence[Any]) -> None:
-        """Every order is as likely as the others, as with the method overridden, in a fifth of the time."""
+        """Shuffle uniformly, five times faster than ``random.shuffle``."""
         if len(x) > 1:
             draw = self.random
             x[:] = sorted(x, key=lambda _: draw())
@@ -52,13 +52,13 @@ class _Order(random.Random):
 
 @contextlib.contextmanager
 def light_sleep() -> Iterator[None]:
-    """Within the block, ``trio.sleep`` asks the SimClock to be woken.
+    """Within the block, ``trio.sleep`` uses a SimClock timer.
 
-    It is what a node does most often. trio ends a sleep by cancelling it, which costs four times as much.
+    Sleeping is a node's most frequent operation, and trio's cancellation-based sleep costs four times as much.
     """
     sleep = trio.sleep
 
-    async def asleep(seconds: float) -> None:
+    async def sim_sleep(seconds: float) -> None:
         if not 0 < seconds < math.inf:
             return await sleep(seconds)
         clock, sleeper = sim_clock(), [trio.lowlevel.current_task()]
@@ -67,14 +67,14 @@ def light_sleep() -> Iterator[None]:
             if sleeper:
                 trio.lowlevel.reschedule(sleeper.pop())
 
-        def give_up(_: object) -> trio.lowlevel.Abort:
+        def abort(_: object) -> trio.lowlevel.Abort:
             sleeper.clear()
             return trio.lowlevel.Abort.SUCCEEDED
 
         clock.at(clock.current_time() + seconds, wake)
-        await trio.lowlevel.wait_task_rescheduled(give_up)
+        await trio.lowlevel.wait_task_rescheduled(abort)
 
-    trio.sleep = asleep
+    trio.sleep = sim_sleep
     try:
         yield
     finally:
@@ -82,11 +82,11 @@ def light_sleep() -> Iterator[None]:
 
 
 class SimClock(trio.abc.Clock):
-    """Virtual time that jumps to whatever is due next: a deadline of trio's, or an action that was asked for.
+    """A virtual clock that jumps to the next trio deadline or scheduled action.
 
-    Actions cost no task and no cancel scope, which is why the network is fast: they run between two batches of tasks,
-    must not raise, and may wake tasks and start them. At equal times they run before deadlines expire, in the order
-    in which they were asked for.
+    Actions need no task or cancel scope, which makes the simulated network fast. They run between batches of
+    tasks, may wake or start tasks, and must not raise. At equal times, actions run in the order they were
+    scheduled, before deadlines expire.
     """
 
     def __init__(self) -> None:
@@ -96,35 +96,34 @@ class SimClock(trio.abc.Clock):
 
     @property
     def __class__(self) -> type[Any]:
-        # trio asserts that whatever jumps is its own MockClock, which is final.
+        # trio asserts that an autojumping clock is a MockClock, which cannot be subclassed.
         return MockClock
 
     @__class__.setter
     def __class__(self, _: type[Any]) -> None:
-        raise TypeError("a clock stays what it is")
+        raise TypeError("the class of a SimClock cannot be changed")
 
     def start_clock(self) -> None:
-        """Have the run call ``_autojump`` as soon as every task is blocked."""
+        """Make trio call ``_autojump`` as soon as every task is blocked."""
         scheduler.GLOBAL_RUN_CONTEXT.runner.clock_autojump_threshold = 0
 
     def current_time(self) -> float:
-        """Virtual seconds since the beginning."""
         return self._now
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Nothing is slept away: time jumps."""
         return 0 if deadline <= self._now else IDLE_SLEEP_S
 
     def jump(self, seconds: float) -> None:
-        """Move on by hand; what falls due meanwhile happens afterwards."""
+        """Advance the clock manually. Anything that came due in between runs afterwards."""
         self._now += seconds
 
     def at(self, due_s: float, action: Callable[..., None], *args: Any) -> None:
-        """Run ``action(*args)`` at virtual time ``due_s``, or at once when that has passed."""
+        """Run ``action(*args)`` at virtual time ``due_s``, or as soon as possible if that has passed."""
         heapq.heappush(self._actions, (due_s, next(self._order), action, args))
 
     def _autojump(self) -> None:
-        # Most of what arrives wakes nobody, and each turn of trio's loop costs more than it does: so on to what does.
+        # Most actions wake no task and cost less than a turn of trio's loop, so keep going until a task is
+        # runnable.
         runner = scheduler.GLOBAL_RUN_CONTEXT.runner
         actions = self._actions
         while not runner.runq:
@@ -142,7 +141,7 @@ class SimClock(trio.abc.Clock):
 
 
 def sim_clock() -> SimClock:
-    """The clock of this run. Raises RuntimeError outside of a simulation."""
+    """Return the current simulation's clock. Raises RuntimeError outside a simulation."""
     clock: Any = scheduler.GLOBAL_RUN_CONTEXT.runner.clock
     if type(clock) is not SimClock:
         raise RuntimeError("netsim needs trio.run(..., clock=SimClock())")

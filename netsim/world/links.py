@@ -1,7 +1,6 @@
-"""Between two machines: how long frames take, who shares a line, and which ways are cut.
+"""Models of the physical network: latency, shared bandwidth and network partitions.
 
-Owns the models of a link and the queue of a machine's line. Knows nothing of streams and peers' meaning: frames are
-actions that run when they are through.
+At this level a frame is only a size and a callback that runs when it has been transmitted.
 """
 
 from __future__ import annotations
@@ -18,51 +17,51 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.p2p.transport import PeerId
 
 FRAME_OVERHEAD_BYTES = 48
-"""What a frame costs on a line, beyond its payload."""
+"""The bytes that a frame takes on a link in addition to its payload."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkModel:
-    """One direction between two hosts."""
+    """The network path in one direction between two hosts."""
 
     latency_s: float = 0.02
     jitter_s: float = 0.0
-    """Uniform extra delay; order is kept, as TCP keeps it."""
+    """Extra delay, sampled uniformly. Frames stay in order, as with TCP."""
     bytes_per_s: float = math.inf
-    """What the way itself carries for one connection, whatever the lines at both ends could."""
+    """The path's bandwidth per connection, independent of the access links at both ends."""
 
 
 _Queued: TypeAlias = tuple[int, Callable[..., None], tuple[Any, ...]]
-"""The size of a frame, and what to do once it is through."""
+"""A frame's size, and the callback and arguments to run once it has been transmitted."""
 
 
 class Line:
-    """One direction of a machine's connection to the net, shared fairly: each flow sends a frame in its turn.
+    """A machine's uplink or downlink, shared round-robin among flows.
 
-    Fair by frames, which are of at most 64 KiB: with equal frames, n flows get a share of 1/n each, whoever came first.
+    Each flow sends one frame of at most 64 KiB per turn. With equal frames, each of n flows gets 1/n of the
+    bandwidth regardless of arrival order.
     """
 
     def __init__(self, clock: SimClock, bytes_per_s: float) -> None:
         self._clock = clock
         self.bytes_per_s = bytes_per_s
-        """May be changed at any time; the frame on the line goes on at the old rate."""
+        """May be changed at any time. The frame being transmitted finishes at the old rate."""
         self._flows: dict[object, deque[_Queued]] = {}
         self._sending: _Queued | None = None
-        """What is on the line now."""
 
     @property
     def free(self) -> bool:
-        """Whether a frame passes at once."""
+        """Whether a frame would pass without delay."""
         return self.bytes_per_s == math.inf and self._sending is None
 
     def carry(self, flow: object, size: int, arrived: Callable[..., None], *args: Any) -> None:
-        """Have ``arrived(*args)`` run once a frame of ``size`` bytes is through."""
+        """Queue a frame of ``size`` bytes, and call ``arrived(*args)`` once it has been transmitted."""
         self._flows.setdefault(flow, deque()).append((size, arrived, args))
         if self._sending is None:
             self._next()
 
     def clear(self) -> None:
-        """Forget every frame that is not through, also the one on the line: the machine has no power."""
+        """Drop all frames, including the one being transmitted, as in a power cut."""
         self._flows.clear()
         self._sending = None
 
@@ -74,11 +73,11 @@ class Line:
         frame = self._sending = queue.popleft()
         del self._flows[flow]
         if queue:
-            self._flows[flow] = queue  # to the end of the line
-        through_s = self._clock.current_time() + (frame[0] + FRAME_OVERHEAD_BYTES) / self.bytes_per_s
-        self._clock.at(through_s, self._through, frame)
+            self._flows[flow] = queue  # to the back of the queue
+        done_s = self._clock.current_time() + (frame[0] + FRAME_OVERHEAD_BYTES) / self.bytes_per_s
+        self._clock.at(done_s, self._on_transmitted, frame)
 
-    def _through(self, frame: _Queued) -> None:
+    def _on_transmitted(self, frame: _Queued) -> None:
         if frame is self._sending:
             _, arrived, args = frame
             arrived(*args)
@@ -86,31 +85,30 @@ class Line:
 
 
 PartOf: TypeAlias = Callable[[PeerId], int | None]
-"""In which part of a partition a peer is, whenever it came; None: it reaches everybody."""
+"""Maps a peer, even one that joins later, to its side of a network partition. None means it is unaffected."""
 
 
 @dataclass(slots=True, eq=False)
 class Cut:
-    """A partition: no frame passes from one part to another, or only to an earlier one if it is ``one_way``."""
+    """A network partition. It blocks all frames between sides, or with ``one_way`` only those to a later side."""
 
     part_of: PartOf
     one_way: bool
 
     def blocks(self, source: PeerId, target: PeerId) -> bool:
-        """Whether frames from ``source`` to ``target`` are held."""
         here, there = self.part_of(source), self.part_of(target)
         if here is None or there is None or here == there:
             return False
         return here < there or not self.one_way
 
     def touches(self, source: PeerId, target: PeerId) -> bool:
-        """Whether a connection between the two cannot answer a ping: one direction is enough."""
+        """Return whether either direction is blocked, which is enough to make pings fail."""
         return self.blocks(source, target) or self.blocks(target, source)
 
 
 @dataclass(slots=True)
 class Lines:
-    """A machine's line, up and down."""
+    """A machine's uplink and downlink."""
 
     up: Line
     down: Line
@@ -118,21 +116,20 @@ class Lines:
 
 @dataclass(slots=True)
 class Cuts:
-    """All partitions that hold now. They may overlap; a way is open when none of them blocks it."""
+    """The active network partitions. They may overlap, and a path is open only if none of them blocks it."""
 
     active: list[Cut] = field(default_factory=list)
 
     def blocks(self, source: PeerId, target: PeerId) -> bool:
-        """Whether frames from ``source`` to ``target`` are held."""
         return any(cut.blocks(source, target) for cut in self.active)
 
 
 def silence(limits: Limits) -> str:
-    """Why a connection ends whose other end is gone."""
+    """Return the reason reported when a connection times out."""
     return f"no sign of life for {limits.peer_silence_s:g} s"
 
 
 def address_of(peer: PeerId) -> str:
-    """The address of a simulated host: an ordinary multiaddr, the same whenever the host comes up again."""
+    """Return the multiaddr of a simulated host, which is stable across restarts."""
     number = zlib.crc32(peer.encode())
     return f"/ip4/10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}/tcp/4100"

@@ -1,12 +1,12 @@
-"""Transport in virtual time: a network whose latency, lines, partitions and crashes are under a scenario's command.
+"""A simulated Transport whose latency, bandwidth, network partitions and crashes a scenario controls.
 
-Owns the hosts and who can reach whom. A connection and its frames are ``netsim.world.connection``'s, what a frame
-meets on its way ``netsim.world.links``'s. Deterministic from the injected generator (given
-``netsim.world.determinism``).
+This module tracks hosts and reachability. ``netsim.world.connection`` has connections and frames, and
+``netsim.world.links`` has the physical model. Under ``netsim.world.determinism``, the given RNG determines
+all behaviour.
 
-What it does not show: handshakes, address translation beyond who can dial whom, the real library's bugs, the cost of
-Python. Loss and reordering do not exist above TCP; a bad link is a slow one, a partition is a silence that ends
-connections after ``Limits.peer_silence_s``.
+It does not model handshakes, NAT beyond which hosts can be dialled, bugs in the real library, or Python's CPU
+cost. Loss and reordering do not exist above TCP, so a bad link is a slow one, and a network partition is a
+silence that ends connections after ``Limits.peer_silence_s``.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ __all__ = ["LinkModel", "SimHost", "SimNetwork", "address_of", "open_sim_network
 
 
 HOME_LINK = LinkModel()
-"""Between any two machines unless a scenario says otherwise."""
+"""The default link between any two machines."""
 
 
 @contextlib.asynccontextmanager
 async def open_sim_network(
     rng: random.Random, *, link: LinkModel = HOME_LINK, limits: Limits = DEFAULT_LIMITS
 ) -> AsyncIterator[SimNetwork]:
-    """A network on the current clock, a SimClock; every pair of hosts is joined by ``link`` until told otherwise."""
+    """Open a network on the current SimClock. ``link`` is the default model for every pair of hosts."""
     network = SimNetwork(rng, link, limits)
     try:
         yield network
@@ -51,22 +51,22 @@ async def open_sim_network(
 
 
 class SimNetwork(Medium):
-    """All hosts and links. The verbs of a scenario: set_link, set_line, cut, split, heal, crash, vanish, break_all."""
+    """All hosts and links, with the methods that scenarios use to inject network faults."""
 
     def __init__(self, rng: random.Random, link: LinkModel, limits: Limits) -> None:
         super().__init__(rng, limits)
         self.hosts: dict[PeerId, SimHost] = {}
         self.connections_broken = 0
         self.undiallable: set[PeerId] = set()
-        """Hosts that can dial and not be dialled, as behind most NATs."""
+        """Hosts that can dial out but cannot be dialled, as behind most NATs."""
         self.swarm_keys: dict[PeerId, SwarmKey] = {}
-        """Of hosts in private swarms: two connect if they have the same, or none."""
+        """The keys of hosts in private swarms. Two hosts can connect if their keys are equal or neither has one."""
         self.allowed: dict[PeerId, Collection[PeerId]] = {}
-        """Of hosts that have an allow-list; holds when they come up."""
+        """The allow-lists of hosts that have one, read when a host starts."""
         self.addresses: dict[PeerId, str] = {}
-        """Of hosts that are to come up elsewhere than at ``address_of`` their peer."""
+        """Addresses to use instead of ``address_of(peer)``."""
         self.breaks_per_s = 0.0
-        """How often each connection breaks by itself; holds for connections made from now on."""
+        """The rate at which each connection breaks spontaneously. Applies to new connections only."""
         self._default_link = link
         self._link_of: Callable[[PeerId, PeerId], LinkModel] | None = None
         self._links: dict[tuple[PeerId, PeerId], LinkModel] = {}
@@ -75,16 +75,16 @@ class SimNetwork(Medium):
         self._closed = False
 
     def close(self) -> None:
-        """What is still on its way arrives nowhere."""
+        """Cancel the actions scheduled with ``after``."""
         self._closed = True
 
-    # --- a scenario's verbs -------------------------------------------------------------------------------------
+    # --- scenario controls --------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
     async def open_host(self, peer: PeerId) -> AsyncIterator[SimHost]:
-        """The transport of ``peer`` for the length of the block; a crash cancels the block.
+        """Provide the transport of ``peer`` for the duration of the block. A crash cancels the block.
 
-        Leaving the block says goodbye to every peer. The id may come up again afterwards.
+        Leaving the block closes all connections cleanly. The same peer may be opened again afterwards.
         """
         assert peer not in self.hosts, f"{peer} is up already"
         async with open_service_nursery() as nursery:
@@ -95,19 +95,19 @@ class SimNetwork(Medium):
                 host.stop(broken=False)
 
     def set_link(self, source: PeerId, target: PeerId, model: LinkModel) -> None:
-        """Change one direction for everything sent from now on."""
+        """Set the link model from ``source`` to ``target`` for all future frames."""
         self._links[source, target] = model
         if (host := self.hosts.get(source)) and (side := host.side(target)):
             side.link = model
 
     def draw_links(self, link_of: Callable[[PeerId, PeerId], LinkModel]) -> None:
-        """Ask ``link_of(source, target)`` for each pair that meets, instead of the one link given."""
+        """Use ``link_of(source, target)`` instead of the default link for each pair of hosts."""
         self._link_of = link_of
 
     def set_line(
         self, peer: PeerId, *, up_bytes_per_s: float | None = None, down_bytes_per_s: float | None = None
     ) -> None:
-        """What the machine of ``peer`` can send and receive in all, up or not; None leaves it as it is."""
+        """Set a machine's total uplink and downlink bandwidth, even while it is off. None leaves a value unchanged."""
         lines = self._lines_of(peer)
         if up_bytes_per_s is not None:
             lines.up.bytes_per_s = up_bytes_per_s
@@ -120,9 +120,10 @@ class SimNetwork(Medium):
         return self.split(parts.get, one_way=one_way)
 
     def split(self, part_of: PartOf, *, one_way: bool = False) -> Cut:
-        """Hold all frames from one part to another, or ``one_way`` to a later one, until the cut is healed.
+        """Hold all frames between sides (with ``one_way``, only those to a later side) until the cut is healed.
 
-        Connections across die after ``peer_silence_s`` of it, also of a one-way cut: pings are not answered.
+        Connections across the cut time out after ``peer_silence_s``. That includes one-way cuts, because
+        pings go unanswered.
         """
         cut = Cut(part_of, one_way)
         self.cuts.active.append(cut)
@@ -130,7 +131,7 @@ class SimNetwork(Medium):
         return cut
 
     def heal(self, cuts: Iterable[Cut] | None = None) -> None:
-        """End ``cuts``, or all: what was sent into them arrives now, where its connection still lives."""
+        """Heal ``cuts``, or all cuts, and deliver the held frames of connections that are still open."""
         for cut in list(self.cuts.active if cuts is None else cuts):
             if cut in self.cuts.active:
                 self.cuts.active.remove(cut)
@@ -139,16 +140,16 @@ class SimNetwork(Medium):
                 side.resume()
 
     def crash(self, peer: PeerId) -> None:
-        """Kill a host as ``kill -9`` would: its block is cancelled, its peers notice one latency later."""
+        """Kill a host as ``kill -9`` would. Its block is cancelled, and its peers find out one latency later."""
         self.hosts[peer].stop(broken=True)
 
     def vanish(self, peer: PeerId) -> None:
-        """Have a machine go dark: a host on it is killed, and peers notice by its silence.
+        """Cut a machine's power. Its host is killed, and peers find out only through a timeout.
 
-        What has left it arrives; what waits for its line, in either direction, does not.
+        Frames already in flight from it still arrive. Frames queued on its uplink or downlink are dropped.
         """
         for other in self.hosts.values():
-            if far := other.side(peer):  # also where our end was closed, and the news of it has not left
+            if far := other.side(peer):  # even if our end is closed but its last frame is unsent
                 far.other.go_dark()
                 self.after(self.limits.peer_silence_s, far.lose, silence(self.limits))
         if host := self.hosts.get(peer):
@@ -163,13 +164,13 @@ class SimNetwork(Medium):
             self.break_connection(side)
 
     def break_connection(self, side: Side) -> None:
-        """Break one connection, at both ends at once."""
+        """Break a connection at both ends simultaneously."""
         if not side.over:
             self.connections_broken += 1
             side.lose("the connection broke")
             side.other.lose("the connection broke")
 
-    # --- the way there ------------------------------------------------------------------------------------------
+    # --- routing ------------------------------------------------------------------------------------------------
 
     def after(self, delay_s: float, action: Callable[..., None], *args: object) -> None:
         """Run ``action(*args)`` in ``delay_s`` seconds, unless the network is closed by then."""
@@ -180,17 +181,16 @@ class SimNetwork(Medium):
             action(*args)
 
     def reachable(self, source: PeerId, target: PeerId) -> bool:
-        """Whether packets pass in both directions right now."""
+        """Return whether packets currently pass in both directions."""
         return not (self.cuts.blocks(source, target) or self.cuts.blocks(target, source))
 
     def link(self, source: PeerId, target: PeerId) -> LinkModel:
-        """The model of one direction."""
         if (model := self._links.get((source, target))) is not None:
             return model
         return self._link_of(source, target) if self._link_of is not None else self._default_link
 
     def connect(self, near: SimHost, far: SimHost) -> None:
-        """Join two hosts, ``near`` having dialled; older connections between them end."""
+        """Connect ``near``, the dialler, to ``far``, replacing any older connection between them."""
         me, peer = near.local.peer, far.local.peer
         for host, other in ((near, peer), (far, me)):
             if stale := host.side(other):
@@ -205,7 +205,7 @@ class SimNetwork(Medium):
             self.after(self.rng.expovariate(self.breaks_per_s), self.break_connection, ours)
 
     def _expire(self, cut: Cut) -> None:
-        # Healed meanwhile? Then this silence is over, and a newer one has its own check.
+        # If the cut was healed, there is no timeout. A newer cut has its own timer.
         if cut not in self.cuts.active:
             return
         for host in list(self.hosts.values()):
@@ -230,7 +230,7 @@ class SimHost:
     ) -> None:
         self.network = network
         self.number = number
-        """Of the peer, in the order of first appearance."""
+        """The peer's index, in order of first appearance."""
         self.lines = lines
         self.meter = Meter()
         self.protocols = Protocols(network.limits, nursery)
@@ -244,42 +244,34 @@ class SimHost:
 
     @property
     def local(self) -> PeerRecord:
-        """Our own id and simulated address."""
         return self._local
 
     def announce(self, addresses: Sequence[str], relayed: Sequence[str] = ()) -> None:
-        """Tell others of more addresses than the one this host is at."""
+        """Advertise extra addresses in addition to the host's own."""
         own = self.network.addresses.get(self._local.peer) or address_of(self._local.peer)
         self._local = PeerRecord(self._local.peer, tuple(dict.fromkeys((*addresses, own, *relayed))))
 
     def peers(self) -> frozenset[PeerId]:
-        """The peers connected right now."""
         return self._events.connected
 
     def idle_peers(self) -> list[PeerId]:
-        """The connected peers with whom no stream is open, sorted."""
         return sorted(peer for peer, side in self._sides.items() if not side.streams)
 
     def dialled(self, peer: PeerId) -> str | None:
-        """The address at which we have dialled a connected peer; None where it has dialled us."""
         side = self._sides.get(peer)
         return None if side is None else side.dialled
 
     def host_of(self, peer: PeerId) -> str | None:
-        """The IP address of a connected peer."""
         host = self.network.hosts.get(peer) if peer in self._sides else None
         return None if host is None else host.local.addresses[0].split("/")[2]
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """A new subscription to connections coming and going."""
         return self._events.subscribe()
 
     def serve(self, protocol: ProtocolName, handler: StreamHandler) -> None:
-        """Answer inbound streams of ``protocol`` with ``handler``."""
         self.protocols.serve(protocol, handler)
 
     def traffic(self) -> Traffic:
-        """Totals since the host came up, and the streams open now."""
         return Traffic(
             bytes_sent=self.meter.bytes_sent,
             bytes_received=self.meter.bytes_received,
@@ -289,7 +281,7 @@ class SimHost:
         )
 
     async def connect(self, record: PeerRecord, *, direct: bool = False) -> None:
-        """Connect to a peer; takes one and a half round trips. Raises PeerUnreachable."""
+        """Connect to a peer, which takes 1.5 round trips. Raises PeerUnreachable."""
         network = self.network
         me, peer = self._local.peer, record.peer
         if peer == me:
@@ -328,16 +320,15 @@ class SimHost:
         return None
 
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
-        """A stream to a connected peer, which may be written to at once. Raises PeerUnreachable."""
         await trio.lowlevel.checkpoint_if_cancelled()
         if (side := self._sides.get(peer)) is None:
             raise PeerUnreachable(f"not connected to {peer}")
         return side.open_stream(protocol)
 
     async def answers_at(self, peer: PeerId, address: str) -> None:
-        """Whether ``peer`` answers at ``address``; takes one and a half round trips. Raises PeerUnreachable."""
+        """Check that ``peer`` answers at ``address``, which takes 1.5 round trips. Raises PeerUnreachable."""
         network, me = self.network, self._local.peer
-        if peer == me:  # No two hosts have one key here.
+        if peer == me:  # Simulated hosts never share a key.
             raise PeerUnreachable("that is this node itself")
         if peer in network.undiallable or not network.reachable(me, peer):
             await trio.sleep(network.limits.dial_timeout_s)
@@ -348,39 +339,37 @@ class SimHost:
             raise PeerUnreachable(f"{address}: connection refused")
 
     async def disconnect(self, peer: PeerId, reason: str) -> None:
-        """Close the connection to ``peer``."""
         if side := self._sides.get(peer):
             side.close(reason)
         await trio.lowlevel.checkpoint()
 
-    # --- the simulator's side -----------------------------------------------------------------------------------
+    # --- simulator interface ------------------------------------------------------------------------------------
 
     def sides(self) -> list[Side]:
-        """Our ends of all connections."""
+        """Return the local endpoints of all connections."""
         return list(self._sides.values())
 
     def side(self, peer: PeerId) -> Side | None:
-        """Our end of the connection to ``peer``, if there is one."""
         return self._sides.get(peer)
 
     def inbound_full(self) -> bool:
-        """Whether no more connections are taken that others make."""
+        """Return whether the limit on inbound connections is reached."""
         inbound = sum(side.dialled is None for side in self._sides.values())
         return inbound >= self.network.limits.peers_inbound_max
 
     def add(self, side: Side, *, outbound: bool) -> None:
-        """A connection is up."""
+        """Register a new connection."""
         self._sides[side.peer] = side
         self._events.up(side.peer, outbound=outbound)
 
     def forget(self, side: Side, reason: str, *, broken: bool) -> None:
-        """A connection has ended."""
+        """Unregister a connection that has ended."""
         if self._sides.get(side.peer) is side:
             del self._sides[side.peer]
             self._events.down(side.peer, reason, broken=broken)
 
     def stop(self, *, broken: bool) -> None:
-        """The host is gone, with or without a word to its peers; its tasks and block are cancelled."""
+        """Stop the host and cancel its tasks and its block. With ``broken``, peers see their connections break."""
         if self.network.hosts.get(self._local.peer) is self:
             del self.network.hosts[self._local.peer]
         for side in self.sides():
@@ -391,19 +380,17 @@ class SimHost:
     # Every simulated connection is direct, so the relay methods of Transport do nothing.
 
     def relay_of(self, peer: PeerId) -> PeerId | None:
-        """Nobody."""
+        """Return None."""
 
     def relays(self) -> frozenset[PeerId]:
-        """Nobody."""
         return frozenset()
 
     async def portion(self, peer: PeerId) -> int | None:
-        """Any: no connection is cut because of what it has carried."""
+        """Return None: no connection has a transfer limit."""
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
-        """Raises ProtocolUnsupported."""
         await trio.lowlevel.checkpoint()
         raise ProtocolUnsupported(f"{relay} carries no connections")
 
     def offer_relay(self, offered: bool) -> None:
-        """Whatever is offered, nobody asks for it."""
+        """Do nothing."""

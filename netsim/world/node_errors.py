@@ -1,7 +1,7 @@
-"""What goes wrong within the product: exceptions in one line, and whatever it logs as an error.
+"""Capture the errors that nodes log during a simulation.
 
-Owns the log while a simulation runs: nothing is printed, and an error is a failure, for nothing that a peer or a disk
-does may be one.
+Nothing is printed while a simulation runs. Any logged error fails the seed, because no behaviour of a peer or
+a disk should cause one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import structlog
 
 
 def told(error: BaseException) -> str:
-    """The innermost exceptions of a group, in one line."""
+    """Format an exception, or the leaves of an exception group, on one line."""
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(told(inner) for inner in error.exceptions)
     last = error.__traceback__
@@ -26,22 +26,24 @@ def told(error: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def errors_told(tell: Callable[[str], None]) -> Iterator[None]:
-    """Within, whatever the product logs as an error is told; nothing is printed."""
+def errors_told(report: Callable[[str], None]) -> Iterator[None]:
+    """Within the block, pass every logged error to ``report`` and suppress all log output."""
 
-    def refuse(_: Any, level: str, entry: Any) -> Any:
+    def intercept(_: Any, level: str, entry: Any) -> Any:
         if level in ("error", "critical", "exception"):
-            tell(f"{entry.get('event')}: { {key: value for key, value in entry.items() if key != 'event'} }")
+            report(
+                f"{entry.get('event')}: { {key: value for key, value in entry.items() if key != 'event'} }"
+            )
         raise structlog.DropEvent
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             error = record.exc_info[1] if record.exc_info else None
-            tell(record.getMessage() + (f": {told(error)}" if error is not None else ""))
+            report(record.getMessage() + (f": {told(error)}" if error is not None else ""))
 
     before = structlog.get_config()
     structlog.configure(
-        processors=[refuse], wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR)
+        processors=[intercept], wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR)
     )
     handler = Handler(logging.ERROR)
     root = logging.getLogger("gossamer")

@@ -1,12 +1,12 @@
-"""What the machines of one world share that machines in life cannot: work whose result they would all come to.
+"""Memoize pure work that every simulated machine would otherwise repeat.
 
-A heartbeat reaches every member, and each opens the same bytes, encodes the same claim to verify its signature and
-decodes the same body. These are pure functions, and what they give is immutable, so a simulation does it once: a
-thousand members would otherwise hold a million heartbeats. All else that is received is decoded by everyone who
-receives it, and every notice is checked, its signature included, by everyone.
+A heartbeat reaches every member, and each one parses the same bytes, encodes the same claim to verify the
+signature, and decodes the same body. These functions are pure and return immutable values, so a simulation
+runs them once. Otherwise a thousand members would hold a million heartbeats. Every receiver still decodes all
+other messages and validates every register, including its signature.
 
-Whoever decodes a message encodes it again, to see that nobody sent another form of it. Bytes that this very process has
-made from a message of that type are known to be what they should.
+A decoder normally re-encodes each message to check that the encoding is canonical. The check is skipped for
+bytes that this process encoded itself from a message of the same type.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ import msgspec
 from gossamer.common import cbor
 from gossamer.gossip.membership import envelopes, register_table
 
-NOTICES_KEPT = 1 << 14
-"""Notices of which is remembered what they gave; what is in use lasts longer, in the tables that hold it."""
+NOTICE_CACHE_SIZE = 1 << 14
+"""Registers that are in use outlive this cache, in the tables that hold them."""
 SHARED = ("open_notice", "claim_of", "read_notice")
-ENCODINGS_KEPT = 1 << 10
-"""More than there are messages on their way. Then all are forgotten, which costs a moment's encoding."""
+ENCODING_CACHE_SIZE = 1 << 10
+"""More than the number of messages in flight. A full cache is cleared, which only costs some re-encoding."""
 
 
 @contextlib.contextmanager
 def notices_worked_out_once() -> Iterator[None]:
-    """Within the block, equal notices are one object, and so are their claims and bodies."""
+    """Within the block, equal registers share one object, as do their claims and bodies."""
     names = vars(register_table)
-    honest = {name: names[name] for name in SHARED}
-    names.update({name: functools.lru_cache(maxsize=NOTICES_KEPT)(honest[name]) for name in SHARED})
+    originals = {name: names[name] for name in SHARED}
+    names.update({name: functools.lru_cache(maxsize=NOTICE_CACHE_SIZE)(originals[name]) for name in SHARED})
     try:
         yield
     finally:
-        names.update(honest)
+        names.update(originals)
 
 
 @contextlib.contextmanager
 def own_encodings_known() -> Iterator[None]:
-    """Within the block, what was encoded here is not encoded once more where it is decoded."""
+    """Within the block, skip the canonical-encoding check for bytes that this process encoded."""
     encode, encodes_to = cbor.encode, cbor._encodes_to
     made: dict[bytes, type[msgspec.Struct]] = {}
 
     def remembering(message: msgspec.Struct) -> bytes:
         data = encode(message)
-        if len(made) == ENCODINGS_KEPT:
+        if len(made) == ENCODING_CACHE_SIZE:
             made.clear()
         made[data] = type(message)
         return data

@@ -1,11 +1,8 @@
-"""Graphs imposed on a swarm: who may mix with whom, by name and seed.
+"""Named graphs that restrict which members may mix with each other, and their mixing matrices.
 
-Owns the names (``ring``, ``k-regular:4``, ...), what each demands of the number of members, and the matrices by which
-mixing on a graph is judged. Never touches the network: a scenario's world asks ``neighbours``, a research exchange
-``at``. Relies on networkx for random graphs. Every graph is connected; equal text, size and generator state give equal
-graphs.
-
-Directed graphs say who learns from whom: a member pulls from its ``neighbours``.
+Every graph is connected, and is determined by its name (``ring``, ``k-regular:4``, ...), its size and the RNG
+state. In a directed graph, a member pulls from its ``neighbours``. A topology does not restrict the network
+itself.
 """
 
 from __future__ import annotations
@@ -23,44 +20,44 @@ from numpy.typing import NDArray
 from gossamer.common.errors import GossamerError
 
 DRAWS_MAX = 100
-"""How often a random graph is drawn before it counts as impossible to connect."""
+"""How many random graphs are drawn before giving up on finding a connected one."""
 
 Graph: TypeAlias = tuple[tuple[int, ...], ...]
 """The neighbours of each member, in ascending order."""
 
 Weights: TypeAlias = Literal["metropolis", "uniform"]
-"""``metropolis``: 1/(1 + the larger degree of the two) for each neighbour, the rest for oneself. ``uniform``: 1/(1 +
-one's own degree) for oneself and each neighbour."""
+"""The weight of each neighbour: 1/(1 + the larger of the two degrees) for ``metropolis``, and 1/(1 + the
+member's own degree) for ``uniform``. The member itself gets the remainder.
+"""
 
 
 class TopologyError(GossamerError):
-    """The text names no graph, or none that exists for so many members."""
+    """The topology name is unknown, or no such graph exists for this number of members."""
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A graph over members 0..n-1, or one for each of several rounds that repeat."""
+    """A graph over members 0..n-1, or a repeating sequence of graphs with one per round."""
 
     text: str
-    """As it was asked for: ``k-regular:4``."""
+    """The name as requested, such as ``k-regular:4``."""
     phases: tuple[Graph, ...]
-    """One for a graph that stays; otherwise phase r holds in rounds r, r + len(phases), ..."""
+    """Round r uses phase ``r % len(phases)``. A static graph has one phase."""
 
     @property
     def members(self) -> int:
-        """n."""
         return len(self.phases[0])
 
     def neighbours(self, index: int) -> tuple[int, ...]:
-        """The members that ``index`` may mix with, in any round."""
+        """Return the members that ``index`` may mix with in any round."""
         return tuple(sorted({other for graph in self.phases for other in graph[index]}))
 
     def at(self, round_number: int) -> Topology:
-        """The graph of one round."""
+        """Return the graph of one round."""
         return Topology(self.text, (self.phases[round_number % len(self.phases)],))
 
     def row(self, index: int, weights: Weights, round_number: int = 0) -> dict[int, float]:
-        """The weight that ``index`` gives each neighbour in one round, and what is left for itself, last."""
+        """Return the weight that ``index`` gives each neighbour in one round, followed by its own weight."""
         graph = self.phases[round_number % len(self.phases)]
         degree = len(graph[index])
         row = {
@@ -71,10 +68,10 @@ class Topology:
         return row
 
     def mixing_matrix(self, weights: Weights) -> NDArray[np.float64]:
-        """W of shape (n, n): ``x <- W x`` is one round on a graph that stays, all phases of one that does not.
+        """Return the (n, n) matrix W such that ``x <- W x`` applies every phase once.
 
-        Rows sum to 1. Columns do too, and so the mean is preserved, where ``metropolis`` meets an undirected graph
-        or either meets one in which all degrees, in and out, are equal.
+        Rows sum to 1. Columns do too, which preserves the mean, for ``metropolis`` on an undirected graph and
+        for any graph whose in- and out-degrees are all equal.
         """
         product = np.eye(self.members)
         for number in range(len(self.phases)):
@@ -86,45 +83,45 @@ class Topology:
         return product
 
     def spectral_gap(self, weights: Weights) -> float:
-        """1 - |lambda_2| of W; over several phases, of their geometric mean."""
+        """Return 1 - |lambda_2| of W, using the geometric mean per phase."""
         moduli = np.sort(np.abs(np.linalg.eigvals(self.mixing_matrix(weights))))
         return float(1.0 - moduli[-2] ** (1 / len(self.phases)))
 
 
 def draw_topology(text: str, members: int, rng: random.Random) -> Topology:
-    """The graph that ``text`` names, over ``members``; ``rng`` decides what is random about it.
+    """Build the graph that ``text`` names over ``members`` members. Raises TopologyError.
 
-    ``full``, ``ring``, ``torus`` (as square as possible), ``k-regular:K`` (random, undirected), ``k-out:K`` (directed:
-    the next in a random ring and K - 1 others), ``exponential`` (directed: hops 1, 2, 4, ...), ``one-peer-exponential``
-    (one of these hops per round), ``barabasi-albert:M`` (each newcomer brings M edges), ``erdos-renyi`` or
-    ``erdos-renyi:P`` (P = 2 ln n / n unless given). Raises TopologyError.
+    The names are ``full``, ``ring``, ``torus`` (as square as possible), ``k-regular:K`` (random, undirected),
+    ``k-out:K`` (directed: the successor in a random ring and K - 1 others), ``exponential`` (directed: hops
+    1, 2, 4, ...), ``one-peer-exponential`` (one of those hops per round), ``barabasi-albert:M`` (M edges per
+    added node), and ``erdos-renyi`` or ``erdos-renyi:P`` (by default P = 2 ln n / n).
     """
     kind, _, argument = text.partition(":")
     if (builder := _KINDS.get(kind)) is None:
         raise TopologyError(
             f"there is no topology {text!r}",
-            why="a topology says who may mix with whom, so a misspelt one would change the result",
+            why="the topology decides which nodes mix, so guessing would change the results",
             fix="use one of " + ", ".join(_KINDS),
         )
     if members < 2:
-        _impossible(text, members, "a graph needs somebody to talk to", "use at least 2 members")
-    return Topology(text, builder(_Order(text, argument, members, rng)))
+        _impossible(text, members, "a single member has no neighbours", "use at least 2 members")
+    return Topology(text, builder(_Request(text, argument, members, rng)))
 
 
 def random_regular_graph(degree: int, members: int, rng: random.Random) -> Any:
-    """A networkx graph, not always connected, in which everyone has ``degree`` < ``members`` neighbours.
+    """Return a random networkx graph, possibly disconnected, in which every node has ``degree`` neighbours.
 
-    ``degree`` times ``members`` must be even.
+    ``degree`` must be less than ``members``, and their product must be even.
     """
-    # networkx pairs stubs at random and starts again on a clash, which for dense graphs never ends.
+    # networkx pairs stubs at random and restarts on a conflict, which never terminates for dense graphs.
     if degree > (members - 1) // 2:
         return nx.complement(nx.random_regular_graph(members - 1 - degree, members, seed=rng))
     return nx.random_regular_graph(degree, members, seed=rng)
 
 
 @dataclass(frozen=True, slots=True)
-class _Order:
-    """What was asked for."""
+class _Request:
+    """The parsed arguments of ``draw_topology``."""
 
     text: str
     argument: str
@@ -132,7 +129,7 @@ class _Order:
     rng: random.Random
 
     def number(self, low: int, what: str) -> int:
-        """The argument as a whole number in [``low``, members)."""
+        """Parse the argument as an integer in [``low``, members)."""
         try:
             value = int(self.argument)
         except ValueError:
@@ -150,8 +147,7 @@ class _Order:
             )
         return value
 
-    def none(self) -> None:
-        """Check that there is no argument."""
+    def check_no_argument(self) -> None:
         if ":" in self.text:
             kind = self.text.partition(":")[0]
             raise TopologyError(
@@ -159,7 +155,7 @@ class _Order:
             )
 
     def connected(self, draw: Callable[[], Any]) -> tuple[Graph]:
-        """The first connected graph of a bounded number that ``draw`` makes."""
+        """Call ``draw`` until it returns a connected graph, at most DRAWS_MAX times."""
         for _ in range(DRAWS_MAX):
             graph = draw()
             if nx.is_connected(graph):
@@ -172,94 +168,96 @@ class _Order:
         )
 
 
-def _full(order: _Order) -> tuple[Graph, ...]:
-    order.none()
-    return _phase(nx.complete_graph(order.members))
+def _full(request: _Request) -> tuple[Graph, ...]:
+    request.check_no_argument()
+    return _phase(nx.complete_graph(request.members))
 
 
-def _ring(order: _Order) -> tuple[Graph, ...]:
-    order.none()
-    return _phase(nx.cycle_graph(order.members))
+def _ring(request: _Request) -> tuple[Graph, ...]:
+    request.check_no_argument()
+    return _phase(nx.cycle_graph(request.members))
 
 
-def _torus(order: _Order) -> tuple[Graph, ...]:
-    order.none()
-    members = order.members
+def _torus(request: _Request) -> tuple[Graph, ...]:
+    request.check_no_argument()
+    members = request.members
     if not (side := _torus_side(members)):
         possible = (size for size in range(9, 2 * members + 9) if _torus_side(size))
         near = sorted(possible, key=lambda size: abs(size - members))
         _impossible(
-            order.text,
+            request.text,
             members,
             "a torus has two sides of at least 3 members",
             f"use {near[0]} or {near[1]} members",
         )
-    # Labels are (row, column) in row order: sorted, they are 0..n-1.
+    # The labels are (row, column) pairs. Sorting them numbers the nodes 0..n-1 row by row.
     grid = nx.grid_2d_graph(side, members // side, periodic=True)
     return _phase(nx.convert_node_labels_to_integers(grid, ordering="sorted"))
 
 
-def _k_regular(order: _Order) -> tuple[Graph, ...]:
-    degree = order.number(1, "the number of neighbours")
-    if degree * order.members % 2:
+def _k_regular(request: _Request) -> tuple[Graph, ...]:
+    degree = request.number(1, "the number of neighbours")
+    if degree * request.members % 2:
         _impossible(
-            order.text,
-            order.members,
+            request.text,
+            request.members,
             "each edge has two ends, so members times neighbours is even",
-            f"use {order.members + 1} members or an even number of neighbours",
+            f"use {request.members + 1} members or an even number of neighbours",
         )
-    return order.connected(lambda: random_regular_graph(degree, order.members, order.rng))
+    return request.connected(lambda: random_regular_graph(degree, request.members, request.rng))
 
 
-def _k_out(order: _Order) -> tuple[Graph, ...]:
-    degree = order.number(1, "the number of neighbours")
-    ring = order.rng.sample(range(order.members), order.members)
-    graph: list[tuple[int, ...]] = [()] * order.members
+def _k_out(request: _Request) -> tuple[Graph, ...]:
+    degree = request.number(1, "the number of neighbours")
+    ring = request.rng.sample(range(request.members), request.members)
+    graph: list[tuple[int, ...]] = [()] * request.members
     for place, index in enumerate(ring):
         following = ring[(place + 1) % len(ring)]
-        others = [other for other in range(order.members) if other not in (index, following)]
-        graph[index] = tuple(sorted([following, *order.rng.sample(others, degree - 1)]))
+        others = [other for other in range(request.members) if other not in (index, following)]
+        graph[index] = tuple(sorted([following, *request.rng.sample(others, degree - 1)]))
     return (tuple(graph),)
 
 
-def _exponential(order: _Order) -> tuple[Graph, ...]:
-    order.none()
-    hops = _hops(order.members)
+def _exponential(request: _Request) -> tuple[Graph, ...]:
+    request.check_no_argument()
+    hops = _hops(request.members)
     return (
-        tuple(tuple(sorted((index + hop) % order.members for hop in hops)) for index in range(order.members)),
+        tuple(
+            tuple(sorted((index + hop) % request.members for hop in hops)) for index in range(request.members)
+        ),
     )
 
 
-def _one_peer_exponential(order: _Order) -> tuple[Graph, ...]:
-    order.none()
+def _one_peer_exponential(request: _Request) -> tuple[Graph, ...]:
+    request.check_no_argument()
     return tuple(
-        tuple(((index + hop) % order.members,) for index in range(order.members))
-        for hop in _hops(order.members)
+        tuple(((index + hop) % request.members,) for index in range(request.members))
+        for hop in _hops(request.members)
     )
 
 
-def _barabasi_albert(order: _Order) -> tuple[Graph, ...]:
-    edges = order.number(1, "the number of edges a newcomer brings")
-    return order.connected(lambda: nx.barabasi_albert_graph(order.members, edges, seed=order.rng))
+def _barabasi_albert(request: _Request) -> tuple[Graph, ...]:
+    edges = request.number(1, "the number of edges per added node")
+    return request.connected(lambda: nx.barabasi_albert_graph(request.members, edges, seed=request.rng))
 
 
-def _erdos_renyi(order: _Order) -> tuple[Graph, ...]:
-    chance = 2 * math.log(order.members) / order.members
-    if ":" in order.text:
+def _erdos_renyi(request: _Request) -> tuple[Graph, ...]:
+    chance = 2 * math.log(request.members) / request.members
+    if ":" in request.text:
         try:
-            chance = float(order.argument)
+            chance = float(request.argument)
         except ValueError:
             chance = math.nan
         if not 0 < chance <= 1:
             raise TopologyError(
-                f"the topology {order.text!r} has no probability",
+                f"the topology {request.text!r} has no probability",
                 why="the number is the chance of each edge, above 0 and at most 1",
                 fix="write for example erdos-renyi:0.2, or erdos-renyi for 2 ln n / n",
             )
-    return order.connected(lambda: nx.fast_gnp_random_graph(order.members, chance, seed=order.rng))
+    return request.connected(lambda: nx.fast_gnp_random_graph(request.members, chance, seed=request.rng))
 
 
-_KINDS: dict[str, Callable[[_Order], tuple[Graph, ...]]] = {
+_KINDS: dict[str, Callable[[_Request], tuple[Graph, ...]]] = {
     "full": _full,
     "ring": _ring,
     "torus": _torus,
@@ -285,5 +283,5 @@ def _hops(members: int) -> list[int]:
 
 
 def _torus_side(members: int) -> int:
-    """The shorter side of the squarest torus, 0 if there is none."""
+    """Return the shorter side of the most nearly square torus, or 0 if there is none."""
     return next((side for side in range(math.isqrt(members), 2, -1) if members % side == 0), 0)

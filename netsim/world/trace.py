@@ -1,7 +1,4 @@
-"""The history of a simulation as one hash: everything that is delivered and everything that happens, in order.
-
-Owns what enters the hash, and the form in which a trace is written down. Equal hashes mean the same run.
-"""
+"""The trace of a simulation: a hash of all deliveries and events in order. Equal hashes mean identical runs."""
 
 from __future__ import annotations
 
@@ -15,11 +12,11 @@ from gossamer.netsim.results import Event
 from gossamer.netsim.world.connection import Frame
 
 _STAMP = struct.Struct("<dIIBI")
-"""How a delivery enters the hash: time, numbers of the two hosts, kind, stream; then its bytes."""
+"""A delivery is hashed as time, source, target, frame type and stream id, followed by its payload."""
 
 
 class Trace:
-    """Hashes everything that is delivered and everything that happens; writes it down if asked to."""
+    """Hashes all deliveries and events, and optionally logs them to ``file`` as JSON lines."""
 
     def __init__(self, file: TextIO | None = None) -> None:
         self._hash = blake3()
@@ -28,7 +25,7 @@ class Trace:
     def delivered(
         self, at_s: float, source: int, target: int, kind: Frame, stream_id: int, payload: bytes
     ) -> None:
-        """A frame has arrived; hosts are told by number."""
+        """Record the delivery of a frame. Hosts are identified by number."""
         self._hash.update(_STAMP.pack(at_s, source, target, kind, stream_id) + payload)
         if self._file is not None:
             line = {
@@ -42,7 +39,7 @@ class Trace:
             self._file.write(json.dumps(line) + "\n")
 
     def happened(self, event: Event) -> None:
-        """A fault, a merge, a phase: whatever is told of a run."""
+        """Record an event, such as a fault, a merge or a change of phase."""
         self._hash.update(repr(event).encode())
         if self._file is not None:
             line = {
@@ -54,5 +51,4 @@ class Trace:
             self._file.write(json.dumps(line) + "\n")
 
     def hexdigest(self) -> str:
-        """Of everything so far: equal for equal histories."""
         return self._hash.hexdigest()

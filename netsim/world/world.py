@@ -1,8 +1,7 @@
-"""A world of nodes in virtual time: the daemon's own node on simulated machines.
+"""A simulated world: production nodes running on simulated machines in virtual time.
 
-Owns the machines (key, disk, speed), which outlive the processes on them, and starts, stops, kills and restarts those
-processes. What happens in the network between them is ``netsim.world.network``'s to say, what they learn is handed in.
-Everything follows from the spec, the learners and one seed, inside ``netsim.world.determinism``.
+A machine (key, disk, CPU) outlives its processes. ``World`` starts, stops, kills and restarts those
+processes. Under ``netsim.world.determinism``, the run spec, the learners and one seed determine everything.
 """
 
 from __future__ import annotations
@@ -39,14 +38,14 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import OneByteSpec
 
 BOOTSTRAP_ADDRESSES = 3
-"""As many as an invite names."""
+"""The number of addresses in an invite."""
 RESTART_S = 5.0
-"""Between two attempts to start a process that ended by itself, as a service manager would wait."""
+"""The delay before restarting a process that exited by itself, as a service manager would."""
 
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """What survives a killed process: the key, the disk and the hardware."""
+    """The state that survives a killed process: the key, the disk and the hardware."""
 
     number: int
     identity: Signer
@@ -54,48 +53,47 @@ class Machine:
     compute: SimCompute
     costs: Costs
     spoil: Callable[[Any], None] | None = None
-    """Makes each node on it tell a lie (``netsim.world.attackers``)."""
+    """Patches each node on this machine to be Byzantine (``netsim.world.attackers``)."""
     bootstrap: tuple[int, ...] = ()
-    """The machines whose addresses each of its processes is given."""
+    """The machines that this machine's nodes use as bootstrap peers."""
     wanted: bool = False
-    """Whether a process shall run here."""
+    """Whether a process should be running."""
     node: Node | None = None
-    """The process running now."""
+    """The running node, if any."""
     process: trio.CancelScope | None = None
-    """Around the process, or around the wait for the next attempt to start it."""
+    """Cancels the process, or the wait before its next restart."""
     stopping: bool = False
-    """Whether the process running now was asked to end."""
+    """Whether the running process was asked to stop."""
     kept: bool = False
-    """Whether a task of the world starts processes here as long as they are wanted."""
+    """Whether a task is supervising this machine's processes."""
     started: trio.Event = field(default_factory=trio.Event)
-    """Set once the node is there that was asked for last."""
+    """Set once the most recently requested node has been built."""
     ended: trio.Event = field(default_factory=trio.Event)
-    """Set once no task of the last process is left."""
+    """Set once all tasks of the last process have exited."""
     starts_s: list[float] = field(default_factory=list)
-    """When each life began."""
+    """The start time of each incarnation."""
     gone: bool = False
-    """Whether it never comes back and is not missed: a newcomer has its place, or it was a hostile member's."""
+    """True if the machine is not expected back, because it was replaced or was Byzantine."""
     moved_before: tuple[int, int] = (0, 0)
-    """Payload bytes sent and received by the processes before the one running now."""
+    """The payload bytes sent and received by earlier incarnations."""
 
     @property
     def gossip_node(self) -> GossipNode | None:
-        """The process running now, where the run is in gossip mode."""
+        """The running node, if the run is in gossip mode."""
         return self.node if isinstance(self.node, GossipNode) else None
 
     @property
     def honest(self) -> bool:
-        """Whether it runs the product as it is."""
+        """Whether the machine runs unmodified code."""
         return self.spoil is None
 
     @property
     def peer(self) -> PeerId:
-        """Its name in the swarm."""
         return self.identity.peer
 
     @property
     def moved(self) -> tuple[int, int]:
-        """Payload bytes sent and received over all its lives."""
+        """The payload bytes sent and received over all incarnations."""
         if self.node is None:
             return self.moved_before
         sent, received = self.moved_before
@@ -104,28 +102,27 @@ class Machine:
 
     @property
     def bytes_sent(self) -> int:
-        """Payload bytes over all its lives."""
         return self.moved[0]
 
 
 LearnerFactory = Callable[[Machine], Learner]
 RecordLearnerFactory = Callable[[Machine], RecordLearner]
 Eligible = Callable[[PeerId, PeerId], bool]
-"""Whether the first may mix with the second."""
+"""Returns whether the first peer may mix with the second."""
 
 
 class Observer(Protocol):
-    """Told of every process: ``netsim.checkers`` look, ``netsim.report.metrics`` counts."""
+    """An observer of process starts and stops, such as a checker or the metrics collector."""
 
     def started(self, machine: Machine) -> None:
-        """A node was built on ``machine`` and has not run yet."""
+        """Called after a node is built on ``machine`` and before it runs."""
 
     def stopped(self, machine: Machine, how: str) -> None:
-        """Its process is gone (killed, power-cut, left or failed); ``machine.node`` is still the old one."""
+        """Called when a process ends (killed, power-cut, left or failed), while ``machine.node`` is still set."""
 
 
 class World:
-    """Machines on one network, all for one run."""
+    """The machines of one run, on one network."""
 
     def __init__(
         self,
@@ -141,17 +138,19 @@ class World:
         eligible: Eligible | None = None,
         failed: Callable[[Machine, BaseException], None] | None = None,
     ) -> None:
-        """``signer(seed, machine)`` names a machine; ``failed`` hears of exceptions that ended a node, which are raised
-        without it."""
+        """``signer(seed, number)`` creates a machine's identity.
+
+        ``failed`` receives any exception that ends a node. Without it, the exception propagates.
+        """
         self.network = network
         self.spec = spec
         self.seed = seed
         self.machines: list[Machine] = []
         self.observers: list[Observer] = []
         self.core: tuple[int, ...] = ()
-        """Machines that must agree in the end; set for the liveness phase."""
+        """The machines that must converge during the liveness phase."""
         self.calm_since_s: float | None = 0.0
-        """Since when nothing has been going wrong; None while something does."""
+        """When the last fault ended, or None while a fault is active."""
         self._nursery = nursery
         self._learners = learners
         self._signer = signer
@@ -161,7 +160,7 @@ class World:
     def add_machine(
         self, *, disk: SimDisk | None = None, compute: SimCompute | None = None, costs: Costs | None = None
     ) -> Machine:
-        """One more machine, off."""
+        """Add a machine, initially switched off."""
         number = len(self.machines)
         machine = Machine(
             number=number,
@@ -175,15 +174,15 @@ class World:
         return machine
 
     def up(self) -> list[Machine]:
-        """The machines whose process runs."""
+        """Return the machines that have a running node."""
         return [machine for machine in self.machines if machine.node is not None]
 
     # --- processes --------------------------------------------------------------------------------------------
 
     def switch_on(self, number: int, *, bootstrap: Sequence[int] | None = None) -> trio.Event:
-        """Have a process run on one machine; ``bootstrap`` names the machines it is told of, now and later.
+        """Start running processes on a machine, and return an event that is set once its node exists.
 
-        Returns the event of its node being there.
+        ``bootstrap`` sets the bootstrap peers of this and later incarnations.
         """
         machine = self.machines[number]
         assert not machine.wanted, f"machine {number} is on already"
@@ -193,64 +192,64 @@ class World:
         machine.started = trio.Event()
         if not machine.kept:
             machine.kept = True
-            self._nursery.start_soon(self._keep_running, machine, name=task_name(number))
+            self._nursery.start_soon(self._supervise, machine, name=task_name(number))
         return machine.started
 
     async def start(self, number: int, *, bootstrap: int | None = None) -> Node:
-        """Start the process of one machine and return its node; ``bootstrap`` is the machine it is told of."""
+        """Switch a machine on and return its node. ``bootstrap`` is the number of its bootstrap peer."""
         await self.switch_on(number, bootstrap=None if bootstrap is None else (bootstrap,)).wait()
         node = self.machines[number].node
         assert node is not None
         return node
 
     async def start_all(self) -> list[Node]:
-        """Start every machine, the first one being everybody's bootstrap."""
+        """Start every machine, with the first as the bootstrap peer."""
         return [
             await self.start(machine.number, bootstrap=0 if machine.number else None)
             for machine in self.machines
         ]
 
     def kill(self, number: int) -> None:
-        """``kill -9``: the process is gone between two instants; its disk stays as it is. Nothing where none runs."""
+        """Kill the machine's process instantly, if there is one, as ``kill -9`` would. The disk is unchanged."""
         machine = self.machines[number]
         if machine.peer in self.network.hosts:
             self.network.crash(machine.peer)
         self._end(machine, "killed")
 
     def power_cut(self, number: int) -> None:
-        """The machine goes dark: peers notice by its silence, and its disk keeps what was synced."""
+        """Cut the machine's power. Peers find out through a timeout, and unsynced writes may be lost."""
         machine = self.machines[number]
         self.network.vanish(machine.peer)
         machine.disk.power_cut()
         self._end(machine, "power-cut")
 
     def interrupt(self, number: int) -> None:
-        """Cancel the process as a second Ctrl-C would: connections are closed properly, nothing is written."""
+        """Cancel the process as a second Ctrl-C would: connections close cleanly, but nothing is saved."""
         self._end(self.machines[number], "interrupted")
 
     async def leave(self, number: int) -> None:
-        """Stop the process as a person would; returns once it is gone."""
+        """Stop the process cleanly and wait until it has exited."""
         self.stop(number)
         await self.machines[number].ended.wait()
 
     def stop(self, number: int) -> None:
-        """The same without waiting for it."""
+        """Ask the process to stop cleanly, without waiting."""
         machine = self.machines[number]
         machine.wanted = False
         if machine.node is not None:
             machine.stopping = True
             machine.node.stop()
         elif machine.process is not None:
-            machine.process.cancel()  # Before its node is there nothing listens.
+            machine.process.cancel()  # There is no node to ask yet.
 
     def _end(self, machine: Machine, how: str) -> None:
         machine.wanted = False
         if machine.process is not None:
             machine.process.cancel()
-        self._gone(machine, how)
+        self._on_process_exit(machine, how)
 
-    def _gone(self, machine: Machine, how: str) -> None:
-        """Once for each process: what it leaves behind is looked at before it is let go."""
+    def _on_process_exit(self, machine: Machine, how: str) -> None:
+        """Notify the observers, once per process, and then release its node."""
         if machine.node is None:
             return
         machine.moved_before = machine.moved
@@ -258,8 +257,8 @@ class World:
             observer.stopped(machine, how)
         machine.node = None
 
-    async def _keep_running(self, machine: Machine) -> None:
-        """Run the process, and again if it could not even begin: a full disk may have kept it from starting."""
+    async def _supervise(self, machine: Machine) -> None:
+        """Run the process, and restart it while it is wanted. Startup itself can fail, for example on a full disk."""
         while machine.wanted:
             machine.ended = trio.Event()
             with trio.CancelScope() as machine.process:
@@ -268,26 +267,26 @@ class World:
                 except OSError:
                     pass
                 else:
-                    await self._live(machine, state)
+                    await self._run_incarnation(machine, state)
                 if machine.wanted:
                     await trio.sleep(RESTART_S)
             machine.process = None
             machine.ended.set()
         machine.kept = False
 
-    async def _live(self, machine: Machine, state: NodeState) -> None:
+    async def _run_incarnation(self, machine: Machine, state: NodeState) -> None:
         machine.stopping = False
         try:
             await self._run(machine, state)
             if machine.node is not None and not machine.stopping:
-                raise RuntimeError("it stopped, and nobody had asked it to")
+                raise RuntimeError("the node stopped without being asked to")
         except Exception as error:
             if self._failed is None:
                 raise
             self._failed(machine, error)
-            self._gone(machine, "failed")
+            self._on_process_exit(machine, "failed")
         else:
-            self._gone(machine, "left")
+            self._on_process_exit(machine, "left")
 
     async def _run(self, machine: Machine, state: NodeState) -> None:
         peers = [self.machines[number].peer for number in machine.bootstrap]
@@ -336,12 +335,12 @@ class World:
 
 
 def task_name(machine: int) -> str:
-    """What trio calls the task under which all processes of a machine run."""
+    """Return the name of the trio task under which a machine's processes run."""
     return f"machine {machine}"
 
 
 def text_learners(spec: RunSpec, corpus: Corpus, *, machines: int) -> LearnerFactory:
-    """The daemon's own trainer, each machine on its part of ``corpus``; newcomers share the parts."""
+    """Return a factory of production trainers, each on its own part of ``corpus``. Later machines reuse parts."""
     torch.set_num_threads(1)
 
     def build(machine: Machine) -> Learner:
@@ -358,7 +357,7 @@ def text_learners(spec: RunSpec, corpus: Corpus, *, machines: int) -> LearnerFac
 
 
 def ed25519_signer(seed: int, number: int) -> Identity:
-    """A real key, for scenarios in which forging is the question."""
+    """Return a real Ed25519 identity, for scenarios that test forgery."""
     return Identity(Ed25519PrivateKey.from_private_bytes(blake3(f"netsim/{seed}/{number}".encode()).digest()))
 
 
@@ -372,7 +371,7 @@ async def open_world(
     link: LinkModel = HOME_LINK,
     limits: Limits = DEFAULT_LIMITS,
 ) -> AsyncIterator[World]:
-    """A world of equal machines with real keys and trainers, all off. Leaving the block kills what still runs."""
+    """Open a world of identical machines with real keys and trainers, all off. Exiting kills any running node."""
     async with (
         open_sim_network(random.Random(seed), link=link, limits=limits) as network,
         trio.open_nursery() as nursery,

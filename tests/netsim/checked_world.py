@@ -1,4 +1,4 @@
-"""A world of a few nodes that learn a quadratic, all checkers attached: what tests of the checkers let run."""
+"""A small simulated world of quadratic learners with all checkers attached, for testing the checkers."""
 
 import random
 from collections.abc import Awaitable, Callable
@@ -32,7 +32,7 @@ phases = [{ until = 1.0, merges = 10 }]
 wait_s_max = 10
 period_s = 15
 """)
-"""A step takes a tenth of a second: a merge a minute, for ten minutes."""
+"""At 0.1 s per step, this gives one merge a minute for ten minutes."""
 STEP_S = 0.1
 SAMPLE_S = 2.0
 
@@ -40,14 +40,14 @@ Script = Callable[[World], Awaitable[None]]
 
 
 def with_merge(spec: RunSpec, **changes: object) -> RunSpec:
-    """``spec`` with other merges."""
+    """Return ``spec`` with changed merge settings."""
     return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, **changes))
 
 
 def simulate(
     script: Script, *, machines: int = 4, seed: int = 1, spec: RunSpec = SPEC, checked: bool = True
 ) -> list[Failure]:
-    """What the checkers find while ``script`` runs in a world whose machines are all off at first."""
+    """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
 
     def report(checker: str, what: str, machine: int | None) -> None:
@@ -59,7 +59,7 @@ def simulate(
 
 
 def caught(failures: list[Failure]) -> set[str]:
-    """Which checkers found something."""
+    """Return the names of the checkers that failed."""
     return {failure.checker for failure in failures}
 
 

@@ -1,6 +1,6 @@
-"""A small world of real nodes with real keys that learn a quadratic: for tests of all but the learning itself.
+"""A small world of real nodes with real keys and quadratic learners, for tests that are not about training.
 
-A step of it costs next to nothing, and one of even the smallest language model some milliseconds.
+A quadratic's step is nearly free, while even the smallest language model takes milliseconds.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 
 @contextlib.asynccontextmanager
 async def open_small_world(spec: RunSpec, *, machines: int, seed: int) -> AsyncIterator[World]:
-    """Equal machines over home lines, all off. Leaving the block kills what still runs."""
+    """Open a world of identical machines on home links, all off. Exiting kills any running node."""
     problem = QuadraticProblem()
 
     def learner(machine: Machine) -> Quadratic:

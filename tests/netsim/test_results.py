@@ -1,4 +1,4 @@
-"""Results files: what was written is read, and what is no results file of this version is refused by line."""
+"""Results files round-trip, and invalid ones are rejected with the line number."""
 
 import math
 from pathlib import Path
@@ -52,20 +52,20 @@ def written(path: Path, *lines: Line, more: bytes = b"") -> Path:
     return path
 
 
-def told(path: Path) -> str:
+def error_text(path: Path) -> str:
     with pytest.raises(ResultsError) as caught:
         list(read_lines(path))
     return f"{caught.value.what} | {caught.value.why} | {caught.value.fix}"
 
 
-def test_what_was_written_is_read(tmp_path: Path) -> None:
+def test_results_round_trip(tmp_path: Path) -> None:
     file = written(tmp_path / "r.jsonl", HEADER, SAMPLE, EVENT, RESULT)
     assert read_header(file) == HEADER
     assert list(read_lines(file)) == [SAMPLE, EVENT, RESULT]
     assert file.read_bytes().count(b"\n") == 4
 
 
-def test_figures_that_are_not_finite_are_left_out(tmp_path: Path) -> None:
+def test_non_finite_metrics_are_omitted(tmp_path: Path) -> None:
     figures = {"commit_share": math.nan, "final_loss": math.inf, "commits": 2.0}
     odd = msgspec.structs.replace(RESULT, summary=figures)
     far = msgspec.structs.replace(SAMPLE, dispersion=math.inf)
@@ -77,11 +77,12 @@ def test_figures_that_are_not_finite_are_left_out(tmp_path: Path) -> None:
     assert result.summary == {"commits": 2.0}
 
 
-def test_a_file_of_another_version(tmp_path: Path) -> None:
+def test_other_format_version_is_rejected(tmp_path: Path) -> None:
     other = b'{"line":"header","format":%d,"version":"9.9","scenes":[]}\n' % (FORMAT + 1)
-    text = told(written(tmp_path / "r.jsonl", more=other))
-    assert f"has format {FORMAT + 1}, this program reads format {FORMAT}" in text
-    assert "written by gossamer 9.9" in text
+    text = error_text(written(tmp_path / "r.jsonl", more=other))
+    assert f"format {FORMAT + 1}" in text
+    assert f"format {FORMAT}" in text
+    assert "gossamer 9.9" in text
 
 
 @pytest.mark.parametrize(
@@ -97,28 +98,28 @@ def test_a_file_of_another_version(tmp_path: Path) -> None:
         encode_line(SAMPLE),
     ],
 )
-def test_what_is_no_results_file(tmp_path: Path, content: bytes) -> None:
+def test_other_file_is_rejected(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "r.jsonl"
     file.write_bytes(content)
-    assert f"{file} is not a results file" in told(file)
+    assert f"{file} is not a results file" in error_text(file)
 
 
-def test_a_last_line_that_was_cut_off(tmp_path: Path) -> None:
+def test_truncated_last_line_is_reported(tmp_path: Path) -> None:
     file = written(tmp_path / "r.jsonl", HEADER, SAMPLE, more=encode_line(RESULT)[:-9])
-    text = told(file)
-    assert f"line 3 of {file} ends in the middle" in text
+    text = error_text(file)
+    assert f"line 3 of {file} is truncated" in text
     assert "sed -i '$d'" in text
 
 
 @pytest.mark.parametrize(
     "line", [b'{"line":"sample"}\n', b"nonsense\n", b'{"line":"other"}\n', encode_line(HEADER)]
 )
-def test_a_wrong_line_is_named(tmp_path: Path, line: bytes) -> None:
+def test_invalid_line_is_reported_by_number(tmp_path: Path, line: bytes) -> None:
     file = written(tmp_path / "r.jsonl", HEADER, SAMPLE, more=line + encode_line(RESULT))
-    assert f"line 3 of {file} is no line of results" in told(file)
+    assert f"line 3 of {file} is not a valid" in error_text(file)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    assert "No such file" in told(tmp_path / "r.jsonl")
+def test_missing_file_is_reported(tmp_path: Path) -> None:
+    assert "No such file" in error_text(tmp_path / "r.jsonl")
     with pytest.raises(ResultsError):
         read_header(tmp_path)

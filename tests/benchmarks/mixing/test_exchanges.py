@@ -1,4 +1,4 @@
-"""Each research exchange does over the simulated network what its paper says of it, lossless and lossy."""
+"""Each averaging algorithm behaves as its paper says on the simulated network, with and without message loss."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ EXCHANGES: dict[str, MemberFactory] = {
 }
 
 
-# --- what each is for -------------------------------------------------------------------------------------------
+# --- convergence -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("members", "rounds"), [(16, 4), (64, 6)])
@@ -77,19 +77,19 @@ def test_gossip_on_a_graph_is_multiplication_by_its_matrix(text: str) -> None:
     assert outcome.drift[3] < 1e-12
 
 
-def test_random_pairs_contract_as_measured_elsewhere() -> None:
+def test_random_pairs_contract_at_the_known_rate() -> None:
     rates = [run(RandomMatching, 64, rounds=12, seed=seed).rho for seed in range(3)]
     assert np.mean(rates) == pytest.approx(0.70, abs=0.02)
 
 
-def test_pairs_and_the_oracle_preserve_the_mean_where_pushing_and_pulling_do_not() -> None:
+def test_only_pairs_and_the_oracle_preserve_the_mean() -> None:
     for name in ("matching", "el-oracle"):
         assert run(EXCHANGES[name], rounds=10).drift[-1] < 1e-12, name
     for name in ("el-local", "pull"):
         assert run(EXCHANGES[name], rounds=10).drift[-1] > 0.05, name
 
 
-def test_an_odd_member_sits_out_and_nothing_is_lost_by_it() -> None:
+def test_odd_member_count_preserves_the_mean() -> None:
     outcome = run(RandomMatching, 5, rounds=30)
     assert outcome.drift[-1] < 1e-12
     assert outcome.deviation[-1] < 1e-3
@@ -97,12 +97,12 @@ def test_an_odd_member_sits_out_and_nothing_is_lost_by_it() -> None:
 
 
 @pytest.mark.parametrize("s", [1, 4])
-def test_fan_out_is_what_is_sent(s: int) -> None:
+def test_models_sent_equals_the_fan_out(s: int) -> None:
     for exchange in (RandomPull, ELLocal, ELOracle):
         assert run(functools.partial(exchange, s=s), rounds=2).models_sent == s
 
 
-def test_a_pull_of_seven_among_ninety_six() -> None:
+def test_pull_of_7_among_96_contracts_at_the_known_rate() -> None:
     outcome = run(functools.partial(RandomPull, s=7), 96, rounds=3)
     assert outcome.rho**2 == pytest.approx(0.115, abs=0.02)
     assert outcome.drift[-1] ** 2 / 96 < 0.003
@@ -120,28 +120,28 @@ def test_push_sum_is_exact_on_a_directed_graph_where_plain_averaging_is_not() ->
     assert plain.error[-1] > 1e-2
 
 
-def test_push_sum_over_lossy_links_is_exact_only_if_mass_is_kept_until_acknowledged() -> None:
+def test_lossy_push_sum_is_exact_only_with_retransmission() -> None:
     gone = run(push_sum(16, keep=False), rounds=80, loss=0.05)
-    kept = run(push_sum(16, keep=True), rounds=80, loss=0.05)
+    retransmitted = run(push_sum(16, keep=True), rounds=80, loss=0.05)
     assert gone.lost > 100
-    assert kept.lost > 100
-    assert gone.deviation[-1] < 1e-9  # they agree, and on something else
+    assert retransmitted.lost > 100
+    assert gone.deviation[-1] < 1e-9  # they agree, but on the wrong value
     assert gone.error[-1] > 1e-2
-    assert kept.error[-1] < 1e-12
+    assert retransmitted.error[-1] < 1e-12
 
 
-# --- what is missing --------------------------------------------------------------------------------------------
+# --- message loss ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", EXCHANGES)
-def test_who_hears_nothing_changes_nothing(name: str) -> None:
+def test_total_loss_leaves_values_unchanged(name: str) -> None:
     outcome = run(EXCHANGES[name], rounds=2, loss=1.0)
     assert np.allclose(outcome.estimates[2], outcome.estimates[0], rtol=1e-15, atol=0)
     assert outcome.lost > 0
 
 
 @pytest.mark.parametrize("name", EXCHANGES)
-def test_equal_values_stay_equal_whatever_is_lost(name: str) -> None:
+def test_equal_values_stay_equal_under_loss(name: str) -> None:
     same = np.full((16, 4), 3.0)
     outcome = run_lockstep(EXCHANGES[name], same, rounds=8, seed=1, loss=0.3)
     assert outcome.lost > 0
@@ -149,13 +149,13 @@ def test_equal_values_stay_equal_whatever_is_lost(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["graph", "pull", "matching", "el-local", "el-oracle"])
-def test_losses_slow_averaging_down_and_do_not_stop_it(name: str) -> None:
+def test_loss_slows_averaging_but_does_not_stop_it(name: str) -> None:
     clean, lossy = (run(EXCHANGES[name], rounds=8, loss=loss) for loss in (0.0, 0.3))
     assert clean.lost == 0
     assert clean.rho < lossy.rho < 0.95
 
 
-async def test_what_belongs_to_another_round_is_refused() -> None:
+async def test_call_from_another_round_is_refused() -> None:
     late = Model(round=3, values=start(1).tobytes())
     for exchange in (RandomMatching, functools.partial(ELLocal, s=1)):
         member = exchange(Seat(0, cast(Transport, None), {}, seed=1, loss=0.0), start(1)[0])
@@ -167,7 +167,7 @@ async def test_what_belongs_to_another_round_is_refused() -> None:
 # --- determinism ------------------------------------------------------------------------------------------------
 
 
-def test_a_run_follows_from_its_seed() -> None:
+def test_run_is_determined_by_its_seed() -> None:
     for name, factory in EXCHANGES.items():
         first, second, other = (
             run_lockstep(factory, start(16), rounds=4, seed=s, loss=0.1) for s in (5, 5, 6)

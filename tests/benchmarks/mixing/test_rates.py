@@ -1,4 +1,4 @@
-"""Measured mixing rates beside the closed forms, and both beside published figures."""
+"""Measured mixing rates match the closed forms, and both match published figures."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.mixing import rates
 from gossamer.netsim.world.topology import draw_topology
 
 
-# The digits are those of published tables: variance ratios among 96 members.
+# Published variance ratios for 96 members.
 @pytest.mark.parametrize(
     ("s", "local", "pull", "oracle"),
     [(1, 0.625, 0.492, 0.494), (2, 0.424, 0.323, 0.327), (4, 0.235, 0.190, 0.192), (7, 0.132, 0.115, 0.116)],
@@ -22,7 +22,7 @@ def test_closed_forms_give_the_published_ratios(s: int, local: float, pull: floa
 
 
 @pytest.mark.parametrize("s", [1, 3])
-def test_random_exchanges_contract_as_their_closed_forms_say(s: int) -> None:
+def test_random_exchanges_match_their_closed_forms(s: int) -> None:
     for scheme in (rates.local(32, s), rates.pull(32, s), rates.oracle(32, s)):
         rate = rates.measure(scheme, 32, rounds=8, seeds=3)
         assert rate.rho == pytest.approx(scheme.rho, rel=0.05), scheme.name

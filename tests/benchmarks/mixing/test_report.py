@@ -1,4 +1,4 @@
-"""The page and the figure say what was measured."""
+"""Tests for the Markdown report and the figure of mixing rates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ONE_PEER = Rate(scheme="one-peer", models_sent=1.0, rho=1e-3, rho_theory=0.0, ex
 PULL = Rate(scheme="pull", models_sent=4.0, rho=0.43, rho_theory=0.431, exact_after=None, drift=0.4321)
 
 
-def test_a_line_for_each_exchange() -> None:
+def test_rates_table_has_a_row_per_exchange() -> None:
     assert report.rates_table(16, [RING, ONE_PEER, PULL]).splitlines()[-3:] == [
         "| ring | 2 | 0.949 | 0.950 | 0.974 | no |",
         "| one-peer | 1 | exact after 4 rounds | exact | - | no |",
@@ -22,7 +22,7 @@ def test_a_line_for_each_exchange() -> None:
     ]
 
 
-def test_a_line_for_each_fan_out() -> None:
+def test_fan_out_table_has_a_row_per_fan_out() -> None:
     lines = report.fan_out_table(96, {1: [PULL] * 3, 4: [PULL] * 4}).splitlines()
     cell = "0.185 (0.186)"
     assert lines[-2:] == [
@@ -31,7 +31,7 @@ def test_a_line_for_each_fan_out() -> None:
     ]
 
 
-def test_a_whole_report_of_a_small_swarm(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_full_report_for_a_small_swarm(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name, value in {
         "MEMBERS": (12,),
         "FAN_OUT_MEMBERS": 8,

@@ -1,7 +1,6 @@
-"""The checkers in small worlds: silent while promises are kept, whatever happens, and each tells what it is there for.
+"""The checkers stay silent under tolerated faults, and each one detects the violation that it is meant for.
 
-Mistakes of the product are planted in ``tests/sim``; here they are made by hand in a running world, where that is
-enough, and what must not be taken for one happens.
+These tests corrupt a running world directly. ``tests/sim`` plants bugs in the node's code.
 """
 
 import msgspec
@@ -11,7 +10,7 @@ import trio
 
 from gossamer.gossip.blobs.manifests import FOLDER as SHARDS
 from gossamer.netsim.checkers import task_census
-from gossamer.netsim.checkers.disks import BEHIND_S
+from gossamer.netsim.checkers.disks import LAG_S_MAX
 from gossamer.netsim.checkers.swarm import COMMIT_S, OFF_S
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.world import World
@@ -27,31 +26,31 @@ OFTEN = msgspec.structs.replace(
 )
 """A merge every ten seconds."""
 BY_UPDATES = msgspec.structs.replace(OFTEN, init="shared", outer=NesterovSpec(wire="e3m0"))
-"""The same, and they move the weights that all begin with, by what members send in four bits."""
+"""Like OFTEN, with shared initial weights and 4-bit pseudo-gradients."""
 STREAMED = msgspec.structs.replace(OFTEN, outer=NesterovSpec(wire="int8", streaming=True))
-"""The first one averages weights; the others move a fragment each."""
+"""The first merge averages weights, and each later one updates a single fragment."""
 
 
-def everybody(world: World, besides: int) -> list[int]:
+def other_machines(world: World, besides: int) -> list[int]:
     return [machine.number for machine in world.machines if machine.number != besides][:3]
 
 
 async def restart(world: World, number: int) -> None:
     await world.machines[number].ended.wait()
-    await world.switch_on(number, bootstrap=everybody(world, number)).wait()
+    await world.switch_on(number, bootstrap=other_machines(world, number)).wait()
 
 
-# --- nothing is wrong ---------------------------------------------------------------------------------------------
+# --- tolerated faults ---------------------------------------------------------------------------------------------
 
 
-async def calm(world: World) -> None:
+async def no_faults(world: World) -> None:
     await world.start_all()
     await trio.sleep(130)
     world.core = (0, 1, 2, 3)
     await trio.sleep(60)
 
 
-async def deaths_and_returns(world: World) -> None:
+async def crashes_and_restarts(world: World) -> None:
     await world.start_all()
     await trio.sleep(35)
     world.kill(1)
@@ -66,8 +65,8 @@ async def deaths_and_returns(world: World) -> None:
     await trio.sleep(30)
 
 
-async def rot(world: World) -> None:
-    """Every kind of file rots while its machine is off."""
+async def bit_rot(world: World) -> None:
+    """Corrupt every kind of file while its machine is off."""
     await world.start_all()
     await trio.sleep(45)
     for number, folder in enumerate(("", CHECKPOINTS, "merges", SHARDS)):
@@ -111,7 +110,7 @@ async def a_full_disk(world: World) -> None:
 
 
 async def asked_to_stop_again(world: World) -> None:
-    """Who cannot write a checkpoint in time gives up, however often it is asked."""
+    """A node that cannot write a checkpoint in time gives up, even if it is asked to stop again."""
     await world.start_all()
     await trio.sleep(45)
     world.machines[1].compute.suspend()
@@ -121,7 +120,7 @@ async def asked_to_stop_again(world: World) -> None:
 
 
 KINDS = {"weights": OFTEN, "updates": BY_UPDATES, "streamed": STREAMED}
-SCRIPTS = (calm, deaths_and_returns, rot, a_long_partition, a_full_disk, asked_to_stop_again)
+SCRIPTS = (no_faults, crashes_and_restarts, bit_rot, a_long_partition, a_full_disk, asked_to_stop_again)
 
 
 @pytest.mark.parametrize(
@@ -137,12 +136,12 @@ SCRIPTS = (calm, deaths_and_returns, rot, a_long_partition, a_full_disk, asked_t
         for number, (kind, spec) in enumerate(KINDS.items())
     ],
 )
-def test_the_checkers_are_silent_while_promises_are_kept(script: Script, spec: RunSpec) -> None:
-    """Whatever happens, in one kind of run; ``slow`` has all of it in all kinds."""
+def test_checkers_are_silent_under_tolerated_faults(script: Script, spec: RunSpec) -> None:
+    """Each script runs with one kind of merge. The other combinations are marked ``slow``."""
     assert simulate(script, spec=spec) == []
 
 
-def test_those_who_begin_alike_merge_by_updates_from_the_first_on() -> None:
+def test_shared_init_sends_pseudo_gradients_from_the_first_merge() -> None:
     by_update: dict[int, bool] = {}
 
     async def script(world: World) -> None:
@@ -158,7 +157,7 @@ def test_those_who_begin_alike_merge_by_updates_from_the_first_on() -> None:
         assert [by_update[height] for height in (1, 2, 3)] == [first, True, True]
 
 
-# --- something is -------------------------------------------------------------------------------------------------
+# --- violations ---------------------------------------------------------------------------------------------------
 
 
 async def weights_overwritten(world: World) -> None:
@@ -195,7 +194,7 @@ async def checkpoints_lost(world: World) -> None:
 async def no_checkpoint_taken(world: World) -> None:
     node = (await world.start_all())[1]
     node.checkpointer.take = trio.lowlevel.checkpoint  # type: ignore[method-assign]
-    await trio.sleep(BEHIND_S + 15)
+    await trio.sleep(LAG_S_MAX + 15)
 
 
 async def no_checkpoint_at_the_end(world: World) -> None:
@@ -220,8 +219,8 @@ async def restore_state(world: World, number: int) -> None:
     await restart(world, number)
 
 
-async def state_restored_after_rot(world: World) -> None:
-    """One flipped bit excuses nothing that comes later."""
+async def state_restored_after_bit_rot(world: World) -> None:
+    """An earlier flipped bit does not excuse a later violation."""
     await world.start_all()
     await trio.sleep(5)
     world.kill(1)
@@ -254,7 +253,7 @@ async def members_forgotten(world: World) -> None:
     await trio.sleep(130)
 
 
-async def the_dead_remembered(world: World) -> None:
+async def dead_member_considered_alive(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(20)
     nodes[1].members.alive = lambda now_s: [node.local for node in nodes[2:]]  # type: ignore[method-assign]
@@ -262,7 +261,7 @@ async def the_dead_remembered(world: World) -> None:
     await trio.sleep(OFF_S + 10)
 
 
-async def a_ban(world: World) -> None:
+async def honest_peer_banned(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
     for _ in range(30):
@@ -270,7 +269,7 @@ async def a_ban(world: World) -> None:
     await trio.sleep(1)
 
 
-async def a_slander(world: World) -> None:
+async def honest_peer_blamed(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
     nodes[1].ledger.note(nodes[2].local, "hash", "a chunk")
@@ -278,7 +277,7 @@ async def a_slander(world: World) -> None:
     await trio.sleep(10)
 
 
-async def a_process_that_stays(world: World) -> None:
+async def task_outlives_process(world: World) -> None:
     nodes = await world.start_all()
 
     async def linger() -> None:
@@ -291,19 +290,19 @@ async def a_process_that_stays(world: World) -> None:
     await trio.sleep(15)
 
 
-async def merges_that_never_come(world: World) -> None:
+async def merges_never_proposed(world: World) -> None:
     for node in await world.start_all():
         node.merger._propose = trio.sleep_forever  # type: ignore[method-assign]
     await trio.sleep(60 + COMMIT_S + 40)
 
 
-async def merges_that_nobody_asks_for(world: World) -> None:
+async def merges_never_due(world: World) -> None:
     for node in await world.start_all():
         node.merger.due = lambda point: None  # type: ignore[method-assign]
     await trio.sleep(60 + COMMIT_S + 40)
 
 
-async def a_core_that_never_agrees(world: World) -> None:
+async def core_never_agrees(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(15)
     nodes[1].merger.chain.head = b"x" * 32
@@ -321,24 +320,24 @@ async def a_core_that_never_agrees(world: World) -> None:
         (no_checkpoint_taken, "checkpoints"),
         (no_checkpoint_at_the_end, "checkpoints"),
         (state_restored_from_a_backup, "monotonic"),
-        (state_restored_after_rot, "monotonic"),
+        (state_restored_after_bit_rot, "monotonic"),
         (chain_lost, "monotonic"),
         (step_back, "monotonic"),
         (members_forgotten, "membership"),
-        (the_dead_remembered, "membership"),
-        (a_ban, "honest-not-banned"),
-        (a_slander, "honest-not-banned"),
-        (a_process_that_stays, "leaks"),
-        (merges_that_never_come, "progress"),
-        (merges_that_nobody_asks_for, "progress"),
-        (a_core_that_never_agrees, "agreement-at-the-end"),
+        (dead_member_considered_alive, "membership"),
+        (honest_peer_banned, "honest-not-banned"),
+        (honest_peer_blamed, "honest-not-banned"),
+        (task_outlives_process, "leaks"),
+        (merges_never_proposed, "progress"),
+        (merges_never_due, "progress"),
+        (core_never_agrees, "agreement-at-the-end"),
     ],
 )
-def test_each_checker_tells_what_it_is_there_for(script: Script, checker: str) -> None:
+def test_each_checker_detects_its_violation(script: Script, checker: str) -> None:
     assert checker in caught(simulate(script, spec=OFTEN))
 
 
-def test_hostile_machines_are_not_held_to_anything() -> None:
+def test_byzantine_machines_are_not_checked() -> None:
     async def script(world: World) -> None:
         world.machines[3].spoil = lambda node: None
         nodes = await world.start_all()
@@ -351,27 +350,26 @@ def test_hostile_machines_are_not_held_to_anything() -> None:
     assert simulate(script, spec=OFTEN) == []
 
 
-def test_a_hostile_owner_that_nobody_can_refute_is_no_mistake_of_the_product() -> None:
-    """With one owner for each fragment, a member that sums wrongly is believed; with two it is not."""
+def test_irrefutable_wrong_sum_is_not_a_failure() -> None:
+    """A wrong sum is accepted if each partition has one owner, and is refuted if it has two."""
 
     async def script(world: World) -> None:
         world.machines[3].spoil = ATTACKERS["wrong-sums"].spoil
         await world.start_all()
         await trio.sleep(45)
-        spoiled.update(m.node.merger.head_height for m in world.machines[:3] if m.node is not None)
+        heights.update(m.node.merger.head_height for m in world.machines[:3] if m.node is not None)
 
     for replicas in (1, 2):
-        spoiled: set[int] = set()
+        heights: set[int] = set()
         assert simulate(script, spec=with_merge(OFTEN, replicas=replicas)) == []
-        assert min(spoiled) > 1
+        assert min(heights) > 1
 
 
-def test_looking_changes_nothing() -> None:
-    """The same seed ends in the same weights with checkers and without."""
+def test_checkers_do_not_change_the_simulation() -> None:
     ends = []
 
     async def script(world: World) -> None:
-        await deaths_and_returns(world)
+        await crashes_and_restarts(world)
         weights = torch.cat([m.node.trainer.read() for m in world.machines if m.node is not None])
         ends.append((weights.numpy().tobytes(), world.network.deliveries, trio.current_time()))
 
@@ -381,12 +379,12 @@ def test_looking_changes_nothing() -> None:
 
 
 async def test_tasks_that_outlive_a_world_are_counted() -> None:
-    told: list[tuple[str, str, int | None]] = []
+    failures: list[tuple[str, str, int | None]] = []
     async with trio.open_nursery() as nursery:
-        with task_census(lambda *failure: told.append(failure)):
+        with task_census(lambda *failure: failures.append(failure)):
             pass
-        assert told == []
-        with task_census(lambda *failure: told.append(failure)):
+        assert failures == []
+        with task_census(lambda *failure: failures.append(failure)):
             nursery.start_soon(trio.sleep_forever)
         nursery.cancel_scope.cancel()
-    assert told == [("leaks", "1 tasks outlive the world", None)]
+    assert failures == [("leaks", "1 tasks outlive the world", None)]

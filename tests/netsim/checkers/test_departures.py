@@ -1,4 +1,4 @@
-"""Members stop, crash and return: merges go on promptly, and every checker stays content."""
+"""Merges continue promptly, and no checker fails, when members stop, crash and return."""
 
 import random
 
@@ -24,7 +24,7 @@ from tests.sim.departures import (
 )
 
 PROMPTLY_S = 15
-"""Two merges five seconds apart, and far below any timeout."""
+"""Enough for two merges five seconds apart, and far below any timeout."""
 
 
 def run(script, machines, seed=1):
@@ -34,7 +34,7 @@ def run(script, machines, seed=1):
 @pytest.mark.parametrize(
     ("machines", "leavers"), [(2, [1]), (2, [0]), (3, [1, 2]), (3, [0, 1]), (5, [0, 2, 3])], ids=str
 )
-def test_the_rest_merges_on_after_clean_stops_and_the_leavers_come_back(machines, leavers):
+def test_merges_continue_after_clean_stops_and_members_rejoin(machines, leavers):
     async def script(world):
         await start_and_merge(world)
         await leave_together(world, *leavers)
@@ -50,7 +50,7 @@ def test_the_rest_merges_on_after_clean_stops_and_the_leavers_come_back(machines
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_stop_at_any_moment_of_a_merge_and_an_immediate_return_cost_no_timeout(seed):
+def test_stop_during_a_merge_and_quick_return_cause_no_timeout(seed):
     async def script(world):
         rng = random.Random(seed)
         await start_and_merge(world)
@@ -66,7 +66,7 @@ def test_a_stop_at_any_moment_of_a_merge_and_an_immediate_return_cost_no_timeout
     run(script, 2, seed)
 
 
-def test_the_last_one_to_stop_goes_on_alone_after_a_restart():
+def test_last_member_to_stop_continues_alone_after_a_restart():
     async def script(world):
         await start_and_merge(world)
         await world.leave(1)
@@ -77,7 +77,7 @@ def test_the_last_one_to_stop_goes_on_alone_after_a_restart():
     run(script, 2)
 
 
-def test_the_first_one_to_stop_waits_for_the_last_one_and_says_so():
+def test_first_member_to_stop_waits_for_the_last_and_reports_it():
     async def script(world):
         await start_and_merge(world)
         await world.leave(1)
@@ -93,7 +93,7 @@ def test_the_first_one_to_stop_waits_for_the_last_one_and_says_so():
     run(script, 2)
 
 
-def test_members_that_all_stop_at_once_go_on_when_all_are_back():
+def test_merges_resume_after_all_members_stop_and_return():
     async def script(world):
         await start_and_merge(world)
         await leave_together(world, 0, 1, 2)
@@ -103,7 +103,7 @@ def test_members_that_all_stop_at_once_go_on_when_all_are_back():
     run(script, 3)
 
 
-def test_a_majority_that_returns_behind_a_partition_does_not_fork_the_chain():
+def test_majority_returning_behind_a_network_partition_does_not_fork():
     async def script(world):
         await majority_returns_behind_a_partition(world)
         await all_merge_together(world, PROMPTLY_S)
@@ -112,7 +112,7 @@ def test_a_majority_that_returns_behind_a_partition_does_not_fork_the_chain():
 
 
 @pytest.mark.parametrize("how", ["kill", "power cut", "lost goodbye"])
-def test_without_a_goodbye_merges_resume_within_two_minutes_and_the_wait_is_explained(how):
+def test_merges_resume_without_a_goodbye_and_the_wait_is_reported(how):
     assert SPEC.merge == MERGE
 
     async def script(world):
@@ -133,7 +133,7 @@ def test_without_a_goodbye_merges_resume_within_two_minutes_and_the_wait_is_expl
     run(script, 2)
 
 
-def test_a_lone_node_says_why_its_final_merge_waits():
+def test_lone_node_reports_why_its_final_merge_waits():
     short = msgspec.structs.replace(SPEC, train=msgspec.structs.replace(SPEC.train, steps=2500))
 
     async def script(world):
@@ -194,7 +194,7 @@ class OlderVersion:
         pass
 
 
-def test_a_member_that_ignores_departures_holds_up_neither_a_stop_nor_a_return():
+def test_member_that_ignores_departures_delays_neither_stop_nor_return():
     async def script(world):
         world.observers.append(OlderVersion(0))
         await start_and_merge(world)
@@ -206,7 +206,7 @@ def test_a_member_that_ignores_departures_holds_up_neither_a_stop_nor_a_return()
     run(script, 3)
 
 
-def test_a_friend_who_joins_late_is_in_the_merges_and_causes_no_warning():
+def test_late_joiner_contributes_without_warnings():
     async def script(world):
         founder = await world.start(0)
         await trio.sleep(60)

@@ -1,4 +1,4 @@
-"""What the checkers compute for themselves, and how they look on: rules on their own, without a world."""
+"""Unit tests for the checkers' hooks and rules, without a running world."""
 
 from types import SimpleNamespace
 from typing import Any, cast
@@ -31,14 +31,14 @@ REF = ShardRef(root=bytes(32), size=4)
 FAILURE = tuple[str, str, int | None]
 
 
-class Onlooker(Watcher):
-    """A checker that does nothing by itself."""
+class PassiveChecker(Watcher):
+    """A checker with no checks of its own."""
 
-    name = "onlooker"
+    name = "passive"
 
 
 class Part:
-    """Something to watch."""
+    """A component whose methods are observed."""
 
     def double(self, number: int) -> int:
         if number < 0:
@@ -50,7 +50,7 @@ class Part:
 
 
 @pytest.fixture
-def told() -> list[FAILURE]:
+def failures() -> list[FAILURE]:
     return []
 
 
@@ -69,58 +69,60 @@ def world_of(machines: int) -> World:
 
 
 @pytest.fixture
-def onlooker(told: list[FAILURE]) -> Onlooker:
-    return Onlooker(world_of(2), lambda *failure: told.append(failure))
+def passive(failures: list[FAILURE]) -> PassiveChecker:
+    return PassiveChecker(world_of(2), lambda *failure: failures.append(failure))
 
 
-# --- looking on ---------------------------------------------------------------------------------------------------
+# --- hooks --------------------------------------------------------------------------------------------------------
 
 
-async def test_calls_are_seen_before_and_after_and_left_as_they_are(onlooker: Onlooker) -> None:
+async def test_hooks_observe_calls_without_changing_them(passive: PassiveChecker) -> None:
     seen: list[Any] = []
     part = Part()
-    onlooker.watch(part, "double", lambda number: (seen.append(number), seen.append)[1])
-    onlooker.after(part, "wait", lambda result, number: seen.append((result, number)))
+    passive.watch(part, "double", lambda number: (seen.append(number), seen.append)[1])
+    passive.after(part, "wait", lambda result, number: seen.append((result, number)))
     assert part.double(4) == 8
     assert seen == [4, 8]
     assert await part.wait(5) == 10
     assert seen == [4, 8, 5, 10, (10, 5)]
 
 
-async def test_what_the_product_raises_is_its_own(onlooker: Onlooker, told: list[FAILURE]) -> None:
+async def test_exceptions_of_the_observed_method_propagate(
+    passive: PassiveChecker, failures: list[FAILURE]
+) -> None:
     seen: list[Any] = []
     part = Part()
-    onlooker.after(part, "double", lambda result, number: seen.append(result))
-    onlooker.watch(part, "wait", lambda number: seen.append, raised=lambda error: seen.append(str(error)))
+    passive.after(part, "double", lambda result, number: seen.append(result))
+    passive.watch(part, "wait", lambda number: seen.append, raised=lambda error: seen.append(str(error)))
     with pytest.raises(ValueError, match="negative"):
         part.double(-1)
     with pytest.raises(ValueError, match="negative"):
         await part.wait(-1)
     assert seen == ["negative"]
-    assert told == []
+    assert failures == []
 
 
-async def test_a_mistake_of_a_checker_is_told_and_goes_no_further(
-    onlooker: Onlooker, told: list[FAILURE]
+async def test_checker_bug_is_reported_and_not_raised(
+    passive: PassiveChecker, failures: list[FAILURE]
 ) -> None:
     part = Part()
-    onlooker.after(part, "double", lambda result, number: 1 // 0)
-    onlooker.watch(part, "wait", lambda: None)
+    passive.after(part, "double", lambda result, number: 1 // 0)
+    passive.watch(part, "wait", lambda: None)
     assert part.double(4) == 8
     assert await part.wait(4) == 8
-    assert [checker for checker, _, _ in told] == ["onlooker", "onlooker"]
-    assert "ZeroDivisionError" in told[0][1]
-    assert "TypeError" in told[1][1]
+    assert [checker for checker, _, _ in failures] == ["passive", "passive"]
+    assert "ZeroDivisionError" in failures[0][1]
+    assert "TypeError" in failures[1][1]
 
 
-def test_a_failure_is_told_once_and_not_without_end(onlooker: Onlooker, told: list[FAILURE]) -> None:
-    onlooker.fail("broken", 1)
-    onlooker.fail("broken", 1)
-    onlooker.fail("broken", 0)
-    assert told == [("onlooker", "broken", 1), ("onlooker", "broken", 0)]
+def test_failures_are_deduplicated_and_capped(passive: PassiveChecker, failures: list[FAILURE]) -> None:
+    passive.fail("broken", 1)
+    passive.fail("broken", 1)
+    passive.fail("broken", 0)
+    assert failures == [("passive", "broken", 1), ("passive", "broken", 0)]
     for number in range(100):
-        onlooker.fail(f"broken {number}")
-    assert len(told) == FAILURES_MAX
+        passive.fail(f"broken {number}")
+    assert len(failures) == FAILURES_MAX
 
 
 # --- averages -----------------------------------------------------------------------------------------------------
@@ -136,7 +138,7 @@ WEIGHTED = st.lists(
 
 
 @given(WEIGHTED)
-def test_the_average_is_the_products_bit_for_bit(inputs: list[tuple[list[float], int]]) -> None:
+def test_reference_average_matches_production_bit_for_bit(inputs: list[tuple[list[float], int]]) -> None:
     values = [np.array(numbers, np.float32) for numbers, _ in inputs]
     weights = [weight for _, weight in inputs]
     tensors = [torch.from_numpy(one) for one in values]
@@ -144,7 +146,7 @@ def test_the_average_is_the_products_bit_for_bit(inputs: list[tuple[list[float],
     assert average(values, weights).tobytes() == theirs.numpy().tobytes()
 
 
-def test_no_weight_counts_more_than_twice_the_median() -> None:
+def test_weights_are_capped_at_twice_the_median() -> None:
     values = [np.array([number], np.float32) for number in (0.0, 0.0, 1.0)]
     assert average(values, [1, 1, 1_000_000]) == pytest.approx(2 / 4)
 
@@ -153,7 +155,7 @@ def test_no_weight_counts_more_than_twice_the_median() -> None:
 
 
 class Member(GossipNode):
-    """As much of a node as has a head."""
+    """A stub node with only a head."""
 
     def __init__(self) -> None:
         self.merger: Any = SimpleNamespace(head=b"", head_height=0)
@@ -167,18 +169,18 @@ class Member(GossipNode):
         ({30: 1, 60: 2}, {95: 3}, None),
         ({30: 1}, {60: 2}, "has not agreed for 41 s"),
         ({10: 1}, {20: 2, 30: 3, 40: 4, 50: 5}, "does not agree after 3 merges"),
-        ({}, {0: 1}, "has not agreed in all of the phase"),
+        ({}, {0: 1}, "at any time"),
     ],
-    ids=["together", "one merge on its way", "stuck near the end", "stuck early", "never"],
+    ids=["together", "one merge in flight", "stuck near the end", "stuck early", "never"],
 )
-def test_a_core_stays_together_to_the_end(
-    all_take: dict[int, int], only_one_takes: dict[int, int], what: str | None, told: list[FAILURE]
+def test_core_must_stay_converged_until_the_end(
+    all_take: dict[int, int], only_one_takes: dict[int, int], what: str | None, failures: list[FAILURE]
 ) -> None:
     world: Any = world_of(3)
     nodes = [Member() for _ in world.machines]
     for machine, node in zip(world.machines, nodes, strict=True):
         machine.node = node
-    checker = AgreementAtTheEnd(world, lambda *failure: told.append(failure))
+    checker = AgreementAtTheEnd(world, lambda *failure: failures.append(failure))
     world.core = (0, 1, 2)
     for now_s in range(101):
         for merges, takers in ((all_take, nodes), (only_one_takes, nodes[:1])):
@@ -186,8 +188,8 @@ def test_a_core_stays_together_to_the_end(
                 node.merger.head, node.merger.head_height = bytes([merges[now_s]]), merges[now_s]
         checker.sample(now_s)
     checker.finished(100)
-    assert bool(told) == bool(what)
-    assert what is None or what in told[0][1]
+    assert bool(failures) == bool(what)
+    assert what is None or what in failures[0][1]
 
 
 # --- agreement ----------------------------------------------------------------------------------------------------
@@ -196,7 +198,7 @@ def test_a_core_stays_together_to_the_end(
 def record_of(
     *, voters: range, parent: bytes, height: int, absent: tuple[int, ...] = (), attempt: int = 0
 ) -> CommittedRecord:
-    """A committed record on a link; of what it says only who had a voice, and what makes it unlike others, count."""
+    """Build a committed record. Only its electorate and its distinctness from other records matter."""
     ballot = Ballot(attempt=attempt, proposer=peer_named(attempt))
     record = MergeRecord(
         run=RUN,
@@ -216,23 +218,25 @@ def record_of(
 
 
 @pytest.fixture
-def agreement(told: list[FAILURE]) -> Agreement:
-    return Agreement(world_of(6), lambda *failure: told.append(failure))
+def agreement(failures: list[FAILURE]) -> Agreement:
+    return Agreement(world_of(6), lambda *failure: failures.append(failure))
 
 
 async def see(agreement: Agreement, *committed: CommittedRecord) -> None:
-    """Have one chain hold the records, each seen as it is added."""
+    """Add the records to a new chain that ``agreement`` observes."""
     chain = MergeChain(SimDisk(), run=RUN, limits=Limits())
     agreement.after(chain, "follow", lambda _, name: agreement._check_committed(chain, name))
     for one in committed:
         await chain.add(one)
 
 
-async def test_one_record_on_a_link_is_held_by_many(agreement: Agreement, told: list[FAILURE]) -> None:
+async def test_same_record_may_be_committed_by_many_members(
+    agreement: Agreement, failures: list[FAILURE]
+) -> None:
     first = record_of(voters=range(4), parent=genesis_hash(RUN), height=1)
     await see(agreement, first)
     await see(agreement, first)
-    assert told == []
+    assert failures == []
 
 
 @pytest.mark.parametrize("later_first", [False, True])
@@ -250,9 +254,9 @@ async def test_one_record_on_a_link_is_held_by_many(agreement: Agreement, told: 
         ((0, 1), (0, 1, 2), False),
     ],
 )
-async def test_two_records_on_a_link_are_allowed_where_quorums_need_not_meet_or_the_earlier_was_given_up(
+async def test_two_records_in_a_round_need_disjoint_quorums_or_an_abandoned_record(
     agreement: Agreement,
-    told: list[FAILURE],
+    failures: list[FAILURE],
     absent: tuple[int, ...],
     other_absent: tuple[int, ...],
     allowed: bool,
@@ -264,33 +268,33 @@ async def test_two_records_on_a_link_are_allowed_where_quorums_need_not_meet_or_
     other = record_of(voters=range(6), parent=parent, height=2, absent=other_absent, attempt=1)
     for seen in (other, one) if later_first else (one, other):
         await see(agreement, root, seen)
-    assert (told == []) == allowed
+    assert (failures == []) == allowed
 
 
-async def test_at_genesis_each_record_has_the_electorate_it_names(
-    agreement: Agreement, told: list[FAILURE]
+async def test_genesis_record_defines_its_own_electorate(
+    agreement: Agreement, failures: list[FAILURE]
 ) -> None:
     genesis = genesis_hash(RUN)
     await see(agreement, record_of(voters=range(3), parent=genesis, height=1))
     await see(agreement, record_of(voters=range(3, 6), parent=genesis, height=1, attempt=1))
-    assert told == []
+    assert failures == []
     await see(agreement, record_of(voters=range(4), parent=genesis, height=1, attempt=2))
-    assert [checker for checker, _, _ in told] == ["agreement"]
+    assert [checker for checker, _, _ in failures] == ["agreement"]
 
 
-async def test_a_founder_may_go_on_alone_after_a_record_with_both_but_not_the_other_way_round(
-    agreement: Agreement, told: list[FAILURE]
+async def test_founder_may_continue_alone_only_with_a_later_ballot(
+    agreement: Agreement, failures: list[FAILURE]
 ) -> None:
     genesis = genesis_hash(RUN)
     await see(agreement, record_of(voters=range(2), parent=genesis, height=1, attempt=1))
     await see(agreement, record_of(voters=range(1), parent=genesis, height=1, attempt=2))
-    assert told == []
+    assert failures == []
     await see(agreement, record_of(voters=range(1, 2), parent=genesis, height=1, attempt=0))
-    assert [checker for checker, _, _ in told] == ["agreement"]
+    assert [checker for checker, _, _ in failures] == ["agreement"]
 
 
-def word(attempt: int | None, accepted: int | None = None) -> AcceptorState:
-    """A member's word: what it has promised and what it has accepted, by the attempts of their ballots."""
+def vote(attempt: int | None, accepted: int | None = None) -> AcceptorState:
+    """Build an acceptor state from the attempt numbers of its promised and accepted ballots."""
     record = record_of(voters=range(3), parent=RUN, height=1).record
 
     def ballot(number: int) -> Ballot:
@@ -304,74 +308,74 @@ def word(attempt: int | None, accepted: int | None = None) -> AcceptorState:
 
 
 @pytest.mark.parametrize(
-    ("words", "kept"),
+    ("votes", "valid"),
     [
-        ([word(0), word(0), word(3)], True),
-        ([word(0), word(1, 1), word(2, 1), word(2, 2)], True),
-        ([word(3), word(2)], False),
-        ([word(1, 1), word(2)], False),
-        ([word(1, 1), word(2, 0)], False),
-        ([word(1), word(None)], False),
+        ([vote(0), vote(0), vote(3)], True),
+        ([vote(0), vote(1, 1), vote(2, 1), vote(2, 2)], True),
+        ([vote(3), vote(2)], False),
+        ([vote(1, 1), vote(2)], False),
+        ([vote(1, 1), vote(2, 0)], False),
+        ([vote(1), vote(None)], False),
     ],
 )
-async def test_a_members_word_holds_whatever_life_it_was_given_in(
-    agreement: Agreement, told: list[FAILURE], words: list[AcceptorState], kept: bool
+async def test_acceptor_state_never_goes_back(
+    agreement: Agreement, failures: list[FAILURE], votes: list[AcceptorState], valid: bool
 ) -> None:
     machine: Machine = agreement.world.machines[1]
     await machine.disk.write_atomic(f"shards/{REF.root.hex()}-{REF.size}", b"sum", sync=True)
-    for one in words:
-        agreement._check_word(machine, RUN, one)
-    assert (told == []) == kept
+    for one in votes:
+        agreement._check_vote(machine, RUN, one)
+    assert (failures == []) == valid
 
 
-def test_other_links_and_other_members_have_their_own_word(agreement: Agreement, told: list[FAILURE]) -> None:
-    machines = agreement.world.machines
-    agreement._check_word(machines[0], RUN, word(3))
-    agreement._check_word(machines[1], RUN, word(2))
-    agreement._check_word(machines[0], b"x" * 32, word(0))
-    assert told == []
-
-
-async def test_a_word_that_a_power_cut_can_take_back_was_given_too_early(
-    agreement: Agreement, told: list[FAILURE]
+def test_acceptor_state_is_tracked_per_round_and_member(
+    agreement: Agreement, failures: list[FAILURE]
 ) -> None:
+    machines = agreement.world.machines
+    agreement._check_vote(machines[0], RUN, vote(3))
+    agreement._check_vote(machines[1], RUN, vote(2))
+    agreement._check_vote(machines[0], b"x" * 32, vote(0))
+    assert failures == []
+
+
+async def test_unsynced_promise_is_a_failure(agreement: Agreement, failures: list[FAILURE]) -> None:
     machine = agreement.world.machines[0]
     await machine.disk.write_atomic("merges/promise", b"word", sync=False)
-    agreement._check_word(machine, RUN, word(0))
-    assert [checker for checker, _, _ in told] == ["agreement"]
+    agreement._check_vote(machine, RUN, vote(0))
+    assert [checker for checker, _, _ in failures] == ["agreement"]
 
 
 @pytest.mark.parametrize("sync", [None, False, True])
-async def test_whoever_accepts_a_record_must_have_its_results_on_disk(
-    agreement: Agreement, told: list[FAILURE], sync: bool | None
+async def test_accepting_requires_durable_results(
+    agreement: Agreement, failures: list[FAILURE], sync: bool | None
 ) -> None:
     machine = agreement.world.machines[1]
     if sync is not None:
         await machine.disk.write_atomic(f"shards/{REF.root.hex()}-{REF.size}", b"sum", sync=sync)
-    agreement._check_word(machine, RUN, word(1, 1))
-    assert [checker for checker, _, _ in told] == ([] if sync else ["agreement"])
+    agreement._check_vote(machine, RUN, vote(1, 1))
+    assert [checker for checker, _, _ in failures] == ([] if sync else ["agreement"])
 
 
 @pytest.mark.parametrize("sync", [False, True])
-async def test_an_update_on_disk_is_as_good_as_the_results_that_follow_from_it(
-    agreement: Agreement, told: list[FAILURE], sync: bool
+async def test_durable_update_can_replace_durable_results(
+    agreement: Agreement, failures: list[FAILURE], sync: bool
 ) -> None:
     machine = agreement.world.machines[1]
     update = ShardRef(root=bytes(32), size=7)
     await machine.disk.write_atomic(f"shards/{update.root.hex()}-{update.size}", b"update", sync=sync)
-    said = word(1, 1)
-    assert said.accepted is not None
+    state = vote(1, 1)
+    assert state.accepted is not None
     accepted = msgspec.structs.replace(
-        said.accepted, record=msgspec.structs.replace(said.accepted.record, updates=[update])
+        state.accepted, record=msgspec.structs.replace(state.accepted.record, updates=[update])
     )
-    agreement._check_word(machine, RUN, msgspec.structs.replace(said, accepted=accepted))
-    assert [checker for checker, _, _ in told] == ([] if sync else ["agreement"])
+    agreement._check_vote(machine, RUN, msgspec.structs.replace(state, accepted=accepted))
+    assert [checker for checker, _, _ in failures] == ([] if sync else ["agreement"])
 
 
-# --- names --------------------------------------------------------------------------------------------------------
+# --- blob references ----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [1, 1 << 20, (1 << 20) + 1])
-async def test_names_are_those_of_the_store(size: int, autojump_clock: object) -> None:
+async def test_blob_references_match_the_store(size: int, autojump_clock: object) -> None:
     data = bytes(size)
     assert name_of(data) == (await outline_of(data))[0]

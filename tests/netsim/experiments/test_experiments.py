@@ -1,4 +1,4 @@
-"""The experiments show in miniature what was published, and their criteria can tell when results do not."""
+"""The experiments reproduce the published findings at small scale, and their criteria reject other results."""
 
 from __future__ import annotations
 
@@ -21,15 +21,14 @@ from gossamer.netsim.scenario import Scenario
 PAPERS = [name for name in builtin_names() if name.startswith("paper/")]
 
 
-AT_ONCE = "paper/mixing-rates"
-"""The only one that shows what was published within seconds; the others do in ``make test-full``."""
-SHOWN_BY = "n=16 s=4 staggered"
-"""The one of its variants in which the finding shows best."""
+FAST_EXPERIMENT = "paper/mixing-rates"
+"""The only experiment that reproduces its finding within seconds. ``make test-full`` runs the others."""
+CLEAREST_VARIANT = "n=16 s=4 staggered"
 BEGINNING_S = 2.0
 
 
 def run_variants(scenario: Scenario, *, only: str = "", until_s: float | None = None) -> Verdict:
-    """What the criterion of an experiment says of all its seeds, in which nothing may go wrong."""
+    """Run an experiment, assert that no checker failed, and return its verdict."""
     assert scenario.experiment is not None
     results = [
         run_seed(
@@ -47,13 +46,13 @@ def run_variants(scenario: Scenario, *, only: str = "", until_s: float | None = 
     return CRITERIA[scenario.experiment.criterion](results)
 
 
-def test_what_was_published_shows_in_a_part_of_the_small_form() -> None:
-    verdict = run_variants(small_form(load_scenario(AT_ONCE)), only=SHOWN_BY)
+def test_one_small_variant_reproduces_the_finding() -> None:
+    verdict = run_variants(small_form(load_scenario(FAST_EXPERIMENT)), only=CLEAREST_VARIANT)
     assert verdict.passed, verdict.sentence
 
 
-@pytest.mark.parametrize("name", [name for name in PAPERS if name != AT_ONCE])
-def test_the_first_seconds_of_an_experiment_are_judged_and_show_nothing_yet(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name in PAPERS if name != FAST_EXPERIMENT])
+def test_truncated_experiment_is_judged_and_fails(name: str) -> None:
     verdict = run_variants(small_form(load_scenario(name)), until_s=BEGINNING_S)
     assert not verdict.passed
     assert len(verdict.table) > 1
@@ -62,23 +61,23 @@ def test_the_first_seconds_of_an_experiment_are_judged_and_show_nothing_yet(name
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PAPERS)
 @pytest.mark.timeout(800)
-def test_the_small_form_shows_what_was_published(name: str) -> None:
+def test_small_form_reproduces_the_finding(name: str) -> None:
     verdict = run_variants(small_form(load_scenario(name)))
     assert verdict.passed, verdict.sentence
 
 
 def test_there_is_an_experiment_for_each_criterion() -> None:
-    found = [load_scenario(name) for name in PAPERS]
-    assert {scenario.experiment.criterion for scenario in found if scenario.experiment} == CRITERIA.keys()
-    for scenario in found:
+    scenarios = [load_scenario(name) for name in PAPERS]
+    assert {scenario.experiment.criterion for scenario in scenarios if scenario.experiment} == CRITERIA.keys()
+    for scenario in scenarios:
         check_scenario(scenario)
 
 
 # --- criteria -----------------------------------------------------------------------------------------------------
 
 
-def made_up(figures: Mapping[str, Mapping[str, float]], seeds: int = 2) -> list[SeedResult]:
-    """Results that are alike in all seeds, by variant."""
+def fake_results(figures: Mapping[str, Mapping[str, float]], seeds: int = 2) -> list[SeedResult]:
+    """Build results from each variant's metrics, identical in all seeds."""
     return [
         SeedResult(
             seed=seed,
@@ -98,7 +97,7 @@ def made_up(figures: Mapping[str, Mapping[str, float]], seeds: int = 2) -> list[
 
 
 def judged(criterion: str, figures: Mapping[str, Mapping[str, float]]) -> Verdict:
-    verdict = CRITERIA[criterion](made_up(figures))
+    verdict = CRITERIA[criterion](fake_results(figures))
     assert len({len(row) for row in verdict.table}) == 1
     return verdict
 
@@ -144,21 +143,21 @@ def test_vanishing_variance(changes: dict[str, dict[str, float]], shown: bool) -
     assert judged("vanishing-variance", VARIANCE | changes).passed is shown
 
 
-def test_a_seed_in_which_corrected_mixing_never_gets_there_is_not_overlooked() -> None:
-    good = made_up(VARIANCE)
-    place = next(place for place, result in enumerate(good) if result.variant == "depth=6 corrected")
-    lame = [*good]
-    lame[place] = msgspec.structs.replace(good[place], summary=variance(accuracy=0.5))
+def test_one_stalled_seed_fails_vanishing_variance() -> None:
+    good = fake_results(VARIANCE)
+    index = next(index for index, result in enumerate(good) if result.variant == "depth=6 corrected")
+    stalled = [*good]
+    stalled[index] = msgspec.structs.replace(good[index], summary=variance(accuracy=0.5))
     assert CRITERIA["vanishing-variance"](good).passed
-    assert not CRITERIA["vanishing-variance"](lame).passed
+    assert not CRITERIA["vanishing-variance"](stalled).passed
 
 
 def merged(
-    local: float, after: float, *, foretold: float | None = None, commits: int = 1
+    local: float, after: float, *, previewed: float | None = None, commits: int = 1
 ) -> dict[str, float]:
     return {
         "local_accuracy": local,
-        "merged_accuracy": after if foretold is None else foretold,
+        "merged_accuracy": after if previewed is None else previewed,
         "final_accuracy": after,
         "commits": commits,
         "mixes_per_node": 10,
@@ -181,7 +180,7 @@ MERGED = {
         ({"start=own p=0.05": merged(0.5, 0.8)}, False),
         ({"start=own p=0.05": merged(0.92, 0.93)}, False),
         ({"start=own p=1": merged(0.96, 0.95)}, False),
-        ({"start=own p=1": merged(0.9, 0.96, foretold=0.9)}, False),
+        ({"start=own p=1": merged(0.9, 0.96, previewed=0.9)}, False),
         ({"start=own p=1": merged(0.9, 0.96, commits=0)}, False),
     ],
 )
@@ -251,14 +250,14 @@ def test_mixing_rates(figures: dict[str, dict[str, float]], shown: bool) -> None
     assert verdict.passed is shown
 
 
-def test_nothing_is_shown_by_no_results() -> None:
+def test_empty_results_fail_every_criterion() -> None:
     assert not any(criterion([]).passed for criterion in CRITERIA.values())
 
 
 # --- theory -------------------------------------------------------------------------------------------------------
 
 
-def test_staggered_mixing_by_theory_is_that_of_vectors_mixed_one_after_the_other() -> None:
+def test_staggered_theory_matches_monte_carlo() -> None:
     members, s, rounds = 10, 3, 4
     generator = np.random.default_rng(5)
     ratios = []
@@ -274,11 +273,11 @@ def test_staggered_mixing_by_theory_is_that_of_vectors_mixed_one_after_the_other
     assert np.mean(ratios) ** (1 / (2 * rounds)) == pytest.approx(staggered_rho(members, s, rounds), rel=0.03)
 
 
-def test_staggered_mixing_leaves_less_than_lockstep() -> None:
+def test_staggered_mixing_converges_faster_than_lockstep() -> None:
     for members in (8, 16, 64):
         for s in (1, 4):
             assert staggered_rho(members, s) < 0.95 * lockstep_rho(members, s)
 
 
-def test_spreads_say_when_there_is_nothing_to_tell() -> None:
+def test_missing_metric_is_formatted_as_a_dash() -> None:
     assert Results([]).spread("any", "final_loss") == "-"

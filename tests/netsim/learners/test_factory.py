@@ -1,4 +1,4 @@
-"""Machines get the data that a scenario deals out to them, and nobody is measured on anything but the common part."""
+"""Each machine gets its own part of a scenario's data, and all share one held-out set."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def trainers(scenario: Scenario, count: int, seed: int = 0) -> list[Trainer]:
 
 
 def rows_seen(trainer: Trainer, batches: int = 100) -> set[bytes]:
-    """The examples in its first batches."""
+    """Return the examples in the trainer's first batches."""
     task = cast(LabelledTask, trainer.task)
     return {row.tobytes() for number in range(batches) for row in np.asarray(task.batch(number)[0])}
 
@@ -61,19 +61,19 @@ def classes_seen(trainer: Trainer) -> set[int]:
     return {int(label) for number in range(100) for label in task.batch(number)[1]}
 
 
-def test_machines_have_parts_of_their_own_and_one_held_out_set() -> None:
+def test_machines_have_disjoint_parts_and_one_held_out_set() -> None:
     four = trainers(DIGITS, 4)
     seen = [rows_seen(trainer) for trainer in four]
     assert all(not seen[left] & seen[right] for left in range(4) for right in range(left))
     assert len({trainer.task.held_out_digest for trainer in four}) == 1
 
 
-def test_who_joins_later_shares_the_part_of_an_earlier_machine() -> None:
+def test_late_joiner_reuses_an_earlier_part() -> None:
     five = trainers(DIGITS, 5)
     assert rows_seen(five[4]) & rows_seen(five[0])
 
 
-def test_another_seed_deals_otherwise() -> None:
+def test_split_depends_on_the_seed() -> None:
     (first,), (again,), (other,) = (trainers(DIGITS, 1, seed) for seed in (0, 0, 1))
     assert rows_seen(first) == rows_seen(again)
     assert len(rows_seen(first) & rows_seen(other)) < len(rows_seen(first)) / 2
@@ -89,33 +89,33 @@ def test_dirichlet_leaves_machines_with_few_classes() -> None:
     assert sum(uneven) < 24
 
 
-def test_resampled_data_is_that_of_everybody_seen_by_preference() -> None:
+def test_resampling_shares_all_data_among_machines() -> None:
     scenario = with_changes(DIGITS, {"learner.dirichlet": 0.05, "learner.resampled": True})
     seen = [rows_seen(trainer) for trainer in trainers(scenario, 4)]
     assert any(seen[left] & seen[right] for left in range(4) for right in range(left))
-    alike = with_changes(DIGITS, {"learner.resampled": True})
-    first, second, *_ = (rows_seen(trainer) for trainer in trainers(alike, 4))
+    uniform = with_changes(DIGITS, {"learner.resampled": True})
+    first, second, *_ = (rows_seen(trainer) for trainer in trainers(uniform, 4))
     assert len(first & second) > 0.2 * len(first)
 
 
-def test_a_model_of_another_shape_is_refused_with_the_right_one() -> None:
+def test_wrong_model_shape_is_rejected_with_the_right_one() -> None:
     with pytest.raises(ScenarioError) as caught:
         learners(with_changes(DIGITS, {"run.model.inputs": 63}), 0)
     assert caught.value.fix == "--set run.model.inputs=64 --set run.model.classes=10"
 
 
-def test_an_mlp_without_a_dataset_is_refused() -> None:
+def test_mlp_without_a_dataset_is_rejected() -> None:
     with pytest.raises(ScenarioError) as caught:
         learners(with_changes(DIGITS, {"learner.dataset": ""}), 0)
     assert caught.value.fix == "--set learner.dataset=digits"
 
 
-def test_a_dataset_without_an_mlp_is_refused() -> None:
+def test_dataset_without_an_mlp_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="model of kind mlp"):
         learners(with_changes(DIGITS, {"learner.kind": "quadratic"}), 0)
 
 
-def test_without_scikit_learn_it_is_said_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_scikit_learn_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
     labelled_data.digits.cache_clear()
     with pytest.raises(GossamerError) as caught:
@@ -123,7 +123,7 @@ def test_without_scikit_learn_it_is_said_what_to_install(monkeypatch: pytest.Mon
     assert "scikit-learn" in caught.value.fix
 
 
-def test_a_quadratic_descends_at_the_rate_that_is_asked_for() -> None:
+def test_quadratic_uses_the_configured_learning_rate() -> None:
     scenario = parse_scenario("""
 name = "still"
 [run]

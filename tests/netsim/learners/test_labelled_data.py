@@ -1,4 +1,4 @@
-"""Dealing out gives nothing twice and makes machines as unlike as asked; the same seed deals the same."""
+"""Data splits are disjoint, reproducible, and as skewed as requested."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledD
 
 
 def numbered(examples: int, classes: int) -> LabelledData:
-    """Examples that can be told apart by their one feature."""
+    """Return examples whose only feature is their index."""
     x = np.arange(examples, dtype=np.float32)[:, None]
     return LabelledData.of(Examples(x, np.arange(examples) % classes))
 
 
 def classes_of(parts: list[LabelledData]) -> float:
-    """The mean number of classes that a machine has."""
+    """Return the mean number of classes per machine."""
     return sum(len(set(part.train.y.tolist())) for part in parts) / len(parts)
 
 
@@ -32,7 +32,7 @@ def classes_of(parts: list[LabelledData]) -> float:
     alpha=st.none() | st.sampled_from([1e-9, 1e-3, 0.1, 1.0, 1e6]),
     seed=st.integers(0, 2**32),
 )
-def test_every_example_goes_to_one_machine_at_most_and_every_machine_gets_its_share(
+def test_parts_are_disjoint_and_equal_in_size(
     machines: int, classes: int, alpha: float | None, seed: int
 ) -> None:
     data = numbered(200, classes)
@@ -48,7 +48,7 @@ def test_every_example_goes_to_one_machine_at_most_and_every_machine_gets_its_sh
     assert all((part.train.x[:, 0] % classes == part.train.y).all() for part in parts)
 
 
-def test_the_smaller_alpha_the_fewer_classes_a_machine_has() -> None:
+def test_smaller_alpha_gives_fewer_classes_per_machine() -> None:
     spread = [
         classes_of(dealt(digits(), 16, alpha=alpha, rng=random.Random(1)))
         for alpha in (0.01, 0.1, 1.0, 100.0)
@@ -60,7 +60,7 @@ def test_the_smaller_alpha_the_fewer_classes_a_machine_has() -> None:
     assert classes_of(dealt(digits(), 16, alpha=None, rng=random.Random(1))) > 9.9
 
 
-def test_the_same_seed_deals_the_same_and_another_does_not() -> None:
+def test_split_is_determined_by_the_seed() -> None:
     def deal(seed: int, alpha: float | None) -> list[bytes]:
         return [part.train.x.tobytes() for part in dealt(digits(), 8, alpha=alpha, rng=random.Random(seed))]
 
@@ -68,13 +68,13 @@ def test_the_same_seed_deals_the_same_and_another_does_not() -> None:
         assert deal(1, alpha) == deal(1, alpha) != deal(2, alpha)
 
 
-def test_more_machines_than_examples_are_refused() -> None:
+def test_more_machines_than_examples_is_rejected() -> None:
     data = numbered(20, 2)
-    with pytest.raises(DataError, match="cannot be dealt out among 21"):
+    with pytest.raises(DataError, match="21 machines"):
         dealt(data, 21, alpha=None, rng=random.Random(0))
 
 
-def test_a_machine_with_a_preference_draws_by_it_from_all_of_the_data() -> None:
+def test_batches_follow_the_class_weights() -> None:
     parts = preferring(digits(), 20, alpha=0.1, rng=random.Random(3))
     preferences = [part.preference for part in parts]
     assert len(set(preferences)) == 20
@@ -89,10 +89,10 @@ def test_a_machine_with_a_preference_draws_by_it_from_all_of_the_data() -> None:
     assert np.abs(drawn - np.array(part.preference)).max() < 0.05
 
 
-def test_the_digits_are_all_there_and_standardised() -> None:
+def test_digits_are_complete_and_standardized() -> None:
     data = digits()
     assert len(data.train) + len(data.held_out) == 1797
     pixels = np.concatenate([data.train.x, data.held_out.x])
     assert (pixels.mean(), pixels.std()) == pytest.approx((0, 1), abs=1e-6)
-    assert len(set(pixels[:, 0].tolist())) == 1  # a corner is white in all of them
+    assert len(set(pixels[:, 0].tolist())) == 1  # the corner pixel is always blank
     assert set(data.held_out.y.tolist()) == set(range(10))

@@ -1,4 +1,4 @@
-"""The analytic learner: n steps at once are n steps, its optimum is the swarm's, and peers take it for a network."""
+"""The quadratic learner matches step-by-step SGD, has the expected optimum, and passes its peers' checks."""
 
 import math
 import random
@@ -43,7 +43,7 @@ def quadratic(
 
 
 def curvatures(learner: Quadratic) -> torch.Tensor:
-    """Read off the loss: 1/2 a_k for a distance of 1 along the k-th axis."""
+    """Recover the curvatures from the loss, which is a_k / 2 at distance 1 along axis k."""
     axes = torch.eye(learner.layout.total)
     return torch.tensor([2 * (learner.evaluate(learner.optimum + axis) - LOSS_MIN) for axis in axes])
 
@@ -66,7 +66,7 @@ def test_a_slice_without_noise_is_gradient_descent() -> None:
 
 @given(slices=st.lists(st.integers(1, 50), min_size=1, max_size=8), rate=st.floats(0.01, 1.99))
 @settings(max_examples=50, deadline=None)
-def test_without_noise_it_does_not_matter_how_steps_are_sliced(slices: list[int], rate: float) -> None:
+def test_slicing_does_not_matter_without_noise(slices: list[int], rate: float) -> None:
     problem = QuadraticProblem(noise=0.0, learning_rate=rate)
     at_once, sliced = (quadratic(problem, part=(1, 3)) for _ in range(2))
     at_once.run_slice(sum(slices))
@@ -75,8 +75,8 @@ def test_without_noise_it_does_not_matter_how_steps_are_sliced(slices: list[int]
     torch.testing.assert_close(sliced.read(), at_once.read(), rtol=1e-4, atol=1e-5)
 
 
-def test_with_noise_a_slice_has_the_distribution_of_its_steps() -> None:
-    """Mean and variance of every element over 1,000 machines, against one step at a time and against theory."""
+def test_noisy_slice_has_the_distribution_of_single_steps() -> None:
+    """Compare each element's mean and variance over 1,000 machines with theory, for slices and single steps."""
     steps, machines = 15, 1000
     problem = QuadraticProblem(noise=0.5, learning_rate=0.3)
     at_once, one_by_one = [], []
@@ -100,7 +100,7 @@ def test_with_noise_a_slice_has_the_distribution_of_its_steps() -> None:
         assert (ratio - 1).abs().max() < 4.5 * math.sqrt(2 / machines)
 
 
-def test_noise_belongs_to_run_peer_and_step_and_to_nothing_else() -> None:
+def test_noise_depends_only_on_run_peer_and_step() -> None:
     problem = QuadraticProblem(learning_rate=1.0, curvature_spread=1.0)  # a step forgets everything before it
 
     def noise(steps_before: int, **changes) -> torch.Tensor:
@@ -122,7 +122,7 @@ def test_noise_belongs_to_run_peer_and_step_and_to_nothing_else() -> None:
     assert torch.stack(others).std() == pytest.approx(problem.noise, rel=0.15)
 
 
-def test_a_rate_at_which_descent_diverges_is_refused() -> None:
+def test_diverging_learning_rate_is_rejected() -> None:
     for changes in ({"learning_rate": 2.0}, {"learning_rate": 0.0}, {"curvature_spread": 0.5}):
         with pytest.raises(ValueError, match="descent needs"):
             QuadraticProblem(**changes)
@@ -133,7 +133,7 @@ def test_a_rate_at_which_descent_diverges_is_refused() -> None:
 
 @pytest.mark.parametrize("machines", [1, 2, 7])
 def test_the_centres_average_to_the_optimum(machines: int) -> None:
-    """Where each machine ends up alone, without noise, is its centre; the mean of all is the optimum."""
+    """Without noise or mixing, each machine converges to its centre."""
     problem = QuadraticProblem(noise=0.0, heterogeneity=2.0)
     learners = [quadratic(problem, part=(k + 1, machines)) for k in range(machines)]
     for learner in learners:
@@ -149,7 +149,7 @@ def test_the_centres_average_to_the_optimum(machines: int) -> None:
         assert spread[~kinds].max() < 1e-5
 
 
-def test_one_machine_more_has_a_centre_of_its_own() -> None:
+def test_late_joiner_has_its_own_centre() -> None:
     problem = QuadraticProblem(noise=0.0)
     first, more = (quadratic(problem, part=part) for part in ((1, 3), (4, 3)))
     for learner in (first, more):
@@ -169,9 +169,9 @@ def test_the_average_of_all_machines_is_better_than_any_of_them() -> None:
     assert learners[0].evaluate(merged) - LOSS_MIN < 0.1 * (min(alone) - LOSS_MIN)
 
 
-def test_machines_start_alike_or_uncorrelated() -> None:
-    alike = [quadratic(peer=peer, spec=SHARED).read() for peer in "ab"]
-    assert torch.equal(*alike)
+def test_initial_weights_are_shared_or_uncorrelated() -> None:
+    shared = [quadratic(peer=peer, spec=SHARED).read() for peer in "ab"]
+    assert torch.equal(*shared)
     span = quadratic_layout(4096, 2).spans[0]
     own = [
         quadratic(QuadraticProblem(dimension=4096), peer=peer).read()[span.start : span.stop] for peer in "ab"
@@ -181,8 +181,8 @@ def test_machines_start_alike_or_uncorrelated() -> None:
     assert own[0].var(correction=0) == own[1].var(correction=0) == 1.0
 
 
-def test_honest_machines_pass_each_others_checks_wherever_they_are() -> None:
-    """Whoever has trained on at least a tenth of another's tokens: what the product mixes."""
+def test_honest_machines_pass_each_others_checks_at_any_step() -> None:
+    """Nodes mix only with peers that have trained on at least a tenth as many tokens, so test that range."""
     rng = random.Random(1)
     for trial in range(300):
         pair = [quadratic(peer=f"{trial}{side}", part=(rng.randint(1, 16), 16)) for side in "ab"]
@@ -197,7 +197,7 @@ def test_honest_machines_pass_each_others_checks_wherever_they_are() -> None:
 
 
 @pytest.mark.parametrize(("dimension", "fragments"), [(64, 1), (64, 2), (100, 3), (4097, 16)])
-def test_the_layout_is_whole_and_of_all_kinds(dimension: int, fragments: int) -> None:
+def test_layout_is_contiguous_and_has_all_tensor_kinds(dimension: int, fragments: int) -> None:
     layout = quadratic_layout(dimension, fragments)
     assert (layout.total, layout.fragments) == (dimension, fragments)
     assert [span.start for span in layout.spans[1:]] == [span.stop for span in layout.spans[:-1]]
@@ -207,13 +207,13 @@ def test_the_layout_is_whole_and_of_all_kinds(dimension: int, fragments: int) ->
     assert set(layout.views(torch.zeros(dimension))) == {span.name for span in layout.spans}
 
 
-def test_fragments_that_are_too_small_are_refused() -> None:
+def test_too_small_fragments_are_rejected() -> None:
     with pytest.raises(GossamerError, match="too small for 3 fragments") as raised:
         quadratic_layout(64, 3)
     assert "96" in raised.value.fix
 
 
-# --- what a node asks of a learner --------------------------------------------------------------------------------
+# --- the Learner interface ----------------------------------------------------------------------------------------
 
 
 def test_weights_are_read_added_to_and_replaced() -> None:
@@ -230,7 +230,7 @@ def test_weights_are_read_added_to_and_replaced() -> None:
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_what_is_not_finite_or_of_another_shape_does_not_enter(bad: float) -> None:
+def test_non_finite_or_misshapen_values_are_rejected(bad: float) -> None:
     learner = quadratic()
     before, values = learner.read(), torch.zeros(64)
     values[5] = bad
@@ -246,7 +246,7 @@ def test_what_is_not_finite_or_of_another_shape_does_not_enter(bad: float) -> No
     assert torch.equal(learner.read(), before)
 
 
-def test_a_loaded_learner_goes_on_bit_for_bit() -> None:
+def test_loaded_learner_continues_bit_for_bit() -> None:
     first, second = (quadratic(part=(1, 2)) for _ in range(2))
     for steps in (3, 5):
         first.run_slice(steps)
@@ -260,7 +260,7 @@ def test_a_loaded_learner_goes_on_bit_for_bit() -> None:
     assert torch.equal(first.read(), second.read())
 
 
-def test_a_damaged_or_foreign_checkpoint_is_refused_and_changes_nothing() -> None:
+def test_damaged_or_foreign_checkpoint_is_rejected_without_effect() -> None:
     learner = quadratic()
     learner.run_slice(10)
     good = learner.save()

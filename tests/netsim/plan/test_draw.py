@@ -1,4 +1,4 @@
-"""What a seed decides follows from it and the name of what is drawn, and from nothing else."""
+"""Each random choice depends only on the seed and on the choice's name."""
 
 import math
 from collections.abc import Sequence
@@ -31,15 +31,15 @@ KINDS = sorted(draw.RANDOM_FAULTS)
 
 
 def scenario(toml: str = "", **changes: object) -> Scenario:
-    """A small one with ``toml`` at its end and some keys changed."""
+    """Return a small scenario with ``toml`` appended and some keys overridden."""
     text = f'name = "drawn"\nnodes = 6\nduration_s = 1000\n[run]\nname = "drawn"\n{toml}'
     return with_changes(
         parse_scenario(text), {key.replace("__", "."): value for key, value in changes.items()}
     )
 
 
-def home_lines(**changes: object) -> Scenario:
-    """Machines and ways that differ in everything."""
+def varied_hardware(**changes: object) -> Scenario:
+    """Return a scenario in which all hardware and link parameters are ranges."""
     ranges = {
         "network__latency_s": [0.01, 0.3],
         "network__up_bytes_per_s": [1e5, 1e7],
@@ -52,68 +52,68 @@ def home_lines(**changes: object) -> Scenario:
 
 
 def random_faults(**changes: object) -> Scenario:
-    """Every kind of them."""
+    """Return a scenario with every kind of random fault."""
     return scenario(**({"random_faults__kinds": KINDS} | changes))
 
 
-# --- machines and ways ----------------------------------------------------------------------
+# --- machines and links ---------------------------------------------------------------------
 
 
 @given(seed=st.integers(0, 1 << 32), number=st.integers(0, 1023))
 @settings(max_examples=50)
-def test_what_a_machine_is_lies_within_the_ranges(seed: int, number: int) -> None:
-    found = draw.hardware(home_lines(), seed, number)
-    assert found == draw.hardware(home_lines(), seed, number)
-    assert 1.0 <= found.slowness <= 10.0
-    assert 1e5 <= found.up_bytes_per_s <= 1e7
-    assert 1e6 <= found.down_bytes_per_s <= 1e8
-    assert 0.001 <= found.disk_s <= 0.1
-    assert not (found.undiallable and number == 0)
+def test_hardware_is_within_the_ranges(seed: int, number: int) -> None:
+    hardware = draw.hardware(varied_hardware(), seed, number)
+    assert hardware == draw.hardware(varied_hardware(), seed, number)
+    assert 1.0 <= hardware.slowness <= 10.0
+    assert 1e5 <= hardware.up_bytes_per_s <= 1e7
+    assert 1e6 <= hardware.down_bytes_per_s <= 1e8
+    assert 0.001 <= hardware.disk_s <= 0.1
+    assert not (hardware.undiallable and number == 0)
 
 
-def test_machines_differ_and_so_do_seeds() -> None:
-    drawn = {draw.hardware(home_lines(), seed, number) for seed in range(10) for number in range(10)}
+def test_hardware_differs_between_machines_and_seeds() -> None:
+    drawn = {draw.hardware(varied_hardware(), seed, number) for seed in range(10) for number in range(10)}
     assert len(drawn) == 100
-    assert 20 < sum(found.undiallable for found in drawn) < 70
+    assert 20 < sum(hardware.undiallable for hardware in drawn) < 70
 
 
-def test_what_is_drawn_on_a_logarithmic_scale_is_as_often_below_the_geometric_mean_as_above() -> None:
-    lines = home_lines()
-    below = sum(draw.hardware(lines, 1, number).slowness < math.sqrt(10) for number in range(1000))
+def test_logarithmic_range_has_the_geometric_mean_as_median() -> None:
+    varied = varied_hardware()
+    below = sum(draw.hardware(varied, 1, number).slowness < math.sqrt(10) for number in range(1000))
     assert 450 < below < 550
 
 
-def test_no_limit_is_no_limit() -> None:
-    found = draw.hardware(scenario(), 1, 1)
-    assert found == draw.Hardware(1.0, math.inf, math.inf, 0.0, undiallable=False)
+def test_default_hardware_is_unlimited() -> None:
+    hardware = draw.hardware(scenario(), 1, 1)
+    assert hardware == draw.Hardware(1.0, math.inf, math.inf, 0.0, undiallable=False)
 
 
-def test_more_machines_change_nothing_about_the_first_ones() -> None:
-    few, many = home_lines(), home_lines(nodes=200)
+def test_adding_machines_does_not_change_existing_ones() -> None:
+    few, many = varied_hardware(), varied_hardware(nodes=200)
     for number in range(6):
         assert draw.hardware(few, 3, number) == draw.hardware(many, 3, number)
         assert draw.link(few, 3, number, 5) == draw.link(many, 3, number, 5)
 
 
-def test_a_way_is_as_long_in_both_directions() -> None:
-    drawn = {draw.link(home_lines(), 1, near, far).latency_s for near in range(8) for far in range(near)}
+def test_sampled_latency_is_symmetric() -> None:
+    drawn = {draw.link(varied_hardware(), 1, near, far).latency_s for near in range(8) for far in range(near)}
     assert len(drawn) == 28
     assert all(0.01 <= latency_s <= 0.3 for latency_s in drawn)
-    assert draw.link(home_lines(), 1, 2, 5) == draw.link(home_lines(), 1, 5, 2)
-    assert draw.link(home_lines(), 2, 2, 5) != draw.link(home_lines(), 1, 5, 2)
+    assert draw.link(varied_hardware(), 1, 2, 5) == draw.link(varied_hardware(), 1, 5, 2)
+    assert draw.link(varied_hardware(), 2, 2, 5) != draw.link(varied_hardware(), 1, 5, 2)
 
 
 def test_regions_follow_the_matrix() -> None:
     regions = scenario(network__latency_matrix_s=[[0.001, 0.1], [0.2, 0.002]], network__jitter_s=0.5)
-    ways = [draw.link(regions, 1, *way).latency_s for way in ((0, 2), (0, 1), (3, 4), (5, 7))]
-    assert ways == [0.001, 0.1, 0.2, 0.002]
+    latencies = [draw.link(regions, 1, *pair).latency_s for pair in ((0, 2), (0, 1), (3, 4), (5, 7))]
+    assert latencies == [0.001, 0.1, 0.2, 0.002]
     assert draw.link(regions, 1, 0, 1).jitter_s == 0.5
 
 
-# --- what goes wrong ----------------------------------------------------------------------
+# --- faults -------------------------------------------------------------------------------
 
 
-def test_a_fault_strikes_within_its_ranges() -> None:
+def test_fault_times_are_within_their_ranges() -> None:
     times = set()
     for seed in range(30):
         strikes = {strike.name: strike for strike in draw.plan(scenario(FAULTS), seed).strikes}
@@ -125,14 +125,14 @@ def test_a_fault_strikes_within_its_ranges() -> None:
     assert len(times) == 30
 
 
-def test_strikes_come_in_the_order_of_their_times() -> None:
+def test_faults_are_sorted_by_time() -> None:
     for seed in range(10):
         times = [strike.at_s for strike in draw.plan(random_faults(), seed).strikes]
         assert times == sorted(times)
 
 
-def test_one_more_fault_changes_nothing_about_the_others() -> None:
-    """Nor about the generators, which decide whom they strike."""
+def test_adding_a_fault_does_not_change_the_others() -> None:
+    """Their names stay the same too, and the names seed the choice of targets."""
     join = '[[fault]]\nkind = "join"\nat_s = 1\n'
     for seed in range(5):
         few = draw.plan(scenario(FAULTS), seed).strikes
@@ -140,7 +140,7 @@ def test_one_more_fault_changes_nothing_about_the_others() -> None:
         assert set(map(repr, few)) < set(map(repr, many))
 
 
-def test_each_kind_of_random_faults_is_drawn_by_itself() -> None:
+def test_kinds_of_random_faults_are_independent() -> None:
     for seed in range(20):
         everything = draw.plan(random_faults(), seed)
         for kind in KINDS:
@@ -150,7 +150,6 @@ def test_each_kind_of_random_faults_is_drawn_by_itself() -> None:
 
 
 def of_kind(plan: draw.Plan, kind: str) -> list[draw.Strike]:
-    """The random strikes of one kind."""
     return [strike for strike in plan.strikes if strike.name.startswith(f"{kind}/")]
 
 
@@ -162,7 +161,7 @@ def test_about_half_of_the_kinds_are_on() -> None:
     assert sorted(draw.plan(random_faults(random_faults__on=1), 1).rates) == KINDS
 
 
-def test_random_faults_strike_as_often_and_last_as_long_as_the_scenario_says() -> None:
+def test_random_faults_have_the_configured_rate_and_duration() -> None:
     often = random_faults(random_faults__on=1, random_faults__per_hour=60, random_faults__for_s=[1, 100])
     plans = [draw.plan(often, seed) for seed in range(20)]
     strikes = [strike for plan in plans for strike in plan.strikes]
@@ -172,15 +171,14 @@ def test_random_faults_strike_as_often_and_last_as_long_as_the_scenario_says() -
     assert 0.45 < sum(strike.for_s < 10 for strike in strikes) / len(strikes) < 0.55
 
 
-def test_nothing_strikes_at_random_in_the_liveness_phase() -> None:
+def test_no_random_faults_in_the_liveness_phase() -> None:
     calm = random_faults(random_faults__on=1, random_faults__per_hour=600, liveness__last_s=400)
     plan = draw.plan(calm, 1)
     assert plan.calm_at_s == 600
     assert max(strike.at_s for strike in plan.strikes) < 600
 
 
-def test_random_faults_are_such_as_a_scenario_could_name() -> None:
-    """Each is of its kind, within the bounds of the schema, and they differ in what can be drawn."""
+def test_random_faults_are_valid_and_varied() -> None:
     kinds = {str(fault.__struct_config__.tag): fault for fault in get_args(Fault)}
     for kind, make in draw.RANDOM_FAULTS.items():
         drawn = [make(draw.generator(1, kind, number)) for number in range(50)]
@@ -190,7 +188,7 @@ def test_random_faults_are_such_as_a_scenario_could_name() -> None:
         assert len(set(map(repr, drawn))) > 1 or kind == "bit-flip"
 
 
-def test_random_partitions_are_of_all_sorts() -> None:
+def test_random_network_partitions_cover_all_variants() -> None:
     drawn = [draw.RANDOM_FAULTS["partition"](draw.generator(1, number)) for number in range(100)]
     cuts = [fault for fault in drawn if isinstance(fault, Partition)]
     assert {fault.parts for fault in cuts} == {2, 3, 4}
@@ -217,10 +215,10 @@ def test_the_core_is_a_share_of_the_machines_rounded_up(
     assert len(cores) > 1 or size == len(list(machines))
 
 
-def test_people_are_told_what_was_drawn() -> None:
+def test_plan_summary() -> None:
     plan = draw.plan(random_faults(liveness__last_s=100, churn__per_hour=0.5), 1)
-    told = plan.told()
-    assert told["strikes"] == len(plan.strikes)
-    assert told["calm_at_s"] == 900
-    assert told["churn_per_hour"] == 0.5
-    assert set(told["faults"]) == set(plan.rates)
+    summary = plan.summary()
+    assert summary["strikes"] == len(plan.strikes)
+    assert summary["calm_at_s"] == 900
+    assert summary["churn_per_hour"] == 0.5
+    assert set(summary["faults"]) == set(plan.rates)

@@ -1,4 +1,4 @@
-"""Scenarios by name and from files, changed key by key, and what people are told when they cannot be used."""
+"""Loading, overriding and validating scenarios, and the errors for invalid ones."""
 
 from pathlib import Path
 from typing import Any
@@ -35,7 +35,7 @@ SCENARIO = Scenario(name="small", run=RunSpec(name="small"))
 FAULTS: list[type[Fault]] = list(Fault.__args__)
 
 
-def told(error: pytest.ExceptionInfo[ScenarioError]) -> str:
+def error_text(error: pytest.ExceptionInfo[ScenarioError]) -> str:
     return f"{error.value.what} | {error.value.why} | {error.value.fix}"
 
 
@@ -46,7 +46,7 @@ def changed(*settings: str, of: Scenario = SCENARIO) -> Scenario:
 # --- files and names ----------------------------------------------------------------------------------------------
 
 
-def test_the_scenarios_that_come_with_gossamer() -> None:
+def test_builtin_scenario_names() -> None:
     names = builtin_names()
     wanted = (
         "ideal wan lossy stragglers flash-crowd churn partition-heal all-but-one everyone-leaves-and-returns"
@@ -57,7 +57,7 @@ def test_the_scenarios_that_come_with_gossamer() -> None:
 
 
 @pytest.mark.parametrize("name", builtin_names())
-def test_each_of_them_can_be_run_and_says_what_it_is(name: str) -> None:
+def test_builtin_scenario_is_valid_and_described(name: str) -> None:
     scenario = load_scenario(name)
     assert scenario.name == name
     assert 10 <= len(scenario.about) <= 80
@@ -65,22 +65,22 @@ def test_each_of_them_can_be_run_and_says_what_it_is(name: str) -> None:
     assert parse_scenario(scenario_as_toml(scenario)) == scenario
 
 
-def test_a_file_of_ones_own(tmp_path: Path) -> None:
+def test_scenario_loads_from_a_file(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text('name = "mine"\nnodes = 3\n[run]\nname = "mine"\n[run.model]\nlayers = 2\n')
     scenario = load_scenario(str(file))
     assert (scenario.nodes, scenario.run.model.layers) == (3, 2)
 
 
-def test_a_name_that_is_nearly_right(tmp_path: Path) -> None:
+def test_misspelt_name_gets_a_suggestion(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError) as caught:
         load_scenario("churm")
-    assert "there is no scenario churm" in told(caught)
-    assert "did you mean churn?" in told(caught)
+    assert "there is no scenario churm" in error_text(caught)
+    assert "did you mean churn?" in error_text(caught)
     (tmp_path / "mine.toml").touch()
     with pytest.raises(ScenarioError) as caught:
         load_scenario(str(tmp_path / "mime.toml"))
-    assert f"did you mean {tmp_path / 'mine.toml'}?" in told(caught)
+    assert f"did you mean {tmp_path / 'mine.toml'}?" in error_text(caught)
 
 
 @pytest.mark.parametrize(
@@ -98,12 +98,12 @@ def test_a_name_that_is_nearly_right(tmp_path: Path) -> None:
         (b'name = "a"\n', "run is missing"),
     ],
 )
-def test_a_file_that_cannot_be_used(tmp_path: Path, content: bytes, expected: str) -> None:
+def test_invalid_file_is_rejected(tmp_path: Path, content: bytes, expected: str) -> None:
     file = tmp_path / "mine.toml"
     file.write_bytes(content)
     with pytest.raises(ScenarioError) as caught:
         load_scenario(str(file))
-    assert expected in told(caught)
+    assert expected in error_text(caught)
     assert str(file) in caught.value.what
 
 
@@ -160,11 +160,11 @@ def scenarios(draw: st.DrawFn) -> Scenario:
 
 @settings(max_examples=60, deadline=None)
 @given(scenarios())
-def test_toml_of_any_scenario_is_that_scenario(scenario: Scenario) -> None:
+def test_any_scenario_round_trips_through_toml(scenario: Scenario) -> None:
     assert parse_scenario(scenario_as_toml(scenario)) == scenario
 
 
-def test_toml_names_every_key_so_that_defaults_may_change() -> None:
+def test_toml_includes_default_values() -> None:
     toml = scenario_as_toml(SCENARIO)
     for key in ("latency_s = 0.02", "step_s = 0.1", "every_steps = 5", 'kind = "quadratic"'):
         assert key in toml
@@ -173,7 +173,7 @@ def test_toml_names_every_key_so_that_defaults_may_change() -> None:
 # --- --set --------------------------------------------------------------------------------------------------------
 
 
-def test_keys_are_set_with_values_as_toml_has_them() -> None:
+def test_overrides_are_parsed_as_toml() -> None:
     scenario = changed(
         "nodes=12",
         "topology = ring",
@@ -193,7 +193,7 @@ def test_keys_are_set_with_values_as_toml_has_them() -> None:
     assert SCENARIO.nodes == 8
 
 
-def test_places_in_lists_are_named_by_their_number() -> None:
+def test_list_items_are_set_by_index() -> None:
     heal = load_scenario("partition-heal")
     scenario = changed("fault.1.at_s=5", "fault[2].parts=4", of=heal)
     assert scenario.fault[1].at_s == 5.0
@@ -201,7 +201,7 @@ def test_places_in_lists_are_named_by_their_number() -> None:
     assert "parts=4" in repr(scenario.fault[2])
 
 
-def test_a_section_may_become_one_of_another_kind() -> None:
+def test_override_can_change_the_kind_of_a_section() -> None:
     plain = changed('run.model={kind="mlp", inputs=64, classes=10}', 'run.data={source="npz"}')
     assert plain.run.model.layers == 2
     assert changed("run.model.kind=gpt", "run.data.source=stdlib", of=SCENARIO).run == SCENARIO.run
@@ -211,7 +211,7 @@ def test_a_section_may_become_one_of_another_kind() -> None:
     ("setting", "expected"),
     [
         ("nodes", "for example --set churn.per_hour=0.8"),
-        ("=3", "a change names a key of the scenario and its value"),
+        ("=3", "names a key"),
         ("noodes=3", "did you mean nodes?"),
         ("latency_s=3", "did you mean network.latency_s?"),
         ("network.latnecy_s=3", "did you mean latency_s?"),
@@ -220,28 +220,28 @@ def test_a_section_may_become_one_of_another_kind() -> None:
         ("nodes.more=1", "nodes must be a whole number"),
         ("about.x.y=1", "about = "),
         ("run.name=[", "the value is read as TOML"),
-        ("run.seed=1\nnodes=3", "more than one value | the value is read as TOML"),
-        ("fault.0.at_s=5", "the scenario says nothing of it"),
+        ("run.seed=1\nnodes=3", "more than one value"),
+        ("fault.0.at_s=5", "list is empty"),
         ("churn.per_hour=-1", "churn.per_hour must be a number from 0"),
         ("about=2020-01-01", "about must be text"),
     ],
 )
-def test_what_cannot_be_set(setting: str, expected: str) -> None:
+def test_invalid_override_is_rejected(setting: str, expected: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         changed(setting, of=msgspec.structs.replace(SCENARIO, fault=()))
-    assert expected in told(caught)
+    assert expected in error_text(caught)
 
 
-def test_a_place_that_is_not_there() -> None:
+def test_invalid_list_index_is_rejected() -> None:
     with pytest.raises(ScenarioError) as caught:
         changed("fault.5.at_s=5", of=load_scenario("partition-heal"))
-    assert "it has the places 0 to 4" in told(caught)
+    assert "0 to 4" in error_text(caught)
     with pytest.raises(ScenarioError) as caught:
         changed("fault.0.at_s.x=5", of=load_scenario("partition-heal"))
-    assert "fault.0.at_s is a value" in told(caught)
+    assert "fault.0.at_s is a value" in error_text(caught)
 
 
-def test_variants_are_changes_by_name() -> None:
+def test_variants_are_selected_by_name() -> None:
     variants = (Variant(name="ring", change={"topology": "ring"}), Variant(name="many", change={"nodes": 9}))
     scenario = msgspec.structs.replace(SCENARIO, experiment=ExperimentSpec(criterion="c", variants=variants))
     assert variant_of(scenario, "") is scenario
@@ -249,13 +249,13 @@ def test_variants_are_changes_by_name() -> None:
     assert variant_of(scenario, "many").nodes == 9
     with pytest.raises(ScenarioError) as caught:
         variant_of(scenario, "rung")
-    assert "use --variant ring" in told(caught)
+    assert "use --variant ring" in error_text(caught)
     with pytest.raises(ScenarioError) as caught:
         variant_of(SCENARIO, "ring")
-    assert "it compares no variants" in told(caught)
+    assert "it compares no variants" in error_text(caught)
 
 
-# --- what cannot be run -------------------------------------------------------------------------------------------
+# --- validation ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -271,15 +271,15 @@ def test_variants_are_changes_by_name() -> None:
         (['random_faults.kinds=["kill"]', "random_faults.per_hour=0"], "random_faults.per_hour may be 0"),
         (['random_faults.kinds=["kil"]'], "did you mean kill?"),
         (["arrivals.later=8"], "use at most 7"),
-        (["arrivals.over_s=700"], "arrivals.over_s comes at 700 s, when all is over since 600 s"),
+        (["arrivals.over_s=700"], "arrivals.over_s is scheduled at 700 s"),
         (["merge_every_s=700"], "never comes due in 600 s"),
         (["merge_every_s=0.05"], "makes 12000 merges"),
         (["liveness.last_s=600"], "--set liveness.last_s=300"),
-        (['fault=[{kind="kill", at_s=600, count=1}]'], "fault[0] (kill) comes at 600 s"),
-        (['fault=[{kind="kill", at_s=300, count=1}]', "liveness.last_s=400"], "when all is over since 200 s"),
+        (['fault=[{kind="kill", at_s=600, count=1}]'], "fault[0] (kill) is scheduled at 600 s"),
+        (['fault=[{kind="kill", at_s=300, count=1}]', "liveness.last_s=400"], "before 200 s"),
         (['fault=[{kind="kill", at_s=1, machines=[8]}]'], "names machine 8 of 8"),
-        (['fault=[{kind="kill", at_s=1, count=9}]'], "happens to 9 of 8 machines"),
-        (['fault=[{kind="join", at_s=1}]'], "brings nobody"),
+        (['fault=[{kind="kill", at_s=1, count=9}]'], "9 of 8 machines"),
+        (['fault=[{kind="join", at_s=1}]'], "adds no machines"),
         (['fault=[{kind="attack", at_s=1, attacker="nobody"}]'], "fault[0].attacker: there is no nobody"),
         (['fault=[{kind="kill", at_s=1, count=1, share=0.5}]'], "more than one of machines, count and share"),
         (['fault=[{kind="slow", at_s=1, count=1, times=0}]'], "fault[0].times may be 0"),
@@ -289,29 +289,29 @@ def test_variants_are_changes_by_name() -> None:
         (['fault=[{kind="join", at_s=1, count=1020}]'], "let at most 1016 join"),
         (['expect=[{metric="comits", at_least=1}]'], "did you mean commits?"),
         (['expect=[{metric="commits"}]'], "give it at_least or at_most"),
-        (['expect=[{metric="commits", at_least=nan}]'], "bounds nothing"),
+        (['expect=[{metric="commits", at_least=nan}]'], "no bound"),
     ],
 )
-def test_what_is_told_before_anything_runs(settings: list[str], expected: str) -> None:
+def test_impossible_scenario_is_rejected(settings: list[str], expected: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         check_scenario(changed(*settings))
-    assert expected in told(caught)
+    assert expected in error_text(caught)
     assert "cannot run the scenario small" in caught.value.what
 
 
-def test_what_is_possible_passes() -> None:
+def test_valid_edge_cases_are_accepted() -> None:
     check_scenario(changed("nodes=1"))
     check_scenario(changed('fault=[{kind="partition", at_s=1, for_s=[1, 9]}]', "merge_every_s=10"))
     check_scenario(changed("churn.per_hour=0", "network.latency_s=0"))
 
 
-def test_more_nodes_than_memory_allows() -> None:
+def test_scenario_that_exceeds_memory_is_rejected() -> None:
     scenario = changed("nodes=1000")
     enough = int(memory_bytes(scenario) / 0.9) + 1
     check_memory(scenario, processes=1, available_bytes=enough)
     with pytest.raises(ScenarioError) as caught:
         check_memory(scenario, processes=2, available_bytes=enough)
-    assert "-j 1" in told(caught)
+    assert "-j 1" in error_text(caught)
     with pytest.raises(ScenarioError) as caught:
         check_memory(scenario, processes=1, available_bytes=enough // 2)
     nodes = int(caught.value.fix.removeprefix("--nodes ").partition(",")[0])
@@ -320,29 +320,29 @@ def test_more_nodes_than_memory_allows() -> None:
     assert memory_available_bytes() > 1 << 28
 
 
-def test_a_criterion_that_is_not_there() -> None:
+def test_unknown_criterion_is_rejected() -> None:
     spec = ExperimentSpec(criterion="none-such", variants=(Variant(name="a", change={}),))
     with pytest.raises(ScenarioError) as caught:
         check_scenario(msgspec.structs.replace(SCENARIO, experiment=spec))
-    assert "experiment.criterion: there is no none-such" in told(caught)
+    assert "experiment.criterion: there is no none-such" in error_text(caught)
 
 
-def test_a_criterion_that_reads_more_from_names_than_they_say() -> None:
+def test_variant_name_must_match_the_criterion() -> None:
     spec = ExperimentSpec(criterion="mixing-rates", variants=(Variant(name="fast", change={}),))
     with pytest.raises(ScenarioError) as caught:
         check_scenario(msgspec.structs.replace(SCENARIO, experiment=spec))
-    assert "mixing-rates cannot judge a variant named fast" in told(caught)
-    assert "leave out experiment.criterion" in told(caught)
+    assert "mixing-rates cannot judge a variant named fast" in error_text(caught)
+    assert "leave out experiment.criterion" in error_text(caught)
     free = msgspec.structs.replace(spec, criterion="")
     check_scenario(msgspec.structs.replace(SCENARIO, experiment=free))
 
 
-def test_a_pretrained_model_is_none_for_a_scenario() -> None:
+def test_pretrained_model_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="Hugging Face") as caught:
         check_scenario(
             changed("learner.kind=torch", "run.init=shared", 'run.model={kind="huggingface", name="gpt2"}')
         )
-    assert "gossamer sim compare" in told(caught)
+    assert "gossamer sim compare" in error_text(caught)
 
 
 def test_variants_are_checked_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -351,10 +351,10 @@ def test_variants_are_checked_too(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = ExperimentSpec(criterion="any", variants=variants, small={"nodes": 7})
     with pytest.raises(ScenarioError) as caught:
         check_scenario(changed("nodes=9", of=msgspec.structs.replace(SCENARIO, experiment=spec)))
-    assert "small --small, variant bad" in told(caught)
+    assert "small --small, variant bad" in error_text(caught)
 
 
-def test_large_models_count_and_so_do_machines_that_join() -> None:
+def test_memory_estimate_includes_model_size_and_joiners() -> None:
     small = memory_bytes(SCENARIO)
     assert memory_bytes(changed("learner.dimension=1048576")) - small > 8 * 4 * (1 << 20)
     assert memory_bytes(changed("learner.kind=torch")) > small

@@ -1,4 +1,4 @@
-"""Accuracies, layer variances and contraction are what they are called."""
+"""Tests for the accuracy, layer variance and contraction metrics."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ learning_rate = 1e-12
 
 @pytest.fixture(scope="module")
 def apart() -> tuple[SeedResult, list[Sample], list[Event]]:
-    """Nodes that never mix, and are merged at the end."""
+    """Simulate nodes that never mix and are merged once at the end."""
     return simulated(DIGITS)
 
 
@@ -82,7 +82,7 @@ def simulated(scenario: Scenario, seed: int = 0) -> tuple[SeedResult, list[Sampl
     return result, samples, [line for line in lines if isinstance(line, Event)]
 
 
-def test_local_accuracy_is_that_before_the_merge_and_merged_accuracy_foretells_what_it_brings(
+def test_local_accuracy_precedes_the_merge_and_merged_accuracy_predicts_it(
     apart: tuple[SeedResult, list[Sample], list[Event]],
 ) -> None:
     result, samples, events = apart
@@ -91,14 +91,14 @@ def test_local_accuracy_is_that_before_the_merge_and_merged_accuracy_foretells_w
     before = [sample for sample in samples if sample.height == [0] * 4][-1]
     known = [accuracy for accuracy in before.accuracy if accuracy is not None]
     assert figures["local_accuracy"] == pytest.approx(sum(known) / 4, abs=0.05)
-    # Networks that began apart and never mixed lose by a merge; the product merges them all the same.
+    # Merging hurts networks that started apart and never mixed, but the merge is still applied.
     assert figures["merged_accuracy"] < figures["local_accuracy"] - 0.1
     assert figures["merged_accuracy"] == pytest.approx(before.merged_accuracy, abs=0.05)
     assert figures["final_accuracy"] == pytest.approx(figures["merged_accuracy"], abs=0.02)
     assert samples[-1].accuracy == [figures["final_accuracy"]] * 4
 
 
-def test_steps_to_80_are_those_of_the_first_sample_above() -> None:
+def test_steps_to_80_comes_from_the_first_sample_above_80_percent() -> None:
     result, samples, _ = simulated(with_changes(DIGITS, {"run.init": "shared", "run.exchange.rule": "mean"}))
     first = next(
         sample for sample in samples if sample.accuracy and sum(a for a in sample.accuracy if a) / 4 >= 0.8
@@ -107,12 +107,12 @@ def test_steps_to_80_are_those_of_the_first_sample_above() -> None:
     assert result.summary["steps_to_80"] == sum(steps) / 4
 
 
-def test_a_goal_that_is_not_reached_has_no_steps() -> None:
+def test_steps_to_80_is_nan_if_never_reached() -> None:
     result, _, _ = simulated(with_changes(DIGITS, {"run.optimizer.learning_rate": 1e-6}))
     assert math.isnan(result.summary["steps_to_80"])
 
 
-def test_variance_of_layers_shrinks_to_a_share_of_one_node_when_different_models_are_averaged() -> None:
+def test_plain_averaging_shrinks_layer_variance_to_one_over_n() -> None:
     still = {
         "duration_s": 15,
         "run.train.steps": 75,
@@ -124,7 +124,7 @@ def test_variance_of_layers_shrinks_to_a_share_of_one_node_when_different_models
         result, _, _ = simulated(with_changes(DIGITS, still | {"run.exchange.rule": rule}), seed)
         return result.summary["variance_ratio_min"]
 
-    # Of four that mix at random some meet twice before others meet at all.
+    # With four nodes mixing at random, some pairs meet twice before others meet once, so take a median.
     plain = statistics.median(shrunk("mean", seed) for seed in range(3))
     assert plain == pytest.approx(1 / 4, rel=0.4)
     assert shrunk("variance_corrected", 0) == pytest.approx(1, abs=0.05)
@@ -147,22 +147,22 @@ def test_contraction_is_the_deviation_per_mix() -> None:
     assert 0 < four.summary["mean_drift"] < 2
 
 
-def test_there_is_no_contraction_where_merges_draw_nodes_together() -> None:
+def test_contraction_is_omitted_if_merges_are_scheduled() -> None:
     result, _, _ = simulated(with_changes(STILL, {"run.schedule.phases": [{"until": 1.0, "merges": 1}]}))
     assert "contraction" not in result.summary
     assert "local_accuracy" not in result.summary
 
 
-def test_what_averaging_comes_to_is_told_before_the_merge_and_at_every_sample(
+def test_merged_loss_is_reported_before_the_merge_and_in_every_sample(
     apart: tuple[SeedResult, list[Sample], list[Event]],
 ) -> None:
     result, samples, _ = apart
-    # Networks that never mixed: what each has learned the average has not.
+    # The networks never mixed, so their average loses what each has learned.
     assert result.summary["merged_minus_local"] > 0.5
     before = [sample for sample in samples if sample.height == [0] * 4][-1]
     assert before.merged_loss is not None
     assert samples[-1].merged_loss == pytest.approx(result.summary["final_loss"], abs=1e-6)
-    # In a bowl the average is never worse than the mean of those that go in.
+    # For a convex loss, the averaged model is never worse than the mean of the individual losses.
     bowl, samples, _ = simulated(with_changes(STILL, {"learner.noise": 1.0, "learner.learning_rate": 0.01}))
     assert bowl.summary["merged_minus_local"] < 0
     for sample in samples[1:]:

@@ -1,4 +1,4 @@
-"""The figures of a simulation, on cases small enough to work out by hand."""
+"""Simulation metrics, on cases that are small enough to compute by hand."""
 
 import math
 from collections.abc import Callable
@@ -17,14 +17,14 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
 
 
-class SketchedNode(GossipNode):
-    """As much of a node as is measured, and nothing else of it."""
+class StubNode(GossipNode):
+    """A stub with only the attributes that the metrics read."""
 
     def __init__(self, weights: list[float], loss: float = 1.0) -> None:
-        self.asked: list[int] = []
+        self.due_points: list[int] = []
         self.traffic = SimpleNamespace(bytes_sent=0, bytes_received=0)
         self.losses = SimpleNamespace(loss=loss)
-        self.merger = SimpleNamespace(due=self.asked.append, head_height=0)
+        self.merger = SimpleNamespace(due=self.due_points.append, head_height=0)
         self.merge_host = SimpleNamespace(adopt=self._adopt)
         self.exchanger = SimpleNamespace(mixes=0, mixes_failed=0)
         self.members = SimpleNamespace(alive=lambda now_s: [])
@@ -38,8 +38,8 @@ class SketchedNode(GossipNode):
         self.adopted.append(record_hash)
 
 
-class SketchedWorld:
-    """Machines that are switched on and off by hand."""
+class StubWorld:
+    """A stub world whose machines the test switches on and off."""
 
     def __init__(self, machines: int, founders: int) -> None:
         self.machines = [self._machine(number) for number in range(machines)]
@@ -48,10 +48,10 @@ class SketchedWorld:
             name="x",
             schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=2),)),
         )
-        self.told: list[tuple[str, list[int], str]] = []
+        self.events: list[tuple[str, list[int], str]] = []
         self.metrics = Metrics(
             self,  # type: ignore[arg-type]
-            lambda what, machines, detail, until_s: self.told.append((what, list(machines), detail)),
+            lambda what, machines, detail, until_s: self.events.append((what, list(machines), detail)),
             exact_loss=True,
             founders=founders,
         )
@@ -65,31 +65,31 @@ class SketchedWorld:
     def up(self) -> list[Machine]:
         return [machine for machine in self.machines if machine.node is not None]
 
-    def on(self, *numbers: int, weights: float = 1.0, loss: float = 1.0) -> list[SketchedNode]:
-        """A process begins on each."""
+    def on(self, *numbers: int, weights: float = 1.0, loss: float = 1.0) -> list[StubNode]:
+        """Start a process on each of the given machines."""
         nodes: list[Any] = []
         for number in numbers:
             machine = self.machines[number]
             machine.starts_s.append(trio.current_time())
-            nodes.append(SketchedNode([weights, 0.0], loss))
+            nodes.append(StubNode([weights, 0.0], loss))
             machine.node = nodes[-1]
             self.metrics.started(machine)
         return nodes
 
     def off(self, number: int) -> None:
-        """It ends."""
+        """Kill a machine's process."""
         machine = self.machines[number]
         machine.moved_before = machine.moved
         self.metrics.stopped(machine, "killed")
         machine.node = None
 
     def due(self, number: int, point: int) -> None:
-        """The node of a machine finds a merge due."""
+        """Make a merge come due on a machine."""
         node: Any = self.machines[number].node
         node.merger.due(point)
 
     async def commit(self, by: int, name: bytes, point: int, contributors: list[int]) -> None:
-        """A node holds the anchor of a record."""
+        """Make machine ``by`` adopt a record."""
         peers = [SimpleNamespace(peer=f"peer-{number}") for number in contributors]
         record = SimpleNamespace(height=point, point=point, contributors=peers)
         node: Any = self.machines[by].node
@@ -99,17 +99,16 @@ class SketchedWorld:
         return self.metrics.summary()
 
 
-def in_time(main: Callable[[], Any]) -> None:
-    """Run ``main`` in virtual time."""
+def run_simulated(main: Callable[[], Any]) -> None:
     trio.run(main, clock=SimClock())
 
 
 # --- merges -----------------------------------------------------------------------------------------------------
 
 
-def test_a_merge_counts_with_nine_in_ten_of_those_who_lived_through_it() -> None:
+def test_merge_counts_if_it_includes_90_percent_of_stable_members() -> None:
     async def main() -> None:
-        world = SketchedWorld(20, founders=20)
+        world = StubWorld(20, founders=20)
         world.on(*range(20))
         await trio.sleep(MEMBER_AFTER_S)
         world.due(3, 1)
@@ -120,14 +119,14 @@ def test_a_merge_counts_with_nine_in_ten_of_those_who_lived_through_it() -> None
         await world.commit(0, b"two", 2, list(range(17)))
         assert world.summary()["commit_share"] == 0.5
         assert world.summary()["merges_due"] == world.summary()["commits"] == 2
-        assert world.summary()["commit_s"] == 2.0  # the median of 4 s and none
+        assert world.summary()["commit_s"] == 2.0  # the median of 4 s and 0 s
 
-    in_time(main)
+    run_simulated(main)
 
 
 def test_a_merge_that_never_commits_counts_as_due() -> None:
     async def main() -> None:
-        world = SketchedWorld(2, founders=2)
+        world = StubWorld(2, founders=2)
         world.on(0, 1)
         assert math.isnan(world.summary()["commit_share"])
         await trio.sleep(MEMBER_AFTER_S)
@@ -135,12 +134,12 @@ def test_a_merge_that_never_commits_counts_as_due() -> None:
         assert world.summary()["commit_share"] == 0.0
         assert math.isnan(world.summary()["commit_s"])
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_nobody_is_missed_who_died_meanwhile_or_has_just_come() -> None:
+def test_crashed_and_new_members_are_not_expected_in_a_merge() -> None:
     async def main() -> None:
-        world = SketchedWorld(6, founders=4)
+        world = StubWorld(6, founders=4)
         world.on(0, 1, 2, 3)
         await trio.sleep(MEMBER_AFTER_S - 1)
         world.on(4)
@@ -149,16 +148,16 @@ def test_nobody_is_missed_who_died_meanwhile_or_has_just_come() -> None:
         world.off(2)
         world.off(3)
         await trio.sleep(1)
-        world.on(3)  # It lives, and did not live through it.
+        world.on(3)  # It is up again, but in a new incarnation.
         await world.commit(0, b"one", 1, [0, 1])
         assert world.summary()["commit_share"] == 1.0
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_hostile_members_are_not_missed() -> None:
+def test_byzantine_members_are_not_expected_in_a_merge() -> None:
     async def main() -> None:
-        world = SketchedWorld(3, founders=3)
+        world = StubWorld(3, founders=3)
         world.machines[2].spoil = lambda node: None
         world.on(0, 1, 2)
         await trio.sleep(MEMBER_AFTER_S)
@@ -166,31 +165,31 @@ def test_hostile_members_are_not_missed() -> None:
         await world.commit(0, b"one", 1, [0, 1])
         assert world.summary()["commit_share"] == 1.0
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_a_record_is_one_commit_whoever_takes_it() -> None:
+def test_record_counts_once_however_many_nodes_adopt_it() -> None:
     async def main() -> None:
-        world = SketchedWorld(2, founders=2)
+        world = StubWorld(2, founders=2)
         first, second = world.on(0, 1)
         await world.commit(0, b"one", 1, [0, 1])
         await world.commit(1, b"one", 1, [0, 1])
         assert world.summary()["commits"] == 1
         assert first.adopted == second.adopted == [b"one"]
-        assert [line for line in world.told if line[0] == "commit"] == [
+        assert [line for line in world.events if line[0] == "commit"] == [
             ("commit", [0, 1], "height 1, point 1")
         ]
         world.due(0, 7)
-        assert first.asked == [7]
+        assert first.due_points == [7]
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_the_second_record_of_a_point_does_not_make_good_for_the_first() -> None:
-    """After a partition both sides may have committed: who was first is measured."""
+def test_only_the_first_record_of_a_merge_point_is_measured() -> None:
+    """After a network partition, both sides may have committed."""
 
     async def main() -> None:
-        world = SketchedWorld(4, founders=4)
+        world = StubWorld(4, founders=4)
         world.on(0, 1, 2, 3)
         await trio.sleep(MEMBER_AFTER_S)
         world.due(0, 1)
@@ -198,7 +197,7 @@ def test_the_second_record_of_a_point_does_not_make_good_for_the_first() -> None
         await world.commit(2, b"all", 1, [0, 1, 2, 3])
         assert world.summary()["commit_share"] == 0.0
 
-    in_time(main)
+    run_simulated(main)
 
 
 # --- newcomers --------------------------------------------------------------------------------------------------
@@ -208,25 +207,27 @@ def test_the_second_record_of_a_point_does_not_make_good_for_the_first() -> None
     ("inside", "rounds"),
     [([[0, 1]], 0), ([[0, 1, 2]], 1), ([[0], [0], [0, 2], [0]], 3), ([[0], [0], [0], [0]], 4)],
 )
-def test_a_newcomer_is_in_after_so_many_commits(inside: list[list[int]], rounds: int) -> None:
-    """Who is still waiting counts with the commits it has seen; the founders do not count."""
+def test_join_rounds_counts_commits_until_the_first_contribution(
+    inside: list[list[int]], rounds: int
+) -> None:
+    """A newcomer that is still waiting counts the commits so far. Founders are not counted."""
 
     async def main() -> None:
-        world = SketchedWorld(3, founders=2)
+        world = StubWorld(3, founders=2)
         world.on(0, 1)
         await world.commit(0, b"before", 1, [0, 1])
         if rounds:
             world.on(2)
-        for place, contributors in enumerate(inside):
-            await world.commit(0, bytes([place]), 2 + place, contributors)
+        for index, contributors in enumerate(inside):
+            await world.commit(0, bytes([index]), 2 + index, contributors)
         assert world.summary()["join_rounds_max"] == rounds
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_the_slowest_newcomer_counts_unless_it_gave_up() -> None:
+def test_slowest_newcomer_counts_unless_it_is_off() -> None:
     async def main() -> None:
-        world = SketchedWorld(4, founders=1)
+        world = StubWorld(4, founders=1)
         world.machines[3].spoil = lambda node: None
         world.on(0, 1, 2, 3)
         await world.commit(0, b"one", 1, [0, 1])
@@ -238,15 +239,15 @@ def test_the_slowest_newcomer_counts_unless_it_gave_up() -> None:
         await world.commit(0, b"three", 3, [0, 1, 2])
         assert world.summary()["join_rounds_max"] == 3, "counted from its first start"
 
-    in_time(main)
+    run_simulated(main)
 
 
 # --- bytes, mixes, time -----------------------------------------------------------------------------------------
 
 
-def test_bytes_of_all_lives_count_and_the_busiest_interval_is_the_peak() -> None:
+def test_bytes_cover_all_incarnations_and_peak_is_the_busiest_interval() -> None:
     async def main() -> None:
-        world = SketchedWorld(2, founders=2)
+        world = StubWorld(2, founders=2)
         first, second = world.on(0, 1)
         for sent in (100, 500, 600):
             await trio.sleep(10)
@@ -261,12 +262,12 @@ def test_bytes_of_all_lives_count_and_the_busiest_interval_is_the_peak() -> None
         assert world.summary()["bytes_per_node"] == 625
         assert world.summary()["bytes_per_s_peak"] == 40  # 400 bytes in 10 s, each
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_the_peak_is_what_one_machine_moves_in_one_direction() -> None:
+def test_peak_is_per_machine_and_direction() -> None:
     async def main() -> None:
-        world = SketchedWorld(3, founders=3)
+        world = StubWorld(3, founders=3)
         first, second = world.on(0, 1)
         first.traffic.bytes_sent, second.traffic.bytes_sent = 100, 50
         first.traffic.bytes_received, second.traffic.bytes_received = 50, 900
@@ -278,12 +279,12 @@ def test_the_peak_is_what_one_machine_moves_in_one_direction() -> None:
         world.metrics.meter()
         assert world.summary()["bytes_per_s_peak"] == 90
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_who_was_replaced_is_neither_missed_nor_counted_twice() -> None:
+def test_replaced_machine_counts_neither_as_down_nor_twice() -> None:
     async def main() -> None:
-        world = SketchedWorld(3, founders=2)
+        world = StubWorld(3, founders=2)
         for node in world.on(0, 1):
             node.traffic.bytes_sent = 1000
         await trio.sleep(10)
@@ -296,24 +297,24 @@ def test_who_was_replaced_is_neither_missed_nor_counted_twice() -> None:
         assert world.summary()["up_share"] == 1.0
         assert world.summary()["bytes_per_node"] == 1500
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_without_exchanges_there_is_no_cost_of_one() -> None:
+def test_deliveries_per_round_is_nan_without_exchanges() -> None:
     async def main() -> None:
-        world = SketchedWorld(1, founders=1)
+        world = StubWorld(1, founders=1)
         world.on(0)
         world.network.deliveries = 500
         await trio.sleep(10)
         world.metrics.sample(0, "")
         assert math.isnan(world.summary()["deliveries_per_node_round"])
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_mixes_are_per_time_that_a_machine_was_up() -> None:
+def test_mixes_are_scaled_by_uptime() -> None:
     async def main() -> None:
-        world = SketchedWorld(2, founders=2)
+        world = StubWorld(2, founders=2)
         first, second = world.on(0, 1)
         await trio.sleep(10)
         world.metrics.sample(0, "")
@@ -323,20 +324,20 @@ def test_mixes_are_per_time_that_a_machine_was_up() -> None:
         world.metrics.sample(0, "")
         first.exchanger.mixes = 8
         world.network.deliveries, world.network.messages = 240, 120
-        found = world.summary()
-        assert found["up_share"] == 0.75  # 30 of 40 s
-        assert found["mixes_per_node"] == pytest.approx(10 * 20 / 30)
-        assert found["mix_failure_share"] == 2 / 12
-        assert found["deliveries_per_node_s"] == 8
-        assert found["deliveries_per_node_round"] == 20
-        assert found["messages"] == 120
+        summary = world.summary()
+        assert summary["up_share"] == 0.75  # 30 of 40 s
+        assert summary["mixes_per_node"] == pytest.approx(10 * 20 / 30)
+        assert summary["mix_failure_share"] == 2 / 12
+        assert summary["deliveries_per_node_s"] == 8
+        assert summary["deliveries_per_node_round"] == 20
+        assert summary["messages"] == 120
 
-    in_time(main)
+    run_simulated(main)
 
 
-def test_a_sample_says_what_each_machine_knows() -> None:
+def test_sample_has_the_state_of_each_machine() -> None:
     async def main() -> None:
-        world = SketchedWorld(3, founders=3)
+        world = StubWorld(3, founders=3)
         (first,) = world.on(0, weights=1.0, loss=2.0)
         (third,) = world.on(2, weights=3.0, loss=math.nan)
         first.members.alive = lambda now_s: ["peer-2"]
@@ -346,24 +347,24 @@ def test_a_sample_says_what_each_machine_knows() -> None:
         assert (sample.seed, sample.variant, sample.at_s, sample.up) == (7, "wide", 5.0, 2)
         assert sample.seen == [2, None, 1]
         assert sample.step == [0, None, 30]
-        assert sample.loss == [2.0, None, None], "what is not finite is left out"
+        assert sample.loss == [2.0, None, None], "non-finite losses are omitted"
         assert sample.height == [4, None, 0]
         assert sample.dispersion == pytest.approx(0.5)
         assert sample.accuracy == []
 
-    in_time(main)
+    run_simulated(main)
 
 
 def test_losses_at_the_end() -> None:
     async def main() -> None:
-        world = SketchedWorld(3, founders=3)
+        world = StubWorld(3, founders=3)
         assert math.isnan(world.summary()["final_loss"])
         world.on(0, loss=1.0)
         world.on(2, loss=4.0)
-        found = world.summary()
-        assert (found["final_loss"], found["loss_spread"]) == (2.5, 3.0)
+        summary = world.summary()
+        assert (summary["final_loss"], summary["loss_spread"]) == (2.5, 3.0)
 
-    in_time(main)
+    run_simulated(main)
 
 
 # --- dispersion -------------------------------------------------------------------------------------------------
@@ -376,5 +377,5 @@ def test_dispersion_is_the_distance_from_the_mean_over_its_norm() -> None:
     assert dispersion(models[:1]) == dispersion([]) == dispersion([models[0]] * 5) == 0.0
 
 
-def test_models_around_nothing_are_infinitely_far_apart() -> None:
+def test_dispersion_around_a_zero_mean_is_huge() -> None:
     assert dispersion([torch.tensor([1.0]), torch.tensor([-1.0])]) > 1e9

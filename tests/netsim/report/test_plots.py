@@ -1,4 +1,4 @@
-"""Figures of results: what is on them, for one seed, many, and variants; and what cannot be drawn."""
+"""Plots of one seed, many seeds and variants, and the errors for results that cannot be plotted."""
 
 import struct
 from pathlib import Path
@@ -33,14 +33,14 @@ def results(
     variants: tuple[str, ...] = ("",),
     only: tuple[type, ...] = (),
 ) -> Path:
-    """A file of made-up results; ``only``: of its lines, these."""
+    """Write a file of fake results, restricted to the line types in ``only`` if given."""
     file = folder / "r.jsonl"
     lines: list[Sample | Event | SeedResult] = []
     for variant in variants:
         for seed in range(seeds):
             run_seed(scenario, seed, variant=variant, emit=lines.append)
-    kept = [line for line in lines if isinstance(line, only or object)]
-    file.write_bytes(b"".join(map(encode_line, [header_for(scenario_as_toml(scenario)), *kept])))
+    selected = [line for line in lines if isinstance(line, only or object)]
+    file.write_bytes(b"".join(map(encode_line, [header_for(scenario_as_toml(scenario)), *selected])))
     return file
 
 
@@ -49,14 +49,14 @@ def drawn(folder: Path, file: Path) -> str:
     return (folder / "r.svg").read_text()
 
 
-def test_a_png_of_a_size_that_can_be_read(tmp_path: Path) -> None:
+def test_png_has_the_expected_size(tmp_path: Path) -> None:
     plot_results(results(tmp_path, HEAL, seeds=2), tmp_path / "r.png")
     data = (tmp_path / "r.png").read_bytes()
     assert data.startswith(b"\x89PNG")
     assert struct.unpack(">II", data[16:24]) == (1600, 1200)
 
 
-def test_one_seed_with_its_faults_and_its_calm_end(tmp_path: Path) -> None:
+def test_one_seed_shows_faults_and_the_liveness_phase(tmp_path: Path) -> None:
     svg = drawn(tmp_path, results(tmp_path, HEAL))
     for text in (
         "partition-heal",
@@ -71,7 +71,7 @@ def test_one_seed_with_its_faults_and_its_calm_end(tmp_path: Path) -> None:
     assert ">seed 0<" not in svg
 
 
-def test_few_seeds_are_drawn_apart_and_many_as_one(tmp_path: Path) -> None:
+def test_few_seeds_are_drawn_separately_and_many_together(tmp_path: Path) -> None:
     few = drawn(tmp_path, results(tmp_path, msgspec.structs.replace(CHURN, duration_s=300), seeds=3))
     assert all(f">seed {seed}<" in few for seed in range(3))
     many = drawn(tmp_path, results(tmp_path, msgspec.structs.replace(CHURN, duration_s=300), seeds=6))
@@ -87,14 +87,14 @@ def test_variants_are_in_the_legend(tmp_path: Path) -> None:
     assert "what happened in seed 0 of ring" in svg
 
 
-def test_machines_that_are_down_are_so_until_they_start(tmp_path: Path) -> None:
+def test_departures_are_drawn_and_restarts_are_not(tmp_path: Path) -> None:
     svg = drawn(tmp_path, results(tmp_path, CHURN))
     assert ">kill<" in svg
     assert ">leave<" in svg
     assert ">start<" not in svg
 
 
-def test_accuracy_has_a_panel_where_there_are_labels(tmp_path: Path) -> None:
+def test_accuracy_panel_appears_only_with_labelled_data(tmp_path: Path) -> None:
     file = results(tmp_path, HEAL)
     assert ">accuracy<" not in drawn(tmp_path, file)
     lines = [
@@ -107,12 +107,12 @@ def test_accuracy_has_a_panel_where_there_are_labels(tmp_path: Path) -> None:
     assert ">accuracy<" in drawn(tmp_path, file)
 
 
-def test_equal_results_make_equal_pictures(tmp_path: Path) -> None:
+def test_plots_are_reproducible(tmp_path: Path) -> None:
     file = results(tmp_path, HEAL)
     assert drawn(tmp_path, file) == drawn(tmp_path, file)
 
 
-def test_a_swarm_that_is_off_and_seeds_that_have_not_ended_can_be_drawn(tmp_path: Path) -> None:
+def test_stopped_swarm_and_unfinished_seeds_can_be_plotted(tmp_path: Path) -> None:
     sample = Sample(
         seed=0,
         at_s=0.0,
@@ -130,7 +130,7 @@ def test_a_swarm_that_is_off_and_seeds_that_have_not_ended_can_be_drawn(tmp_path
     assert "no seed has ended" in drawn(tmp_path, file)
 
 
-def test_what_cannot_be_drawn(tmp_path: Path) -> None:
+def test_plot_errors(tmp_path: Path) -> None:
     file = results(tmp_path, HEAL, only=(SeedResult, Event))
     with pytest.raises(GossamerError, match="there is nothing to draw"):
         plot_results(file, tmp_path / "r.png")

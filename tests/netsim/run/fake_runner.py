@@ -1,8 +1,8 @@
-"""Stands in for ``netsim.run.runner``: a swarm made of formulas, which misbehaves where the scenario's ``about``
-says so.
+"""A fake ``netsim.run.runner`` that computes results from formulas, and misbehaves as the scenario's
+``about`` says.
 
-``about = "raise:3 die:4 hang:5"``: seed 3 raises in the middle, the process of seed 4 dies, seed 5 never ends.
-``refuse`` refuses the scenario, ``fail:6`` lets a check fail, ``slow`` takes a tenth of a second.
+With ``about = "raise:3 die:4 hang:5"``, seed 3 raises halfway, the process of seed 4 dies, and seed 5 never
+ends. ``refuse`` rejects the scenario, ``fail:6`` makes a checker fail in seed 6, and ``slow`` takes 0.1 s.
 """
 
 import functools
@@ -142,7 +142,7 @@ def _misbehave(orders: dict[str, str], seed: int) -> None:
 
 
 def _faults(scenario: Scenario, rng: random.Random, seed: int, variant: str) -> list[Event]:
-    """Departures and returns for churn, and the faults that the scenario names."""
+    """Return events for the scenario's faults and for churn."""
     event = functools.partial(Event, seed=seed, variant=variant)
     events = []
     for fault in scenario.fault:

@@ -1,4 +1,4 @@
-"""Many seeds at once: one file in one order, failed workers as failed seeds, Ctrl-C that keeps what is there."""
+"""Campaigns write results in job order, count failed workers as failed seeds, and keep finished seeds on Ctrl-C."""
 
 import multiprocessing
 import os
@@ -21,9 +21,7 @@ FAKE = "tests.netsim.run.fake_runner"
 HEADER = header_for("")
 
 
-class Watching:
-    """Remembers what a campaign tells."""
-
+class RecordingView:
     def __init__(self) -> None:
         self.reached: dict[int, float] = {}
         self.ended: list[int] = []
@@ -48,11 +46,11 @@ def scenario(orders: str = "") -> Scenario:
 
 
 def campaign(
-    out: Path, seeds: int = 5, *, orders: str = "", processes: int = 2, view: Watching | None = None
+    out: Path, seeds: int = 5, *, orders: str = "", processes: int = 2, view: RecordingView | None = None
 ) -> list[SeedResult]:
     jobs = [Job(scenario=scenario(orders), seed=seed, variant="ab"[seed % 2]) for seed in range(seeds)]
     return run_campaign(
-        jobs, processes=processes, header=HEADER, out=out, view=view or Watching(), runner=FAKE
+        jobs, processes=processes, header=HEADER, out=out, view=view or RecordingView(), runner=FAKE
     )
 
 
@@ -60,8 +58,8 @@ def lines(out: Path) -> list[Sample | Event | SeedResult]:
     return list(read_lines(out))
 
 
-def test_the_file_is_the_same_whatever_runs_beside_what(tmp_path: Path) -> None:
-    view = Watching()
+def test_output_does_not_depend_on_parallelism(tmp_path: Path) -> None:
+    view = RecordingView()
     one, three = tmp_path / "one", tmp_path / "three"
     results = campaign(one, processes=1)
     assert campaign(three, processes=3, orders="", view=view) == results
@@ -84,9 +82,9 @@ def test_a_seed_that_raises_is_a_failed_seed(tmp_path: Path) -> None:
     assert failure.what.startswith("ZeroDivisionError: a bug (fake_runner.py:")
     assert failure.at_s == 30.0
     assert "churn per hour" in results[2].drawn
-    kept = [line for line in lines(tmp_path / "out") if line.seed == 2]
-    assert any(isinstance(line, Sample) and line.at_s == 30.0 for line in kept)
-    assert kept[-1] == results[2]
+    seed_lines = [line for line in lines(tmp_path / "out") if line.seed == 2]
+    assert any(isinstance(line, Sample) and line.at_s == 30.0 for line in seed_lines)
+    assert seed_lines[-1] == results[2]
 
 
 @pytest.mark.parametrize("processes", [1, 2])
@@ -108,16 +106,14 @@ def test_a_runner_that_cannot_be_loaded_fails_every_seed(
         processes=1,
         header=HEADER,
         out=tmp_path / "out",
-        view=Watching(),
+        view=RecordingView(),
         runner="tests.netsim.no_such_runner",
     )
-    assert [result.failures[0].what for result in results] == [
-        "the process ended by itself, with exit code 1"
-    ] * 2
+    assert ["exit code 1" in result.failures[0].what for result in results] == [True, True]
     assert "no_such_runner" in capfd.readouterr().err
 
 
-def test_a_scenario_that_the_runner_refuses(tmp_path: Path) -> None:
+def test_rejected_scenario_raises(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="the scenario is impossible"):
         campaign(tmp_path / "out", orders="refuse")
     assert lines(tmp_path / "out") == []
@@ -137,7 +133,7 @@ def test_earlier_results_stay_until_there_are_new_ones(tmp_path: Path) -> None:
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """Ctrl-C raises KeyboardInterrupt, which a shell prevents in what it starts in its background."""
+    """Make SIGINT raise KeyboardInterrupt. Shells disable that in background jobs."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -145,9 +141,9 @@ def interruptible() -> Iterator[None]:
 
 @pytest.mark.usefixtures("interruptible")
 def test_ctrl_c_ends_in_seconds_and_keeps_what_was_finished(tmp_path: Path) -> None:
-    """Seed 0 never ends; those after it have ended and wait for their turn."""
+    """Seed 0 never ends, so the later seeds are finished but still waiting to be written."""
 
-    class Interrupting(Watching):
+    class Interrupting(RecordingView):
         def finished(self, result: SeedResult) -> None:
             super().finished(result)
             if len(self.ended) == 3:
@@ -162,17 +158,18 @@ def test_ctrl_c_ends_in_seconds_and_keeps_what_was_finished(tmp_path: Path) -> N
 
 def test_the_trace_of_a_seed_goes_to_its_file(tmp_path: Path) -> None:
     job = Job(scenario=scenario(), seed=7, trace=str(tmp_path / "trace"))
-    run_campaign([job], processes=4, header=HEADER, out=tmp_path / "out", view=Watching(), runner=FAKE)
+    run_campaign([job], processes=4, header=HEADER, out=tmp_path / "out", view=RecordingView(), runner=FAKE)
     assert (tmp_path / "trace").read_text() == "trace of seed 7\n"
 
 
-def test_nothing_to_run(tmp_path: Path) -> None:
+def test_empty_campaign_writes_only_the_header(tmp_path: Path) -> None:
     assert (
-        run_campaign([], processes=2, header=HEADER, out=tmp_path / "out", view=Watching(), runner=FAKE) == []
+        run_campaign([], processes=2, header=HEADER, out=tmp_path / "out", view=RecordingView(), runner=FAKE)
+        == []
     )
     assert isinstance(read_header(tmp_path / "out"), Header)
 
 
-def test_jobs_survive_the_way_to_a_worker() -> None:
+def test_job_round_trips_through_msgpack() -> None:
     job = Job(scenario=scenario("x"), seed=3, variant="v")
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(job), type=Job) == job

@@ -1,4 +1,4 @@
-"""Each fault does what it says for as long as it says, and is undone: by itself, beside others, and when cancelled."""
+"""Each fault has its documented effect and duration, and is undone when it ends, overlaps or is cancelled."""
 
 import math
 from collections.abc import Awaitable, Callable
@@ -19,12 +19,12 @@ SEED = 1
 MACHINES = 4
 ALL = tuple(range(MACHINES))
 FIRST_S = 2.0
-"""When the first fault strikes: everybody is up and connected."""
+"""The time of the first fault, when all machines are up and connected."""
 
 
 def scenario(*faults: str, more: str = "") -> Scenario:
-    """Four machines and ``faults``, each as the keys of one."""
-    told = "".join(f"[[fault]]\n{fault}\n" for fault in faults)
+    """Return a four-machine scenario. Each of ``faults`` is the body of a ``[[fault]]`` table."""
+    tables = "".join(f"[[fault]]\n{fault}\n" for fault in faults)
     return parse_scenario(f"""
 name = "faults"
 nodes = {MACHINES}
@@ -34,26 +34,26 @@ name = "faults"
 [machines]
 disk_bytes = {1 << 30}
 {more}
-{told}
+{tables}
 """)
 
 
 @dataclass
 class Scene:
-    """A world in which a scenario's faults are on their way."""
+    """A world in which a scenario's faults are being injected."""
 
     world: World
-    told: list[tuple[float, str, tuple[int, ...], str, float | None]] = field(default_factory=list)
-    """When, what, to whom, in what words, until when."""
+    events: list[tuple[float, str, tuple[int, ...], str, float | None]] = field(default_factory=list)
+    """(time, kind, machines, detail, end time) for each event."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Around the faults."""
+    """Cancels the fault injection."""
     over: trio.Event = field(default_factory=trio.Event)
 
     def tell(self, what: str, machines: object, detail: str, until_s: float | None) -> None:
-        self.told.append((trio.current_time(), what, tuple(machines), detail, until_s))  # type: ignore[arg-type]
+        self.events.append((trio.current_time(), what, tuple(machines), detail, until_s))  # type: ignore[arg-type]
 
-    def whom(self, what: str) -> list[tuple[int, ...]]:
-        return [machines for _, told, machines, _, _ in self.told if told == what]
+    def targets_of(self, what: str) -> list[tuple[int, ...]]:
+        return [machines for _, kind, machines, _, _ in self.events if kind == what]
 
     def up(self) -> list[int]:
         return [machine.number for machine in self.world.up()]
@@ -62,34 +62,33 @@ class Scene:
         return self.world.machines[number]
 
     def reaches(self, source: int, target: int) -> bool:
-        """Whether frames pass this way now."""
         machines = self.world.machines
         return not self.world.network.cuts.blocks(machines[source].peer, machines[target].peer)
 
-    def ways(self) -> set[tuple[int, int]]:
-        """All that are open."""
+    def open_paths(self) -> set[tuple[int, int]]:
+        """Return the (source, target) pairs that no network partition blocks."""
         return {(a, b) for a in ALL for b in ALL if a != b and self.reaches(a, b)}
 
     def hardware(self) -> list[tuple[object, ...]]:
-        """Of all machines, and whether anything lies in wait on their disks."""
-        found: list[tuple[object, ...]] = []
+        """Return each machine's hardware state, including pending disk hooks."""
+        states: list[tuple[object, ...]] = []
         for machine in self.world.machines:
             disk, lines = machine.disk, self.world.network._lines_of(machine.peer)
             hooks = disk.on_operation, disk.on_effect
             rates = lines.up.bytes_per_s, lines.down.bytes_per_s
-            found.append((machine.compute.slowness, disk.operation_s, disk.capacity_bytes, *hooks, *rates))
-        return found
+            states.append((machine.compute.slowness, disk.operation_s, disk.capacity_bytes, *hooks, *rates))
+        return states
 
 
-def play(made: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
-    """Have the faults of ``made`` strike while ``script`` looks."""
+def play(spec: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
+    """Inject the faults of ``spec`` while ``script`` runs."""
 
     async def main(world: World) -> None:
         scene = Scene(world)
         faults = Faults(
             world,
-            made,
-            draw.plan(made, SEED),
+            spec,
+            draw.plan(spec, SEED),
             seed=SEED,
             tell=scene.tell,
             add_machine=world.add_machine,
@@ -109,18 +108,18 @@ def play(made: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
     simulate(main, machines=MACHINES, seed=SEED, checked=False)
 
 
-WHOLE = {(a, b) for a in ALL for b in ALL if a != b}
+ALL_PATHS = {(a, b) for a in ALL for b in ALL if a != b}
 
 
-# --- coming and going -------------------------------------------------------------------------------------------
+# --- arrivals and departures ------------------------------------------------------------------------------------
 
 
-def test_machines_arrive_when_they_should() -> None:
+def test_machines_arrive_on_schedule() -> None:
     more = "[arrivals]\nover_s = 4\nlater = 2\nlater_at_s = 10\nlater_over_s = 4\n"
 
     async def script(scene: Scene) -> None:
         await trio.sleep(20)
-        starts = {machines[0]: at_s for at_s, what, machines, _, _ in scene.told if what == "start"}
+        starts = {machines[0]: at_s for at_s, what, machines, _, _ in scene.events if what == "start"}
         assert starts == {0: 0, 1: 4, 2: 10, 3: 12}
         assert [machine.starts_s for machine in scene.world.machines] == [[0], [4], [10], [12]]
         assert [machine.bootstrap for machine in scene.world.machines] == [(), (0,), (0,), (0,)]
@@ -128,7 +127,7 @@ def test_machines_arrive_when_they_should() -> None:
     play(scenario(more=more), script)
 
 
-def test_who_comes_when_the_founder_is_gone_is_told_of_others() -> None:
+def test_newcomer_bootstraps_from_others_if_the_founder_is_down() -> None:
     more = "[arrivals]\nlater = 1\nlater_at_s = 10\n"
 
     async def script(scene: Scene) -> None:
@@ -140,17 +139,17 @@ def test_who_comes_when_the_founder_is_gone_is_told_of_others() -> None:
 
 
 @pytest.mark.parametrize("kind", ["kill", "power-cut", "leave"])
-def test_a_machine_goes_and_comes_back(kind: str) -> None:
+def test_machine_stops_and_restarts(kind: str) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S - 0.1)
-        node, cuts = scene.machine(2).node, scene.machine(2).disk._lives
+        node, cuts = scene.machine(2).node, scene.machine(2).disk._power_cuts
         assert node is not None
         await trio.sleep(1.5)
         assert scene.up() == [0, 1, 3]
         assert node._stopping.is_set() == (kind == "leave")
-        assert scene.machine(2).disk._lives == cuts + (kind == "power-cut")
+        assert scene.machine(2).disk._power_cuts == cuts + (kind == "power-cut")
         others = [host for host in scene.world.network.hosts.values() if node.local in host.peers()]
-        assert bool(others) == (kind == "power-cut"), "only of a power cut nobody hears at once"
+        assert bool(others) == (kind == "power-cut"), "only a power cut goes unnoticed at first"
         await trio.sleep(5)
         assert scene.up() == list(ALL)
         assert scene.machine(2).node is not node
@@ -159,7 +158,7 @@ def test_a_machine_goes_and_comes_back(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["kill", "power-cut", "leave", "crash"])
-def test_no_time_is_for_good(kind: str) -> None:
+def test_zero_duration_is_permanent(kind: str) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(60)
         assert scene.up() == [0, 1, 3]
@@ -171,17 +170,17 @@ def test_newcomers_join_one_after_the_other() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(30)
         assert [machine.starts_s for machine in scene.world.machines[4:]] == [[2], [12], [22]]
-        assert scene.whom("join") == [(4, 5, 6)]
+        assert scene.targets_of("join") == [(4, 5, 6)]
 
     play(scenario(f'kind = "join"\nat_s = {FIRST_S}\nfor_s = 20\ncount = 3'), script)
 
 
-def test_machines_come_and_go_at_the_rate_of_the_churn() -> None:
+def test_churn_has_the_configured_rate() -> None:
     churn = "[churn]\nper_hour = {rate}\nkilled = {killed}\nreplaced = {replaced}\naway_s = [1, 2]\n"
 
     async def script(scene: Scene) -> None:
         await trio.sleep(100)
-        gone = [(what, detail) for _, what, _, detail, _ in scene.told if detail.startswith("churn")]
+        gone = [(what, detail) for _, what, _, detail, _ in scene.events if detail.startswith("churn")]
         kinds.update(what for what, _ in gone)
         details.update(detail for _, detail in gone)
         counts.append(len(gone))
@@ -205,7 +204,7 @@ def test_machines_come_and_go_at_the_rate_of_the_churn() -> None:
     assert newcomers[1] >= counts[1] - 2
 
 
-# --- whom it strikes --------------------------------------------------------------------------------------------
+# --- targets ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -220,23 +219,23 @@ def test_machines_come_and_go_at_the_rate_of_the_churn() -> None:
         ("", 1),
     ],
 )
-def test_it_strikes_whom_it_should(which: str, count: int) -> None:
+def test_fault_affects_the_selected_machines(which: str, count: int) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
-        (struck,) = scene.whom("slow")
+        (targets,) = scene.targets_of("slow")
         slow = [machine.number for machine in scene.world.machines if machine.compute.slowness > 1]
-        assert list(struck) == slow
-        assert len(struck) == count
+        assert list(targets) == slow
+        assert len(targets) == count
         if "founder" in which:
-            assert struck == (0, 3)
+            assert targets == (0, 3)
 
     play(scenario(f'kind = "slow"\nat_s = {FIRST_S}\n{which}'), script)
 
 
-def test_it_strikes_only_who_is_up() -> None:
+def test_fault_affects_only_running_machines() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(10)
-        assert scene.whom("slow") == [(0, 2, 3)]
+        assert scene.targets_of("slow") == [(0, 2, 3)]
 
     down = 'kind = "kill"\nat_s = 1\nmachines = [1]'
     play(scenario(down, f'kind = "slow"\nat_s = {FIRST_S}\nmachines = ["all"]'), script)
@@ -245,23 +244,23 @@ def test_it_strikes_only_who_is_up() -> None:
 # --- the network ------------------------------------------------------------------------------------------------
 
 
-def test_a_partition_is_healed() -> None:
+def test_network_partition_heals() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 5)
-        assert scene.ways() == {(0, 3), (3, 0), (1, 2), (2, 1)}
+        assert scene.open_paths() == {(0, 3), (3, 0), (1, 2), (2, 1)}
         await trio.sleep(6)
-        assert scene.ways() == WHOLE
+        assert scene.open_paths() == ALL_PATHS
         await scene.over.wait()
 
     play(scenario(f'kind = "partition"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [0, 3]'), script)
 
 
-def test_one_way_is_one_way() -> None:
+def test_one_way_partition_blocks_one_direction() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 5)
-        assert scene.ways() == WHOLE - {(2, 0), (2, 1), (2, 3)}
+        assert scene.open_paths() == ALL_PATHS - {(2, 0), (2, 1), (2, 3)}
         await trio.sleep(6)
-        assert scene.ways() == WHOLE
+        assert scene.open_paths() == ALL_PATHS
 
     play(
         scenario(f'kind = "partition"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [2]\none_way = true'), script
@@ -269,36 +268,36 @@ def test_one_way_is_one_way() -> None:
 
 
 @pytest.mark.parametrize(("parts", "open_ways"), [(2, 4), (3, 2), (4, 0)])
-def test_all_are_split_in_so_many_parts(parts: int, open_ways: int) -> None:
+def test_network_splits_into_the_given_number_of_parts(parts: int, open_ways: int) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 5)
-        assert len(scene.ways()) == open_ways
+        assert len(scene.open_paths()) == open_ways
         await trio.sleep(6)
-        assert scene.ways() == WHOLE
+        assert scene.open_paths() == ALL_PATHS
 
     play(scenario(f'kind = "partition"\nat_s = {FIRST_S}\nfor_s = 10\nparts = {parts}'), script)
 
 
-def test_a_flapping_partition_comes_and_goes_in_equal_turns() -> None:
+def test_flapping_partition_alternates_at_equal_intervals() -> None:
     async def script(scene: Scene) -> None:
         seen = ""
         await trio.sleep(FIRST_S + 1)
         for _ in range(6):
-            seen += "|" if scene.ways() == WHOLE else "x"
+            seen += "|" if scene.open_paths() == ALL_PATHS else "x"
             await trio.sleep(2)
         assert seen == "x|x|x|"
 
     play(scenario(f'kind = "partition"\nat_s = {FIRST_S}\nfor_s = 10\nflaps = 3\nmachines = [1]'), script)
 
 
-def test_of_two_partitions_each_is_healed_by_itself() -> None:
+def test_overlapping_partitions_heal_independently() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 5)
-        assert scene.ways() == {(2, 3), (3, 2)}
+        assert scene.open_paths() == {(2, 3), (3, 2)}
         await trio.sleep(6)
-        assert scene.ways() == {(0, 2), (2, 0), (0, 3), (3, 0), (2, 3), (3, 2)}
+        assert scene.open_paths() == {(0, 2), (2, 0), (0, 3), (3, 0), (2, 3), (3, 2)}
         await trio.sleep(10)
-        assert scene.ways() == WHOLE
+        assert scene.open_paths() == ALL_PATHS
 
     first = f'kind = "partition"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [0]'
     play(scenario(first, 'kind = "partition"\nat_s = 4\nfor_s = 18\nmachines = [1]'), script)
@@ -313,29 +312,29 @@ def test_of_two_partitions_each_is_healed_by_itself() -> None:
         ('kind = "partition"\nparts = 4', None),
     ],
 )
-def test_who_comes_during_a_partition_is_on_one_side_of_it(fault: str, reached: set[int] | None) -> None:
+def test_machine_that_joins_during_a_partition_is_on_one_side(fault: str, reached: set[int] | None) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 5)
         for newcomer in (4, 5, 6):
             side = {number for number in ALL if scene.reaches(newcomer, number)}
             assert side
             assert side == {number for number in ALL if scene.reaches(number, newcomer)}
-            assert all((a, b) in scene.ways() for a in side for b in side if a != b)
+            assert all((a, b) in scene.open_paths() for a in side for b in side if a != b)
             assert reached in (None, side)
 
     joining = f'kind = "join"\nat_s = {FIRST_S + 1}\nfor_s = 2\ncount = 3'
     play(scenario(f"{fault}\nat_s = {FIRST_S}\nfor_s = 10", joining), script)
 
 
-def test_a_stalled_machine_hears_nothing_and_loses_nobody() -> None:
+def test_stall_blocks_traffic_but_keeps_connections() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S - 0.1)
         before = {host.number: host.sides() for host in scene.world.network.hosts.values()}
         heard = scene.world.network.deliveries
         await trio.sleep(5)
-        assert scene.ways() == {(0, 3), (3, 0)}, "the stalled ones do not reach each other either"
+        assert scene.open_paths() == {(0, 3), (3, 0)}, "the stalled ones do not reach each other either"
         await trio.sleep(10)
-        assert scene.ways() == WHOLE
+        assert scene.open_paths() == ALL_PATHS
         assert {host.number: host.sides() for host in scene.world.network.hosts.values()} == before
         assert scene.world.network.deliveries > heard
 
@@ -380,7 +379,7 @@ def test_a_suspended_machine_computes_nothing() -> None:
     play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [1]'), script)
 
 
-@pytest.mark.parametrize("for_s", [0, 500], ids=["for good", "for a while"])
+@pytest.mark.parametrize("for_s", [0, 500], ids=["permanent", "temporary"])
 def test_a_suspension_lasts_until_the_faults_end(for_s: float) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
@@ -396,7 +395,7 @@ def test_a_suspension_lasts_until_the_faults_end(for_s: float) -> None:
     play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = {for_s}\nmachines = [1]'), script)
 
 
-def test_a_slow_machine_takes_so_many_times_as_long() -> None:
+def test_slow_fault_multiplies_the_step_time() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
         node = scene.machine(1).node
@@ -408,7 +407,7 @@ def test_a_slow_machine_takes_so_many_times_as_long() -> None:
     play(scenario(f'kind = "slow"\nat_s = {FIRST_S}\nfor_s = 30\nmachines = [1]\ntimes = 25'), script)
 
 
-def test_one_bit_of_each_machine_rots() -> None:
+def test_bit_flip_damages_one_file_per_machine() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
         assert [len(machine.disk.damaged) for machine in scene.world.machines] == [0, 1, 1, 0]
@@ -416,49 +415,49 @@ def test_one_bit_of_each_machine_rots() -> None:
     play(scenario(f'kind = "bit-flip"\nat_s = {FIRST_S}\nmachines = [1, 2]'), script)
 
 
-AILMENTS = {
+DEGRADATIONS = {
     "slow": ("times = 5", (5.0, 0.0, 1 << 30, None, None, math.inf, math.inf)),
     "throttle": ("bytes_per_s = 1e4", (1.0, 0.0, 1 << 30, None, None, 1e4, 1e4)),
     "disk-full": ("", (1.0, 0.0, 0, None, None, math.inf, math.inf)),
     "disk-slow": ("operation_s = 0.25", (1.0, 0.25, 1 << 30, None, None, math.inf, math.inf)),
 }
-WELL = (1.0, 0.0, 1 << 30, None, None, math.inf, math.inf)
+HEALTHY = (1.0, 0.0, 1 << 30, None, None, math.inf, math.inf)
 
 
-@pytest.mark.parametrize("kind", AILMENTS)
-def test_hardware_is_worse_for_a_while(kind: str) -> None:
-    keys, ill = AILMENTS[kind]
+@pytest.mark.parametrize("kind", DEGRADATIONS)
+def test_hardware_is_degraded_temporarily(kind: str) -> None:
+    keys, degraded = DEGRADATIONS[kind]
 
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
-        assert scene.hardware() == [WELL, WELL, ill, WELL]
+        assert scene.hardware() == [HEALTHY, HEALTHY, degraded, HEALTHY]
         await trio.sleep(3.5)
-        assert scene.hardware() == [WELL] * 4
+        assert scene.hardware() == [HEALTHY] * 4
         await scene.over.wait()
 
     play(scenario(f'kind = "{kind}"\nat_s = {FIRST_S}\nfor_s = 4\nmachines = [2]\n{keys}'), script)
 
 
-def test_ailments_of_different_kinds_leave_each_other_alone() -> None:
+def test_degradations_of_different_kinds_are_independent() -> None:
     faults = [
-        f'kind = "{kind}"\nat_s = {FIRST_S}\nfor_s = {4 + 4 * place}\nmachines = [2]\n{keys}'
-        for place, (kind, (keys, _)) in enumerate(AILMENTS.items())
+        f'kind = "{kind}"\nat_s = {FIRST_S}\nfor_s = {4 + 4 * index}\nmachines = [2]\n{keys}'
+        for index, (kind, (keys, _)) in enumerate(DEGRADATIONS.items())
     ]
 
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
-        ill = (5.0, 0.25, 0, None, None, 1e4, 1e4)
-        assert scene.hardware()[2] == ill
+        degraded = (5.0, 0.25, 0, None, None, 1e4, 1e4)
+        assert scene.hardware()[2] == degraded
         for changed in ({0: 1.0}, {5: math.inf, 6: math.inf}, {2: 1 << 30}, {1: 0.0}):
             await trio.sleep(4)
-            ill = tuple(changed.get(place, value) for place, value in enumerate(ill))  # type: ignore[assignment]
-            assert scene.hardware()[2] == ill
-        assert ill == WELL
+            degraded = tuple(changed.get(index, value) for index, value in enumerate(degraded))  # type: ignore[assignment]
+            assert scene.hardware()[2] == degraded
+        assert degraded == HEALTHY
 
     play(scenario(*faults), script)
 
 
-def test_of_two_of_one_kind_the_worse_holds_while_it_lasts() -> None:
+def test_worst_overlapping_degradation_applies() -> None:
     mild = f'kind = "throttle"\nat_s = {FIRST_S}\nfor_s = 20\nmachines = [1]\nbytes_per_s = 5e4'
     severe = 'kind = "throttle"\nat_s = 6\nfor_s = 4\nmachines = [1]\nbytes_per_s = 1e4'
 
@@ -477,12 +476,12 @@ def test_of_two_of_one_kind_the_worse_holds_while_it_lasts() -> None:
     play(scenario(mild, severe), look_within)
 
 
-def test_the_power_goes_within_a_disk_operation() -> None:
+def test_crash_cuts_power_during_a_disk_operation() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 0.01)
         disk = scene.machine(2).disk
-        at, lives = disk.operations, disk._lives
-        while disk._lives == lives:
+        at, power_cuts = disk.operations, disk._power_cuts
+        while disk._power_cuts == power_cuts:
             await trio.sleep(0.01)
         assert disk.operations == at + 4
         assert disk.on_operation is disk.on_effect is None
@@ -493,7 +492,7 @@ def test_the_power_goes_within_a_disk_operation() -> None:
     play(scenario(f'kind = "crash"\nat_s = {FIRST_S}\nfor_s = 3\nmachines = [2]\noperation = 3'), script)
 
 
-def test_a_machine_awaits_one_crash_at_a_time() -> None:
+def test_machine_has_at_most_one_pending_crash() -> None:
     first = f'kind = "crash"\nat_s = {FIRST_S}\nfor_s = 3\nmachines = [2]\noperation = 1'
     again = f'kind = "crash"\nat_s = {FIRST_S}\nfor_s = 3\nmachines = [2]\noperation = 3'
 
@@ -501,13 +500,13 @@ def test_a_machine_awaits_one_crash_at_a_time() -> None:
         await trio.sleep(60)
         assert scene.over.is_set()
         assert len(scene.machine(2).starts_s) == 2
-        assert scene.hardware() == [WELL] * 4
+        assert scene.hardware() == [HEALTHY] * 4
 
     play(scenario(first, again), script)
 
 
-def test_the_power_may_go_before_a_node_is_there() -> None:
-    """Its first operations read and write the number of its life."""
+def test_crash_can_happen_before_the_node_is_built() -> None:
+    """A process's first disk operations read and write its incarnation number."""
     kill = 'kind = "kill"\nat_s = 4\nfor_s = 1\nmachines = [2]'
     crash = 'kind = "crash"\nat_s = 3.999\nfor_s = 3\nmachines = [2]\noperation = {operation}'
 
@@ -516,14 +515,14 @@ def test_the_power_may_go_before_a_node_is_there() -> None:
         assert scene.machine(2).disk.on_operation or scene.machine(2).disk.on_effect
         await trio.sleep(2.5)
         assert scene.up() == [0, 1, 3]
-        assert len(scene.machine(2).starts_s) == 1, "the second life never came to a node"
+        assert len(scene.machine(2).starts_s) == 1, "the second incarnation never built a node"
         await trio.sleep(4)
         assert scene.up() == list(ALL)
 
     play(scenario(kill, crash.format(operation=1)), script)
 
 
-def test_an_attacker_comes_and_goes() -> None:
+def test_attacker_joins_and_is_removed() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
         assert scene.up() == [0, 1, 2, 3, 4]
@@ -531,19 +530,19 @@ def test_an_attacker_comes_and_goes() -> None:
         await trio.sleep(10)
         assert scene.up() == [0, 1, 2, 3]
         assert scene.machine(4).gone
-        told = [
+        attacks = [
             (machines, detail, until_s)
-            for _, what, machines, detail, until_s in scene.told
+            for _, what, machines, detail, until_s in scene.events
             if what == "attack"
         ]
-        assert told == [((4,), ATTACKERS["replays"].about, 12)]
+        assert attacks == [((4,), ATTACKERS["replays"].about, 12)]
 
     play(scenario(f'kind = "attack"\nat_s = {FIRST_S}\nfor_s = 10\nattacker = "replays"'), script)
 
 
 @pytest.mark.parametrize("kind", ["kill", "power-cut", "leave", "crash"])
-def test_no_other_fault_has_an_attack_last_longer(kind: str) -> None:
-    """Neither by starting the hostile member again, nor by waiting for what it will never do."""
+def test_other_faults_do_not_prolong_an_attack(kind: str) -> None:
+    """They must neither restart the attacker nor wait for it."""
     attack = f'kind = "attack"\nat_s = {FIRST_S}\nfor_s = 10\nattacker = "replays"'
 
     async def script(scene: Scene) -> None:
@@ -558,7 +557,7 @@ def test_no_other_fault_has_an_attack_last_longer(kind: str) -> None:
 # --- the end ----------------------------------------------------------------------------------------------------
 
 
-def test_the_world_is_calm_while_nothing_goes_wrong() -> None:
+def test_fault_free_time_is_tracked() -> None:
     faults = ('kind = "slow"\nat_s = 5\nfor_s = 10', 'kind = "disk-slow"\nat_s = 10\nfor_s = 10')
 
     async def script(scene: Scene) -> None:
@@ -585,19 +584,19 @@ LASTING = {
 
 
 @pytest.mark.parametrize("kind", LASTING)
-@pytest.mark.parametrize("for_s", [0, 500], ids=["for good", "for a while"])
-def test_what_is_cancelled_is_undone(kind: str, for_s: float) -> None:
+@pytest.mark.parametrize("for_s", [0, 500], ids=["permanent", "temporary"])
+def test_cancelled_fault_is_undone(kind: str, for_s: float) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 2)
         assert scene.world.calm_since_s is None
         if kind == "attack":
             assert 4 in scene.up()
         else:
-            assert scene.hardware() != [WELL] * 4 or scene.ways() != WHOLE
+            assert scene.hardware() != [HEALTHY] * 4 or scene.open_paths() != ALL_PATHS
         scene.scope.cancel()
         await scene.over.wait()
-        assert scene.hardware() == [WELL] * len(scene.world.machines)
-        assert scene.ways() == WHOLE
+        assert scene.hardware() == [HEALTHY] * len(scene.world.machines)
+        assert scene.open_paths() == ALL_PATHS
         assert scene.world.network.cuts.active == []
         assert scene.up() == list(ALL)
         assert scene.world.calm_since_s == trio.current_time()

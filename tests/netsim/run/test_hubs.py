@@ -53,6 +53,6 @@ def test_random_victims_are_not_the_hubs() -> None:
     assert drawn != hubs
 
 
-def test_among_equals_the_seed_decides() -> None:
+def test_seed_breaks_ties_between_hubs() -> None:
     victims = [tuple(killed("ring", "hubs", seed)) for seed in range(3)]
     assert len(set(victims)) == 3

@@ -1,4 +1,4 @@
-"""One seed from nothing to its result: what ends it, what is told of it, and that nothing else is touched."""
+"""Running one seed: its output, how it ends, and that it leaves no global state behind."""
 
 import itertools
 import json
@@ -31,7 +31,7 @@ Line = Sample | Event | SeedResult
 
 
 def scenario(toml: str = "", **changes: object) -> Scenario:
-    """Three machines for 26 seconds, with two merges, ``toml`` at the end and some keys changed."""
+    """Return a 26-second scenario with three machines and two merges, with ``toml`` appended and keys overridden."""
     made = parse_scenario(f"""
 name = "small"
 nodes = 3
@@ -48,29 +48,27 @@ wait_s_max = 2
 
 
 def lines_of(made: Scenario, seed: int = 1, **named: object) -> list[Line]:
-    """All that is told of a seed."""
+    """Run a seed and return all of its output."""
     lines: list[Line] = []
     run_seed(made, seed, emit=lines.append, **named)  # type: ignore[arg-type]
     return lines
 
 
 def result_of(lines: list[Line]) -> SeedResult:
-    """The last line, which is the result."""
     assert isinstance(lines[-1], SeedResult)
     return lines[-1]
 
 
 def events(lines: list[Line], what: str) -> list[Event]:
-    """Those of one kind."""
     return [line for line in lines if isinstance(line, Event) and line.what == what]
 
 
-# --- what is told -----------------------------------------------------------------------------------------------
+# --- output -----------------------------------------------------------------------------------------------------
 
 
 @dataclass
-class Told:
-    """All that a seed tells, in every way there is."""
+class SeedOutput:
+    """A seed's result lines, trace file and progress reports."""
 
     lines: list[Line]
     trace: list[dict[str, object]]
@@ -78,24 +76,24 @@ class Told:
 
 
 @pytest.fixture(scope="module")
-def told(tmp_path_factory: pytest.TempPathFactory) -> Told:
-    path = tmp_path_factory.mktemp("told") / "trace.jsonl"
+def output(tmp_path_factory: pytest.TempPathFactory) -> SeedOutput:
+    path = tmp_path_factory.mktemp("output") / "trace.jsonl"
     progress: list[float] = []
     lines = lines_of(scenario(), variant="plain", trace=path, progress=progress.append)
-    return Told(lines, [json.loads(line) for line in path.read_text().splitlines()], progress)
+    return SeedOutput(lines, [json.loads(line) for line in path.read_text().splitlines()], progress)
 
 
-def test_a_seed_tells_its_story_in_order_and_its_result_last(told: Told) -> None:
-    lines = told.lines
+def test_lines_are_in_time_order_with_the_result_last(output: SeedOutput) -> None:
+    lines = output.lines
     result = result_of(lines)
     assert (result.verdict, result.failures) == ("passed", [])
     assert (result.seed, result.variant, result.virtual_s) == (1, "plain", 26.0)
     assert sum(isinstance(line, SeedResult) for line in lines) == 1
-    story = [line for line in lines if isinstance(line, Sample | Event)]
-    assert all((line.seed, line.variant) == (1, "plain") for line in story)
-    times = [line.at_s for line in story]
+    timeline = [line for line in lines if isinstance(line, Sample | Event)]
+    assert all((line.seed, line.variant) == (1, "plain") for line in timeline)
+    times = [line.at_s for line in timeline]
     assert times == sorted(times)
-    assert [line.at_s for line in story if isinstance(line, Sample)] == pytest.approx(
+    assert [line.at_s for line in timeline if isinstance(line, Sample)] == pytest.approx(
         [0, 5, 10, 15, 20, 25, 26]
     )
     assert [event.machines for event in events(lines, "start")] == [[0], [1], [2]]
@@ -105,19 +103,19 @@ def test_a_seed_tells_its_story_in_order_and_its_result_last(told: Told) -> None
     assert result.wall_s > 0
 
 
-def test_progress_is_told_in_virtual_seconds(told: Told) -> None:
-    assert told.progress == pytest.approx([0, 5, 10, 15, 20, 25])
+def test_progress_is_reported_in_virtual_seconds(output: SeedOutput) -> None:
+    assert output.progress == pytest.approx([0, 5, 10, 15, 20, 25])
 
 
-def test_what_was_drawn_is_told_before_and_after() -> None:
+def test_plan_matches_the_choices_in_the_result() -> None:
     made = scenario('[random_faults]\nkinds = ["break", "stall"]\non = 1.0\nper_hour = 600\nfor_s = 1')
-    told = plan(made, 4)
-    assert set(told["faults"]) == {"break", "stall"}
-    assert result_of(lines_of(made, 4)).drawn == told | {"core": []}
+    output = plan(made, 4)
+    assert set(output["faults"]) == {"break", "stall"}
+    assert result_of(lines_of(made, 4)).drawn == output | {"core": []}
 
 
-def test_a_trace_file_has_a_line_for_each_delivery_and_event(told: Told) -> None:
-    lines, written = told.lines, told.trace
+def test_a_trace_file_has_a_line_for_each_delivery_and_event(output: SeedOutput) -> None:
+    lines, written = output.lines, output.trace
     delivered = [line for line in written if "frame" in line]
     assert len(delivered) == result_of(lines).deliveries
     assert {frozenset(line) for line in delivered} == {
@@ -130,20 +128,20 @@ def test_a_trace_file_has_a_line_for_each_delivery_and_event(told: Told) -> None
     assert all(one["at_s"] <= other["at_s"] for one, other in itertools.pairwise(written))
 
 
-def test_the_trace_is_that_of_the_scenario_and_the_seed_alone(told: Told) -> None:
+def test_trace_depends_only_on_scenario_and_seed(output: SeedOutput) -> None:
     def trace(made: Scenario, seed: int) -> str:
         return result_of(lines_of(made, seed, variant="plain")).trace
 
     plain = trace(scenario(), 1)
-    assert plain == result_of(told.lines).trace
+    assert plain == result_of(output.lines).trace
     others = {trace(scenario(), 2), trace(scenario(nodes=4), 1), trace(scenario(network__latency_s=0.03), 1)}
     assert len(others | {plain}) == 4
 
 
-# --- when it ends, and how --------------------------------------------------------------------------------------
+# --- endings and failures ---------------------------------------------------------------------------------------
 
 
-def test_the_busiest_second_is_the_same_however_often_samples_are_taken() -> None:
+def test_peak_bandwidth_does_not_depend_on_the_sample_interval() -> None:
     peaks = {
         result_of(lines_of(scenario(sample_every_s=every_s))).summary["bytes_per_s_peak"]
         for every_s in (1, 9)
@@ -152,7 +150,6 @@ def test_the_busiest_second_is_the_same_however_often_samples_are_taken() -> Non
 
 
 def test_expectations_that_are_not_met_fail_the_seed() -> None:
-    """Both bounds of each count."""
     bounds = (
         "at_least = 3",
         "at_most = 1",
@@ -173,48 +170,50 @@ def test_expectations_that_are_not_met_fail_the_seed() -> None:
     assert result.summary["commits"] == 2
 
 
-def test_a_figure_that_there_is_not_is_not_what_was_expected() -> None:
+def test_expectation_on_a_missing_metric_fails() -> None:
     made = scenario(
         '[[expect]]\nmetric = "commit_share"\nat_least = 0.1',
         merge_every_s=0,
         run__schedule={"preset": "custom", "phases": [{"until": 1.0}]},
     )
     (failure,) = result_of(lines_of(made)).failures
-    assert failure.what == "commit_share was never measured, perhaps for want of time: see --duration"
+    assert "commit_share was never measured" in failure.what
+    assert "--duration" in failure.what
 
 
-def test_a_replay_up_to_a_time_is_the_same_story_without_its_end() -> None:
+def test_partial_replay_is_a_prefix_of_the_full_run() -> None:
     made = scenario('[[expect]]\nmetric = "commits"\nat_least = 3', liveness__last_s=5)
-    whole, part = lines_of(made), lines_of(made, until_s=15)
-    assert result_of(part).verdict == "passed", "what is expected of a whole run is not of a part"
+    full, part = lines_of(made), lines_of(made, until_s=15)
+    assert result_of(part).verdict == "passed", "expectations apply only to full runs"
     assert result_of(part).virtual_s == 15
     assert events(part, "phase") == []
-    told = [line for line in part if isinstance(line, Event)]
-    assert told == [line for line in whole if isinstance(line, Event)][: len(told)]
-    assert len(told) > 3
+    partial_events = [line for line in part if isinstance(line, Event)]
+    assert partial_events == [line for line in full if isinstance(line, Event)][: len(partial_events)]
+    assert len(partial_events) > 3
     later = lines_of(made, until_s=24)
     assert result_of(later).virtual_s == 24
     assert len(events(later, "phase")) == 1
 
 
 @pytest.mark.parametrize("until_s", [20.5, 26, 100])
-def test_what_must_hold_at_the_end_is_asked_there_and_nowhere_else(until_s: float) -> None:
+def test_final_checks_run_only_at_the_end_of_a_full_run(until_s: float) -> None:
     made = scenario('[[expect]]\nmetric = "commits"\nat_least = 3', liveness__last_s=6)
-    with patch.object(AgreementAtTheEnd, "look", lambda checker, now_s: None):  # It never sees them agree.
+    never_checks = patch.object(AgreementAtTheEnd, AgreementAtTheEnd.look.__name__, lambda *_: None)
+    with never_checks:  # so the checker never sees the core agree
         result = result_of(lines_of(made, until_s=until_s))
     assert result.virtual_s == min(until_s, 26)
-    told = {failure.checker for failure in result.failures}
-    assert told == (set() if until_s < 26 else {"agreement-at-the-end", "expect"})
+    failed = {failure.checker for failure in result.failures}
+    assert failed == (set() if until_s < 26 else {"agreement-at-the-end", "expect"})
 
 
-def test_a_trace_that_cannot_be_written_is_told_before_anything_runs(tmp_path: Path) -> None:
+def test_unwritable_trace_is_reported_before_the_run(tmp_path: Path) -> None:
     with pytest.raises(GossamerError, match="cannot write the trace to") as caught:
         lines_of(scenario(), trace=tmp_path / "nowhere" / "trace.jsonl")
     assert "--trace FILE" in caught.value.fix
 
 
 def ends_with(error: Exception) -> Callable[[GossipNode], Awaitable[None]]:
-    """A part of a node that fails, on the second machine to be switched on, five seconds into its life."""
+    """Return a heartbeat loop that raises ``error`` after five seconds on the second node to start."""
     begun: list[GossipNode] = []
 
     async def beat(node: GossipNode) -> None:
@@ -228,7 +227,7 @@ def ends_with(error: Exception) -> Callable[[GossipNode], Awaitable[None]]:
     return beat
 
 
-def test_a_node_that_raises_is_a_failure_with_its_machine_time_and_place() -> None:
+def test_node_exception_is_a_failure_with_machine_time_and_location() -> None:
     with patch.object(GossipNode, "_beat", ends_with(ZeroDivisionError("it is zero"))):
         lines = lines_of(scenario())
     result = result_of(lines)
@@ -238,7 +237,7 @@ def test_a_node_that_raises_is_a_failure_with_its_machine_time_and_place() -> No
     assert failure.what.startswith("a node ended with ZeroDivisionError: it is zero (test_runner.py:")
     assert failure.at_s == pytest.approx(5, abs=0.1)
     assert failure.machine in range(3)
-    assert result.virtual_s == failure.at_s, "what follows explains nothing"
+    assert result.virtual_s == failure.at_s, "the run stops at the first failure"
     assert "commits" not in result.summary
 
 
@@ -250,10 +249,10 @@ def test_a_node_that_stops_by_itself_is_a_failure() -> None:
     with patch.object(GossipNode, "_beat", beat):
         (failure, *_) = result_of(lines_of(scenario())).failures
     assert failure.checker == "crash"
-    assert "nobody had asked it to" in failure.what
+    assert "without being asked" in failure.what
 
 
-def test_what_a_node_logs_as_an_error_is_a_failure() -> None:
+def test_logged_error_is_a_failure() -> None:
     async def beat(node: GossipNode) -> None:
         await trio.sleep(3)
         structlog.get_logger().error("beyond repair", part="heart")
@@ -262,13 +261,13 @@ def test_what_a_node_logs_as_an_error_is_a_failure() -> None:
 
     with patch.object(GossipNode, "_beat", beat):
         result = result_of(lines_of(scenario()))
-    found = {(failure.checker, failure.what) for failure in result.failures}
-    assert ("log", "beyond repair: {'part': 'heart'}") in found
-    assert ("log", "stream broke: ValueError: by itself") in found
+    failures = {(failure.checker, failure.what) for failure in result.failures}
+    assert ("log", "beyond repair: {'part': 'heart'}") in failures
+    assert ("log", "stream broke: ValueError: by itself") in failures
     assert result.virtual_s == 3
 
 
-def test_warnings_are_no_failures_and_nothing_is_printed(capfd: pytest.CaptureFixture[str]) -> None:
+def test_warnings_are_neither_failures_nor_printed(capfd: pytest.CaptureFixture[str]) -> None:
     async def beat(node: GossipNode) -> None:
         structlog.get_logger().warning("a problem")
         protocols._log.warning("a problem")
@@ -281,36 +280,38 @@ def test_warnings_are_no_failures_and_nothing_is_printed(capfd: pytest.CaptureFi
     assert capfd.readouterr() == ("", "")
 
 
-def test_logging_is_as_it_was_afterwards() -> None:
+def test_logging_configuration_is_restored() -> None:
     logger = logging.getLogger("gossamer")
     before = structlog.get_config(), list(logger.handlers), logger.propagate
     lines_of(scenario(), until_s=1)
     assert (structlog.get_config(), list(logger.handlers), logger.propagate) == before
 
 
-def test_there_is_room_for_the_merges_of_a_large_model() -> None:
+def test_default_disk_grows_with_the_model() -> None:
     large = scenario(learner__dimension=1 << 20)
-    told = with_changes(large, {"machines.disk_bytes": 1 << 20})
-    assert [made.disk_bytes for made in (large, scenario(), told)] == [size << 20 for size in (128, 64, 1)]
+    small_disk = with_changes(large, {"machines.disk_bytes": 1 << 20})
+    assert [made.disk_bytes for made in (large, scenario(), small_disk)] == [
+        size << 20 for size in (128, 64, 1)
+    ]
     with patch.object(runner, "SimDisk", wraps=runner.SimDisk) as made:
         lines_of(scenario(nodes=2, machines__disk_bytes=1 << 20), until_s=0.1)
     assert [call.kwargs["capacity_bytes"] for call in made.call_args_list] == [1 << 20] * 2
 
 
-def test_no_more_failures_are_told_than_people_read() -> None:
+def test_number_of_failures_is_capped() -> None:
     async def beat(node: GossipNode) -> None:
         for number in range(100):
             structlog.get_logger().error(f"error {number}")
         await trio.sleep_forever()
 
     with patch.object(GossipNode, "_beat", beat):
-        assert len(result_of(lines_of(scenario())).failures) == runner.FAILURES_TOLD
+        assert len(result_of(lines_of(scenario())).failures) == runner.FAILURES_MAX
 
 
 # --- the liveness phase -----------------------------------------------------------------------------------------
 
 
-def test_in_the_end_only_the_core_is_there_and_nothing_goes_wrong() -> None:
+def test_liveness_phase_leaves_only_a_fault_free_core() -> None:
     faults = """
 [[fault]]
 kind = "kill"
@@ -339,40 +340,40 @@ attacker = "nan-fragments"
     core = result.drawn["core"]
     assert phase.machines == core
     assert len(core) == 3
-    assert set(core) < set(range(6)), "no hostile member is in it"
+    assert set(core) < set(range(6)), "the attacker is not in the core"
     last = [line for line in lines if isinstance(line, Sample)][-1]
     assert [number for number, step in enumerate(last.step) if step is not None] == core
     assert {last.height[number] for number in core} == {max(filter(None, last.height))}
-    assert len(set(core) & {0, 1, 2, 3}) > 0, "somebody had to be switched on again"
+    assert len(set(core) & {0, 1, 2, 3}) > 0, "a killed machine had to be restarted"
 
 
-# --- what is made to fit ----------------------------------------------------------------------------------------
+# --- fitting the schedule ---------------------------------------------------------------------------------------
 
 
-def test_a_run_is_made_to_fit_its_merges() -> None:
+def test_run_is_fitted_to_the_merge_interval() -> None:
     made = fitted(scenario(duration_s=600, merge_every_s=60, machines__step_s=0.1))
     assert made.run.train.steps == 6000
     assert Schedule.of(made.run).merge_points == tuple(round(number / 10, 9) for number in range(1, 11))
     assert fitted(made) == made
 
 
-def test_a_run_that_says_when_it_merges_is_left_alone() -> None:
+def test_run_is_unchanged_without_a_merge_interval() -> None:
     made = scenario(merge_every_s=0)
     assert fitted(made) is made
 
 
-def test_merges_are_at_least_one_and_not_too_many() -> None:
+def test_number_of_merges_is_clamped() -> None:
     for duration_s, every_s, merges in ((10, 600, 1), (1e5, 1, PHASE_MERGES_MAX)):
         made = fitted(scenario(duration_s=duration_s, merge_every_s=every_s))
         assert len(Schedule.of(made.run).merge_points) == merges
 
 
-def test_a_seed_draws_what_merges_send_where_the_scenario_leaves_it_to_it() -> None:
+def test_seed_chooses_the_outer_optimizer_and_init() -> None:
     kinds = ({"kind": "none"}, {"kind": "nesterov", "momentum": 0.5})
     made = scenario(duration_s=60, merge_every_s=20, outers=kinds, inits=("per-peer", "shared"))
     assert {plan(made, seed)["init"] for seed in range(8)} == {"per-peer", "shared"}
-    told = {plan(made, seed)["outer"]["kind"] for seed in range(8)}
-    assert told == {"none", "nesterov"}
+    outer_kinds = {plan(made, seed)["outer"]["kind"] for seed in range(8)}
+    assert outer_kinds == {"none", "nesterov"}
     nesterov = next(seed for seed in range(8) if plan(made, seed)["outer"]["kind"] == "nesterov")
     moved = run_seed(made, nesterov, emit=lambda line: None)
     as_it_is = run_seed(scenario(duration_s=60, merge_every_s=20), nesterov, emit=lambda line: None)
@@ -385,7 +386,7 @@ def test_a_seed_draws_what_merges_send_where_the_scenario_leaves_it_to_it() -> N
 # --- machines ---------------------------------------------------------------------------------------------------
 
 
-def test_machines_are_as_they_were_drawn() -> None:
+def test_machines_have_their_sampled_speed() -> None:
     more = """
 [machines]
 slowness = [1, 50]
@@ -401,13 +402,13 @@ undiallable = 0.5
         assert last.step == pytest.approx(expected, rel=0.1, abs=1)
 
 
-def test_a_topology_says_who_mixes_with_whom() -> None:
+def test_topology_restricts_mixing() -> None:
     def partners(topology: str) -> set[tuple[int, int]]:
         met: set[tuple[int, int]] = set()
-        honest = GossipNode._may_mix_with
+        original = GossipNode._may_mix_with
 
         def seen(node: GossipNode, peer: PeerId) -> bool:
-            may = honest(node, peer)
+            may = original(node, peer)
             if may:
                 met.add((numbers[node.local], numbers[peer]))
             return may

@@ -1,6 +1,6 @@
-"""Every hostile member of the registry, among honest members on quadratics: without effect, and told from them.
+"""Honest quadratic learners detect every attacker and are unaffected by it.
 
-With real models: ``test_hostile_members``.
+``test_hostile_members`` covers real models.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ from tests.netsim.world.test_world import anchors, finished, until
 
 HONEST = 4
 WORLDS_MAX = 16
-"""In which a lie may come to nothing, one after the other, before one must show that it is told from the truth."""
+"""The number of seeds to try before an attack must have been detected. In some seeds it never reaches a peer."""
 SPEC = parse_run_spec("""
 name = "besieged"
 [train]
@@ -46,14 +46,13 @@ wait_s_max = 20
 period_s = 10
 """)
 BY_UPDATES = msgspec.structs.replace(SPEC, outer=NesterovSpec(wire="fp32"))
-"""All merges but the first go by differences."""
+"""All merges but the first send pseudo-gradients."""
 MAY_HAPPEN = {"not-held", "broken", "banned", "refused"}
-"""What a member may be noted for that some have banned and others not yet."""
+"""Offences that can occur while some members have banned the attacker and others have not."""
 
 
 def quadratics(spec: RunSpec) -> LearnerFactory:
-    """What the machines of these tests learn."""
-    # All want the same: a fifth member with wishes of its own would draw the mean off without telling any lie.
+    # All machines share one optimum. Otherwise a fifth member would shift the mean even without attacking.
     problem = QuadraticProblem(heterogeneity=0.0)
 
     def build(machine: Machine) -> Quadratic:
@@ -66,7 +65,7 @@ def quadratics(spec: RunSpec) -> LearnerFactory:
 
 @contextlib.asynccontextmanager
 async def besieged_world(seed: int, spec: RunSpec = SPEC) -> AsyncIterator[World]:
-    """Honest machines on one quadratic, all off."""
+    """Open a world of honest machines, all off."""
     async with open_sim_network(random.Random(seed)) as network, trio.open_nursery() as nursery:
         world = World(network, nursery, spec=spec, seed=seed, learners=quadratics(spec))
         for _ in range(HONEST):
@@ -76,7 +75,7 @@ async def besieged_world(seed: int, spec: RunSpec = SPEC) -> AsyncIterator[World
 
 
 async def attack(world: World, name: str) -> Machine:
-    """One more member, which is hostile."""
+    """Add and start an attacker."""
     mallory = world.add_machine()
     mallory.spoil = ATTACKERS[name].spoil
     await world.start(mallory.number, bootstrap=0)
@@ -88,7 +87,7 @@ def refusals(nodes: list[GossipNode]) -> Counter[str]:
 
 
 def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) -> None:
-    """Run a whole world: the same history whenever the same code runs."""
+    """Run ``main`` deterministically in virtual time."""
     with one_history(seed):
         trio.run(main, seed, *args, clock=SimClock())
 
@@ -101,8 +100,8 @@ def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) ->
     ],
     ids=lambda value: value if isinstance(value, str) else value.outer.__struct_config__.tag,
 )
-def test_honest_members_train_merge_and_agree_beside_it(name: str, spec: RunSpec, told: Entries) -> None:
-    """In one world or another: a member that proposes every merge itself shows its contributions to nobody."""
+def test_honest_members_converge_despite_an_attacker(name: str, spec: RunSpec, told: Entries) -> None:
+    """Several seeds may be needed, because a member that proposes every merge never sends its inputs to a peer."""
     noted: Counter[str] = Counter()
     reason = ATTACKERS[name].refused_as
     for seed in range(21, 21 + WORLDS_MAX):
@@ -125,22 +124,24 @@ async def besieged_by(seed: int, name: str, spec: RunSpec, told: Entries, noted:
         assert len(anchors(nodes)) == 1
         for node in nodes:
             assert bool(torch.isfinite(node.trainer.read()).all())
-            # From 1.3 to 2.2 at the start.
+            # The initial value is between 1.3 and 2.2.
             assert (node.merge_host.anchor - node.trainer.optimum).square().mean() < 0.2
-            # Whoever is banned is not asked; a liar may have banned honest members in its turn, and serve them nothing.
-            shunned = mallory.node is not None and mallory.node.ledger.standing(node.local) < STANDING_MAX
-            assert shunned or node.exchanger.mixes_failed <= node.ledger.refusals.total()
-            # At the optimum contributions are noise, and no direction is against those of all others.
+            # Banned peers are not asked, but the attacker may itself have banned honest members and refuse them.
+            blocked = mallory.node is not None and mallory.node.ledger.standing(node.local) < STANDING_MAX
+            assert blocked or node.exchanger.mixes_failed <= node.ledger.refusals.total()
+            # At the optimum, contributions are pure noise, so a negated one cannot be detected.
             if name != "turned-inputs":
                 assert not (name.endswith("-inputs") and mallory.peer in node.merges.last.contributors)
 
         refused = [entry for entry in told if entry["event"] == "refused" and entry["peer"] == mallory.peer]
         reasons = Counter(entry["reason"] for entry in refused)
-        assert reasons[attacker.refused_as] >= noted[attacker.refused_as], "it may refuse itself besides"
+        assert reasons[attacker.refused_as] >= noted[attacker.refused_as], (
+            "the attacker may also reject itself"
+        )
         assert not [entry for entry in told if entry["log_level"] in ("error", "critical")]
 
 
-def test_it_is_as_hostile_in_its_next_life() -> None:
+def test_attacker_stays_byzantine_after_a_restart() -> None:
     async def main(seed: int) -> None:
         async with besieged_world(seed) as world:
             nodes = await world.start_all()
@@ -154,7 +155,7 @@ def test_it_is_as_hostile_in_its_next_life() -> None:
     simulated(main, 22)
 
 
-def test_a_replayed_notice_takes_nobody_back_in_time() -> None:
+def test_replayed_register_does_not_replace_a_newer_one() -> None:
     async def main(seed: int) -> None:
         async with besieged_world(seed) as world:
             nodes = await world.start_all()
@@ -184,8 +185,8 @@ def test_a_replayed_notice_takes_nobody_back_in_time() -> None:
     simulated(main, 23)
 
 
-def test_a_member_of_another_run_is_sent_away() -> None:
-    """No attacker of the registry: it follows another invite."""
+def test_member_of_another_run_is_rejected() -> None:
+    """This member is honest, but follows another run's invite."""
 
     async def main(seed: int) -> None:
         other = msgspec.structs.replace(SPEC, name="other-world")
@@ -209,7 +210,7 @@ def test_a_member_of_another_run_is_sent_away() -> None:
     simulated(main, 24)
 
 
-def test_attackers_are_named_and_told_in_words_for_people() -> None:
+def test_attackers_have_valid_names_and_descriptions() -> None:
     for name, attacker in ATTACKERS.items():
         assert name == name.lower().replace(" ", "-")
         assert 10 < len(attacker.about) < 110

@@ -1,4 +1,4 @@
-"""The simulated processor: time passes as it is charged, one call at a time in each lane, and stalls hold it up."""
+"""Simulated compute charges virtual time, runs one call at a time per worker, and can be suspended."""
 
 import pytest
 import trio
@@ -9,7 +9,7 @@ from gossamer.node.compute import Compute, Lane
 
 
 class Machine:
-    """A compute and the order and times in which its calls were made."""
+    """A SimCompute that records the order and times of its calls."""
 
     def __init__(self, slowness: float = 1.0) -> None:
         self.compute: Compute = SimCompute(slowness=slowness)
@@ -21,7 +21,7 @@ class Machine:
         )
 
 
-async def test_a_call_is_made_when_its_cost_has_passed_and_its_result_returned(
+async def test_call_runs_after_its_cost_and_returns_its_result(
     autojump_clock: SimClock,
 ) -> None:
     compute = SimCompute(slowness=10.0)
@@ -30,7 +30,7 @@ async def test_a_call_is_made_when_its_cost_has_passed_and_its_result_returned(
     assert await compute.run(trio.current_time, lane="side", cost_s=0.5) == 5.5
 
 
-async def test_what_a_call_raises_is_the_callers_and_frees_the_lane(autojump_clock: SimClock) -> None:
+async def test_exception_propagates_and_frees_the_worker(autojump_clock: SimClock) -> None:
     compute = SimCompute()
     with pytest.raises(ZeroDivisionError):
         await compute.run(lambda: 1 // 0, lane="train", cost_s=1.0)
@@ -39,9 +39,7 @@ async def test_what_a_call_raises_is_the_callers_and_frees_the_lane(autojump_clo
 
 @pytest.mark.parametrize("cost_s", [0.0, 1.0])
 @pytest.mark.parametrize("seed", range(5))
-def test_a_lane_is_first_come_first_served_and_lanes_do_not_wait_for_each_other(
-    seed: int, cost_s: float
-) -> None:
+def test_workers_are_fifo_and_independent(seed: int, cost_s: float) -> None:
     async def main() -> Machine:
         machine = Machine()
         async with trio.open_nursery() as nursery:
@@ -59,7 +57,7 @@ def test_a_lane_is_first_come_first_served_and_lanes_do_not_wait_for_each_other(
         ]
 
 
-async def test_who_is_cancelled_while_waiting_or_working_makes_no_call_and_holds_nobody_up(
+async def test_cancelled_call_never_runs_and_frees_the_worker(
     autojump_clock: SimClock,
 ) -> None:
     machine = Machine()
@@ -76,7 +74,7 @@ async def test_who_is_cancelled_while_waiting_or_working_makes_no_call_and_holds
     assert machine.made == [("next", pytest.approx(1.5))]
 
 
-async def test_a_suspension_stops_both_lanes_and_makes_work_under_way_late(autojump_clock: SimClock) -> None:
+async def test_suspension_pauses_both_workers(autojump_clock: SimClock) -> None:
     machine = Machine()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(machine.work, "under way", "train", 2.0)
@@ -84,7 +82,7 @@ async def test_a_suspension_stops_both_lanes_and_makes_work_under_way_late(autoj
         machine.compute.suspend()
         await trio.sleep(4.0)
         nursery.start_soon(machine.work, "asked meanwhile", "side", 1.0)
-        machine.compute.suspend()  # another one, that lasts longer
+        machine.compute.suspend()  # a second, longer suspension
         await trio.sleep(6.0)
         machine.compute.resume()
         await trio.sleep(2.0)

@@ -1,5 +1,4 @@
-"""Two runs from one seed are one run; and this fails loudly when trio changes what ``netsim.world.determinism``
-relies on."""
+"""A seed always reproduces the same run, and trio still has the private API that the simulator relies on."""
 
 import contextlib
 import inspect
@@ -39,7 +38,7 @@ SHORT: Changes = {
     "churn.away_s": [1, 15],
     "expect": [],
 }
-"""Less than a minute, in which half of the machines leave."""
+"""A run of less than a minute, in which half of the machines leave."""
 FEW: Changes = {"duration_s": 100, "liveness.last_s": 40, "nodes": 5, "merge_every_s": 20}
 ALL_FAULTS: Changes = {
     **FEW,
@@ -58,10 +57,11 @@ REAL: Changes = {
     "run.train.batch": 2,
     "expect": [],
 }
-"""Text on a GPT, signed with keys that somebody holds."""
+"""A GPT on text, with real signatures."""
 
 
-# --- what trio keeps to itself ----------------------------------------------------------------------------------------
+# --- trio's private API
+# -----------------------------------------------------------------------------------------------
 
 
 def test_trio_still_has_the_two_switches_of_its_scheduler() -> None:
@@ -74,7 +74,7 @@ def test_trio_still_has_the_two_switches_of_its_scheduler() -> None:
 
 
 def test_trio_still_jumps_as_the_clock_expects() -> None:
-    """Otherwise a simulation would sleep for real: a day at a time, so this is read and not tried."""
+    """Inspect the source, because a simulation without autojump would sleep for days of real time."""
     assert "clock_autojump_threshold" in {field.name for field in attrs.fields(scheduler.Runner)}
     source = inspect.getsource(scheduler.unrolled_run)
     assert "elif runner.clock_autojump_threshold < timeout:" in source
@@ -99,8 +99,8 @@ def test_trio_still_has_the_next_deadline() -> None:
     assert seen == [math.inf, 7.0, 5.0]
 
 
-def test_trios_own_clock_cannot_be_built_upon() -> None:
-    """Why a SimClock says that it is a MockClock. Once this fails it can be one."""
+def test_mock_clock_cannot_be_subclassed() -> None:
+    """This is why SimClock fakes its ``__class__``. If this test fails, SimClock can become a real subclass."""
     with pytest.raises(TypeError):
         type("Clock", (MockClock,), {})
     clock = SimClock()
@@ -113,7 +113,7 @@ def test_trios_own_clock_cannot_be_built_upon() -> None:
 # --- order ------------------------------------------------------------------------------------------------------------
 
 
-def test_the_switches_are_put_back() -> None:
+def test_scheduler_settings_are_restored() -> None:
     before = getattr(scheduler, FLAG), getattr(scheduler, GENERATOR)
     with contextlib.suppress(ZeroDivisionError), deterministic_scheduling(1):
         assert getattr(scheduler, FLAG) is True
@@ -123,7 +123,7 @@ def test_the_switches_are_put_back() -> None:
 
 
 def order_of_waking(seed: int, *, litter: int = 0) -> list[int]:
-    """In which order thirty tasks run that become runnable at one moment; ``litter`` moves objects in memory."""
+    """Return the order in which 30 simultaneously woken tasks run. ``litter`` perturbs object addresses."""
     order: list[int] = []
     scattered: list[object] = []
 
@@ -149,12 +149,12 @@ def order_of_waking(seed: int, *, litter: int = 0) -> list[int]:
     return order
 
 
-def test_only_the_seed_decides_in_which_order_tasks_run() -> None:
+def test_task_order_depends_only_on_the_seed() -> None:
     assert order_of_waking(1) == order_of_waking(1, litter=1) == order_of_waking(1, litter=5)
     assert len({tuple(order_of_waking(seed)) for seed in range(8)}) == 8
 
 
-def test_every_order_is_as_likely_as_the_others() -> None:
+def test_shuffle_is_uniform() -> None:
     with deterministic_scheduling(3):
         order = getattr(scheduler, GENERATOR)
     seen: Counter[tuple[int, ...]] = Counter()
@@ -162,7 +162,7 @@ def test_every_order_is_as_likely_as_the_others() -> None:
         batch = [1, 2, 3]
         order.shuffle(batch)
         seen[tuple(batch)] += 1
-    # A thousand each; one in a hundred thousand generators has one that is further off than 4.5 sigma, 29 each.
+    # Expect 1,000 each with sigma 29. Only one seed in 100,000 has a count that is more than 4.5 sigma off.
     assert len(seen) == 6
     assert all(870 < count < 1130 for count in seen.values())
 
@@ -170,7 +170,7 @@ def test_every_order_is_as_likely_as_the_others() -> None:
 # --- the clock --------------------------------------------------------------------------------------------------------
 
 
-def test_actions_happen_in_the_order_asked_for_and_before_deadlines_of_the_same_time() -> None:
+def test_actions_run_in_fifo_order_before_equal_deadlines() -> None:
     happened: list[tuple[str, float]] = []
 
     async def main() -> None:
@@ -202,7 +202,7 @@ def test_actions_happen_in_the_order_asked_for_and_before_deadlines_of_the_same_
     ]
 
 
-def test_an_action_may_wake_a_task_that_nothing_else_would() -> None:
+def test_action_can_wake_a_task() -> None:
     async def main() -> float:
         event = trio.Event()
         sim_clock().at(1e8, event.set)
@@ -212,7 +212,7 @@ def test_an_action_may_wake_a_task_that_nothing_else_would() -> None:
     assert trio.run(main, clock=SimClock()) == 1e8
 
 
-def test_light_sleep_ends_when_it_should_and_never_twice() -> None:
+def test_fast_sleep_wakes_once_and_on_time() -> None:
     ended: list[tuple[str, float]] = []
 
     async def sleep(name: str, seconds: float) -> None:
@@ -231,15 +231,15 @@ def test_light_sleep_ends_when_it_should_and_never_twice() -> None:
                 with trio.move_on_after(1.0) as scope:
                     await sleep("given up", 1.5)
                 assert scope.cancelled_caught
-                # Were the task woken by the sleep it gave up, this would end too soon.
+                # If the cancelled sleep still woke this task, the next sleep would end too soon.
                 with pytest.raises(ValueError, match="non-negative"):
                     await trio.sleep(-1.0)
                 await sleep("the next", 4.0)
 
-    honest = trio.sleep
+    original = trio.sleep
     with light_sleep():
         trio.run(main, clock=SimClock())
-    assert trio.sleep is honest
+    assert trio.sleep is original
     assert ended == [
         ("not at all", 0.0),
         ("given up", 1.0),
@@ -250,7 +250,7 @@ def test_light_sleep_ends_when_it_should_and_never_twice() -> None:
     ]
 
 
-def test_there_is_no_simulated_clock_in_life() -> None:
+def test_sim_clock_raises_outside_a_simulation() -> None:
     async def main() -> None:
         sim_clock()
 
@@ -270,16 +270,16 @@ for name, changes, seeds in json.loads(sys.argv[1]):
     for seed in seeds:
         lines = []
         result = run_seed(scenario, seed, emit=lines.append)
-        told = hashlib.sha256(repr(lines[:-1]).encode()).hexdigest()
+        digest = hashlib.sha256(repr(lines[:-1]).encode()).hexdigest()
         summary = {k: v for k, v in result.summary.items() if k not in ("deliveries_per_s", "speedup")}
-        print(json.dumps([name, seed, result.verdict, result.deliveries, result.trace, told, repr(summary)]))
+        print(json.dumps([name, seed, result.verdict, result.deliveries, result.trace, digest, repr(summary)]))
 """
 Job = tuple[str, Changes, list[int]]
-"""A scenario, what is changed in it, and its seeds."""
+"""A scenario's name, its overrides and its seeds."""
 
 
-def told_twice(*jobs: Job) -> list[list[list[object]]]:
-    """What two processes with other hash seeds, taking all seeds in opposite orders, say of each but its time."""
+def run_in_two_processes(*jobs: Job) -> list[list[list[object]]]:
+    """Run the jobs in two processes with different hash seeds and opposite orders. Return both outputs."""
     backwards = [(name, changes, seeds[::-1]) for name, changes, seeds in reversed(jobs)]
     with contextlib.ExitStack() as stack:
         running = [
@@ -295,22 +295,22 @@ def told_twice(*jobs: Job) -> list[list[list[object]]]:
         ]
         for process in running:
             stack.callback(process.kill)
-        told = [sorted(map(json.loads, process.communicate()[0].splitlines())) for process in running]
+        outputs = [sorted(map(json.loads, process.communicate()[0].splitlines())) for process in running]
         assert [process.returncode for process in running] == [0, 0]
-    return told
+    return outputs
 
 
-def assert_one_history_each(*jobs: Job) -> None:
-    """That each seed passes, in both processes alike and like no other."""
-    first, second = told_twice(*jobs)
+def assert_deterministic(*jobs: Job) -> None:
+    """Assert that each seed passes, is identical in both processes, and differs from all other seeds."""
+    first, second = run_in_two_processes(*jobs)
     assert [line[2] for line in first] == ["passed"] * sum(len(seeds) for _, _, seeds in jobs)
     assert len({line[4] for line in first}) == len(first)
     assert first == second
 
 
-def test_a_seed_is_one_history_in_every_process() -> None:
-    """Machines that come and go, faults of all kinds, a real model and real keys."""
-    assert_one_history_each(("churn", SHORT, [0]), ("swarm-test", ALL_FAULTS, [0]), ("ideal", REAL, [0]))
+def test_seed_gives_the_same_trace_in_every_process() -> None:
+    """Covers churn, all kinds of faults, a real model and real keys."""
+    assert_deterministic(("churn", SHORT, [0]), ("swarm-test", ALL_FAULTS, [0]), ("ideal", REAL, [0]))
 
 
 @pytest.mark.slow
@@ -324,11 +324,11 @@ def test_a_seed_is_one_history_in_every_process() -> None:
     ],
     ids=["churn", "longer", "faults", "crashes"],
 )
-def test_so_are_more(job: Job) -> None:
-    assert_one_history_each(job)
+def test_more_seeds_are_deterministic(job: Job) -> None:
+    assert_deterministic(job)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(4 * 3600)
-def test_a_whole_hour_of_churn_is_one_history() -> None:
-    assert_one_history_each(("churn", {}, [*range(SEEDS)]))
+def test_an_hour_of_churn_is_deterministic() -> None:
+    assert_deterministic(("churn", {}, [*range(SEEDS)]))

@@ -1,4 +1,4 @@
-"""The simulated disk: what a process sees, what a power cut leaves, and the faults of real disks."""
+"""The simulated disk: normal operation, power cuts and injected faults."""
 
 import errno
 import random
@@ -21,8 +21,8 @@ def run(function, *args):
     return trio.run(function, *args, clock=SimClock())
 
 
-async def found_after_a_cut(seed: int, sync_after: str | None = None) -> bytes | None:
-    """What is in a file that was durable, then replaced without sync, once the power was cut."""
+async def contents_after_power_cut(seed: int, sync_after: str | None = None) -> bytes | None:
+    """Overwrite a durable file without syncing, cut the power, and return what the file holds."""
     disk = SimDisk(rng=random.Random(seed))
     await disk.write_atomic("folder/file", OLD)
     await disk.write_atomic("folder/file", NEW, sync=False)
@@ -35,10 +35,10 @@ async def found_after_a_cut(seed: int, sync_after: str | None = None) -> bytes |
         return None
 
 
-# --- what a process sees ------------------------------------------------------------------------------------------
+# --- normal operation ---------------------------------------------------------------------------------------------
 
 
-async def test_it_is_a_disk() -> None:
+async def test_basic_disk_operations() -> None:
     disk: Disk = SimDisk(capacity_bytes=100)
     await disk.write_atomic("b/2", b"22")
     await disk.write_atomic("b/1", memoryview(b"1"), sync=False)
@@ -55,7 +55,7 @@ async def test_it_is_a_disk() -> None:
         await disk.read("b/2")
 
 
-async def test_a_file_needs_room_beside_the_one_it_replaces() -> None:
+async def test_replacing_a_file_needs_space_for_both_versions() -> None:
     disk = SimDisk(capacity_bytes=20)
     await disk.write_atomic("file", bytes(12))
     with pytest.raises(OSError) as raised:
@@ -81,26 +81,26 @@ async def test_a_disk_that_shrank_is_full_until_it_grows() -> None:
 
 
 def test_after_a_power_cut_an_unsynced_file_is_the_old_the_new_or_torn() -> None:
-    found = Counter(run(found_after_a_cut, seed) for seed in range(300))
-    assert found[OLD] > 50
-    assert found[NEW] > 50
-    for torn in found.keys() - {OLD, NEW}:
+    outcomes = Counter(run(contents_after_power_cut, seed) for seed in range(300))
+    assert outcomes[OLD] > 50
+    assert outcomes[NEW] > 50
+    for torn in outcomes.keys() - {OLD, NEW}:
         assert torn.rstrip(b"\0") == NEW[: len(torn.rstrip(b"\0"))]
         assert len(torn) < len(NEW) or (len(torn) == len(NEW) and torn.endswith(b"\0"))
-    assert len(found) > 10, "torn at many places"
+    assert len(outcomes) > 10, "torn at many places"
 
 
 def test_a_synced_write_makes_the_names_in_its_folder_durable_but_not_the_bytes() -> None:
     same, other = Counter(), Counter()
     for seed in range(100):
-        same[run(found_after_a_cut, seed, "folder/synced")] += 1
-        other[run(found_after_a_cut, seed, "elsewhere/synced")] += 1
+        same[run(contents_after_power_cut, seed, "folder/synced")] += 1
+        other[run(contents_after_power_cut, seed, "elsewhere/synced")] += 1
     assert OLD not in same
     assert same[NEW] < 100
     assert OLD in other
 
 
-async def test_what_was_synced_last_survives_whatever_was_not_synced_before() -> None:
+async def test_synced_write_supersedes_earlier_unsynced_ones() -> None:
     disk = SimDisk(rng=random.Random(1))
     await disk.write_atomic("file", OLD, sync=False)
     await disk.write_atomic("file", NEW)
@@ -108,7 +108,7 @@ async def test_what_was_synced_last_survives_whatever_was_not_synced_before() ->
     assert await disk.read("file") == NEW
 
 
-def test_a_deleted_file_may_be_back_unless_something_was_synced_after_it() -> None:
+def test_deleted_file_may_return_unless_the_folder_was_synced() -> None:
     async def back(seed: int, synced: bool) -> bool:
         disk = SimDisk(rng=random.Random(seed))
         await disk.write_atomic("folder/file", OLD)
@@ -122,7 +122,7 @@ def test_a_deleted_file_may_be_back_unless_something_was_synced_after_it() -> No
     assert {run(back, seed, True) for seed in range(20)} == {False}
 
 
-async def test_what_was_never_on_the_disk_does_not_come_back() -> None:
+async def test_file_deleted_before_any_sync_does_not_return() -> None:
     disk = SimDisk(rng=random.Random(1))
     await disk.write_atomic("file", OLD, sync=False)
     await disk.delete("file")
@@ -130,7 +130,7 @@ async def test_what_was_never_on_the_disk_does_not_come_back() -> None:
     assert await disk.list("") == []
 
 
-async def test_what_a_power_cut_left_stays_at_the_next() -> None:
+async def test_state_after_a_power_cut_is_durable() -> None:
     disk = SimDisk(rng=random.Random(5))
     for number in range(20):
         await disk.write_atomic(f"file-{number}", NEW, sync=False)
@@ -154,7 +154,7 @@ STEPS = st.lists(
 @given(steps=STEPS, seed=st.integers(0, 9))
 @settings(max_examples=200, deadline=None)
 def test_free_space_and_contents_follow_any_history(steps: list[Step], seed: int) -> None:
-    """Until the power goes a process sees what it wrote; afterwards a synced file is what it was."""
+    """A process sees its own writes until a power cut, and synced files survive the cut."""
 
     async def history() -> None:
         disk = SimDisk(capacity_bytes=1000, rng=random.Random(seed))
@@ -182,10 +182,10 @@ def test_free_space_and_contents_follow_any_history(steps: list[Step], seed: int
     run(history)
 
 
-# --- killed, slow, failing, rotten --------------------------------------------------------------------------------
+# --- cancellation, slowness, errors and bit rot -------------------------------------------------------------------
 
 
-async def test_a_write_that_was_cancelled_left_the_old_bytes(autojump_clock: SimClock) -> None:
+async def test_cancelled_write_leaves_the_old_contents(autojump_clock: SimClock) -> None:
     disk = SimDisk()
     await disk.write_atomic("file", OLD)
     disk.operation_s = 1.0
@@ -212,7 +212,7 @@ async def test_operations_of_a_slow_disk_queue(autojump_clock: SimClock) -> None
     assert trio.current_time() == pytest.approx(4.0)
 
 
-async def test_writes_fail_so_many_times_or_until_then(autojump_clock: SimClock) -> None:
+async def test_injected_errors_end_after_a_count_or_deadline(autojump_clock: SimClock) -> None:
     disk = SimDisk()
     disk.fail_writes(errno.EDQUOT, count=2)
     for _ in range(2):
@@ -233,7 +233,7 @@ async def test_writes_fail_so_many_times_or_until_then(autojump_clock: SimClock)
     assert await disk.read("file") == NEW
 
 
-async def test_bits_rot_in_both_images() -> None:
+async def test_flipped_bit_survives_a_power_cut() -> None:
     disk = SimDisk(rng=random.Random(1))
     assert disk.flip_random_bit(random.Random(1)) is None
     await disk.write_atomic("file", OLD)
@@ -252,7 +252,7 @@ async def test_bits_rot_in_both_images() -> None:
 # --- hooks --------------------------------------------------------------------------------------------------------
 
 
-async def test_onlookers_see_the_files_and_what_may_still_be_lost() -> None:
+async def test_inspection_shows_files_and_unsynced_paths() -> None:
     disk = SimDisk(rng=random.Random(1))
     await disk.write_atomic("folder/kept", OLD)
     await disk.write_atomic("folder/file", NEW, sync=False)
@@ -263,7 +263,7 @@ async def test_onlookers_see_the_files_and_what_may_still_be_lost() -> None:
     assert not disk.is_unsynced("nowhere/file")
 
 
-def test_damage_is_what_nobody_wrote() -> None:
+def test_only_torn_files_count_as_damaged() -> None:
     async def cut(seed: int) -> bool:
         disk = SimDisk(rng=random.Random(seed))
         await disk.write_atomic("file", OLD)
@@ -275,7 +275,7 @@ def test_damage_is_what_nobody_wrote() -> None:
     assert {run(cut, seed) for seed in range(20)} == {False, True}
 
 
-async def test_damage_is_over_once_other_bytes_are_there_for_good() -> None:
+async def test_synced_write_clears_damage() -> None:
     disk = SimDisk()
     await disk.write_atomic("file", OLD)
     disk.flip_bit("file", 3)
@@ -285,19 +285,19 @@ async def test_damage_is_over_once_other_bytes_are_there_for_good() -> None:
     assert disk.damaged == set()
 
 
-async def test_operations_are_numbered_and_told_before_and_after() -> None:
+async def test_hooks_run_before_and_after_each_numbered_operation() -> None:
     disk = SimDisk()
-    told: list[tuple[str, int, str, str, int]] = []
+    calls: list[tuple[str, int, str, str, int]] = []
 
-    def teller(moment: str):
-        return lambda number, verb, path: told.append((moment, number, verb, path, disk._used_bytes))
+    def hook(moment: str):
+        return lambda number, verb, path: calls.append((moment, number, verb, path, disk._used_bytes))
 
-    disk.on_operation, disk.on_effect = teller("before"), teller("after")
+    disk.on_operation, disk.on_effect = hook("before"), hook("after")
     await disk.write_atomic("a/file", b"123")
     await disk.read("a/file")
     await disk.list("a")
     await disk.delete("a/file")
-    assert told == [
+    assert calls == [
         ("before", 1, "write", "a/file", 0),
         ("after", 1, "write", "a/file", 3),
         ("before", 2, "read", "a/file", 3),
@@ -311,8 +311,8 @@ async def test_operations_are_numbered_and_told_before_and_after() -> None:
 
 
 @pytest.mark.parametrize("moment", ["on_operation", "on_effect"])
-def test_the_power_may_go_at_any_operation_and_a_checkpoint_survives(moment: str) -> None:
-    """Whatever operation of taking a checkpoint is the last one: the newest loadable is the old one or the new."""
+def test_checkpoint_survives_a_power_cut_at_any_operation(moment: str) -> None:
+    """Wherever a save is interrupted, the newest loadable checkpoint is the old one or the new one."""
 
     async def cut_at(last: int) -> tuple[bool, int]:
         disk = SimDisk(rng=random.Random(last))
@@ -330,10 +330,10 @@ def test_the_power_may_go_at_any_operation_and_a_checkpoint_survives(moment: str
             setattr(disk, moment, cut)
             await checkpoints.save(3, b"state 3")
         setattr(disk, moment, None)
-        found = await Checkpoints(disk).load()
-        assert found is not None
-        assert found.state == b"state %d" % found.step
-        return process.cancelled_caught, found.step
+        checkpoint = await Checkpoints(disk).load()
+        assert checkpoint is not None
+        assert checkpoint.state == b"state %d" % checkpoint.step
+        return process.cancelled_caught, checkpoint.step
 
     outcomes = []
     while not outcomes or outcomes[-1][0]:
@@ -343,7 +343,7 @@ def test_the_power_may_go_at_any_operation_and_a_checkpoint_survives(moment: str
     assert len(outcomes) == 5, "list, write, list, delete; and one that is not cut"
 
 
-async def test_a_process_that_outlives_a_power_cut_is_told() -> None:
+async def test_operation_that_outlives_a_power_cut_fails() -> None:
     disk = SimDisk()
     disk.on_operation = lambda number, verb, path: disk.power_cut()
     with pytest.raises(OSError, match="the power was cut"):

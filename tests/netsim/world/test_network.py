@@ -1,4 +1,4 @@
-"""What a scenario can do to the simulated network: latency, bandwidth, partitions, crashes."""
+"""Latency, bandwidth, network partitions and crashes in the simulated network."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def round_trip_s(near: SimHost, far: SimHost, size: int = 1) -> float:
         return trio.current_time() - started
 
 
-async def test_time_passes_as_the_links_say(
+async def test_transfer_time_follows_the_link_model(
     autojump_clock: Clock, network: SimNetwork, hosts: dict[PeerId, SimHost]
 ) -> None:
     started = trio.current_time()
@@ -68,7 +68,7 @@ async def test_time_passes_as_the_links_say(
     assert await round_trip_s(hosts[A], hosts[B]) == pytest.approx(0.2)
     network.set_link(A, B, LinkModel(latency_s=1.0))
     assert await round_trip_s(hosts[A], hosts[B]) == pytest.approx(1.1)
-    await trio.sleep(1.0)  # what closed the last stream is there
+    await trio.sleep(1.0)  # let the previous stream's closing frames arrive
     network.set_link(A, B, LinkModel(latency_s=0.0, bytes_per_s=1e6))
     assert await round_trip_s(hosts[A], hosts[B], size=500_000) == pytest.approx(0.6, abs=0.01)
 
@@ -77,7 +77,7 @@ class Number(WireMessage, frozen=True):
     value: int
 
 
-async def test_a_call_takes_one_round_trip_and_so_does_its_refusal(
+async def test_call_and_refusal_each_take_one_round_trip(
     autojump_clock: Clock, hosts: dict[PeerId, SimHost]
 ) -> None:
     async def repeat(_: PeerId, request: Number) -> Number:
@@ -94,7 +94,7 @@ async def test_a_call_takes_one_round_trip_and_so_does_its_refusal(
         assert trio.current_time() - started == pytest.approx(0.2)
 
 
-async def test_a_peer_that_cannot_answer_is_given_up(
+async def test_unresponsive_peer_times_out(
     autojump_clock: Clock, network: SimNetwork, hosts: dict[PeerId, SimHost]
 ) -> None:
     await hosts[A].connect(hosts[B].local)
@@ -137,7 +137,7 @@ async def test_a_short_partition_delays_and_a_long_one_disconnects(
         await trio.sleep(5)
         network.heal()
 
-    stream = await hosts[A].open_stream(C, ECHO)  # the other link is not touched
+    stream = await hosts[A].open_stream(C, ECHO)  # the other connection is unaffected
     await stream.aclose()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(heal_later)

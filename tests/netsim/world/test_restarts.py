@@ -1,4 +1,4 @@
-"""The processes of a machine: one at a time, whenever it is ended and asked for again; and deaths at counted places."""
+"""A machine runs one process at a time across stops and restarts, and crash points fire where they should."""
 
 import errno
 import os
@@ -20,7 +20,7 @@ ENDS: dict[str, Callable[[World, int], None]] = {
 
 
 class Log:
-    """Observes a world."""
+    """Records the starts and stops in a world."""
 
     def __init__(self, world: World) -> None:
         self.lines: list[tuple[str, int]] = []
@@ -34,12 +34,12 @@ class Log:
 
 
 def play(script: Callable[[World], object], *, machines: int = 2) -> None:
-    """Run ``script`` in a world whose machines are off; nothing may fail, and nothing be left of it."""
+    """Run ``script`` in a world whose machines are off, and assert that nothing failed or leaked."""
     assert simulate(script, machines=machines, checked=False) == []  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_a_machine_asked_for_in_the_moment_it_ends_has_one_more_life(end: str) -> None:
+def test_immediate_restart_starts_exactly_one_process(end: str) -> None:
     async def script(world: World) -> None:
         log = Log(world)
         await world.start(0)
@@ -54,7 +54,7 @@ def test_a_machine_asked_for_in_the_moment_it_ends_has_one_more_life(end: str) -
     play(script)
 
 
-def test_only_the_last_word_counts() -> None:
+def test_only_the_last_request_counts() -> None:
     async def script(world: World) -> None:
         await world.start(0)
         for _ in range(3):
@@ -72,7 +72,7 @@ def test_only_the_last_word_counts() -> None:
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_a_process_can_end_before_its_node_is_there(end: str) -> None:
+def test_process_can_end_before_its_node_is_built(end: str) -> None:
     async def script(world: World) -> None:
         log = Log(world)
         machine = world.machines[0]
@@ -90,7 +90,7 @@ def test_a_process_can_end_before_its_node_is_there(end: str) -> None:
     play(script)
 
 
-def test_who_leaves_before_its_node_is_there_is_gone_at_once() -> None:
+def test_leaving_before_the_node_is_built_is_immediate() -> None:
     async def script(world: World) -> None:
         world.machines[0].disk.operation_s = 1.0
         world.switch_on(0)
@@ -101,14 +101,14 @@ def test_who_leaves_before_its_node_is_there_is_gone_at_once() -> None:
     play(script)
 
 
-def test_a_process_that_cannot_begin_is_tried_again_until_it_can() -> None:
+def test_failed_startup_is_retried() -> None:
     async def script(world: World) -> None:
         disk = world.machines[0].disk
-        whole, disk.capacity_bytes = disk.capacity_bytes, 0
+        capacity, disk.capacity_bytes = disk.capacity_bytes, 0
         started = world.switch_on(0)
         await trio.sleep(2.5 * RESTART_S)
         assert not started.is_set()
-        disk.capacity_bytes = whole
+        disk.capacity_bytes = capacity
         await started.wait()
         assert trio.current_time() == 3 * RESTART_S
 
@@ -119,20 +119,20 @@ def test_a_process_that_cannot_begin_is_tried_again_until_it_can() -> None:
 def test_a_machine_can_be_switched_off_between_two_attempts(end: str) -> None:
     async def script(world: World) -> None:
         disk = world.machines[0].disk
-        whole, disk.capacity_bytes = disk.capacity_bytes, 0
+        capacity, disk.capacity_bytes = disk.capacity_bytes, 0
         world.switch_on(0)
         await trio.sleep(1)
         ENDS[end](world, 0)
         await world.machines[0].ended.wait()
         assert trio.current_time() == 1
-        disk.capacity_bytes = whole
+        disk.capacity_bytes = capacity
         await world.start(0)
         assert trio.current_time() == 1
 
     play(script)
 
 
-def test_each_end_is_told_once_and_how_it_was() -> None:
+def test_each_stop_is_reported_once_with_its_cause() -> None:
     async def script(world: World) -> None:
         log = Log(world)
         for end in ENDS.values():
@@ -147,7 +147,7 @@ def test_each_end_is_told_once_and_how_it_was() -> None:
     play(script)
 
 
-def test_an_interrupted_process_says_that_it_closes_and_writes_nothing() -> None:
+def test_interrupt_closes_connections_and_writes_nothing() -> None:
     async def script(world: World) -> None:
         await world.start(0)
         other = await world.start(1, bootstrap=0)
@@ -163,10 +163,10 @@ def test_an_interrupted_process_says_that_it_closes_and_writes_nothing() -> None
     play(script)
 
 
-# --- counted places ---------------------------------------------------------------------------------------------
+# --- crash points -----------------------------------------------------------------------------------------------
 
 
-def test_steps_are_counted_of_one_machine_only_in_all_its_lives() -> None:
+def test_step_counter_covers_one_machine_across_incarnations() -> None:
     async def script(world: World) -> None:
         acted: list[int] = []
         counters = [
@@ -196,7 +196,7 @@ def test_steps_are_counted_of_one_machine_only_in_all_its_lives() -> None:
     play(script)
 
 
-def test_the_action_comes_before_the_very_step() -> None:
+def test_action_runs_before_the_chosen_step() -> None:
     async def script(world: World) -> None:
         seen: list[int] = []
         counter = StepCounter(world.machines[0], at=0, action=lambda: seen.append(counter.steps))
@@ -210,7 +210,7 @@ def test_the_action_comes_before_the_very_step() -> None:
     play(script)
 
 
-def test_an_action_at_an_operation_comes_once_before_or_after_its_effect() -> None:
+def test_disk_action_runs_once_before_or_after_the_operation() -> None:
     async def script(world: World) -> None:
         disk = world.machines[0].disk
         seen: list[tuple[str, int, bool]] = []
@@ -232,8 +232,7 @@ def test_an_action_at_an_operation_comes_once_before_or_after_its_effect() -> No
 
 
 @pytest.mark.parametrize("unreadable", ["node.json", "peers.json", "merges/promise", "merges/records/"])
-def test_a_file_that_the_disk_cannot_read_any_more_keeps_no_node_from_starting(unreadable: str) -> None:
-    """As little as one with a wrong bit in it does."""
+def test_unreadable_file_does_not_prevent_startup(unreadable: str) -> None:
 
     async def script(world: World) -> None:
         await world.start_all()
@@ -245,12 +244,12 @@ def test_a_file_that_the_disk_cannot_read_any_more_keeps_no_node_from_starting(u
         )
         read = disk.read
 
-        async def read_what_can_be(asked: str) -> bytes:
-            if asked == path:
+        async def failing_read(requested: str) -> bytes:
+            if requested == path:
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
-            return await read(asked)
+            return await read(requested)
 
-        disk.read = read_what_can_be  # type: ignore[method-assign]
+        disk.read = failing_read  # type: ignore[method-assign]
         world.switch_on(1)
         await trio.sleep(10)
         assert world.machines[1].node is not None

@@ -1,4 +1,4 @@
-"""What a world works out once is what everybody would come to, and outside of it everybody does."""
+"""Memoization gives the same results as repeating the work, and applies only within its block."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.gossip.world import IDENTITIES, notice_bytes
 WANTED = WantSnapshot(fragment=0)
 
 
-def test_equal_notices_are_one_object_within_and_two_outside() -> None:
+def test_equal_registers_are_shared_only_within_the_block() -> None:
     data = notice_bytes(IDENTITIES[0], step=7)
 
     def two() -> list[register_table.Register]:
@@ -20,7 +20,7 @@ def test_equal_notices_are_one_object_within_and_two_outside() -> None:
             register_table.read_notice(register_table.open_notice(bytes(bytearray(data)))) for _ in range(2)
         ]
 
-    honest = register_table.open_notice
+    original = register_table.open_notice
     with notices_worked_out_once():
         first, second = two()
         assert first is second
@@ -29,10 +29,10 @@ def test_equal_notices_are_one_object_within_and_two_outside() -> None:
     third, fourth = two()
     assert third is not fourth
     assert third == fourth == first
-    assert register_table.open_notice is honest
+    assert register_table.open_notice is original
 
 
-def test_only_what_was_encoded_here_as_the_same_message_is_not_encoded_again(monkeypatch):
+def test_canonical_check_is_skipped_only_for_own_encodings(monkeypatch):
     encoded: list[object] = []
     encode = cbor._encode
     monkeypatch.setattr(cbor, "_encode", lambda message: encoded.append(message) or encode(message))

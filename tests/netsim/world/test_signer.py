@@ -1,4 +1,4 @@
-"""Signatures of simulations: as the product needs them, and worth nothing in another world."""
+"""Stub signatures behave like real ones within a world, and are invalid in any other."""
 
 import pytest
 
@@ -10,7 +10,7 @@ KEY = world_key(1)
 ALICE, BOB = (StubSigner(machine_peer(1, number), KEY) for number in range(2))
 
 
-def test_anybody_in_the_world_can_check_a_signature() -> None:
+def test_any_machine_can_verify_a_signature() -> None:
     signer: Signer = ALICE
     signature = signer.sign("purpose", b"payload")
     assert len(signature) == SIGNATURE_BYTES == len(Identity.generate().sign("purpose", b"payload"))
@@ -29,9 +29,7 @@ def test_anybody_in_the_world_can_check_a_signature() -> None:
         (PeerId("not a peer id"), "purpose", b"payload"),
     ],
 )
-def test_a_signature_is_of_one_peer_for_one_purpose_over_one_payload(
-    peer: PeerId, purpose: str, payload: bytes
-) -> None:
+def test_signature_binds_peer_purpose_and_payload(peer: PeerId, purpose: str, payload: bytes) -> None:
     assert not BOB.verify(peer, purpose, payload, ALICE.sign("purpose", b"payload"))
 
 
@@ -42,14 +40,14 @@ def test_a_mangled_signature_does_not_verify(mangle) -> None:
     assert not BOB.verify(ALICE.peer, "purpose", b"payload", mangle(ALICE.sign("purpose", b"payload")))
 
 
-def test_other_worlds_have_other_keys_names_and_signatures() -> None:
+def test_worlds_have_different_keys_and_peer_ids() -> None:
     stranger = StubSigner(ALICE.peer, world_key(2))
     assert not stranger.verify(ALICE.peer, "purpose", b"payload", ALICE.sign("purpose", b"payload"))
     names = {machine_peer(seed, number) for seed in range(3) for number in range(50)}
     assert len(names) == 150
 
 
-def test_names_are_valid_peer_ids_and_nothing_else_signs() -> None:
+def test_signer_requires_a_valid_peer_id() -> None:
     assert len(public_key_of(machine_peer(1, 0))) == 32
     assert machine_peer(1, 0) == machine_peer(1, 0)
     with pytest.raises(ValueError, match="not an Ed25519 peer id"):

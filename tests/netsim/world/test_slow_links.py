@@ -1,4 +1,4 @@
-"""Frames on lines that carry little: what partitions, power cuts and the end of a throttle do to them."""
+"""How network partitions, power cuts and the end of a throttle affect frames queued on slow links."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ SINK = ProtocolName("/test/sink/1")
 A, B = PeerId("a"), PeerId("b")
 SLOW = 1e5
 MESSAGE = b"".join(number.to_bytes(4, "big") for number in range(75_000))
-"""Takes a slow line three seconds; its order shows."""
+"""Takes three seconds on a slow link, and reveals any reordering."""
 
 
 class Scene:
-    """Host ``A``, connected to ``B``, which keeps all that it is sent."""
+    """Host ``A`` connected to host ``B``, which records everything it receives."""
 
     def __init__(self, network: SimNetwork, nursery: trio.Nursery) -> None:
         self.network = network
@@ -66,17 +66,17 @@ def play(script: Callable[[Scene], Awaitable[None]], *, seed: int = 1, jitter_s:
         trio.run(main, clock=SimClock())
 
 
-def limit(network: SimNetwork, line: str) -> None:
-    if line == "up":
+def limit(network: SimNetwork, direction: str) -> None:
+    if direction == "up":
         network.set_line(A, up_bytes_per_s=SLOW)
     else:
         network.set_line(B, down_bytes_per_s=SLOW)
 
 
-@pytest.mark.parametrize("line", ["up", "down"])
-def test_a_partition_holds_what_waits_on_a_line(line: str) -> None:
+@pytest.mark.parametrize("direction", ["up", "down"])
+def test_network_partition_holds_queued_frames(direction: str) -> None:
     async def script(scene: Scene) -> None:
-        limit(scene.network, line)
+        limit(scene.network, direction)
         await scene.send(MESSAGE)
         await trio.sleep(1)
         scene.network.cut([A], [B])
@@ -91,7 +91,7 @@ def test_a_partition_holds_what_waits_on_a_line(line: str) -> None:
     play(script)
 
 
-def test_a_power_cut_takes_what_has_not_left_the_machine() -> None:
+def test_power_cut_drops_unsent_frames() -> None:
     async def script(scene: Scene) -> None:
         limit(scene.network, "up")
         await scene.send(MESSAGE)
@@ -104,12 +104,12 @@ def test_a_power_cut_takes_what_has_not_left_the_machine() -> None:
         await host.connect(scene.network.hosts[B].local)
         await scene.send(b"again")
         await trio.sleep(0.2)
-        assert scene.received == MESSAGE[:left] + b"again", "its line is free when it is back"
+        assert scene.received == MESSAGE[:left] + b"again", "the uplink is empty after the restart"
 
     play(script)
 
 
-def test_what_was_meant_for_a_machine_without_power_is_not_in_its_way_later() -> None:
+def test_power_cut_clears_the_downlink() -> None:
     async def script(scene: Scene) -> None:
         limit(scene.network, "down")
         await scene.send(MESSAGE)
@@ -128,12 +128,12 @@ def test_what_was_meant_for_a_machine_without_power_is_not_in_its_way_later() ->
 
 
 @pytest.mark.parametrize("how", ["power", "process"])
-def test_who_is_gone_during_a_partition_is_missed_after_it(how: str) -> None:
+def test_peer_lost_during_a_partition_is_disconnected_afterwards(how: str) -> None:
     async def script(scene: Scene) -> None:
         limit(scene.network, "up")
         await scene.send(MESSAGE)
         await trio.sleep(1)
-        scene.network.crash(A)  # The news of it waits behind the message.
+        scene.network.crash(A)  # The closing frame is queued behind the message.
         cut = scene.network.cut([A], [B])
         if how == "power":
             scene.network.vanish(A)
@@ -162,7 +162,7 @@ def test_bytes_keep_their_order_when_a_throttle_ends() -> None:
         play(script, seed=seed, jitter_s=0.02)
 
 
-def test_credit_does_not_wait_behind_all_that_a_machine_has_to_send() -> None:
+def test_credit_is_not_stuck_behind_queued_data() -> None:
     async def script(scene: Scene) -> None:
         limit(scene.network, "up")
         for _ in range(8):

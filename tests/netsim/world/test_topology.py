@@ -1,4 +1,4 @@
-"""Graphs by name: the shapes they must have, the spectra that are known, and the errors for those that cannot be."""
+"""Named topologies have the right shapes and spectra, and impossible ones are rejected."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_hops_of_the_exponential_graphs_are_powers_of_two() -> None:
     assert static.at(3) == static
 
 
-def test_a_barabasi_albert_graph_has_hubs_and_an_erdos_renyi_graph_the_density_of_its_probability() -> None:
+def test_random_graphs_have_the_expected_hubs_and_density() -> None:
     hubs = draw("barabasi-albert:2", 100)
     assert sum(len(hubs.neighbours(index)) for index in range(100)) == 2 * 2 * (100 - 2)
     assert max(degrees(hubs)) >= 12
@@ -56,7 +56,7 @@ def test_a_torus_is_as_square_as_possible() -> None:
     assert torus.neighbours(5) == (1, 4, 6, 9)
 
 
-# lambda_2 of these graphs is known in closed form; the digits are those of published tables.
+# lambda_2 of these graphs is known in closed form.
 @pytest.mark.parametrize(
     ("text", "members", "gap"),
     [
@@ -73,9 +73,7 @@ def test_a_torus_is_as_square_as_possible() -> None:
     ],
 )
 @pytest.mark.parametrize("weights", ["metropolis", "uniform"])
-def test_spectral_gaps_of_graphs_without_chance(
-    text: str, members: int, gap: float, weights: Weights
-) -> None:
+def test_spectral_gaps_of_deterministic_graphs(text: str, members: int, gap: float, weights: Weights) -> None:
     assert draw(text, members).spectral_gap(weights) == pytest.approx(gap, abs=1e-9)
 
 
@@ -89,9 +87,7 @@ def test_spectral_gaps_of_graphs_without_chance(
         ("erdos-renyi", 64, 0.14),
     ],
 )
-def test_spectral_gaps_of_random_graphs_lie_around_those_measured(
-    text: str, members: int, gap: float
-) -> None:
+def test_spectral_gaps_of_random_graphs_match_known_values(text: str, members: int, gap: float) -> None:
     gaps = [draw(text, members, seed).spectral_gap("metropolis") for seed in range(5)]
     assert min(gaps) * 0.8 < gap < max(gaps) * 1.2
 
@@ -145,7 +141,7 @@ def test_every_graph_is_connected_loopless_and_repeatable(text: str, members: in
         assert all(graph.has_edge(other, index) for index, other in graph.edges)
 
 
-def test_dense_random_graphs_come_at_once() -> None:
+def test_dense_regular_graphs_are_drawn_quickly() -> None:
     assert degrees(draw("k-regular:60", 64)) == {60}
     assert degrees(draw("k-regular:63", 64)) == {63}
 
@@ -156,7 +152,7 @@ def test_two_members_are_a_graph() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "members", "says"),
+    ("text", "members", "expected"),
     [
         ("rign", 8, "no topology 'rign'"),
         ("", 8, "no topology ''"),
@@ -179,10 +175,10 @@ def test_two_members_are_a_graph() -> None:
         ("erdos-renyi:1e-9", 8, "'erdos-renyi:1e-9' over 8 members"),
     ],
 )
-def test_impossible_graphs_are_refused_in_words(text: str, members: int, says: str) -> None:
+def test_impossible_graphs_are_rejected(text: str, members: int, expected: str) -> None:
     with pytest.raises(TopologyError) as refused:
         draw(text, members)
-    assert says in refused.value.what
+    assert expected in refused.value.what
     assert refused.value.why
     assert refused.value.fix
 

@@ -1,4 +1,4 @@
-"""The daemon's own node in virtual time: it trains, mixes, merges, dies, comes back, and agrees."""
+"""Production nodes in virtual time: training, mixing, merging, crashing, restarting and converging."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -57,7 +57,7 @@ def small_corpus(letters: bytes = b"abcdefgh ") -> Corpus:
 
 
 async def until(condition: Callable[[], bool], *, seconds: float) -> float:
-    """Wait for ``condition`` in virtual time; returns how long it took, and fails when it takes longer."""
+    """Wait for ``condition`` and return the virtual time taken. Fail after ``seconds``."""
     began_s = trio.current_time()
     with trio.fail_after(seconds):
         while not condition():
@@ -77,7 +77,7 @@ def live(world: World) -> list[GossipNode]:
     return [machine.node for machine in world.machines if machine.node is not None]
 
 
-async def test_four_nodes_train_mix_and_end_with_equal_anchors(
+async def test_four_nodes_train_mix_and_end_with_equal_global_weights(
     autojump_clock: MockClock, corpus: Corpus
 ) -> None:
     async with open_world(SPEC, corpus, machines=4, seed=1) as world:
@@ -90,7 +90,7 @@ async def test_four_nodes_train_mix_and_end_with_equal_anchors(
         assert all(node.ledger.refusals.total() == 0 for node in nodes)
 
 
-async def test_a_node_lets_go_of_parts_of_a_shard_that_is_never_asked_for_again(
+async def test_chunks_of_an_abandoned_download_expire(
     autojump_clock: MockClock,
 ) -> None:
     shard = ShardRef(root=bytes(32), size=2 * CHUNK_BYTES)
@@ -115,7 +115,7 @@ async def test_any_node_can_die_and_the_rest_merge_without_it(autojump_clock: Mo
         assert all(node.merges.last is not None and len(node.merges.last.contributors) == 3 for node in rest)
 
 
-async def test_a_killed_node_resumes_under_its_name_and_joins_the_next_merge(
+async def test_killed_node_resumes_with_its_id_and_joins_the_next_merge(
     autojump_clock: MockClock,
 ) -> None:
     async with open_small_world(SPEC, machines=4, seed=3) as world:
@@ -134,7 +134,7 @@ async def test_a_killed_node_resumes_under_its_name_and_joins_the_next_merge(
         assert name in again.merges.last.contributors
 
 
-async def test_a_node_killed_between_commit_and_checkpoint_takes_the_anchor_again(
+async def test_node_killed_between_commit_and_checkpoint_adopts_the_merge_again(
     autojump_clock: MockClock,
 ) -> None:
     async with open_small_world(SPEC, machines=3, seed=6) as world:
@@ -150,10 +150,10 @@ async def test_a_node_killed_between_commit_and_checkpoint_takes_the_anchor_agai
         assert again.merges.last.contributed
 
 
-async def test_the_status_of_a_restarted_node_still_tells_all_of_its_last_merge(
+async def test_restarted_node_reports_its_last_merge_in_full(
     autojump_clock: MockClock,
 ) -> None:
-    """All of it: how good its own weights were before the merge cannot be measured a second time."""
+    """This includes the loss before the merge, which cannot be measured again."""
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
         await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=60)
@@ -169,10 +169,10 @@ async def test_the_status_of_a_restarted_node_still_tells_all_of_its_last_merge(
 
 
 @pytest.mark.parametrize(("lost", "rotten"), [(1, True), (1, False), (2, True)])
-async def test_who_has_lost_its_newest_weights_goes_on_from_the_last_merge(
+async def test_node_that_lost_checkpoints_resumes_from_the_last_merge(
     autojump_clock: MockClock, lost: int, rotten: bool
 ) -> None:
-    """All of its checkpoints, or the newest alone, which is on the last merge while the one before is not."""
+    """It loses all checkpoints, or only the newest, which is the only one taken after the last merge."""
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
         await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=60)
@@ -189,7 +189,7 @@ async def test_who_has_lost_its_newest_weights_goes_on_from_the_last_merge(
         assert (again.trainer.read() - anchor).norm() < 0.1 * apart
 
 
-async def test_a_full_disk_is_told_until_a_checkpoint_fits_again(autojump_clock: MockClock) -> None:
+async def test_full_disk_is_reported_until_a_checkpoint_fits(autojump_clock: MockClock) -> None:
     async with open_small_world(SPEC, machines=1, seed=8) as world:
         machine = world.machines[0]
         node = await world.start(0)
@@ -200,10 +200,10 @@ async def test_a_full_disk_is_told_until_a_checkpoint_fits_again(autojump_clock:
         await until(lambda: node.checkpoints.step > 0 and not node.current_problem(), seconds=60)
 
 
-async def test_the_dead_do_not_outvote_the_living_on_what_a_newcomer_follows(
+async def test_heads_of_dead_members_do_not_mislead_a_newcomer(
     autojump_clock: MockClock,
 ) -> None:
-    """They are told of for as long as there are few of them, with the merge that they died at."""
+    """While they are few, dead members are still gossiped, along with the head that they had when they died."""
     async with open_small_world(SPEC, machines=4, seed=5) as world:
         nodes = [await world.start(number, bootstrap=0 if number else None) for number in range(3)]
         await until(lambda: len(nodes[0].members) == 2, seconds=10)
@@ -214,7 +214,7 @@ async def test_the_dead_do_not_outvote_the_living_on_what_a_newcomer_follows(
         await until(lambda: list(late.swarm.heads()) == [nodes[0].local], seconds=SUSPECT_S_MIN + 2.0)
 
 
-async def test_a_late_node_takes_the_anchor_and_contributes_to_the_next_merge(
+async def test_late_node_adopts_the_global_weights_and_joins_the_next_merge(
     autojump_clock: MockClock,
 ) -> None:
     async with open_small_world(SPEC, machines=4, seed=4) as world:
@@ -229,42 +229,44 @@ async def test_a_late_node_takes_the_anchor_and_contributes_to_the_next_merge(
         assert len(anchors([*nodes, late])) == 1
 
 
-async def test_a_beginner_learns_from_its_elders_and_not_they_from_it(autojump_clock: MockClock) -> None:
+async def test_newcomer_mixes_one_way_while_it_is_warming_up(autojump_clock: MockClock) -> None:
     spec = msgspec.structs.replace(
         SPEC,
         train=msgspec.structs.replace(SPEC.train, steps=2000),
         schedule=ScheduleSpec(),
     )
     async with open_small_world(spec, machines=2, seed=5) as world:
-        elder = await world.start(0)
-        await until(lambda: elder.trainer.step >= 1000, seconds=90)
-        beginner = await world.start(1, bootstrap=0)
-        await until(lambda: beginner.exchanger.mixes > 0, seconds=20)
-        assert beginner.trainer.step < 0.1 * elder.trainer.step
-        assert elder.exchanger.mixes == 0
-        await until(lambda: elder.exchanger.mixes > 0, seconds=60)
-        assert beginner.trainer.step >= 0.1 * elder.trainer.step
+        ahead = await world.start(0)
+        await until(lambda: ahead.trainer.step >= 1000, seconds=90)
+        newcomer = await world.start(1, bootstrap=0)
+        await until(lambda: newcomer.exchanger.mixes > 0, seconds=20)
+        assert newcomer.trainer.step < 0.1 * ahead.trainer.step
+        assert ahead.exchanger.mixes == 0
+        await until(lambda: ahead.exchanger.mixes > 0, seconds=60)
+        assert newcomer.trainer.step >= 0.1 * ahead.trainer.step
 
 
-async def test_a_merge_with_a_beginner_leaves_nobody_out(autojump_clock: MockClock) -> None:
-    """Each sums one of the two fragments, and the beginner's own weights are no measure for the elder's."""
+async def test_merge_with_a_newcomer_includes_both_members(autojump_clock: MockClock) -> None:
+    """Each member sums one partition. The newcomer must not judge the other's weights by its own."""
     spec = msgspec.structs.replace(
         SPEC,
         train=msgspec.structs.replace(SPEC.train, steps=2000),
         schedule=ScheduleSpec(preset="final-only"),
     )
     async with open_small_world(spec, machines=2, seed=6) as world:
-        elder = await world.start(0)
-        await until(lambda: elder.trainer.step >= 400, seconds=90)
-        beginner = await world.start(1, bootstrap=0)
-        await until(lambda: len(elder.members.alive(trio.current_time())) == 1, seconds=20)
-        report = await elder.merges.merge_now(30)
+        ahead = await world.start(0)
+        await until(lambda: ahead.trainer.step >= 400, seconds=90)
+        newcomer = await world.start(1, bootstrap=0)
+        await until(lambda: len(ahead.members.alive(trio.current_time())) == 1, seconds=20)
+        report = await ahead.merges.merge_now(30)
         assert len(report.contributors) == 2
-        assert elder.ledger.refusals.total() == beginner.ledger.refusals.total() == 0
+        assert ahead.ledger.refusals.total() == newcomer.ledger.refusals.total() == 0
 
 
-async def test_an_anchor_found_again_late_does_not_replace_a_later_one(autojump_clock: MockClock) -> None:
-    """A restarted node has caught up with a merge before it has found the results of the one it had."""
+async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
+    autojump_clock: MockClock,
+) -> None:
+    """A restarted node catches up with a new merge before it has fetched the results of its old one."""
     async with open_small_world(SPEC, machines=4, seed=11) as world:
         nodes = await world.start_all()
         await until(lambda: all(node.merges.count == 1 for node in nodes), seconds=120)
