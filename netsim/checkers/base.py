@@ -1,6 +1,6 @@
 """The checker interface, the view of the world that checkers get, and hooks for observing method calls.
 
-``BaseChecker.watch`` wraps a method of a node's component without changing its behaviour. A checker must
+A ``Hook`` wraps a method of a node's component without changing its behaviour. A checker must
 never await, draw random numbers or raise into the node. A bug in a checker is reported as a failure.
 """
 
@@ -9,13 +9,14 @@ from __future__ import annotations
 import functools
 import inspect
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, ClassVar, Protocol
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 import trio
 
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import SimNetwork
+from gossamer.netsim.world.patching import replace_method
 from gossamer.node.node import Node
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.identity.keys import Signer
@@ -26,7 +27,10 @@ FAILURES_MAX = 20
 """The most failures that one checker reports per seed. The first ones are the informative ones."""
 WHAT_CHARS_MAX = 500
 
-Done = Callable[[Any], None]
+P = ParamSpec("P")
+R = TypeVar("R")
+
+Done: TypeAlias = Callable[[R], None]
 """Called with a call's return value. Not called if the call raised or was cancelled."""
 
 
@@ -103,6 +107,62 @@ class Checker(Protocol):
         """Called at the end of the scenario, while the nodes are still running."""
 
 
+class Hook(Generic[P, R]):
+    """Adds one observer to a bound method with parameters ``P`` and result ``R``, which is awaited if it is async.
+
+    The method and the observer are passed in separate calls because mypy does not compare their signatures
+    if it has to infer ``P`` from both. Callers that saved a reference to the method earlier are not observed.
+    """
+
+    def __init__(self, method: Callable[..., Any], on_bug: Callable[[str, Exception], None]) -> None:
+        self._method = method
+        self._on_bug = on_bug
+
+    def after(self, seen: Callable[Concatenate[R, P], None]) -> None:
+        """Call ``seen(result, *args, **kwargs)`` after each successful call."""
+        self.before(lambda *args, **kwargs: lambda result: seen(result, *args, **kwargs))
+
+    def before(self, begin: Callable[P, Done[R] | None], raised: Done[BaseException] | None = None) -> None:
+        """Call ``begin(*args, **kwargs)`` before each call. If it returns a callback, that receives the result.
+
+        ``raised`` receives exceptions from an async method, including cancellation.
+        """
+        method = self._method
+
+        def begun(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Done[Any] | None:
+            try:
+                return begin(*args, **kwargs)
+            except Exception as error:
+                self._on_bug(method.__name__, error)
+                return None
+
+        def ended(done: Done[Any] | None, result: Any) -> None:
+            if done is not None:
+                try:
+                    done(result)
+                except Exception as error:
+                    self._on_bug(method.__name__, error)
+
+        async def watched_async(_: object, /, *args: Any, **kwargs: Any) -> Any:
+            done = begun(args, kwargs)
+            try:
+                result = await method(*args, **kwargs)
+            except BaseException as error:
+                ended(raised, error)
+                raise
+            ended(done, result)
+            return result
+
+        def watched(_: object, /, *args: Any, **kwargs: Any) -> Any:
+            done = begun(args, kwargs)
+            result = method(*args, **kwargs)
+            ended(done, result)
+            return result
+
+        wrapper = watched_async if inspect.iscoroutinefunction(method) else watched
+        replace_method(method, functools.wraps(method)(wrapper))
+
+
 class Watcher:
     """Base class of all checkers. It forwards only the events of honest machines in gossip mode."""
 
@@ -114,7 +174,7 @@ class Watcher:
         self.world = world
         self._report = report
         self._next_check_s = 0.0
-        self._reported: set[tuple[str, int | None]] = set()
+        self._failures: set[tuple[str, int | None]] = set()
         self._numbers: dict[PeerId, int] = {}
 
     # --- Checker interface ------------------------------------------------------------------------------------
@@ -150,8 +210,8 @@ class Watcher:
 
     def fail(self, what: str, machine: int | None = None) -> None:
         """Report a failure, ignoring duplicates."""
-        if (what, machine) not in self._reported and len(self._reported) < FAILURES_MAX:
-            self._reported.add((what, machine))
+        if (what, machine) not in self._failures and len(self._failures) < FAILURES_MAX:
+            self._failures.add((what, machine))
             self._report(self.name, what[:WHAT_CHARS_MAX], machine)
 
     def honest(self) -> list[Machine]:
@@ -170,62 +230,13 @@ class Watcher:
         number = self._numbers.get(PeerId(peer))
         return number is not None and self.world.machines[number].honest
 
-    def after(self, part: object, method: str, seen: Callable[..., None]) -> None:
-        """Call ``seen(result, *args, **kwargs)`` after each successful call of ``part.method``."""
-        self.watch(part, method, lambda *args, **kwargs: lambda result: seen(result, *args, **kwargs))
-
-    def watch(
-        self,
-        part: object,
-        method: str,
-        begin: Callable[..., Done | None],
-        raised: Callable[[BaseException], None] | None = None,
-    ) -> None:
-        """Call ``begin(*args, **kwargs)`` before each call of ``part.method``, and its callback with the result.
-
-        ``raised`` receives exceptions from an async method, including cancellation. Callers that saved a
-        reference to the method before this call are not observed.
-        """
-        original = getattr(part, method)
-
-        def begun(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Done | None:
-            try:
-                return begin(*args, **kwargs)
-            except Exception as error:
-                self._report_checker_bug(method, error)
-                return None
-
-        def ended(done: Done | None, result: Any) -> None:
-            if done is not None:
-                try:
-                    done(result)
-                except Exception as error:
-                    self._report_checker_bug(method, error)
-
-        if inspect.iscoroutinefunction(original):
-
-            @functools.wraps(original)
-            async def watched_async(*args: Any, **kwargs: Any) -> Any:
-                done = begun(args, kwargs)
-                try:
-                    result = await original(*args, **kwargs)
-                except BaseException as error:
-                    ended(raised, error)
-                    raise
-                ended(done, result)
-                return result
-
-            setattr(part, method, watched_async)
-        else:
-
-            @functools.wraps(original)
-            def watched(*args: Any, **kwargs: Any) -> Any:
-                done = begun(args, kwargs)
-                result = original(*args, **kwargs)
-                ended(done, result)
-                return result
-
-            setattr(part, method, watched)
+    @overload
+    def hook(self, method: Callable[P, Awaitable[R]]) -> Hook[P, R]: ...
+    @overload
+    def hook(self, method: Callable[P, R]) -> Hook[P, R]: ...
+    def hook(self, method: Callable[..., Any]) -> Hook[..., Any]:
+        """Return a hook with which to observe the calls of a bound ``method``."""
+        return Hook(method, self._report_checker_bug)
 
     def _report_checker_bug(self, method: str, error: Exception) -> None:
         """Report an exception in the checker itself, without disturbing the node."""

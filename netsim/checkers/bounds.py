@@ -45,7 +45,7 @@ class Bounded(Watcher):
         def on_start() -> None:
             self._roots[machine.number] = trio.lowlevel.current_task()
 
-        self.watch(node, "run", on_start)
+        self.hook(node.run).before(on_start)
 
     def look(self, now_s: float) -> None:
         for machine, node in self.running():
@@ -100,7 +100,7 @@ class Bounded(Watcher):
 
 @dataclass(slots=True, eq=False)
 class _Incarnation:
-    """Whether a process is still running, and when it was told to end."""
+    """Whether a process is still running, and when it was stopped."""
 
     machine: int
     running: bool = False
@@ -128,7 +128,7 @@ class Leaks(Watcher):
             incarnation.running = True
             return on_exit
 
-        self.watch(node, "run", on_start, raised=on_exit)
+        self.hook(node.run).before(on_start, raised=on_exit)
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
         """Schedule a check for later, because cancelled tasks need time to unwind."""

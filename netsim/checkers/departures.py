@@ -48,11 +48,13 @@ class Departures(Watcher):
             if self._has_timed_out(machine, node, link, started_s):
                 self._excused.add(link.parent)
 
-        self.watch(node.notices, "publish", lambda _, body, now_s: self._check_heartbeat(machine, node, body))
-        self.after(merger.member, "write", voted)
-        self.after(merger.departures, "depart", lambda *_, **__: self._check_durable(machine))
-        self.watch(merger.departures, "end_departure", lambda: self._note_return(machine, node))
-        self.after(merger.chain, "follow", lambda _, name: self._check_committed(node, name))
+        self.hook(node.notices.publish).before(
+            lambda kind, body, now_s: self._check_heartbeat(machine, node, body)
+        )
+        self.hook(merger.member.write).after(voted)
+        self.hook(merger.departures.depart).after(lambda *_, **__: self._check_durable(machine))
+        self.hook(merger.departures.end_departure).before(lambda: self._note_return(machine, node))
+        self.hook(merger.chain.follow).after(lambda _, name: self._check_committed(node, name))
 
     def _check_durable(self, machine: Machine) -> None:
         if machine.disk.is_unsynced(DEPARTURES):

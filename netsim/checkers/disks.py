@@ -68,7 +68,7 @@ class CheckpointsHold(Watcher):
         durable = self._durable.setdefault(machine.number, [])
         incarnation = self._incarnations[machine.number] = _Incarnation()
 
-        def save(step: int, *_: object) -> Callable[[str], None]:
+        def save(step: int, *_: object, **__: object) -> Callable[[str], None]:
             def saved(digest: str) -> None:
                 durable.append(Generation(step, digest))
                 del durable[:-HISTORY_MAX]
@@ -96,17 +96,17 @@ class CheckpointsHold(Watcher):
                     False,
                 )
 
-        def loaded(checkpoint: Checkpoint | None) -> None:
+        def loaded(checkpoint: Checkpoint | None, **_: object) -> None:
             newest = self._check_disk(machine)
             at = checkpoint.step if checkpoint is not None else None
             if at != (newest.step if newest is not None else None):
                 self.fail(f"resumed from step {at}, but the disk holds {newest}", machine.number)
             incarnation.saved_step = at or 0
 
-        self.watch(node.checkpoints, "save", save, raised=failed)
-        self.after(node.checkpoints, "load", loaded)
-        self.watch(node.checkpointer, "take", take)
-        self.after(node, "stop", stop)
+        self.hook(node.checkpoints.save).before(save, raised=failed)
+        self.hook(node.checkpoints.load).after(loaded)
+        self.hook(node.checkpointer.take).before(take)
+        self.hook(node.stop).after(stop)
 
     def look(self, now_s: float) -> None:
         """Check that no node would lose too much progress if it were killed now."""

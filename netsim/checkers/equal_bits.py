@@ -33,7 +33,7 @@ class EqualBits(Watcher):
             self._held[machine.number] = adoption
             self._compare(machine, adoption.record_hash, hash_of(adoption.anchor), "adopted")
 
-        self.after(node.merge_host, "adopted", adopted)
+        self.hook(node.merge_host.adopted).after(adopted)
 
     def look(self, now_s: float) -> None:
         for machine, node in self.running():

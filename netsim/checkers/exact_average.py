@@ -63,7 +63,7 @@ class ExactAverage(Watcher):
         host, pieces = node.merge_host, pieces_of(node)
         self._check_initial_weights(machine, pieces, host.genesis, host.state)
         snapshots: list[Values] = []
-        self.after(host, "snapshot", lambda read: snapshots.append(read().numpy().copy()))
+        self.hook(host.snapshot).after(lambda read: snapshots.append(read().numpy().copy()))
 
         def contribute(parent: bytes, moved: Sequence[int]) -> Callable[[Contribution | None], None]:
             def done(contribution: Contribution | None) -> None:
@@ -72,7 +72,7 @@ class ExactAverage(Watcher):
 
             return done
 
-        self.watch(host, "contribute", contribute)
+        self.hook(host.contribute).before(contribute)
         chain = node.merger.chain
 
         def followed(_: None, name: bytes) -> None:
@@ -80,8 +80,8 @@ class ExactAverage(Watcher):
                 before = chain.link_after(committed.record.parent)
                 self._check_record(machine, pieces, name, committed.record, before)
 
-        self.after(chain, "follow", followed)
-        self.after(host, "adopted", lambda _, adoption: self._check_adoption(machine, pieces, adoption))
+        self.hook(chain.follow).after(followed)
+        self.hook(host.adopted).after(lambda _, adoption: self._check_adoption(machine, pieces, adoption))
 
     def _check_initial_weights(
         self, machine: Machine, pieces: Pieces, genesis: bytes, initial: WholeState | None

@@ -69,8 +69,8 @@ class Monotonic(Watcher):
                 self._check_heartbeat(number, body, resting=bool(node.ledger.resting))
 
         table.on_change(on_change)
-        self.watch(table, "publish", publish)
-        self.after(node.merger, "load", lambda _: self._check_chain(machine, node))
+        self.hook(table.publish).before(publish)
+        self.hook(node.merger.load).after(lambda _: self._check_chain(machine, node))
 
     def look(self, now_s: float) -> None:
         for machine, node in self.running():
@@ -128,10 +128,8 @@ class Agreement(Watcher):
     def attach(self, machine: Machine, node: GossipNode) -> None:
         chain = node.merger.chain
 
-        self.after(chain, "follow", lambda _, name: self._check_committed(chain, name))
-        self.after(
-            node.merger.member,
-            "write",
+        self.hook(chain.follow).after(lambda _, name: self._check_committed(chain, name))
+        self.hook(node.merger.member.write).after(
             lambda _, link, state: self._check_vote(machine, link.parent, state, chain),
         )
 

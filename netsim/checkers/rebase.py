@@ -113,9 +113,9 @@ class Rebase(Watcher):
             if contribution is not None:
                 own_inputs[parent] = contribution.inputs
 
-        self.after(host, "contribute", contributed)
-        self.watch(host, "take", take)
-        self.watch(host, "rebase", rebase)
+        self.hook(host.contribute).after(contributed)
+        self.hook(host.take).before(take)
+        self.hook(host.rebase).before(rebase)
 
     def _as_decoded(
         self, node: GossipNode, pieces: Pieces, record: MergeRecord, observed: Pledge, *, last: bool

@@ -46,7 +46,7 @@ class HonestNotBanned(Watcher):
             flush()
             return lambda account: pending.append((peer, account))
 
-        self.watch(ledger, "account", account_of)
+        self.hook(ledger.account).before(account_of)
         ledger.on_ban(lambda peer, problem: self._banned(machine, peer, problem))
         self._flushers[machine.number] = flush
 

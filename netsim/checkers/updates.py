@@ -108,6 +108,6 @@ class ExactUpdates(Watcher):
             residuals.update(pending[update] for update in record.updates if update in pending)
             pending.clear()
 
-        self.watch(host, "contribute", contribute)
-        self.watch(host, "sum_piece", sum_piece)
-        self.after(host.values, "settle", settled)
+        self.hook(host.contribute).before(contribute)
+        self.hook(host.sum_piece).before(sum_piece)
+        self.hook(host.values.settle).after(settled)

@@ -43,10 +43,10 @@ class Finite(Watcher):
             if not all_finite(adoption.anchor):
                 self.fail("adopted global weights that are not finite", machine.number)
 
-        self.after(trainer, "add", added)
-        self.after(trainer, "write", written)
-        self.after(trainer, "rebase", rebased)
-        self.after(node.merge_host, "adopted", adopted)
+        self.hook(trainer.add).after(added)
+        self.hook(trainer.write).after(written)
+        self.hook(trainer.rebase).after(rebased)
+        self.hook(node.merge_host.adopted).after(adopted)
 
     def look(self, now_s: float) -> None:
         for machine, node in self.running():
@@ -74,8 +74,8 @@ class Hashes(Watcher):
             if name_of(bytes(data)) != ref:
                 self.fail(f"the store returned the wrong bytes for blob {short(ref.root)}", machine.number)
 
-        self.after(node.fetcher, "fetch_shard", fetched)
-        self.after(node.store, "view", got)
+        self.hook(node.fetcher.fetch_shard).after(fetched)
+        self.hook(node.store.view).after(got)
 
     def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
         self._check_files(machine)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
@@ -41,6 +41,7 @@ INSTANTANEOUS = ("break", "bit-flip", "join", "crash")
 COMMIT = "commit"
 NON_FAULTS = ("start", "stop", "heal", "phase", COMMIT)
 
+_Metric: TypeAlias = Callable[[Moment], list[float]]
 Bars: TypeAlias = dict[str, list[tuple[float, float]]]
 """Fault kind -> (start, end) intervals in seconds."""
 
@@ -96,14 +97,14 @@ def _figure(data: Story, scenario: Scenario) -> Figure:
             dash=STYLES[number // len(COLOURS) % len(STYLES)],
             banded=len(data.moments) <= BANDS_MAX,
         )
-        _draw_spread(panels["loss"], moments, "losses", style)
-        _draw_merged(panels["loss"], moments, "merged_losses", style)
-        _draw_spread(panels["dispersion"], moments, "dispersions", style)
-        _draw_spread(panels["rate"], moments, "rates", style)
+        _draw_spread(panels["loss"], moments, lambda moment: moment.losses, style)
+        _draw_merged(panels["loss"], moments, lambda moment: moment.merged_losses, style)
+        _draw_spread(panels["dispersion"], moments, lambda moment: moment.dispersions, style)
+        _draw_spread(panels["rate"], moments, lambda moment: moment.rates, style)
         _draw_members(panels["members"], moments, style)
         if labelled:
-            _draw_spread(panels["accuracy"], moments, "accuracies", style)
-            _draw_merged(panels["accuracy"], moments, "merged_accuracies", style)
+            _draw_spread(panels["accuracy"], moments, lambda moment: moment.accuracies, style)
+            _draw_merged(panels["accuracy"], moments, lambda moment: moment.merged_accuracies, style)
     for name, (label, what) in _PANELS.items():
         if name in panels:
             _label(panels[name], label, what)
@@ -137,10 +138,10 @@ _PANELS = {
 """The y-axis label and the title of each panel."""
 
 
-def _draw_spread(axes: Axes, moments: dict[float, Moment], name: str, style: _GroupStyle) -> None:
+def _draw_spread(axes: Axes, moments: dict[float, Moment], metric: _Metric, style: _GroupStyle) -> None:
     """Draw the median over time, with a band from the 10th to the 90th percentile."""
     times = list(moments)
-    values = [getattr(moment, name) for moment in moments.values()]
+    values = [metric(moment) for moment in moments.values()]
     if not any(values):
         return
     low, middle, high = np.array([np.percentile(some or [math.nan], (10, 50, 90)) for some in values]).T
@@ -149,9 +150,9 @@ def _draw_spread(axes: Axes, moments: dict[float, Moment], name: str, style: _Gr
         axes.fill_between(times, low, high, color=style.colour, alpha=0.18, linewidth=0)
 
 
-def _draw_merged(axes: Axes, moments: dict[float, Moment], name: str, style: _GroupStyle) -> None:
+def _draw_merged(axes: Axes, moments: dict[float, Moment], metric: _Metric, style: _GroupStyle) -> None:
     """Draw the averaged model's metric over time, if it was measured."""
-    if not any(values := [getattr(moment, name) for moment in moments.values()]):
+    if not any(values := [metric(moment) for moment in moments.values()]):
         return
     merged = [statistics.median(some or [math.nan]) for some in values]
     axes.plot(list(moments), merged, color=style.colour, linestyle=style.dash, linewidth=0.7)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from types import MappingProxyType
 from typing import Concatenate, ParamSpec, TypeAlias, TypeVar, cast
 
@@ -25,6 +24,7 @@ from gossamer.gossip.membership.messages import PACKED_NOTICE_BYTES_MAX, Heartbe
 from gossamer.gossip.membership.register_table import Difference
 from gossamer.gossip.merge.messages import Contribution, PieceResult
 from gossamer.gossip.messages import Message, ShardRef
+from gossamer.netsim.world.patching import replace_method
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.snapshots import Snapshots
@@ -136,7 +136,7 @@ def _contributing_forged_inputs(forge: Forge) -> Callable[[GossipNode], None]:
                 inputs.append(await node.store.put(forged, owner="forged"))
             return replace(contribution, inputs=inputs)
 
-        _override(node.merge_host, "contribute", contribute)
+        _override(node.merge_host.contribute, contribute)
 
     return spoil
 
@@ -164,7 +164,7 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[GossipNode], None]:
             forged = _forged(await node.store.get(result.shard), forge, pieces, piece)
             return replace(result, shard=await node.store.put(forged))
 
-        _override(node.merge_host, "sum_piece", sum_piece)
+        _override(node.merge_host.sum_piece, sum_piece)
 
     return spoil
 
@@ -201,7 +201,7 @@ def _scramble_signatures(node: GossipNode) -> None:
     def sign(honest: Callable[[str, bytes], bytes], purpose: str, payload: bytes) -> bytes:
         return bytes(len(honest(purpose, payload)))
 
-    _override(node.runtime.signer, "sign", sign)
+    _override(node.runtime.signer.sign, sign)
 
 
 def _falsifying_heartbeats(**claims: object) -> Callable[[GossipNode], None]:
@@ -210,7 +210,7 @@ def _falsifying_heartbeats(**claims: object) -> Callable[[GossipNode], None]:
     ) -> Notice:
         return honest(kind, replace(body, **claims) if isinstance(body, Heartbeat) else body, now_s)
 
-    return lambda node: _override(node.notices, "publish", publish)
+    return lambda node: _override(node.notices.publish, publish)
 
 
 def _replay_old_notices(node: GossipNode) -> None:
@@ -234,14 +234,14 @@ def _replay_old_notices(node: GossipNode) -> None:
     def author_of(packed: bytes) -> PeerId:
         return PeerId(decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX).author)
 
-    _override(node.notices, "offer", offer)
-    _override(node.notices, "held", held)
-    _override(node.notices, "compare", compare)
+    _override(node.notices.offer, offer)
+    _override(node.notices.held, held)
+    _override(node.notices.compare, compare)
 
 
-def _override(part: object, method: str, replacement: Callable[Concatenate[Callable[P, R], P], R]) -> None:
-    """Replace ``part.method(...)`` with ``replacement(honest, ...)``, where ``honest`` is the original method."""
-    setattr(part, method, partial(replacement, getattr(part, method)))
+def _override(method: Callable[P, R], replacement: Callable[Concatenate[Callable[P, R], P], R]) -> None:
+    """Make calls of the bound ``method`` run ``replacement(honest, ...)``, where ``honest`` is the original."""
+    replace_method(method, lambda _, /, *args, **kwargs: replacement(method, *args, **kwargs))
 
 
 ATTACKERS: Mapping[str, Attacker] = MappingProxyType(

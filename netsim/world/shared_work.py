@@ -13,16 +13,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
 from gossamer.common import cbor
 from gossamer.gossip.membership import envelopes, register_table
+from gossamer.gossip.membership.envelopes import claim_of, open_notice, read_notice
+from gossamer.netsim.world.patching import replace_function
 
 NOTICE_CACHE_SIZE = 1 << 14
 """Registers that are in use outlive this cache, in the tables that hold them."""
-SHARED = ("open_notice", "claim_of", "read_notice")
 ENCODING_CACHE_SIZE = 1 << 10
 """More than the number of messages in flight. A full cache is cleared, which only costs some re-encoding."""
 
@@ -30,13 +31,12 @@ ENCODING_CACHE_SIZE = 1 << 10
 @contextlib.contextmanager
 def notices_worked_out_once() -> Iterator[None]:
     """Within the block, equal registers share one object, as do their claims and bodies."""
-    names = vars(register_table)
-    originals = {name: names[name] for name in SHARED}
-    names.update({name: functools.lru_cache(maxsize=NOTICE_CACHE_SIZE)(originals[name]) for name in SHARED})
-    try:
+    cached = functools.lru_cache(maxsize=NOTICE_CACHE_SIZE)
+    functions: list[Callable[..., object]] = [open_notice, claim_of, read_notice]
+    with contextlib.ExitStack() as stack:
+        for function in functions:
+            stack.enter_context(replace_function(function, cached(function), register_table))
         yield
-    finally:
-        names.update(originals)
 
 
 @contextlib.contextmanager
@@ -55,13 +55,8 @@ def own_encodings_known() -> Iterator[None]:
     def known(message: msgspec.Struct, data: bytes) -> bool:
         return made.get(data) is type(message) or encodes_to(message, data)
 
-    modules = vars(cbor), vars(envelopes), vars(register_table)
-    for names in modules:
-        names["encode"] = remembering
-    vars(cbor)["_encodes_to"] = known
-    try:
+    with (
+        replace_function(encode, remembering, cbor, envelopes, register_table),
+        replace_function(encodes_to, known, cbor),
+    ):
         yield
-    finally:
-        for names in modules:
-            names["encode"] = encode
-        vars(cbor)["_encodes_to"] = encodes_to

@@ -79,8 +79,8 @@ def passive(failures: list[FAILURE]) -> PassiveChecker:
 async def test_hooks_observe_calls_without_changing_them(passive: PassiveChecker) -> None:
     seen: list[Any] = []
     part = Part()
-    passive.watch(part, "double", lambda number: (seen.append(number), seen.append)[1])
-    passive.after(part, "wait", lambda result, number: seen.append((result, number)))
+    passive.hook(part.double).before(lambda number: (seen.append(number), seen.append)[1])
+    passive.hook(part.wait).after(lambda result, number: seen.append((result, number)))
     assert part.double(4) == 8
     assert seen == [4, 8]
     assert await part.wait(5) == 10
@@ -92,8 +92,8 @@ async def test_exceptions_of_the_observed_method_propagate(
 ) -> None:
     seen: list[Any] = []
     part = Part()
-    passive.after(part, "double", lambda result, number: seen.append(result))
-    passive.watch(part, "wait", lambda number: seen.append, raised=lambda error: seen.append(str(error)))
+    passive.hook(part.double).after(lambda result, number: seen.append(result))
+    passive.hook(part.wait).before(lambda number: seen.append, raised=lambda error: seen.append(str(error)))
     with pytest.raises(ValueError, match="negative"):
         part.double(-1)
     with pytest.raises(ValueError, match="negative"):
@@ -106,8 +106,8 @@ async def test_checker_bug_is_reported_and_not_raised(
     passive: PassiveChecker, failures: list[FAILURE]
 ) -> None:
     part = Part()
-    passive.after(part, "double", lambda result, number: 1 // 0)
-    passive.watch(part, "wait", lambda: None)
+    passive.hook(part.double).after(lambda result, number: 1 // 0)
+    passive.hook(part.wait).before(lambda: None)
     assert part.double(4) == 8
     assert await part.wait(4) == 8
     assert [checker for checker, _, _ in failures] == ["passive", "passive"]
@@ -225,7 +225,7 @@ def agreement(failures: list[FAILURE]) -> Agreement:
 async def see(agreement: Agreement, *committed: CommittedRecord) -> None:
     """Add the records to a new chain that ``agreement`` observes."""
     chain = MergeChain(SimDisk(), run=RUN, limits=Limits())
-    agreement.after(chain, "follow", lambda _, name: agreement._check_committed(chain, name))
+    agreement.hook(chain.follow).after(lambda _, name: agreement._check_committed(chain, name))
     for one in committed:
         await chain.add(one)
 

@@ -1,0 +1,47 @@
+"""Replace a method of one object, or a function of a module, given the function itself instead of its name.
+
+Passing the function lets mypy check the replacement's signature, and lets a rename find every use.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from types import MethodType, ModuleType
+from typing import Concatenate, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def replace_method(method: Callable[P, R], replacement: Callable[Concatenate[object, P], R]) -> None:
+    """Replace a bound ``method`` on its own object only. ``replacement`` receives that object first.
+
+    The result is a bound method again, so replacements can be stacked. Callers that saved a reference to
+    the method earlier still call the old one. Raises TypeError unless ``method`` is the object's current method.
+    """
+    if isinstance(method, MethodType):
+        owner = method.__self__
+        # A method that was patched on its class may have a different ``__name__`` from its attribute.
+        for namespace in (vars(owner), *map(vars, type(owner).__mro__)):
+            for name, value in namespace.items():
+                if (value is method or value is method.__func__) and getattr(owner, name) == method:
+                    setattr(owner, name, MethodType(replacement, owner))
+                    return
+    raise TypeError(f"{method!r} is not a current method of an object")
+
+
+@contextlib.contextmanager
+def replace_function(
+    function: Callable[P, R], replacement: Callable[P, R], *modules: ModuleType
+) -> Iterator[None]:
+    """Within the block, replace ``function`` in each of ``modules``. Raises LookupError if one does not have it."""
+    with contextlib.ExitStack() as stack:
+        for module in modules:
+            names = [name for name, value in vars(module).items() if value is function]
+            if not names:
+                raise LookupError(f"{module.__name__} does not use {function!r}")
+            for name in names:
+                setattr(module, name, replacement)
+                stack.callback(setattr, module, name, function)
+        yield
