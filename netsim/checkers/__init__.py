@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from gossamer.netsim.checkers.base import Checker, Machine, Report, World
 from gossamer.netsim.checkers.bounds import Bounded, Leaks, task_census
-from gossamer.netsim.checkers.contributions import Pledges
+from gossamer.netsim.checkers.contributions import ContributionLog
 from gossamer.netsim.checkers.departures import Departures
 from gossamer.netsim.checkers.disks import CheckpointsHold
 from gossamer.netsim.checkers.equal_bits import EqualBits
@@ -24,7 +24,7 @@ __all__ = ["Checker", "Machine", "Report", "World", "build", "task_census"]
 
 def build(world: World, report: Report) -> list[Checker]:
     """Create all checkers for one world."""
-    contributions = Pledges()
+    contributions = ContributionLog()
     return [
         ExactAverage(world, report, contributions),
         ExactUpdates(world, report, contributions),

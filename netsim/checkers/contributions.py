@@ -32,26 +32,26 @@ REF_CACHE_SIZE = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Pledge:
+class ObservedContribution:
     """A member's contribution to one round, with its weights at that moment."""
 
     contribution: Contribution
     values: Values
 
 
-class Pledges:
+class ContributionLog:
     """Observed contributions by member and round. A member that restarts may contribute to a round twice."""
 
     def __init__(self) -> None:
-        self._by_peer: dict[str, OrderedDict[bytes, list[Pledge]]] = {}
+        self._by_peer: dict[str, OrderedDict[bytes, list[ObservedContribution]]] = {}
 
-    def add(self, parent: bytes, observed: Pledge) -> None:
+    def add(self, parent: bytes, observed: ObservedContribution) -> None:
         rounds = self._by_peer.setdefault(observed.contribution.peer, OrderedDict())
         rounds.setdefault(parent, []).append(observed)
         while len(rounds) > LINKS_KEPT:
             rounds.popitem(last=False)
 
-    def find(self, parent: bytes, contribution: Contribution) -> Pledge | None:
+    def find(self, parent: bytes, contribution: Contribution) -> ObservedContribution | None:
         """Return the observed contribution with the same author, weight and inputs, if any."""
         wanted = contribution.weight, contribution.inputs
         for observed in self._by_peer.get(contribution.peer, OrderedDict()).get(parent, []):

@@ -19,8 +19,8 @@ from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
 from gossamer.netsim.checkers.contributions import (
     LINKS_KEPT,
     RECORDS_KEPT,
-    Pledge,
-    Pledges,
+    ContributionLog,
+    ObservedContribution,
     Values,
     average,
     by_weights,
@@ -46,7 +46,7 @@ class ExactAverage(Watcher):
 
     name = "exact-average"
 
-    def __init__(self, world: World, report: Report, contributions: Pledges) -> None:
+    def __init__(self, world: World, report: Report, contributions: ContributionLog) -> None:
         super().__init__(world, report)
         self._contributions = contributions
         self._seen: OrderedDict[bytes, None] = OrderedDict()
@@ -68,7 +68,9 @@ class ExactAverage(Watcher):
         def contribute(parent: bytes, moved: Sequence[int]) -> Callable[[Contribution | None], None]:
             def done(contribution: Contribution | None) -> None:
                 if contribution is not None:
-                    self._check_contribution(machine, pieces, parent, Pledge(contribution, snapshots[-1]))
+                    self._check_contribution(
+                        machine, pieces, parent, ObservedContribution(contribution, snapshots[-1])
+                    )
 
             return done
 
@@ -97,7 +99,9 @@ class ExactAverage(Watcher):
         elif not np.array_equal(self._initial, weights):
             self.fail("starts from different weights than the other members", machine.number)
 
-    def _check_contribution(self, machine: Machine, pieces: Pieces, parent: bytes, observed: Pledge) -> None:
+    def _check_contribution(
+        self, machine: Machine, pieces: Pieces, parent: bytes, observed: ObservedContribution
+    ) -> None:
         parts = cut(pieces, observed.values)
         if observed.contribution.peer != machine.identity.peer or (
             by_weights(self.world.spec, parent)

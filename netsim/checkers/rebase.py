@@ -9,10 +9,9 @@ import torch
 from gossamer.gossip.merge.messages import Contribution, MergeRecord
 from gossamer.gossip.messages import ShardRef
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.contributions import Pledge, Pledges, pieces_of
+from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, pieces_of
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.node.weights.merge_values import Base
-from gossamer.node.weights.merge_values import Pledge as OwnPledge
+from gossamer.node.weights.merge_values import Base, Pledge
 from gossamer.training.outer.partitions import Pieces
 from gossamer.training.outer.rebasing import worked_out
 from gossamer.training.outer.state import WholeState, updates_of
@@ -28,7 +27,7 @@ class Rebase(Watcher):
 
     name = "rebase"
 
-    def __init__(self, world: World, report: Report, contributions: Pledges) -> None:
+    def __init__(self, world: World, report: Report, contributions: ContributionLog) -> None:
         super().__init__(world, report)
         self._contributions = contributions
         self._updates = updates_of(world.spec.outer)
@@ -45,18 +44,18 @@ class Rebase(Watcher):
         def take(
             record: MergeRecord,
             record_hash: bytes,
-            kept: OwnPledge | None,
+            pending: Pledge | None,
             *,
             rebase: bool,
             due_s: float | None,
         ) -> Callable[[None], None]:
             own = [c for c in record.contributors if c.peer == machine.identity.peer]
             observed = self._contributions.find(record.parent, own[0]) if own else None
-            if kept is None:
+            if pending is None:
                 # An earlier incarnation's contribution does not apply to weights resumed from a checkpoint.
                 if rebase and observed is not None and own_inputs.get(record.parent) == own[0].inputs:
                     self.fail(f"forgot its own contribution to record {short(record_hash)}", machine.number)
-            elif observed is None or kept.values.numpy().tobytes() != observed.values.tobytes():
+            elif observed is None or pending.values.numpy().tobytes() != observed.values.tobytes():
                 self.fail(
                     f"used the wrong values as its contribution to record {short(record_hash)}",
                     machine.number,
@@ -65,10 +64,10 @@ class Rebase(Watcher):
                 own_inputs.clear()
             moved.clear()
             own_values.clear()
-            if observed is not None and kept is not None:
-                if kept.last and trainer.step < trainer.spec.train.steps:
+            if observed is not None and pending is not None:
+                if pending.last and trainer.step < trainer.spec.train.steps:
                     self.fail("dropped unsent progress before its last step", machine.number)
-                last = kept.last and record.point >= host.shape.points
+                last = pending.last and record.point >= host.shape.points
                 own_values.append(self._as_decoded(node, pieces, record, observed, last=last))
 
             def done(_: None) -> None:
@@ -78,7 +77,7 @@ class Rebase(Watcher):
             return done
 
         def rebase(
-            state: WholeState, base: Base | None, of: Sequence[tuple[int, slice]]
+            state: WholeState, base: Base | None, parts: Sequence[tuple[int, slice]]
         ) -> Callable[[None], None]:
             # Read partition by partition, so that the node's state stays lazy, as it is in production.
             sized = zip(state.pieces, pieces.sizes, strict=True)
@@ -87,7 +86,7 @@ class Rebase(Watcher):
             )
             before = trainer.read()
             expected = before.clone()
-            for piece, part in of:
+            for piece, part in parts:
                 at = slice(pieces.bounds[piece] + part.start, pieces.bounds[piece] + part.stop)
                 since = None if base is None else worked_out(base(piece, part))
                 if own_values and (since is None or not torch.equal(since, own_values[0][at])):
@@ -109,7 +108,7 @@ class Rebase(Watcher):
 
             return done
 
-        def contributed(contribution: Contribution | None, parent: bytes, _: Sequence[int]) -> None:
+        def contributed(contribution: Contribution | None, parent: bytes, moved: Sequence[int]) -> None:
             if contribution is not None:
                 own_inputs[parent] = contribution.inputs
 
@@ -118,7 +117,13 @@ class Rebase(Watcher):
         self.hook(host.rebase).before(rebase)
 
     def _as_decoded(
-        self, node: GossipNode, pieces: Pieces, record: MergeRecord, observed: Pledge, *, last: bool
+        self,
+        node: GossipNode,
+        pieces: Pieces,
+        record: MergeRecord,
+        observed: ObservedContribution,
+        *,
+        last: bool,
     ) -> torch.Tensor:
         """Return the weights that peers reconstruct from a contribution's bytes and the previous global weights."""
         values, state = torch.from_numpy(observed.values.copy()), node.merge_host.state

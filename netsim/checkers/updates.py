@@ -16,7 +16,7 @@ from gossamer.gossip.merge.messages import Contribution, MergeRecord, PieceResul
 from gossamer.gossip.messages import ShardRef
 from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
 from gossamer.netsim.checkers.contributions import (
-    Pledges,
+    ContributionLog,
     Values,
     average,
     by_weights,
@@ -38,7 +38,7 @@ class ExactUpdates(Watcher):
 
     name = "exact-updates"
 
-    def __init__(self, world: World, report: Report, contributions: Pledges) -> None:
+    def __init__(self, world: World, report: Report, contributions: ContributionLog) -> None:
         super().__init__(world, report)
         self._contributions = contributions
         self._updates = updates_of(world.spec.outer)

@@ -217,7 +217,7 @@ def test_the_core_is_a_share_of_the_machines_rounded_up(
 
 def test_plan_summary() -> None:
     plan = draw.plan(random_faults(liveness__last_s=100, churn__per_hour=0.5), 1)
-    summary = plan.summary()
+    summary = plan.told()
     assert summary["strikes"] == len(plan.strikes)
     assert summary["calm_at_s"] == 900
     assert summary["churn_per_hour"] == 0.5

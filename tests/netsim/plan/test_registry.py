@@ -280,7 +280,7 @@ def test_variants_are_selected_by_name() -> None:
         (['fault=[{kind="kill", at_s=1, machines=[8]}]'], "names machine 8 of 8"),
         (['fault=[{kind="kill", at_s=1, count=9}]'], "9 of 8 machines"),
         (['fault=[{kind="join", at_s=1}]'], "adds no machines"),
-        (['fault=[{kind="attack", at_s=1, attacker="nobody"}]'], "fault[0].attacker: there is no nobody"),
+        (['fault=[{kind="attack", at_s=1, attacker="unknown"}]'], "fault[0].attacker: there is no unknown"),
         (['fault=[{kind="kill", at_s=1, count=1, share=0.5}]'], "more than one of machines, count and share"),
         (['fault=[{kind="slow", at_s=1, count=1, times=0}]'], "fault[0].times may be 0"),
         (['fault=[{kind="throttle", at_s=1, bytes_per_s=0}]'], "fault[0].bytes_per_s may be 0"),

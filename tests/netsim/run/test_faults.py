@@ -49,7 +49,7 @@ class Scene:
     """Cancels the fault injection."""
     over: trio.Event = field(default_factory=trio.Event)
 
-    def tell(self, what: str, machines: object, detail: str, until_s: float | None) -> None:
+    def record_event(self, what: str, machines: object, detail: str, until_s: float | None) -> None:
         self.events.append((trio.current_time(), what, tuple(machines), detail, until_s))  # type: ignore[arg-type]
 
     def targets_of(self, what: str) -> list[tuple[int, ...]]:
@@ -90,7 +90,7 @@ def play(spec: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
             spec,
             draw.plan(spec, SEED),
             seed=SEED,
-            tell=scene.tell,
+            tell=scene.record_event,
             add_machine=world.add_machine,
             neighbours=lambda number: (),
         )
