@@ -67,9 +67,9 @@ def by_weights(spec: RunSpec, parent: bytes) -> bool:
     return spec.init != "shared" and parent == genesis_hash(run_id(spec))
 
 
-def newcomers_among(spec: RunSpec, contributors: Sequence[str], link: Link | None) -> list[bool]:
+def newcomers_among(spec: RunSpec, contributors: Sequence[str], round_: Link | None) -> list[bool]:
     """Return, for each contributor, whether it is a newcomer and gets a reduced weight."""
-    members = {entry.peer for entry in link.roster} if link and spec.merge.newcomers == "light" else set()
+    members = {entry.peer for entry in round_.roster} if round_ and spec.merge.newcomers == "light" else set()
     new = [bool(members) and peer not in members for peer in contributors]
     return [False] * len(new) if all(new) else new
 

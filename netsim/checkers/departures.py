@@ -43,10 +43,10 @@ class Departures(Watcher):
     def attach(self, machine: Machine, node: GossipNode) -> None:
         merger, started_s = node.merger, trio.current_time()
 
-        def voted(_: None, link: Link, state: AcceptorState) -> None:
-            self._check_vote(machine, link, state)
-            if self._has_timed_out(machine, node, link, started_s):
-                self._excused.add(link.parent)
+        def voted(_: None, round_: Link, state: AcceptorState) -> None:
+            self._check_vote(machine, round_, state)
+            if self._has_timed_out(machine, node, round_, started_s):
+                self._excused.add(round_.parent)
 
         self.hook(node.notices.publish).before(
             lambda kind, body, now_s: self._check_heartbeat(machine, node, body)
@@ -54,7 +54,7 @@ class Departures(Watcher):
         self.hook(merger.member.write).after(voted)
         self.hook(merger.departures.depart).after(lambda *_, **__: self._check_durable(machine))
         self.hook(merger.departures.end_departure).before(lambda: self._note_return(machine, node))
-        self.hook(merger.chain.follow).after(lambda _, name: self._check_committed(node, name))
+        self.hook(merger.chain.follow).after(lambda _, digest: self._check_committed(node, digest))
 
     def _check_durable(self, machine: Machine) -> None:
         if machine.disk.is_unsynced(DEPARTURES):
@@ -64,26 +64,28 @@ class Departures(Watcher):
         if not isinstance(body, Heartbeat) or not body.records:
             return
         self._departed.add(machine.number)
-        link = self._accepted_on.get(machine.number)
-        if link is not None and link.parent == node.merger.head and body.records <= link.height:
-            self.fail(f"departed at merge {body.records} with a vote on merge {link.height}", machine.number)
+        round_ = self._accepted_on.get(machine.number)
+        if round_ is not None and round_.parent == node.merger.head and body.records <= round_.height:
+            self.fail(
+                f"departed at merge {body.records} with a vote on merge {round_.height}", machine.number
+            )
 
-    def _check_vote(self, machine: Machine, link: Link, state: AcceptorState) -> None:
+    def _check_vote(self, machine: Machine, round_: Link, state: AcceptorState) -> None:
         if machine.number in self._departed:
-            self.fail(f"voted in round {short(link.parent)} after announcing its departure", machine.number)
+            self.fail(f"voted in round {short(round_.parent)} after announcing its departure", machine.number)
         if state.accepted is not None:
-            self._accepted_on[machine.number] = link
+            self._accepted_on[machine.number] = round_
         else:
             self._accepted_on.pop(machine.number, None)
 
-    def _has_timed_out(self, machine: Machine, node: GossipNode, link: Link, started_s: float) -> bool:
+    def _has_timed_out(self, machine: Machine, node: GossipNode, round_: Link, started_s: float) -> bool:
         """Return whether the vote of ``node`` in this round may be based on a timeout."""
         now_s = trio.current_time()
-        awaited = link.voters(node.merger.departures.departed(link)) - {node.local}
+        awaited = round_.voters(node.merger.departures.departed(round_)) - {node.local}
         silent_s = max((node.members.unheard_s(peer, now_s) for peer in awaited), default=0.0)
         return (
             min(silent_s, now_s - started_s) > ABSENT_PERIODS_CONFIRMED * self.world.spec.merge.period_s
-            or link.height <= self._unconfirmed_until.get(machine.number, 0)
+            or round_.height <= self._unconfirmed_until.get(machine.number, 0)
             or damaged_under(machine, RECORDS)
             or damaged_under(machine, PROMISE)
         )
@@ -99,8 +101,8 @@ class Departures(Watcher):
         record = committed.record
         if self._committed.get(record.parent) == name:
             return
-        link = node.merger.chain.link_after(record.parent)
-        names_its_electorate = link is None or not link.voters(record.absent)
+        round_ = node.merger.chain.link_after(record.parent)
+        names_its_electorate = round_ is None or not round_.voters(record.absent)
         if names_its_electorate or not any(self.is_honest(vote.peer) for vote in committed.acknowledgements):
             self._excused.add(record.parent)
         first = self._committed.setdefault(record.parent, name)

@@ -77,10 +77,10 @@ class ExactAverage(Watcher):
         self.hook(host.contribute).before(contribute)
         chain = node.merger.chain
 
-        def followed(_: None, name: bytes) -> None:
-            if (committed := chain.get(name)) is not None:
+        def followed(_: None, digest: bytes) -> None:
+            if (committed := chain.get(digest)) is not None:
                 before = chain.link_after(committed.record.parent)
-                self._check_record(machine, pieces, name, committed.record, before)
+                self._check_record(machine, pieces, digest, committed.record, before)
 
         self.hook(chain.follow).after(followed)
         self.hook(host.adopted).after(lambda _, adoption: self._check_adoption(machine, pieces, adoption))

@@ -128,9 +128,9 @@ class Agreement(Watcher):
     def attach(self, machine: Machine, node: GossipNode) -> None:
         chain = node.merger.chain
 
-        self.hook(chain.follow).after(lambda _, name: self._check_committed(chain, name))
+        self.hook(chain.follow).after(lambda _, digest: self._check_committed(chain, digest))
         self.hook(node.merger.member.write).after(
-            lambda _, link, state: self._check_vote(machine, link.parent, state, chain),
+            lambda _, round_, state: self._check_vote(machine, round_.parent, state, chain),
         )
 
     def _check_committed(self, chain: MergeChain, name: bytes) -> None:
@@ -138,10 +138,10 @@ class Agreement(Watcher):
         if committed is None or name in self._committed.get(committed.record.parent, {}):
             return
         record = committed.record
-        link = Link.genesis(record.run) if record.height == 1 else chain.link_after(record.parent)
-        if link is None:
+        round_ = Link.genesis(record.run) if record.height == 1 else chain.link_after(record.parent)
+        if round_ is None:
             return  # A newcomer takes this record on trust. It was checked when earlier members committed it.
-        members: frozenset[str] = electorate(record, link)
+        members: frozenset[str] = electorate(record, round_)
         known = self._committed.setdefault(record.parent, {})
         for other, (ballot, theirs) in known.items():
             earlier, later = (theirs, members) if ballot < record.ballot else (members, theirs)

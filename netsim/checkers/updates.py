@@ -81,7 +81,7 @@ class ExactUpdates(Watcher):
         ) -> Callable[[PieceResult], None] | None:
             if by_weights(spec, parent):
                 return None
-            before, link = residuals.get(piece, ZERO_RESIDUAL), node.merger.chain.link_after(parent)
+            before, round_ = residuals.get(piece, ZERO_RESIDUAL), node.merger.chain.link_after(parent)
             given = [data for _, ref, _ in inputs if (data := node.store.at_hand(ref)) is not None]
 
             def summed(result: PieceResult) -> None:
@@ -91,7 +91,7 @@ class ExactUpdates(Watcher):
                     pending[result.update] = piece, None
                     return
                 decoded = [codec.decode(data, pieces.size(piece)).numpy() for data in given]
-                new = newcomers_among(spec, [peer for peer, _, _ in inputs], link)
+                new = newcomers_among(spec, [peer for peer, _, _ in inputs], round_)
                 expected = average(decoded, [weight for _, _, weight in inputs], new) + before
                 data = codec.encode(torch.from_numpy(expected))
                 if result.update != name_of(data):
