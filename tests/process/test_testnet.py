@@ -20,9 +20,9 @@ from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weights_hash
-from gossamer.training.serialization import load_exported
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer
+from tests.training.exports import load_exported
 
 pytestmark = pytest.mark.process
 

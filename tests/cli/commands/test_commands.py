@@ -480,7 +480,7 @@ def test_config_show_lists_settings_when_the_file_is_invalid(gossamer: Gossamer,
     assert "gossamer config show" in broken.err
     shown = gossamer("config", "show")
     assert (shown.code, "unknown setting 'colour'" in shown.err) == (ExitCode.CONFIG, True)
-    assert re.search(r"^threads +.* +(CPU|Processor) threads", shown.out, re.MULTILINE), shown.out
+    assert re.search(r"^threads +.* +CPU threads", shown.out, re.MULTILINE), shown.out
     assert gossamer("config", "show", "--json").out == ""
 
 

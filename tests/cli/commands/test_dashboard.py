@@ -67,7 +67,7 @@ async def test_node_reports_its_dashboard_url(tmp_path: Path, port: int) -> None
             if port:
                 urls.append((await ask(home.control_socket, "dashboard"))["url"])
                 continue
-            with pytest.raises(ControlError, match="no page to look at") as refused:
+            with pytest.raises(ControlError, match="no dashboard") as refused:
                 await ask(home.control_socket, "dashboard")
             assert "dashboard_port" in refused.value.fix
     keys = {url.split("/")[3] for url in urls}

@@ -46,9 +46,9 @@ def test_commands_of_the_other_mode_are_rejected(gossamer: Gossamer, home: Home)
         gossamer, home, "merge_now", one_byte.merge_now, "merge", "now"
     )
     gossip = commands_of(GossipNode)
-    assert "no logs of records" in declined(gossamer, home, "logs", gossip.logs, "log", "show")
+    assert "no probe logs" in declined(gossamer, home, "logs", gossip.logs, "log", "show")
     one_byte = commands_of(OneByteNode, remembers=False)
-    assert "still reading its records" in declined(gossamer, home, "logs", one_byte.logs, "log", "show")
+    assert "still loading" in declined(gossamer, home, "logs", one_byte.logs, "log", "show")
 
 
 def test_rendezvous_rejects_model_commands(gossamer: Gossamer, home: Home) -> None:

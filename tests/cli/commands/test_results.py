@@ -114,7 +114,7 @@ def test_export_fails_for_bad_path_or_incomplete_model(
     )
     monkeypatch.setattr(MergeChain, "head_record", missing)
     refused = gossamer("export", "--out", "model.safetensors")
-    assert "the last merged model is not whole in this home" in refused.err
+    assert "model is incomplete" in refused.err
     assert "gossamer run" in refused.err
 
 

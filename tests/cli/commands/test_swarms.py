@@ -246,4 +246,4 @@ def test_unreachable_public_network_prints_only_an_error(gossamer: Gossamer) -> 
     refused = gossamer("swarms", "--public", "--bootstrap", NODE)
     assert refused.code != ExitCode.OK
     assert refused.out == ""
-    assert "no node of the public hash table answers" in refused.err
+    assert "no node of the public DHT" in refused.err

@@ -95,7 +95,7 @@ def test_discovery_works_on_one_host_and_after_a_network_appears(tmp_path: Path)
         time.sleep(INTERFACES_LOOK_S)
         ip("-n", right, "addr", "add", "10.77.0.2/24", "dev", "eth0")
         assert [search.wait(90) for search in searches] == [0, 0, 0]
-    assert "no search of the local network for now" in logs[2].read_text()
+    assert "discovery is unavailable" in logs[2].read_text()
     for log_file, others in zip(logs, ([1, 2], [1, 2], [1, 1]), strict=True):
         found = sorted(record["addresses"][0] for record in candidates(log_file))
         assert found == [f"/ip4/10.77.0.{number}/tcp/4100" for number in others]
