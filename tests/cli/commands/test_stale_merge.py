@@ -10,7 +10,7 @@ from gossamer.node.daemon.control.socket import NoDaemon, ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.node.daemon.test_daemon import living
+from tests.node.daemon.test_daemon import daemon_main
 
 SPEC = parse_run_spec("""
 name = "long"
@@ -44,7 +44,7 @@ async def test_stale_merge_is_exported_with_a_warning(gossamer, home, tmp_path):
     text.write_text("".join(f"line {number}\n" for number in range(5000)))
     config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), threads=1, data_path=text, dashboard_port=0)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(living(home, config, SPEC))
+        nursery.start_soon(daemon_main(home, config, SPEC))
         await step_beyond(home, 0)
         await ask(home.control_socket, "merge_now", timeout_s=100)
         await step_beyond(home, 2 * await step_beyond(home, 0))
