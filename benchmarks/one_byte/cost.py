@@ -1,8 +1,8 @@
-"""One-byte mode: what directions and records cost beside the forward passes they are for, and what they need of memory.
+"""Measure the time and memory that one-byte mode needs beyond its forward passes.
 
-Everything on one thread, with the product's own learner, and each part right after the forward passes that it is
-compared with, when nothing of it is in a cache. Making directions is what a probe does of that, to both sides, layer by
-layer; the records of four nodes are applied as they come in life: one's own at once, those of the others by the batch.
+The real learner runs on one thread. Each part is timed right after the forward passes that it is compared
+with, so its data is not in the CPU cache. Direction generation is timed for both signs, as in a probe. The
+probes of four nodes are applied as in production: the node's own immediately, and the others' in batches.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from gossamer.training.spec.run_spec import parse_run_spec, run_id
 
 NODES = 4
 BATCH, CONTEXT = 16, 128
-"""Of the minibatch that is probed on."""
+"""The shape of a probe's minibatch."""
 SPEC = f"""
 name = "one-byte-cost"
 init = "shared"
@@ -38,31 +38,31 @@ held_out_bytes = 4096
 batch = {BATCH}
 [one_byte]
 """
-BATCH_RECORDS = 64
+BATCH_PROBES = 64
 REPLAYED_BATCHES = 16
 LOGS = [bytes([number]) * 16 for number in range(NODES)]
 
 
 async def measure(repeats: int = 9) -> list[Figure]:
-    """Shares of the two forward passes of a probe, records replayed per second, and memory beside the fp32 model."""
+    """Measure overheads relative to a probe's two forward passes, the replay rate, and memory relative to fp32."""
     torch.set_num_threads(1)
     learner = _learner()
-    beyond, making, applying, both = [], [], [], []
+    overhead, generating, applying, both = [], [], [], []
     for number in range(repeats + 1):
         forwards_s = _seconds(lambda: _two_forwards(learner))
         probe_s = _seconds(lambda at=number: learner.probe(LOGS[0], at))  # type: ignore[misc]
         _two_forwards(learner)
-        making_s = _seconds(lambda at=number: _make_direction(learner, at))  # type: ignore[misc]
+        generating_s = _seconds(lambda at=number: _make_direction(learner, at))  # type: ignore[misc]
         _two_forwards(learner)
-        own_s = _seconds(lambda at=number: learner.apply([_records(0, at, 1)]))  # type: ignore[misc]
+        own_s = _seconds(lambda at=number: learner.apply([_random_probes(0, at, 1)]))  # type: ignore[misc]
         others_s = sum(
-            _seconds(lambda log=log, at=number: learner.apply([_records(log, at, BATCH_RECORDS)]))  # type: ignore[misc]
+            _seconds(lambda log=log, at=number: learner.apply([_random_probes(log, at, BATCH_PROBES)]))  # type: ignore[misc]
             for log in range(1, NODES)
         )
-        beyond.append(100 * (probe_s / forwards_s - 1))
-        making.append(100 * making_s / forwards_s)
-        applying.append(100 * (own_s + others_s / BATCH_RECORDS) / forwards_s)
-        both.append(making[-1] + applying[-1])
+        overhead.append(100 * (probe_s / forwards_s - 1))
+        generating.append(100 * generating_s / forwards_s)
+        applying.append(100 * (own_s + others_s / BATCH_PROBES) / forwards_s)
+        both.append(generating[-1] + applying[-1])
     replay = [_replayed_per_s(learner, number) for number in range(repeats)]
     parameters = sum(tensor.numel() for tensor in learner.weights().values())
     storages = {tensor.untyped_storage().data_ptr(): tensor for tensor in learner.weights().values()}
@@ -71,11 +71,11 @@ async def measure(repeats: int = 9) -> list[Figure]:
     name = f"one byte, {parameters / 1e6:.1f} M parameters, {BATCH} x {CONTEXT} tokens"
     return [
         # The first round warms the caches.
-        Figure(f"{name}: a probe beyond two forwards", "%", tuple(beyond[1:])),
-        Figure("  making its direction / two forwards", "%", tuple(making[1:])),
-        Figure(f"  applying the records of {NODES} nodes / two forwards", "%", tuple(applying[1:])),
-        Figure("  making and applying", "%", tuple(both[1:]), at_most=10),
-        Figure("  records replayed on one core", "/s", tuple(replay), at_least=500),
+        Figure(f"{name}: probe overhead over two forwards", "%", tuple(overhead[1:])),
+        Figure("  generating its direction / two forwards", "%", tuple(generating[1:])),
+        Figure(f"  applying the probes of {NODES} nodes / two forwards", "%", tuple(applying[1:])),
+        Figure("  generating and applying", "%", tuple(both[1:]), at_most=10),
+        Figure("  probes replayed on one core", "/s", tuple(replay), at_least=500),
         Figure("  state and weights / fp32 model", "x", (held_bytes / (4 * parameters),), at_most=2.1),
     ]
 
@@ -103,29 +103,30 @@ def _two_forwards(learner: OneByteLearner) -> None:
 
 def _make_direction(learner: OneByteLearner, number: int) -> None:
     grid = learner.state.grid
-    further = along(KeySequence(bytes(32), LOGS[0]).key(number), grid.words, torch.device("cpu"))
+    perturb = along(KeySequence(bytes(32), LOGS[0]).key(number), grid.words, torch.device("cpu"))
     weights = torch.zeros(grid.size)
     for step in (1e-3, -1e-3):
-        further(weights, 0, step, weights)
+        perturb(weights, 0, step, weights)
 
 
-def _records(log: int, batch: int, count: int) -> RecordRun:
+def _random_probes(log: int, batch: int, count: int) -> RecordRun:
     return RecordRun(LOGS[log], batch * count, batch * count, os.urandom(count))
 
 
 def _replayed_per_s(learner: OneByteLearner, number: int) -> float:
     runs = [
-        _records(at % NODES, number * REPLAYED_BATCHES + at, BATCH_RECORDS) for at in range(REPLAYED_BATCHES)
+        _random_probes(at % NODES, number * REPLAYED_BATCHES + at, BATCH_PROBES)
+        for at in range(REPLAYED_BATCHES)
     ]
 
     def replay() -> None:
         for run in runs:
             learner.apply([run])
 
-    return REPLAYED_BATCHES * BATCH_RECORDS / _seconds(replay)
+    return REPLAYED_BATCHES * BATCH_PROBES / _seconds(replay)
 
 
 def _seconds(work: Callable[[], object]) -> float:
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     work()
-    return time.perf_counter() - began_s
+    return time.perf_counter() - start_s

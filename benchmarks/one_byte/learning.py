@@ -1,18 +1,15 @@
-"""Is a byte as good as a float? Fine-tuning a language model from one byte per probe, against MeZO in fp32.
+"""Compare zeroth-order fine-tuning with one byte per probe against MeZO in fp32.
 
     python -m benchmarks.one_byte.learning [--small] [--dir FOLDER]
 
-A model that a gossip swarm trained on source code is tuned to another text, by one-byte mode and by MeZO with normal
-directions (``benchmarks.one_byte.trials``), each at the best of four step sizes; then by four nodes in one-byte mode.
-``benchmarks.one_byte.outcome`` has the two criteria; the exit code is 1 when one is missed. ``--small`` takes less than
-a minute and shows that all of this works; its figures say nothing.
+A model trained on source code is fine-tuned on Unicode character names by one node in one-byte mode, by MeZO with
+Gaussian directions, and by four nodes in one-byte mode, each with four step sizes (``benchmarks.one_byte.trials``).
+The exit code is 1 if a criterion of ``benchmarks.one_byte.outcome`` is missed. ``--small`` is a smoke test that takes
+under a minute; its figures are meaningless.
 
-Owns the plan, and the rows that are kept, so that a run which was interrupted goes on where it stopped. Never judges.
+Results are stored, so an interrupted run resumes. A row's key must cover everything that its figures depend on.
 
-Relies on: a row's key changes with everything that its figures depend on.
-
-The other text is names of characters. Prose is too close to source code: 600 records lower its loss by a tenth of what
-luck with directions comes to.
+Prose would be too close to source code: 600 probes lower its loss by only a tenth of the variation between seeds.
 """
 
 from __future__ import annotations
@@ -54,34 +51,33 @@ NAME = "one-byte-learning"
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What is trained and compared; as it is, the full comparison. A step size is what one record is multiplied by."""
+    """The models and trials to run. The defaults are the full comparison. A step size applies per probe."""
 
     layers: int = 3
     width: int = 96
     heads: int = 4
     context: int = 128
     base_steps: int = 600
-    """Of each node of the gossip swarm."""
+    """Steps per node when training the base model."""
     batch: int = 8
     held_out_bytes: int = 32 << 10
     step_sizes: tuple[float, ...] = (2e-4, 4e-4, 8e-4, 1.6e-3)
     seeds: tuple[int, ...] = (1, 2, 3, 4, 5)
     nodes: int = 4
     steps: int = 600
-    """Of one node, each of them a record."""
+    """Steps of a single node, with one probe each."""
     swarm_steps: int = 180
-    """Of each of ``nodes``: with more of them than three tenths of one node's, the swarm is too slow anyway."""
+    """Steps per node of the swarm. A swarm that needs more than 0.3 times ``steps`` fails the criterion anyway."""
     every: int = 60
-    """Records, of all nodes together, between evaluations."""
+    """Probes between evaluations, summed over all nodes."""
 
     @property
     def model(self) -> GptSpec:
-        """Of both runs."""
         return GptSpec(layers=self.layers, width=self.width, heads=self.heads, context=self.context)
 
     @property
     def base(self) -> RunSpec:
-        """Of the gossip run: different initial weights, disjoint data, one merge at the end."""
+        """The spec that trains the base model: different initial weights, disjoint data, one final merge."""
         return RunSpec(
             name=f"{NAME}-base",
             seed=1,
@@ -92,7 +88,7 @@ class Plan:
 
     @property
     def tuned(self) -> RunSpec:
-        """Of the fine-tuning: what the product does unless it is told otherwise."""
+        """The fine-tuning spec, with the default settings of one-byte mode."""
         return RunSpec(
             name=NAME,
             init="shared",
@@ -103,7 +99,7 @@ class Plan:
         )
 
     def trials(self) -> Iterator[Trial]:
-        """All of them, seed by seed."""
+        """Yield all trials, ordered by seed."""
         arms: list[tuple[Method, int]] = [("bytes", 1), ("floats", 1), ("bytes", self.nodes)]
         for seed in self.seeds:
             for step_size in self.step_sizes:
@@ -134,29 +130,29 @@ SMALL = Plan(
 
 
 class Row(KeptRow, frozen=True, kw_only=True):
-    """One line of the results."""
+    """A stored trial."""
 
     trial: Trial
     course: Course
     seconds: float
-    """Of processor time."""
+    """CPU time."""
 
 
 # --- measuring ----------------------------------------------------------------------------------------------------
 
 
 def measure(plan: Plan, folder: Path) -> list[Row]:
-    """A row for each trial of ``plan``: those kept in ``folder``, and the others run now."""
-    kept = KeptRows(folder / "rows.jsonl", Row)
-    setting = Setting(plan.tuned, base_of(plan, folder), character_names())
+    """Return a row for each trial of ``plan``, running those that are not stored in ``folder``."""
+    store = KeptRows(folder / "rows.jsonl", Row)
+    setting = Setting(plan.tuned, load_or_train_base(plan, folder), character_names())
     rows = []
     for trial in plan.trials():
         key = f"{setting.key(trial)}/{probe_digest(probe_tuning, trial.method, trial.nodes).hex()[:32]}"
-        if (row := kept.get(key)) is None:
-            began_s = time.process_time()
+        if (row := store.get(key)) is None:
+            start_s = time.process_time()
             course = run_trial(setting, trial)
-            row = Row(key=key, trial=trial, course=course, seconds=time.process_time() - began_s)
-            kept.add(row)
+            row = Row(key=key, trial=trial, course=course, seconds=time.process_time() - start_s)
+            store.add(row)
             print(
                 f"seed {trial.seed}, {trial.method:<6} on {trial.nodes}, step size {trial.step_size:g}:"
                 f" {course.losses[0]:.4f} -> {course.losses[-1]:.4f} in {row.seconds:.0f} s",
@@ -166,25 +162,25 @@ def measure(plan: Plan, folder: Path) -> list[Row]:
     return rows
 
 
-def base_of(plan: Plan, folder: Path) -> Mapping[str, Tensor]:
-    """The base of ``plan``, trained unless ``folder`` has it."""
+def load_or_train_base(plan: Plan, folder: Path) -> Mapping[str, Tensor]:
+    """Return the base model's weights, training them first if ``folder`` does not have them."""
     key = blake3(canonical_bytes(plan.base) + probe_digest(probe_base)).hexdigest(length=16)
     file = folder / f"base-{key}.safetensors"
     if not file.exists():
         print(f"training the base: {plan.nodes} nodes, {plan.base_steps} steps each", flush=True)
-        whole = file.with_suffix(".new")
-        whole.write_bytes(gossip_base(plan.base, machines=plan.nodes))
-        whole.replace(file)
+        temporary = file.with_suffix(".new")
+        temporary.write_bytes(gossip_base(plan.base, machines=plan.nodes))
+        temporary.replace(file)
     return read_safetensors(file.read_bytes())[0]
 
 
 def probe_base() -> bytes:
-    """The weights of a small base (``benchmarks.stored_results``)."""
+    """Return the weights of a miniature base model, to validate stored results."""
     return base_to_bytes(_small_setting().base)
 
 
 def probe_tuning(method: Method, nodes: int) -> tuple[object, ...]:
-    """The course of a short trial on that base."""
+    """Return the loss curve of a short trial on the miniature base model, to validate stored results."""
     trial = Trial(method=method, nodes=nodes, step_size=SMALL.step_sizes[0], seed=1, steps=8, every=4)
     return msgspec.structs.astuple(run_trial(_small_setting(), trial))
 
@@ -196,12 +192,12 @@ def _small_setting() -> Setting:
 
 
 def main() -> int:
-    """Measure what is not kept yet, and show everything; returns the exit code."""
+    """Run the trials that are not stored yet, report the results, and return the exit code."""
     parser = argparse.ArgumentParser(
-        description="One-byte mode against MeZO in fp32, and four nodes against one."
+        description="Compare one-byte mode with MeZO in fp32, and four nodes with one."
     )
-    parser.add_argument("--small", action="store_true", help="a minute, to see that it works; writes no page")
-    parser.add_argument("--dir", type=Path, default=Path(NAME), help="where the base and the rows are kept")
+    parser.add_argument("--small", action="store_true", help="run a one-minute smoke test; write no page")
+    parser.add_argument("--dir", type=Path, default=Path(NAME), help="folder for the base model and results")
     options = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     outcome = Outcome.of(
@@ -211,7 +207,7 @@ def main() -> int:
     table = as_markdown(outcome.table())
     print(table, *outcome.sentences(), sep="\n")
     if not options.small:
-        part = "\n\n".join([*outcome.sentences(), table, f"![{NAME}](experiments/{NAME}.png)"])
+        part = "\n\n".join([*outcome.summaries(), table, f"![{NAME}](experiments/{NAME}.png)"])
         PAGE.write_text(
             replaced(PAGE.read_text(encoding="utf-8"), NAME, part, by=f"make {NAME}"), encoding="utf-8"
         )

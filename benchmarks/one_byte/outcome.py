@@ -1,14 +1,12 @@
-"""What trials of one-byte mode and of MeZO in fp32 come to: who is compared with whom, and two criteria.
+"""Evaluate, tabulate and plot the trials of one-byte mode and of MeZO in fp32. There are two criteria.
 
-* As good: the mean over seeds of what floats gain over bytes is within two standard errors of it, or within a tenth of
-  the drop of the loss with floats. Each is taken at the step size with the lowest loss at the end.
-* As fast: a swarm comes to a loss in at most 0.3 of the steps of one node, means over seeds. The loss is nine tenths
-  down the drop of one node, and both take the step size that gets there first. A node that never does has taken all its
-  steps, which is in the disfavour of the swarm; a swarm that never does has taken for ever.
+* Quality: the mean gap in final loss between one-byte mode and MeZO is at most two standard errors, or a tenth of
+  MeZO's loss reduction. Each method uses the step size with the lowest final loss.
+* Speed: a swarm reaches the goal loss in at most 0.3 times the steps of one node, averaged over seeds. The goal is 90%
+  of one node's loss reduction, and each uses the step size that reaches it first. Misses count against the swarm: a
+  single node that misses the goal is charged only its step count, and a swarm that misses it is charged infinity.
 
-Owns the judgement, the table and the picture. Never runs a trial.
-
-Relies on: trials of one seed saw the same minibatches in the same order, so that they can be compared pair by pair.
+Trials with the same seed must have seen the same minibatches in the same order, so that they can be compared in pairs.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ STEPS_RATIO_MAX = 0.3
 
 @dataclass(frozen=True, slots=True)
 class Arm:
-    """One way to fine-tune, with one step size: its courses, seed by seed."""
+    """One method, node count and step size, with a loss curve per seed."""
 
     method: Method
     nodes: int
@@ -42,28 +40,29 @@ class Arm:
 
     @property
     def name(self) -> str:
-        """For people."""
-        who = "one node" if self.nodes == 1 else f"{self.nodes} nodes"
-        return f"{'one byte' if self.method == 'bytes' else 'fp32 MeZO'}, {who}"
+        nodes = "one node" if self.nodes == 1 else f"{self.nodes} nodes"
+        return f"{'one byte' if self.method == 'bytes' else 'fp32 MeZO'}, {nodes}"
 
     @property
-    def ends(self) -> list[float]:
-        """Held-out losses at the end."""
+    def final_losses(self) -> list[float]:
         return [course.losses[-1] for course in self.courses]
 
     @property
     def drops(self) -> list[float]:
-        """By how much the loss fell."""
+        """The loss reduction for each seed."""
         return [course.losses[0] - course.losses[-1] for course in self.courses]
 
     def steps_to(self, goal: float) -> list[float]:
-        """Steps of each node until the loss was ``goal``; where it never was, infinity, or all steps of one node."""
+        """Return the steps per node to reach ``goal``, for each seed.
+
+        A miss counts as infinity for a swarm, and as the full step count for a single node.
+        """
         never = math.inf if self.nodes > 1 else float(self.courses[0].steps[-1])
         return [_steps_to(course, goal, never) for course in self.courses]
 
 
 def _steps_to(course: Course, goal: float, never: float) -> float:
-    """Along the straight line between the evaluations before and after."""
+    """Interpolate linearly between the evaluations before and after the goal was reached."""
     for after, loss in enumerate(course.losses):
         if loss <= goal:
             if not after:
@@ -76,46 +75,46 @@ def _steps_to(course: Course, goal: float, never: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What all trials come to."""
+    """All arms of a comparison, and the best ones for each criterion."""
 
     arms: tuple[Arm, ...]
     of_bytes: Arm
-    """One node at the step size with the lowest loss at the end, as is ``of_floats``."""
+    """The single-node arm with the lowest final loss. ``best_mezo`` is chosen the same way."""
     of_floats: Arm
     goal: float
-    """A held-out loss."""
+    """The held-out loss to reach for the speed criterion."""
     one: Arm
-    """One node at the step size that comes to ``goal`` first, as is ``swarm``."""
+    """The single-node arm that reaches ``goal`` first. ``swarm`` is chosen the same way."""
     swarm: Arm
 
     @classmethod
     def of(cls, results: Iterable[tuple[Trial, Course]]) -> Outcome:
-        """Of all trials of a plan, which has the same seeds in the same order for each arm."""
+        """Group trials into arms. Every arm must have the same seeds in the same order."""
         courses: dict[tuple[Method, int, float], list[Course]] = {}
         for trial, course in results:
             courses.setdefault((trial.method, trial.nodes, trial.step_size), []).append(course)
-        arms = tuple(Arm(*key, tuple(found)) for key, found in courses.items())
+        arms = tuple(Arm(*key, tuple(curves)) for key, curves in courses.items())
         one_node = [arm for arm in arms if arm.method == "bytes" and arm.nodes == 1]
-        of_bytes = _lowest(one_node)
+        of_bytes = _lowest_loss(one_node)
         goal = statistics.fmean(course.losses[0] for course in of_bytes.courses)
         goal -= GOAL * statistics.fmean(of_bytes.drops)
         return cls(
             arms=arms,
             of_bytes=of_bytes,
-            of_floats=_lowest([arm for arm in arms if arm.method == "floats"]),
+            of_floats=_lowest_loss([arm for arm in arms if arm.method == "floats"]),
             goal=goal,
-            one=_first(one_node, goal),
-            swarm=_first([arm for arm in arms if arm.nodes > 1], goal),
+            one=_fastest(one_node, goal),
+            swarm=_fastest([arm for arm in arms if arm.nodes > 1], goal),
         )
 
     @property
     def behind(self) -> list[float]:
-        """By how much the loss with bytes is above that with floats at the end, seed by seed."""
-        return [a - b for a, b in zip(self.of_bytes.ends, self.of_floats.ends, strict=True)]
+        """The final loss of one-byte mode minus that of MeZO, for each seed."""
+        return [a - b for a, b in zip(self.of_bytes.final_losses, self.of_floats.final_losses, strict=True)]
 
     @property
-    def behind_max(self) -> float:
-        """As far behind as the criterion allows."""
+    def gap_max(self) -> float:
+        """The largest mean gap that the quality criterion allows."""
         return max(
             STANDARD_ERRORS * standard_error(self.behind),
             SHARE_OF_DROP * statistics.fmean(self.of_floats.drops),
@@ -123,51 +122,58 @@ class Outcome:
 
     @property
     def as_good(self) -> bool:
-        """The first criterion."""
-        return statistics.fmean(self.behind) <= self.behind_max
+        """True if the quality criterion is met."""
+        return statistics.fmean(self.behind) <= self.gap_max
 
     @property
     def ratios(self) -> list[float]:
-        """Steps of the swarm over steps of one node, seed by seed."""
+        """The swarm's steps to the goal divided by one node's, for each seed."""
         return [
             a / b for a, b in zip(self.swarm.steps_to(self.goal), self.one.steps_to(self.goal), strict=True)
         ]
 
     @property
     def ratio(self) -> float:
-        """The same of the means over seeds."""
+        """The swarm's mean steps to the goal divided by one node's."""
         return statistics.fmean(self.swarm.steps_to(self.goal)) / statistics.fmean(
             self.one.steps_to(self.goal)
         )
 
     @property
     def as_fast(self) -> bool:
-        """The second criterion."""
+        """True if the speed criterion is met."""
         return self.ratio <= STEPS_RATIO_MAX
 
-    def sentences(self) -> list[str]:
-        """Both criteria in words, with what was measured."""
+    def summaries(self) -> tuple[str, str]:
+        """Describe the measured quality and speed, for the manual."""
         start = self.of_bytes.courses[0].losses[0]
         swarm, one = (statistics.fmean(arm.steps_to(self.goal)) for arm in (self.swarm, self.one))
+        return (
+            f"The held-out loss starts at {start:.4f}. With the best step size for each, the final loss of one-byte"
+            f" mode minus that of fp32 MeZO is {spread(self.behind, sign='+')}.",
+            f"{self.swarm.nodes} nodes reach a loss of {self.goal:.4f} in {swarm / one:.3f} times as many steps as one"
+            f" node. Per seed, the ratio is {spread(self.ratios, digits=3)}"
+            f" ({min(self.ratios):.3f} .. {max(self.ratios):.3f}).",
+        )
+
+    def sentences(self) -> list[str]:
+        """Return the summaries with their verdicts and limits, for the console."""
+        quality, speed = self.summaries()
         return [
-            f"{_shown(self.as_good)} from {start:.4f} nats per byte the held-out loss falls by"
-            f" {spread(self.of_bytes.drops)} with one byte per record and by {spread(self.of_floats.drops)} with fp32"
-            f" MeZO; bytes are behind by {spread(self.behind, sign='+')}, at most {self.behind_max:.4f} allowed",
-            f"{_shown(self.as_fast)} {self.swarm.nodes} nodes come to {self.goal:.4f} in {swarm:.0f} steps, one in"
-            f" {one:.0f}: a ratio of {self.ratio:.3f}, at most {STEPS_RATIO_MAX} allowed; seed by seed"
-            f" {spread(self.ratios, digits=3)} ({min(self.ratios):.3f} .. {max(self.ratios):.3f})",
+            f"{_verdict(self.as_good)} {quality} The limit is {self.gap_max:.4f}.",
+            f"{_verdict(self.as_fast)} {speed} The limit is {STEPS_RATIO_MAX}.",
         ]
 
     def table(self) -> list[list[str]]:
-        """A row for each arm, under a header."""
+        """Return a header and one row per arm."""
         header = [
-            "records",
+            "method",
             "step size",
-            "loss falls by",
+            "loss reduction",
             f"steps to {self.goal:.4f}",
             "zero",
             "clipped",
-            "best at",
+            "best for",
         ]
         return [header, *(self._line(arm) for arm in self.arms)]
 
@@ -195,42 +201,42 @@ class Outcome:
         ]
 
 
-def _lowest(arms: Sequence[Arm]) -> Arm:
-    return min(arms, key=lambda arm: statistics.fmean(arm.ends))
+def _lowest_loss(arms: Sequence[Arm]) -> Arm:
+    return min(arms, key=lambda arm: statistics.fmean(arm.final_losses))
 
 
-def _first(arms: Sequence[Arm], goal: float) -> Arm:
+def _fastest(arms: Sequence[Arm], goal: float) -> Arm:
     return min(arms, key=lambda arm: statistics.fmean(arm.steps_to(goal)))
 
 
 def standard_error(values: Sequence[float]) -> float:
-    """Of the mean of ``values``."""
+    """Return the standard error of the mean of ``values``."""
     return statistics.stdev(values) / math.sqrt(len(values))
 
 
 def spread(values: Sequence[float], *, digits: int = 4, sign: str = "") -> str:
-    """Mean and standard error; infinite where one value is."""
+    """Format the mean and its standard error. Both are infinite if any value is."""
     mean = statistics.fmean(values)
     error = standard_error(values) if math.isfinite(mean) else math.inf
     return f"{mean:{sign}.{digits}f} ± {error:.{digits}f}"
 
 
-def _shown(met: bool) -> str:
-    return "**Shown:**" if met else "**Not shown:**"
+def _verdict(met: bool) -> str:
+    return "Shown:" if met else "Not shown:"
 
 
-# --- showing ------------------------------------------------------------------------------------------------------
+# --- plotting -----------------------------------------------------------------------------------------------------
 
 
 def draw(outcome: Outcome, file: Path) -> None:
-    """Held-out loss by records with bytes and with floats, and by steps on one node and on several."""
+    """Plot the held-out loss of one-byte mode against MeZO, and of one node against the swarm."""
     figure = Figure(figsize=(32 / 3, 4.6), dpi=150, layout="constrained")
-    by_records, by_steps = figure.subplots(1, 2, sharey=True)
+    by_probes, by_steps = figure.subplots(1, 2, sharey=True)
     for colour, best in zip(COLOURS, (outcome.of_bytes, outcome.of_floats), strict=False):
         for arm in outcome.arms:
             if (arm.method, arm.nodes) == (best.method, best.nodes) and arm is not best:
-                _draw(by_records, arm, colour, label=None)
-        _draw(by_records, best, colour, label=f"{best.name}, step size {best.step_size:g}")
+                _draw(by_probes, arm, colour, label=None)
+        _draw(by_probes, best, colour, label=f"{best.name}, step size {best.step_size:g}")
     for colour, arm in zip((COLOURS[0], COLOURS[2]), (outcome.one, outcome.swarm), strict=True):
         _draw(by_steps, arm, colour, label=f"{arm.name}, step size {arm.step_size:g}")
     by_steps.axhline(outcome.goal, color="#555555", linewidth=0.8, linestyle="--")
@@ -238,16 +244,20 @@ def draw(outcome: Outcome, file: Path) -> None:
         0.99, outcome.goal, f"{GOAL:.0%} of the drop", transform=by_steps.get_yaxis_transform(),
         ha="right", va="bottom", fontsize=8, color="#555555",
     )  # fmt: skip
-    by_records.set_ylabel("held-out loss, nats per byte", fontsize=9)
-    by_records.set_xlabel(
-        "records; line: mean of the seeds, band: all of them, thin: other step sizes", fontsize=8
+    by_probes.set_ylabel("held-out loss, nats per byte", fontsize=9)
+    by_probes.set_xlabel(
+        "probes; line: mean of the seeds, band: their range, thin: other step sizes", fontsize=8
     )
-    by_steps.set_xlabel("steps of each node, a record each", fontsize=8)
-    # Too large a step soon leaves the picture: what matters is where the best ones end.
-    ends = [loss for arm in (outcome.of_bytes, outcome.of_floats, outcome.swarm) for loss in arm.ends]
+    by_steps.set_xlabel("steps per node, one probe each", fontsize=8)
+    # Fit the axis to the best arms. Curves with too large a step size may leave the plot.
+    final_losses = [
+        loss for arm in (outcome.of_bytes, outcome.of_floats, outcome.swarm) for loss in arm.final_losses
+    ]
     start = outcome.of_bytes.courses[0].losses[0]
-    by_records.set_ylim(min(ends) - 0.1 * (start - min(ends)), start + 0.05 * (start - min(ends)))
-    for axes in (by_records, by_steps):
+    by_probes.set_ylim(
+        min(final_losses) - 0.1 * (start - min(final_losses)), start + 0.05 * (start - min(final_losses))
+    )
+    for axes in (by_probes, by_steps):
         axes.set_xlim(left=0)
         axes.grid(color="#DDDDDD", linewidth=0.6)
         axes.spines[["top", "right"]].set_visible(False)
@@ -257,7 +267,7 @@ def draw(outcome: Outcome, file: Path) -> None:
 
 
 def _draw(axes: Axes, arm: Arm, colour: str, *, label: str | None) -> None:
-    """The mean over seeds; with a ``label`` also the band in which they lie."""
+    """Plot the mean over seeds. With a ``label``, also shade their range."""
     steps = arm.courses[0].steps
     by_time = list(zip(*(course.losses for course in arm.courses), strict=True))
     means = [statistics.fmean(losses) for losses in by_time]

@@ -1,7 +1,7 @@
-"""A learner of one-byte mode whose losses are drawn: the question is which records count, not what they teach.
+"""A one-byte learner with a tiny model and random data, for testing which probes get applied.
 
-Owns a task with one small tensor and random examples. Directions, bytes, state and checkpoints are the product's own
-(``training.one_byte.learner``), so that a state hash means here what it means in life.
+Directions, encoding, state and checkpoints are the real ones (``training.one_byte.learner``), so state hashes
+mean the same as in production.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from gossamer.training.spec.run_spec import RunSpec
 PARAMETERS = 96
 
 
-class _Line(nn.Module):
-    """Logits of two classes, a linear function of the input: the smallest model that has a loss."""
+class _LinearClassifier(nn.Module):
+    """A linear two-class model, the smallest one that has a loss."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -33,7 +33,7 @@ class _Line(nn.Module):
 
 
 class SketchedTask:
-    """Random examples of random classes: there is nothing to learn, and every probe says something."""
+    """A task with random examples and labels. There is nothing to learn, but every probe measures a slope."""
 
     unit = "example"
     batch_tokens = 1
@@ -42,26 +42,27 @@ class SketchedTask:
     held_out_digest = bytes(32)
 
     def __init__(self, peer: str) -> None:
-        self.model: nn.Module = _Line()
+        self.model: nn.Module = _LinearClassifier()
         self._peer = peer
 
     def batch(self, number: int) -> Batch:
-        """One example, drawn by the peer and the number."""
-        drawn = blake3(f"{self._peer}/{number}".encode()).digest(length=PARAMETERS // 2 + 1)
-        x_BD = torch.frombuffer(bytearray(drawn[1:]), dtype=torch.uint8).float().view(1, -1) / 64 - 2
-        return x_BD, torch.tensor([drawn[0] % 2])
+        """Return one example, derived from the peer ID and the batch number."""
+        random_bytes = blake3(f"{self._peer}/{number}".encode()).digest(length=PARAMETERS // 2 + 1)
+        x_BD = torch.frombuffer(bytearray(random_bytes[1:]), dtype=torch.uint8).float().view(1, -1) / 64 - 2
+        return x_BD, torch.tensor([random_bytes[0] % 2])
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
-        """One example, the same everywhere."""
+        """Yield one example, which is the same on every node."""
         yield torch.ones(1, PARAMETERS // 2), torch.tensor([0])
 
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Refused: there is no text."""
-        raise TaskError("this model writes no text", why="it stands in for one", fix="run a real one")
+        """Raise TaskError, because the model cannot generate text."""
+        raise TaskError(
+            "this model cannot generate text", why="it is a test stub", fix="use a language model"
+        )
 
 
 def sketched_learner(spec: RunSpec, run: bytes, peer: str) -> OneByteLearner:
-    """The learner of one machine."""
     task = SketchedTask(peer)
     base = {name: parameter.detach().clone() for name, parameter in task.model.named_parameters()}
     return OneByteLearner(spec, task, run=run, base=base)

@@ -1,8 +1,8 @@
-"""One-byte mode: bytes that a node receives for each record of another, on real sockets and in netsim.
+"""Measure the bytes that a node receives per remote probe in one-byte mode, on real sockets and in the simulator.
 
-The model is as small as can be, so that many batches pass in a minute. What is received is counted at the sockets, with
-signatures, framing, encryption and reconciliation. What also flows while nothing is learned, heartbeats and signs of
-life, is measured in a swarm that has finished, and taken off by the second.
+The model is tiny, so that many batches are sent per minute. Bytes are counted at the sockets and include
+signatures, framing, encryption and anti-entropy. Idle traffic (heartbeats and keep-alives) is measured in a
+swarm that has finished training, and subtracted.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ if TYPE_CHECKING:
 NODES = 4
 SIMULATED_NODES = 16
 SIMULATED_STEP_S = 0.1
-"""Of one record."""
-BARS = {512: 2.5, 64: 6.0}
-"""By records a batch: bytes per record at most."""
+"""Virtual seconds per probe."""
+BYTES_PER_PROBE_MAX = {512: 2.5, 64: 6.0}
+"""The target for each batch size."""
 KEEP_ALIVE_MAX = 100.0
 """Bytes per second and connection."""
 STEPS_MAX = 10_000_000
-"""More than anybody gets to take."""
-WARM_S = 20.0
-"""From the moment that all know each other: by then each log has found its tree."""
+"""More steps than any node can take during the measurement."""
+WARMUP_S = 20.0
+"""Time after the nodes have connected for each probe log's broadcast tree to form."""
 IDLE_S = 60.0
 BATCHES = 8
-"""Of each node, at least, in what is measured."""
+"""The minimum number of batches per node in a measurement."""
 PROBES = 8
-"""Records a step."""
+"""Probes per step."""
 SPEC = """
 name = "record-traffic"
 init = "shared"
@@ -64,76 +64,83 @@ log_allowance = 1073741824
 
 
 @dataclass(frozen=True, slots=True)
-class _Count:
-    """Of one node, since it began."""
+class _Counters:
+    """One node's counters since it started."""
 
     at_s: float
     bytes_received: int
-    records: int
-    """Of others."""
+    probes: int
+    """Probes applied from other nodes."""
     connections: int
 
 
-_Look = Callable[[], Awaitable[list[_Count]]]
+_ReadCounters = Callable[[], Awaitable[list[_Counters]]]
 
 
 async def measure() -> list[Figure]:
-    """Bytes per record and node at two sizes of a batch, and what keeps connections alive, both ways."""
+    """Measure bytes per probe at two batch sizes, and keep-alive traffic, on sockets and in the simulator."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     figures = await _figures(f"{NODES} processes", _processes)
     return figures + await _figures(f"{SIMULATED_NODES} nodes, netsim", _simulated)
 
 
 async def _figures(
-    where: str, run: Callable[[int, int], Awaitable[list[tuple[_Count, _Count]]]]
+    where: str, run: Callable[[int, int], Awaitable[list[tuple[_Counters, _Counters]]]]
 ) -> list[Figure]:
     idle = await run(1, PROBES)
-    quiet = [_per_second(before, after) for before, after in idle]
+    idle_rates = [_per_second(before, after) for before, after in idle]
     figures = []
-    for batch, bar in BARS.items():
+    for batch, limit in BYTES_PER_PROBE_MAX.items():
         counts = await run(STEPS_MAX, batch)
         figures.append(
             Figure(
-                f"bytes per record at {batch} a batch, {where}",
+                f"bytes per probe in batches of {batch}, {where}",
                 "B",
-                tuple(_per_record(pair, rate) for pair, rate in zip(counts, quiet, strict=True)),
-                at_most=bar,
+                tuple(_per_probe(pair, rate) for pair, rate in zip(counts, idle_rates, strict=True)),
+                at_most=limit,
             )
         )
-    kept = tuple(rate / before.connections for rate, (before, _) in zip(quiet, idle, strict=True))
-    return [*figures, Figure(f"  keep-alives per connection, {where}", "B/s", kept, at_most=KEEP_ALIVE_MAX)]
+    keep_alive_rates = tuple(
+        rate / before.connections for rate, (before, _) in zip(idle_rates, idle, strict=True)
+    )
+    return [
+        *figures,
+        Figure(f"  keep-alives per connection, {where}", "B/s", keep_alive_rates, at_most=KEEP_ALIVE_MAX),
+    ]
 
 
-def _per_second(before: _Count, after: _Count) -> float:
+def _per_second(before: _Counters, after: _Counters) -> float:
     return (after.bytes_received - before.bytes_received) / (after.at_s - before.at_s)
 
 
-def _per_record(pair: tuple[_Count, _Count], quiet_per_s: float) -> float:
+def _per_probe(pair: tuple[_Counters, _Counters], idle_per_s: float) -> float:
     before, after = pair
-    received = after.bytes_received - before.bytes_received - quiet_per_s * (after.at_s - before.at_s)
-    return received / (after.records - before.records)
+    received = after.bytes_received - before.bytes_received - idle_per_s * (after.at_s - before.at_s)
+    return received / (after.probes - before.probes)
 
 
-async def _between(look: _Look, *, steps: int, batch: int) -> list[tuple[_Count, _Count]]:
-    """What each node received from now until enough batches have passed, or for IDLE_S when there are none."""
-    before = await look()
+async def _measure_interval(
+    read_counters: _ReadCounters, *, steps: int, batch: int
+) -> list[tuple[_Counters, _Counters]]:
+    """Return each node's counters before and after enough batches have arrived, or IDLE_S in an idle swarm."""
+    before = await read_counters()
     if steps == 1:
         await trio.sleep(IDLE_S)
-        return list(zip(before, await look(), strict=True))
+        return list(zip(before, await read_counters(), strict=True))
     enough = BATCHES * batch * (len(before) - 1)
     with trio.fail_after(3600):
         while True:
             await trio.sleep(5)
-            after = await look()
+            after = await read_counters()
             pairs = list(zip(before, after, strict=True))
-            if all(late.records - early.records >= enough for early, late in pairs):
+            if all(late.probes - early.probes >= enough for early, late in pairs):
                 return pairs
 
 
 # --- real sockets ---------------------------------------------------------------------------------------------------
 
 
-async def _processes(steps: int, batch: int) -> list[tuple[_Count, _Count]]:
+async def _processes(steps: int, batch: int) -> list[tuple[_Counters, _Counters]]:
     with tempfile.TemporaryDirectory() as folder:
         spec_file = Path(folder) / "run.toml"
         spec_file.write_text(SPEC.format(probes=PROBES, steps=steps, batch=batch))
@@ -151,25 +158,25 @@ async def _processes(steps: int, batch: int) -> list[tuple[_Count, _Count]]:
         try:
             for node in swarm:
                 node.start([swarm[0].address] if node is not swarm[0] else [])
-            await _all_met(swarm)
-            await trio.sleep(WARM_S)
-            return await _between(lambda: _look_at(swarm), steps=steps, batch=batch)
+            await _wait_until_connected(swarm)
+            await trio.sleep(WARMUP_S)
+            return await _measure_interval(lambda: _read_processes(swarm), steps=steps, batch=batch)
         finally:
             for node in swarm:
                 node.kill()
 
 
-async def _all_met(swarm: Sequence[NodeProcess]) -> None:
+async def _wait_until_connected(swarm: Sequence[NodeProcess]) -> None:
     with trio.fail_after(120):
         while True:
-            counts = await _look_at(swarm)
+            counts = await _read_processes(swarm)
             if all(count.connections == NODES - 1 for count in counts):
                 return
             await trio.sleep(0.5)
 
 
-async def _look_at(swarm: Sequence[NodeProcess]) -> list[_Count]:
-    counts = []
+async def _read_processes(swarm: Sequence[NodeProcess]) -> list[_Counters]:
+    counts: list[_Counters] = []
     for node in swarm:
         node.status = None
         while node.status is None:
@@ -179,7 +186,7 @@ async def _look_at(swarm: Sequence[NodeProcess]) -> list[_Count]:
         status = node.status
         assert status.records is not None
         counts.append(
-            _Count(
+            _Counters(
                 trio.current_time(),
                 status.bytes_received,
                 status.records.applied - PROBES * status.step,
@@ -192,11 +199,11 @@ async def _look_at(swarm: Sequence[NodeProcess]) -> list[_Count]:
 # --- netsim -----------------------------------------------------------------------------------------------------------
 
 
-async def _simulated(steps: int, batch: int) -> list[tuple[_Count, _Count]]:
+async def _simulated(steps: int, batch: int) -> list[tuple[_Counters, _Counters]]:
     return await trio.to_thread.run_sync(_simulate, steps, batch)
 
 
-def _simulate(steps: int, batch: int) -> list[tuple[_Count, _Count]]:
+def _simulate(steps: int, batch: int) -> list[tuple[_Counters, _Counters]]:
     from benchmarks.one_byte.synthetic_learner import sketched_learner
     from gossamer.netsim.world.determinism import SimClock
     from gossamer.netsim.world.network import open_sim_network
@@ -206,7 +213,7 @@ def _simulate(steps: int, batch: int) -> list[tuple[_Count, _Count]]:
 
     spec = parse_run_spec(SPEC.format(probes=PROBES, steps=steps, batch=batch))
 
-    async def main() -> list[tuple[_Count, _Count]]:
+    async def main() -> list[tuple[_Counters, _Counters]]:
         async with open_sim_network(random.Random(0)) as network, trio.open_nursery() as nursery:
             world = World(
                 network,
@@ -218,29 +225,29 @@ def _simulate(steps: int, batch: int) -> list[tuple[_Count, _Count]]:
             for _ in range(SIMULATED_NODES):
                 world.add_machine(costs=Costs(step_s=SIMULATED_STEP_S))
             await world.start_all()
-            await trio.sleep(WARM_S + 2 * batch * SIMULATED_STEP_S)
+            await trio.sleep(WARMUP_S + 2 * batch * SIMULATED_STEP_S)
 
-            async def look() -> list[_Count]:
-                return _look_into(world)
+            async def read_counters() -> list[_Counters]:
+                return _read_simulated(world)
 
             try:
-                return await _between(look, steps=steps, batch=batch)
+                return await _measure_interval(read_counters, steps=steps, batch=batch)
             finally:
                 nursery.cancel_scope.cancel()
 
     return trio.run(main, clock=SimClock())
 
 
-def _look_into(world: World) -> list[_Count]:
+def _read_simulated(world: World) -> list[_Counters]:
     from gossamer.node.one_byte.one_byte_node import OneByteNode
 
-    counts = []
+    counts: list[_Counters] = []
     for machine in world.machines:
         node = machine.node
         assert isinstance(node, OneByteNode)
         transport = node.runtime.transport
         counts.append(
-            _Count(
+            _Counters(
                 trio.current_time(),
                 transport.traffic().bytes_received,
                 node.applied.records - PROBES * node.learner.step,

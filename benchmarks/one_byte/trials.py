@@ -1,15 +1,12 @@
-"""The trials of ``benchmarks.one_byte.learning``: a base trained by gossip, then fine-tuned from bytes or from floats.
+"""Train the base model and run the fine-tuning trials of ``benchmarks.one_byte.learning``.
 
-Owns what decides their figures: both texts, the base, and the two ways to fine-tune it. Never
-compares or keeps anything.
+A simulated swarm trains the base model on the standard library's source, from different initial weights, with
+gossip exchanges and one final merge. The fine-tuning text is the list of Unicode character names, which is
+excluded from that source. It is so unlike code that a few hundred probes lower the loss by far more than the
+noise between seeds. On prose, five seeds could not separate the two.
 
-The base learns the standard library's sources in the simulator: real nodes with the real trainer, different initial
-weights, gossip, one global merge at the end. The text to fine-tune on is the list of Unicode's character names, which
-those sources are kept free of: English words, but so unlike code that a few hundred records lower the loss by far more
-than luck does. On prose, which is closer to it, five seeds could not have told one from the other.
-
-Relies on: ``netsim.world.world`` for a swarm in gossip mode; a fine-tuning run takes batches that depend on its
-seed and its nodes only, so runs of one seed are paired whatever their method and step size.
+A trial's batches depend only on its seed and node count, so trials with the same seed are paired across
+methods and step sizes.
 """
 
 from __future__ import annotations
@@ -43,18 +40,26 @@ from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 from gossamer.training.spec.sections import OneByteSpec
 
-NOT_IN_THE_BASE = {"encodings", "site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
-"""Folders of the standard library that the base learns nothing from. Encodings name characters."""
+EXCLUDED_FOLDERS = {
+    "encodings",
+    "site-packages",
+    "dist-packages",
+    "test",
+    "tests",
+    "idle_test",
+    "__pycache__",
+}
+"""Standard library folders left out of the base model's data. ``encodings`` contains character names."""
 
 PAGE_CHARACTERS = 256
 NUMBERED = re.compile(r"HANGUL SYLLABLE |.*-[0-9A-F]{4,}\Z")
-"""Names that follow from the number of the character: a list of numbers."""
+"""Matches names that are derived algorithmically from the code point."""
 
 Method = Literal["bytes", "floats"]
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """One fine-tuning run: ``steps`` minibatches on each of ``nodes`` nodes, evaluated each time after ``every``."""
+    """A fine-tuning run of ``steps`` minibatches on each of ``nodes`` nodes, evaluated every ``every`` steps."""
 
     method: Method
     nodes: int
@@ -65,33 +70,32 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Course(msgspec.Struct, frozen=True, kw_only=True):
-    """What a trial came to. ``losses[i]`` is held out, in nats per byte, after ``steps[i]`` steps of each node."""
+    """A trial's loss curve. ``losses[i]`` is the held-out loss in nats per byte after ``steps[i]`` steps per node."""
 
     steps: list[int]
     losses: list[float]
     zero: float = 0.0
-    """Share of bytes that say that nothing changed."""
+    """The fraction of probes that were quantized to zero."""
     clipped: float = 0.0
-    """Share of bytes that say the largest size there is."""
+    """The fraction of probes that were clipped to the largest magnitude."""
     state: str = ""
-    """The state hash at the end, which every node came to; none without bytes."""
+    """The final state hash, which is equal on all nodes. Empty for MeZO."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Setting:
-    """What all trials of a comparison share. ``spec`` has everything but the step size."""
+    """The inputs shared by all trials of a comparison. Each trial sets its own step size in ``spec``."""
 
     spec: RunSpec
     base: Mapping[str, Tensor]
     text: Corpus
 
     def with_step_size(self, step_size: float) -> RunSpec:
-        """The spec of one trial."""
         assert isinstance(self.spec.one_byte, OneByteSpec)
         return replace(self.spec, one_byte=replace(self.spec.one_byte, step_size=step_size))
 
     def key(self, trial: Trial) -> str:
-        """The hash of everything that a trial is given."""
+        """Return a hash of all inputs of ``trial``."""
         hasher = blake3(canonical_bytes(self.with_step_size(trial.step_size)))
         hasher.update(msgspec.json.encode(trial))
         hasher.update(self.text.train.tobytes()).update(self.text.held_out.tobytes())
@@ -103,16 +107,16 @@ class Setting:
 
 
 def library_sources() -> Corpus:
-    """The standard library's sources, without what they say of the text to fine-tune on."""
+    """Load the standard library's source, without the parts that contain the fine-tuning text."""
     root = Path(sysconfig.get_path("stdlib"))
     files = sorted(root.rglob("*.py"))
     return Corpus.of(
-        [file.read_bytes() for file in files if not NOT_IN_THE_BASE & {*file.relative_to(root).parts}]
+        [file.read_bytes() for file in files if not EXCLUDED_FOLDERS & {*file.relative_to(root).parts}]
     )
 
 
 def character_names() -> Corpus:
-    """The names of Unicode's characters, a line each: a tenth of its pages is held out."""
+    """Return the Unicode character names, one per line. A tenth of the 256-character pages is held out."""
     pages = []
     for first in range(0, sys.maxunicode + 1, PAGE_CHARACTERS):
         names = (unicodedata.name(chr(point), "") for point in range(first, first + PAGE_CHARACTERS))
@@ -121,7 +125,7 @@ def character_names() -> Corpus:
 
 
 def gossip_base(spec: RunSpec, *, machines: int) -> bytes:
-    """What a simulated swarm in gossip mode learned and merged, as ``gossamer export`` writes it."""
+    """Train a simulated swarm, and return its merged weights in the format of ``gossamer export``."""
 
     async def swarm() -> bytes:
         async with open_world(spec, library_sources(), machines=machines, seed=spec.seed) as world:
@@ -142,36 +146,37 @@ def gossip_base(spec: RunSpec, *, machines: int) -> bytes:
 
 
 def run_trial(setting: Setting, trial: Trial) -> Course:
-    """Fine-tune as ``trial`` says."""
     match trial.method:
         case "bytes":
-            return _by_bytes(setting, trial)
+            return _run_one_byte(setting, trial)
         case "floats":
-            return _by_floats(setting, trial)
+            return _run_mezo(setting, trial)
         case _:
             assert_never(trial.method)
 
 
-def _by_bytes(setting: Setting, trial: Trial) -> Course:
-    """The product's own learners in lockstep: each probes, its own weights follow, then those of the others do."""
+def _run_one_byte(setting: Setting, trial: Trial) -> Course:
+    """Run real learners in lockstep. In each step, every node applies its own probes and then the others'."""
     learners = [_learner(setting, trial, number) for number in range(trial.nodes)]
     nodes = [AppliedRecords(learner) for learner in learners]
     logs = [blake3(f"log {number}".encode()).digest(length=16) for number in range(trial.nodes)]
-    steps, losses, made = [0], [learners[0].evaluate()], bytearray()
+    steps, losses, probe_bytes = [0], [learners[0].evaluate()], bytearray()
     for step in range(trial.steps):
-        probes = len(made) // trial.nodes
+        probes = len(probe_bytes) // trial.nodes
         runs = [
-            RecordRun(log, probes, len(made), node.take_step(log, probes, len(made)).records)
+            RecordRun(log, probes, len(probe_bytes), node.take_step(log, probes, len(probe_bytes)).records)
             for log, node in zip(logs, nodes, strict=True)
         ]
         for number, learner in enumerate(learners):
             learner.apply([run for run in runs if run.log != logs[number]])
-        made += b"".join(run.records for run in runs)
+        probe_bytes += b"".join(run.records for run in runs)
         if (step + 1) % trial.every == 0:
-            assert len({learner.digest() for learner in learners}) == 1, "equal records, different states"
+            assert len({learner.digest() for learner in learners}) == 1, (
+                "the same probes led to different states"
+            )
             steps.append(step + 1)
             losses.append(learners[0].evaluate())
-    sizes = [byte & SIZE_MAX for byte in made]
+    sizes = [byte & SIZE_MAX for byte in probe_bytes]
     return Course(
         steps=steps,
         losses=losses,
@@ -182,7 +187,7 @@ def _by_bytes(setting: Setting, trial: Trial) -> Course:
 
 
 def _learner(setting: Setting, trial: Trial, number: int) -> OneByteLearner:
-    spec, run = setting.with_step_size(trial.step_size), _run_of(trial)
+    spec, run = setting.with_step_size(trial.step_size), _run_id(trial)
     task = build_one_byte_task(
         spec,
         setting.text,
@@ -195,16 +200,17 @@ def _learner(setting: Setting, trial: Trial, number: int) -> OneByteLearner:
     return OneByteLearner(spec, task, run=run, base=setting.base)
 
 
-def _by_floats(setting: Setting, trial: Trial) -> Course:
-    """MeZO (arXiv 2305.17333) in fp32, on its own: normal directions, the slope as it is, weights as they come out.
+def _run_mezo(setting: Setting, trial: Trial) -> Course:
+    """Run an independent fp32 implementation of MeZO (arXiv 2305.17333), with Gaussian directions and no
+    quantization.
 
-    Of the product it has the model, the minibatches and the measure.
+    It shares only the model, the minibatches and the evaluation with one-byte mode.
     """
     assert trial.nodes == 1
     task = build_one_byte_task(
         setting.spec,
         setting.text,
-        run=_run_of(trial),
+        run=_run_id(trial),
         peer=_peer(0),
         part=(1, 1),
         device="cpu",
@@ -214,57 +220,57 @@ def _by_floats(setting: Setting, trial: Trial) -> Course:
     assert isinstance(spec, OneByteSpec)
     parameters = dict(task.model.named_parameters())
     weights = torch.cat([setting.base[name].flatten() for name in parameters])
-    place = weights.clone()
-    for name, view in _views(parameters, place).items():
+    perturbed = weights.clone()
+    for name, view in _views(parameters, perturbed).items():
         parameters[name].requires_grad_(False)
         parameters[name].data = view
     generator = normals(trial)
 
     @torch.no_grad()
     def loss_at(direction: Tensor, distance: float) -> float:
-        torch.add(weights, direction, alpha=distance, out=place)
+        torch.add(weights, direction, alpha=distance, out=perturbed)
         return F.cross_entropy(task.model(inputs).flatten(0, -2), targets.flatten()).item()
 
-    def evaluated() -> float:
+    def evaluate() -> float:
         return held_out_loss(task, _views(parameters, weights), None)
 
-    steps, losses = [0], [evaluated()]
+    steps, losses = [0], [evaluate()]
     for step in range(trial.steps):
         inputs, targets = task.batch(step)
-        moved = torch.zeros_like(weights)
+        update = torch.zeros_like(weights)
         for _ in range(spec.probes):
             direction = torch.randn(weights.shape, generator=generator)
             slope = (loss_at(direction, spec.epsilon) - loss_at(direction, -spec.epsilon)) / (
                 2 * spec.epsilon
             )
-            moved.add_(direction, alpha=slope)
-        weights.sub_(moved, alpha=trial.step_size)
+            update.add_(direction, alpha=slope)
+        weights.sub_(update, alpha=trial.step_size)
         if (step + 1) % trial.every == 0:
             steps.append(step + 1)
-            losses.append(evaluated())
+            losses.append(evaluate())
     return Course(steps=steps, losses=losses)
 
 
 def normals(trial: Trial) -> torch.Generator:
-    """What all normal directions of a trial are drawn from, one after the other.
+    """Return the generator for all Gaussian directions of a trial.
 
-    Not seeded anew for each of them: of a seed torch uses the low 32 bits on the CPU, so with the number of the step
-    there and that of the trial above it, all trials would have the same directions.
+    It is seeded once, not per direction. On the CPU, torch uses only the low 32 bits of a seed, so a seed
+    with the step in the low bits and the trial above them would give every trial the same directions.
     """
-    return torch.Generator().manual_seed(int.from_bytes(_run_of(trial)[:4], "little"))
+    return torch.Generator().manual_seed(int.from_bytes(_run_id(trial)[:4], "little"))
 
 
 def _views(parameters: Mapping[str, Tensor], flat: Tensor) -> dict[str, Tensor]:
-    """The tensors in ``flat``, which has them one after the other."""
-    cut = torch.split(flat, [parameter.numel() for parameter in parameters.values()])
+    """Split ``flat`` into views with the names and shapes of ``parameters``."""
+    parts = torch.split(flat, [parameter.numel() for parameter in parameters.values()])
     return {
         name: part.view(parameter.shape)
-        for (name, parameter), part in zip(parameters.items(), cut, strict=True)
+        for (name, parameter), part in zip(parameters.items(), parts, strict=True)
     }
 
 
-def _run_of(trial: Trial) -> bytes:
-    """Decides batches and directions: the seed alone does, so that trials of one seed differ in nothing else."""
+def _run_id(trial: Trial) -> bytes:
+    """Return the run ID, which determines batches and directions. It depends only on the seed, to pair trials."""
     return blake3(f"one-byte learning {trial.seed}".encode()).digest()
 
 

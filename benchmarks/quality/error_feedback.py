@@ -1,10 +1,10 @@
-"""What a lossy codec left out is not lost: it is added to what is sent next.
+"""Reference implementation of error feedback (Seide et al., Interspeech 2014).
 
-Owns error feedback (Seide et al., Interspeech 2014): without it a codec that
-leaves values out never sends small ones, however long they last. What is owed belongs to one sender and one broadcast,
-the same bytes to everybody; whether they arrived the caller knows, who then keeps what is owed after or before.
-This is the plain form, for swarms that are worked out without nodes; ``training.outer.partition_sums`` does the
-same in place.
+The error of a lossy codec is added to the next message. Otherwise, a sparsifying codec would never send small
+values, however long they persist. A residual belongs to one sender that broadcasts the same bytes to all
+peers. The caller keeps the new residual if the message arrived, and the old one if it did not.
+
+Benchmarks without nodes use this version. ``training.outer.partition_sums`` does the same in place.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from gossamer.training.kernels import Values, without
 
 
 class Told(NamedTuple):
-    """What was sent, what it says to whoever decodes it, and what is owed once it has arrived."""
+    """The encoded bytes, their decoded values, and the residual to keep once they have been delivered."""
 
     data: bytes
     values: Values
@@ -26,12 +26,12 @@ class Told(NamedTuple):
 
 
 def encode_with(codec: Codec, values: Tensor, owed: Tensor) -> Told:
-    """Encode ``values`` together with what is ``owed``; all flat fp32.
+    """Encode ``values`` plus the residual. Both are flat fp32 tensors, and neither is modified.
 
-    Raises NotFinite where the codec does. Changes none of its inputs.
+    Raises NotFinite if the codec does.
     """
-    due = values + owed
-    data = codec.encode(due)
-    packed = codec.packed(data, len(due))
-    told = codec.decode(data, len(due)) if packed is None else packed
-    return Told(data, told, without(due, told, out=due))
+    corrected = values + owed
+    data = codec.encode(corrected)
+    packed = codec.packed(data, len(corrected))
+    decoded = codec.decode(data, len(corrected)) if packed is None else packed
+    return Told(data, decoded, without(corrected, decoded, out=corrected))

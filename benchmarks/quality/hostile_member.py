@@ -1,8 +1,9 @@
-"""What one hostile member of eight does to what a swarm learns.
+"""Measure how much one Byzantine member out of eight harms a swarm's loss.
 
-Real nodes with their trainer, in virtual time over home links, on the standard library. The eighth joins like anybody,
-trains, and turns round what it tells, about as large as the bounds on size let through: its contributions to merges in
-a run of the default spec, its snapshots in one that mixes by pulls. The measure is the same swarm, its eighth honest.
+Real nodes train on the standard library's source in the simulator, over home links. The eighth joins and
+trains normally, but negates what it sends and scales it to just below the norm limit. It attacks its merge
+contributions in a default run, and its snapshots in a run with exchanges. The baseline is the same swarm with
+an honest eighth member.
 
 Usage: python -m benchmarks.quality.hostile_member
 """
@@ -45,27 +46,25 @@ PULLS: dict[str, Any] = {
     },
     "exchange": {"every_steps": EVERY_STEPS},
 }
-"""Two members are asked at a time, and the whole swarm merges half-way and at the end."""
+"""Each exchange pulls from two members, and the whole swarm merges halfway and at the end."""
 ATTACKS = (("turned-inputs", by_default()), ("turned-fragments", PULLS))
 
 
 @dataclass(slots=True)
-class Outcome:
-    """What a swarm came to."""
-
+class AttackResult:
     loss: float
-    """Of the merged model, held out."""
+    """Held-out loss of the merged model."""
     rounds: int | None
-    """Of merges or exchanges, until somebody had told of the liar's offence; None: nobody did."""
+    """Merges or exchanges until an honest node reported the attacker, or None if none did."""
 
 
-def train(spec: RunSpec, corpus: Corpus, attack: str | None) -> Outcome:
-    """One run, with a liar or without."""
+def train(spec: RunSpec, corpus: Corpus, attack: str | None) -> AttackResult:
+    """Train one swarm. If ``attack`` is None, all members are honest."""
     with deterministic_scheduling(spec.seed):
         return trio.run(_train, spec, corpus, attack, clock=SimClock())
 
 
-async def _train(spec: RunSpec, corpus: Corpus, attack: str | None) -> Outcome:
+async def _train(spec: RunSpec, corpus: Corpus, attack: str | None) -> AttackResult:
     trial = Trial(spec=spec, nodes=MEMBERS)
 
     def learner(machine: Machine) -> Learner:
@@ -84,30 +83,30 @@ async def _train(spec: RunSpec, corpus: Corpus, attack: str | None) -> Outcome:
         last = world.machines[-1]
         if attack is not None:
             last.spoil = ATTACKERS[attack].spoil
-        outcome = await _watched(world, last, None if attack is None else ATTACKERS[attack].refused_as)
+        outcome = await _run_and_watch(world, last, None if attack is None else ATTACKERS[attack].refused_as)
         nursery.cancel_scope.cancel()
     return outcome
 
 
-async def _watched(world: World, liar: Machine, offence: str | None) -> Outcome:
+async def _run_and_watch(world: World, attacker: Machine, offence: str | None) -> AttackResult:
     nodes = [node for node in await world.start_all() if isinstance(node, GossipNode)]
-    honest = [node for node in nodes if node.local != liar.peer]
+    honest = [node for node in nodes if node.local != attacker.peer]
     rounds: int | None = None
     while not all(node.phase == "finished" for node in honest):
         await trio.sleep(STEP_S)
-        if offence is None or rounds is not None or not isinstance(liar.node, GossipNode):
+        if offence is None or rounds is not None or not isinstance(attacker.node, GossipNode):
             continue
-        if any(node.ledger.last_problem(liar.peer).startswith(offence) for node in honest):
-            rounds = liar.node.trainer.step // world.spec.exchange.every_steps
+        if any(node.ledger.last_problem(attacker.peer).startswith(offence) for node in honest):
+            rounds = attacker.node.trainer.step // world.spec.exchange.every_steps
     anchor = honest[0].merge_host.anchor
     assert anchor is not None
     trainer = honest[0].trainer
     assert isinstance(trainer, Examined)
-    return Outcome(trainer.examine(anchor), rounds)
+    return AttackResult(trainer.examine(anchor), rounds)
 
 
 def main() -> None:
-    """Train the four swarms and print what became of them."""
+    """Train both runs with and without the attacker, and print the results."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     torch.set_num_threads(1)
     corpus = Corpus.load("stdlib", None)
@@ -117,11 +116,14 @@ def main() -> None:
         clean, attacked = train(spec, corpus, None), train(spec, corpus, attack)
         rounds = float("inf") if attacked.rounds is None else float(attacked.rounds)
         figures += [
-            Figure(f"{attack}: held-out loss without it", "nats", (clean.loss,)),
+            Figure(f"{attack}: held-out loss without the attacker", "nats", (clean.loss,)),
             Figure(
-                f"{attack}: with it, as a multiple", "", (attacked.loss / clean.loss,), at_most=LOSS_RATIO_MAX
+                f"{attack}: loss ratio with the attacker",
+                "",
+                (attacked.loss / clean.loss,),
+                at_most=LOSS_RATIO_MAX,
             ),
-            Figure(f"{attack}: rounds until it was named", "", (rounds,), at_most=ROUNDS_MAX),
+            Figure(f"{attack}: rounds until detection", "", (rounds,), at_most=ROUNDS_MAX),
         ]
         for figure in figures[-3:]:
             print(figure.line(), flush=True)

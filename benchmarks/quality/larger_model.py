@@ -1,12 +1,11 @@
-"""Whether methods stand in the same order with a larger model, on tokens: writes a table of docs/QUALITY.md.
+"""Check that the methods rank the same with a larger, tokenized model, and write the table to docs/QUALITY.md.
 
     python -m benchmarks.quality.larger_model [--seeds N] [--steps N] [--set KEY=VALUE ...] [--page FILE]
 
-Four nodes train a GPT-2 of 10 million parameters, which begins with nothing, on the sources of Python's standard
-library, in tokens that are chosen on them. Swarms are the product's nodes in the simulator, over home links;
-data-parallel training takes the mean of the same four batches at every step. Results are stored in
-docs/quality/larger-model.jsonl (``benchmarks.stored_results``). Exit code 1 where the methods stand in
-another order than with the small model.
+Four nodes train a GPT-2 with 10 million parameters from scratch on the source of Python's standard library, with a
+tokenizer trained on the same text. Swarms run in the simulator over home links. The data-parallel baseline averages
+the same four batches at every step. Results are stored in docs/quality/larger-model.jsonl
+(``benchmarks.stored_results``). The exit code is 1 if the ranking differs from that of the small model.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from benchmarks.quality.spec import base_spec, shortened
 from benchmarks.quality.trials import LATENCY_S, LINE_BITS_PER_S
 from benchmarks.quality.untrained_model import TINY, Shape, model_folder
 from benchmarks.sim.experiments import as_markdown, replaced
-from benchmarks.stored_results import KeptRow, KeptRows, made_by, probe_digest
+from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
 from gossamer.netsim.run.comparison import Comparison, Place
 from gossamer.netsim.run.trained_swarm import Line
 from gossamer.training.data.corpus import Corpus, DataPlace
@@ -40,25 +39,26 @@ from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 from gossamer.training.spec.sections import AdamWSpec
 
 PAGE = Path("docs/QUALITY.md")
-KEPT = Path("docs/quality/larger-model.jsonl")
+RESULTS_FILE = Path("docs/quality/larger-model.jsonl")
 METHODS = (EXACT_MUON, CHOSEN, EXACT, BEFORE)
-"""From best to worst, as the small model has them."""
+"""From best to worst, as ranked with the small model."""
 NODES, STEPS, SEEDS = 4, 150, 3
 SHAPE = Shape(vocabulary=8192, context=256, width=288, layers=8, tokenizer_bytes=4 << 20)
 PROBE_STEPS, PROBE_BYTES = 12, 512 << 10
 STEP_S = 1.0
-"""What a processor takes for one. With a GPU merges as frequent would be more than a home line carries."""
+"""The step time of a CPU. At GPU speed, merges this frequent would saturate a home link."""
 WARMUP_STEPS = 30
 ADAMW_RATE = 2e-3
 BATCH = 4
-"""Of one row of tokens, most kinds of token would be met by one node alone between two merges, and thinned out in the
-average."""
+"""With one sequence per batch, most tokens would be seen by only one node between two merges, and averaging
+would dilute their updates.
+"""
 HELD_OUT_BYTES = 64 << 10
-"""Enough to tell methods apart, and measured in seconds."""
+"""Enough to separate the methods, yet evaluated in seconds."""
 
 
 class Outcome(KeptRow, frozen=True, kw_only=True):
-    """A trial that is done; its loss is held out, in nats per token."""
+    """A stored trial. The loss is held-out, in nats per token."""
 
     method: str
     seed: int
@@ -69,33 +69,36 @@ class Outcome(KeptRow, frozen=True, kw_only=True):
 
 
 def spec_of(method: Method, seed: int, steps: int, changes: Sequence[str]) -> RunSpec:
-    """That of a row: as with the small model, but for the rate of AdamW and a shorter warm-up."""
+    """Return the small model's spec for ``method``, with this model, its AdamW rate and a shorter warm-up."""
     sections: dict[str, Any] = {
         "model": {"kind": "huggingface", "context": SHAPE.context},
         "data": {"held_out_bytes": HELD_OUT_BYTES},
         "train": {"batch": BATCH},
     }
     spec = base_spec(steps, seed, sections | method.changes)
-    own = [f"optimizer.warmup_steps={WARMUP_STEPS}"]
+    overrides = [f"optimizer.warmup_steps={WARMUP_STEPS}"]
     if isinstance(spec.optimizer, AdamWSpec):
-        own.append(f"optimizer.learning_rate={ADAMW_RATE}")
-    return changed(changed(spec, own), changes)
+        overrides.append(f"optimizer.learning_rate={ADAMW_RATE}")
+    return changed(changed(spec, overrides), changes)
 
 
 def data_parallel(comparison: Comparison, spec: RunSpec) -> Trainer:
-    """One model, the mean of the nodes' gradients at every step."""
+    """Train one model on the mean of the nodes' gradients at every step."""
     spec = comparison.based(spec)
-    each = [comparison.trainer(spec, number) for number in range(NODES)]
-    together = cast(Task, Together([node.task for node in each]))
-    summed = changed(spec, [f"train.accumulate={NODES}"])
+    nodes = [comparison.trainer(spec, number) for number in range(NODES)]
+    combined = cast(Task, Together([node.task for node in nodes]))
+    accumulating = changed(spec, [f"train.accumulate={NODES}"])
     place = DataPlace(None)
-    trainer = Trainer(summed, place, run=run_id(spec), peer="", part=None, device="cpu", task=together)
+    trainer = Trainer(accumulating, place, run=run_id(spec), peer="", part=None, device="cpu", task=combined)
     trainer.run_slice(spec.train.steps)
     return trainer
 
 
-def trained(how: How, spec: RunSpec, shape: Shape, text: Path | None = None) -> tuple[float, float, int, int]:
-    """Held-out loss, bytes sent by each node, merges and parameters of a trial; ``text`` replaces the library."""
+def train(how: How, spec: RunSpec, shape: Shape, text: Path | None = None) -> tuple[float, float, int, int]:
+    """Return the held-out loss, bytes sent per node, merge count and parameter count of a trial.
+
+    If ``text`` is given, it replaces the standard library's source.
+    """
     line = Line(LINE_BITS_PER_S / 8, LATENCY_S)
     place = Place(DataPlace(text), model_folder(shape, spec.seed), NODES, line, seed=spec.seed)
     comparison = Comparison(place, spec, step_s=STEP_S)
@@ -104,34 +107,37 @@ def trained(how: How, spec: RunSpec, shape: Shape, text: Path | None = None) -> 
         step_bytes = 8 * parameters * (NODES - 1) / NODES
         steps = spec.train.steps
         return data_parallel(comparison, spec).evaluate(), steps * step_bytes, steps, parameters
-    course = comparison.swarm(how, spec, lambda steps: None)
-    return course.loss, course.bytes_per_node, course.merges, parameters
+    result = comparison.swarm(how, spec, lambda steps: None)
+    return result.loss, result.bytes_per_node, result.merges, parameters
 
 
 def probe(how: How, spec: RunSpec) -> tuple[object, ...]:
-    """A trial with a tiny model on a sample of the text, which takes minutes to tokenize whole, and the text's hash."""
+    """Run a tiny model on a sample of the text, and return its results with the hash of the full text.
+
+    Tokenizing the full text would take minutes.
+    """
     corpus = Corpus.load("stdlib", None)
     with tempfile.TemporaryDirectory() as folder:
         sample = Path(folder) / "sample.txt"
         sample.write_text(corpus.train[:PROBE_BYTES].tobytes().decode("ascii", errors="ignore"))
-        figures = trained(how, changed(spec, ['data.source="text"']), TINY, sample)
+        figures = train(how, changed(spec, ['data.source="text"']), TINY, sample)
     return *figures, blake3(corpus.train.tobytes()).digest()
 
 
 def key_of(method: Method, spec: RunSpec) -> str:
-    """The key of a stored outcome: the trial, and how a small version of it behaves."""
+    """Return the storage key: a hash of the trial and of the result of a miniature version of it."""
     small = shortened(spec, PROBE_STEPS, f"model.context={TINY.context}")
     hasher = blake3(canonical_bytes(spec) + msgspec.json.encode([method.how, SHAPE]))
     return hasher.update(probe_digest(probe, method.how, small)).hexdigest()
 
 
-def done(method: Method, spec: RunSpec, kept: KeptRows[Outcome]) -> Outcome:
-    """What a trial came to, now or before."""
+def load_or_run(method: Method, spec: RunSpec, store: KeptRows[Outcome]) -> Outcome:
+    """Return the stored result of a trial, running it first if necessary."""
     key = key_of(method, spec)
-    if (before := kept.get(key)) is not None:
-        return before
-    began_s = time.perf_counter()
-    loss, sent, merges, parameters = trained(method.how, spec, SHAPE)
+    if (stored := store.get(key)) is not None:
+        return stored
+    start_s = time.perf_counter()
+    loss, sent, merges, parameters = train(method.how, spec, SHAPE)
     outcome = Outcome(
         key=key,
         method=method.name,
@@ -141,65 +147,61 @@ def done(method: Method, spec: RunSpec, kept: KeptRows[Outcome]) -> Outcome:
         merges=merges,
         parameters=parameters,
     )
-    took_s = time.perf_counter() - began_s
+    took_s = time.perf_counter() - start_s
     print(f"{method.name}, seed {spec.seed}: {loss:.4f}, took {took_s:.0f} s", file=sys.stderr, flush=True)
-    return kept.add(outcome)
+    return store.add(outcome)
 
 
-def written(outcomes: Mapping[str, Sequence[Outcome]], steps: int) -> str:
-    """A sentence and a row for each method, best first."""
-    head = ["method", "held-out loss", "MB sent per node", "fewer than data-parallel", "merges", "seeds"]
-    exact_bytes = outcomes[EXACT.name][0].bytes_per_node
+def format_section(outcomes: Mapping[str, Sequence[Outcome]], steps: int) -> str:
+    """Return the caption and the Markdown table, sorted by loss."""
+    head = ["method", "held-out loss", "MB sent per node", "traffic reduction", "merges", "seeds"]
+    baseline_bytes = outcomes[EXACT.name][0].bytes_per_node
     lines = []
-    for name, of in sorted(outcomes.items(), key=lambda row: mean_loss(row[1])):
-        losses = [outcome.loss for outcome in of]
-        sent = statistics.fmean(outcome.bytes_per_node for outcome in of)
+    for name, results in sorted(outcomes.items(), key=lambda row: mean_loss(row[1])):
+        losses = [outcome.loss for outcome in results]
+        sent = statistics.fmean(outcome.bytes_per_node for outcome in results)
         lines.append(
             [
                 name,
-                f"{mean_loss(of):.4f} ± {(max(losses) - min(losses)) / 2:.4f}",
+                f"{mean_loss(results):.4f} ± {(max(losses) - min(losses)) / 2:.4f}",
                 f"{sent / 1e6:,.0f}",
-                f"{exact_bytes / sent:.0f} ×",
-                str(of[0].merges),
-                str(len(of)),
+                f"{baseline_bytes / sent:.0f} ×",
+                str(results[0].merges),
+                str(len(results)),
             ]
         )
     parameters = outcomes[EXACT.name][0].parameters
-    about = (
-        f"{NODES} nodes, {steps} steps of {BATCH * SHAPE.context:,} tokens a node, {parameters:,} parameters."
-    )
-    sources = made_by(outcome for of in outcomes.values() for outcome in of)
-    return f"{about} {sources}\n\n{as_markdown([head, *lines])}"
+    about = f"{NODES} nodes, {steps} steps of {BATCH * SHAPE.context:,} tokens per node, {parameters:,} parameters."
+    return f"{about}\n\n{as_markdown([head, *lines])}"
 
 
 def mean_loss(outcomes: Sequence[Outcome]) -> float:
-    """Over the seeds."""
     return statistics.fmean(outcome.loss for outcome in outcomes)
 
 
 def main() -> int:
-    """Do what is missing and write the page."""
+    """Run the trials that are not stored yet, and update the page."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seeds", type=int, default=SEEDS)
     parser.add_argument("--steps", type=int, default=STEPS)
-    parser.add_argument("--methods", nargs="*", default=[], metavar="NAME", help="instead of all")
+    parser.add_argument("--methods", nargs="*", default=[], metavar="NAME", help="default: all")
     parser.add_argument("--set", nargs="*", default=[], metavar="KEY=VALUE", help="spec keys to change")
     parser.add_argument("--page", type=Path, default=PAGE)
-    parser.add_argument("--kept", type=Path, default=KEPT)
+    parser.add_argument("--kept", type=Path, default=RESULTS_FILE)
     arguments = parser.parse_args()
     set_up_process()
-    kept = KeptRows(arguments.kept, Outcome)
+    store = KeptRows(arguments.kept, Outcome)
     methods = [method for method in METHODS if not arguments.methods or method.name in arguments.methods]
     outcomes: dict[str, list[Outcome]] = {method.name: [] for method in methods}
     for seed in range(1, arguments.seeds + 1):
         for method in methods:
             spec = spec_of(method, seed, arguments.steps, arguments.set)
-            outcomes[method.name].append(done(method, spec, kept))
+            outcomes[method.name].append(load_or_run(method, spec, store))
     if EXACT.name not in outcomes:
         return 0
-    table = written(outcomes, arguments.steps)
+    table = format_section(outcomes, arguments.steps)
     print(table, flush=True)
     page = arguments.page.read_text(encoding="utf-8")
     arguments.page.write_text(replaced(page, "larger-model", table, by="make quality"), encoding="utf-8")

@@ -1,12 +1,12 @@
-"""What gossip is worth, without a network: nodes in lockstep in one process, on the product's own training code.
+"""Compare mixing rules without a network, by running Gossamer's trainers in lockstep in one process.
 
-    python benchmarks/quality/lockstep.py examples/compare.toml [--seeds 1 2 3] [--nodes 4] [--lag 0]
+    python -m benchmarks.quality.lockstep examples/compare.toml [--seeds 1 2 3] [--nodes 4] [--lag 0]
         [--set KEY=VALUE ...]
 
-For each seed it trains the nodes alone, with plain averaging and with variance-corrected averaging, the same number of
-steps on disjoint parts of the text, and prints held-out losses in nats per byte: the best node alone, and the exact
-average of all nodes at the end ("merged"). ``--lag 1`` lets nodes mix with peers' snapshots from one exchange ago, as
-on a slow network. ``--set`` tries another value of a spec key, such as ``exchange.every_steps=10``.
+For each seed, the nodes train on disjoint parts of the text three times: alone, with plain averaging, and with
+variance-corrected averaging. The output is the held-out loss in nats per byte; "merged" is the exact average of all
+nodes at the end. ``--lag 1`` mixes with snapshots that are one exchange old, as on a slow network. ``--set``
+overrides a spec key, such as ``exchange.every_steps=10``.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import argparse
 import random
 import time
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,7 @@ from gossamer.training.spec.schedules import Schedule
 
 
 def main() -> None:
-    """Print one line per seed and the margins over all of them."""
+    """Print one line per seed, then the smallest margins."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -49,9 +50,9 @@ def main() -> None:
     over_alone, over_plain = [], []
     for seed in arguments.seeds:
         spec = changed(load_run_spec(arguments.spec), [*arguments.set, f"seed={seed}"])
-        began_s = time.perf_counter()
+        start_s = time.perf_counter()
         alone, _ = swarm(spec, None, corpus, arguments.nodes, arguments.lag)
-        step_ms = 1e3 * (time.perf_counter() - began_s) / (arguments.nodes * spec.train.steps)
+        step_ms = 1e3 * (time.perf_counter() - start_s) / (arguments.nodes * spec.train.steps)
         _, plain = swarm(spec, "mean", corpus, arguments.nodes, arguments.lag)
         local, corrected = swarm(spec, "variance_corrected", corpus, arguments.nodes, arguments.lag)
         over_alone.append(min(alone) - corrected)
@@ -61,12 +62,16 @@ def main() -> None:
             f"{mean(local):17.4f} {step_ms:9.1f}",
             flush=True,
         )
-    print(f"corrected merged is better than the best node alone by at least {min(over_alone):.4f} (bar 0.01)")
-    print(f"and better than plain merged by at least                       {min(over_plain):.4f} (bar 0.05)")
+    print(
+        f"smallest margin of corrected merged over the best node alone: {min(over_alone):.4f} (target 0.01)"
+    )
+    print(
+        f"smallest margin of corrected merged over plain merged:        {min(over_plain):.4f} (target 0.05)"
+    )
 
 
 def swarm(spec: RunSpec, rule: str | None, corpus: Corpus, nodes: int, lag: int) -> tuple[list[float], float]:
-    """Train ``nodes`` nodes in lockstep; held-out loss of each, and of their exact average, at the end."""
+    """Train nodes in lockstep, and return the final held-out loss of each node and of their exact average."""
     if rule is not None:
         spec = changed(spec, [f'exchange.rule="{rule}"'])
     trainers = [
@@ -90,7 +95,7 @@ def swarm(spec: RunSpec, rule: str | None, corpus: Corpus, nodes: int, lag: int)
             continue
         fragment = exchange % spec.exchange.fragments
         published.append([codec.encode(trainer.read(fragment)) for trainer in trainers])
-        # A snapshot of the same fragment is a whole cycle older for each exchange of lag.
+        # Fragments are exchanged in turn, so each unit of lag goes back one full cycle.
         age = 1 + lag * spec.exchange.fragments
         if len(published) >= age:
             exchange_once(trainers, fragment, published[-age], spec, rng)
@@ -101,7 +106,7 @@ def swarm(spec: RunSpec, rule: str | None, corpus: Corpus, nodes: int, lag: int)
 def exchange_once(
     trainers: list[Trainer], fragment: int, snapshots: list[bytes], spec: RunSpec, rng: random.Random
 ) -> None:
-    """Every node pulls ``snapshots`` of its random peers and mixes them into its live weights."""
+    """Mix the ``snapshots`` of randomly chosen peers into every node's live weights."""
     phase = Schedule.of(spec).at(trainers[0].step / spec.train.steps)
     for index, trainer in enumerate(trainers):
         own = trainer.read(fragment)
@@ -114,8 +119,8 @@ def exchange_once(
         trainer.add(fragment, mix(spec.exchange.rule, own, pulled, spans).values - own)
 
 
-def changed(spec: RunSpec, assignments: list[str]) -> RunSpec:
-    """``spec`` with dotted keys set to TOML values."""
+def changed(spec: RunSpec, assignments: Sequence[str]) -> RunSpec:
+    """Return ``spec`` with ``assignments`` applied, each a TOML line such as ``train.steps=10``."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
     for section, values in tomllib.loads("\n".join(assignments)).items():
         fields[section] = fields[section] | values if isinstance(values, dict) else values

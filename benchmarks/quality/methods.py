@@ -1,15 +1,13 @@
-"""How well swarms train over home links, method by method, on the same work: writes the tables of docs/QUALITY.md.
+"""Compare training methods on equal work over home links, and write the tables to docs/QUALITY.md.
 
     python -m benchmarks.quality.methods [--tables NAME ...] [--methods NAME ...] [--seeds N] [--steps N]
         [-j N] [--page FILE]
 
-Swarms of the product's own nodes train a byte-level GPT of 0.37 M parameters on the standard library's sources in the
-simulator, every method of a table the same number of tokens from the same weights, over home links of 20 Mbit/s; exact
-data-parallel training stands beside them. Results are stored in docs/quality/outcomes.jsonl
-(``benchmarks.stored_results``), so an interrupted run resumes. Trials run beside each other, one on each core.
-Exit code 1 where the default misses its bar.
-
-Relies on: ``benchmarks.quality.swarms`` for the trials, which come to the same wherever they run.
+Simulated swarms train a byte-level GPT with 0.37M parameters on the standard library's source, over 20 Mbit/s links.
+All methods in a table start from the same weights and see the same number of tokens. The baseline is exact
+data-parallel training. Trials are deterministic and run in parallel, one per core. Results are stored in
+docs/quality/outcomes.jsonl (``benchmarks.stored_results``), so an interrupted run resumes. The exit code is 1 if a
+method misses its target.
 """
 
 from __future__ import annotations
@@ -39,13 +37,13 @@ from benchmarks.quality.spec import TINY_GPT, base_spec, shortened
 from benchmarks.quality.swarms import swarm
 from benchmarks.quality.trials import Outcome, Trial, alone, data_parallel, started_at
 from benchmarks.sim.experiments import as_markdown, replaced
-from benchmarks.stored_results import KeptRow, KeptRows, made_by, probe_digest
+from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import canonical_bytes
 
 PAGE = Path("docs/QUALITY.md")
-KEPT = Path("docs/quality/outcomes.jsonl")
+RESULTS_FILE = Path("docs/quality/outcomes.jsonl")
 BASELINE = "data-parallel"
 DEFAULT = "the default"
 MUON = "data-parallel, Muon"
@@ -57,18 +55,18 @@ How = Literal["swarm", "data-parallel", "alone"]
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """A row: a name, what it changes in the spec, and how it is trained."""
+    """A table row: its name, its overrides of the spec, and its training mode."""
 
     name: str
     changes: dict[str, Any] = field(default_factory=dict)
     how: How = "swarm"
     steps: int | None = None
-    """Where they are others than the table's."""
+    """Overrides the table's step count."""
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A comparison: who trains what for how long, and what the default has to come to in it."""
+    """A comparison of methods on the same work, with optional targets for one of them."""
 
     name: str
     methods: tuple[Method, ...]
@@ -77,21 +75,23 @@ class Table:
     steps: int
     start_step: int = 0
     seeds: int = 3
-    judged: str = DEFAULT
-    """The method that has to come to something."""
-    over_percent_max: Mapping[str, float] = field(default_factory=dict)
-    """Of that one, over ways of data-parallel training, held-out loss against held-out loss."""
-    fewer_times_min: float | None = None
-    """By how many times fewer bytes it sends."""
+    target_method: str = DEFAULT
+    """The method that must meet the targets."""
+    gap_percent_max: Mapping[str, float] = field(default_factory=dict)
+    """The largest allowed gap in held-out loss to each named data-parallel baseline, in percent."""
+    traffic_reduction_min: float | None = None
+    """The smallest allowed ratio of the baseline's traffic to the method's."""
+    omitted_rows: tuple[str, ...] = ()
+    """Methods that are plotted but left out of the page's table, because another table has their rows."""
 
 
 def every(steps: int, **more: Any) -> dict[str, Any]:
-    """A merge every so many steps."""
+    """Return the spec overrides for a merge every ``steps`` steps."""
     return {"schedule": {"preset": "every"}, "exchange": {"every_steps": steps}} | more
 
 
 def by_default() -> dict[str, Any]:
-    """What ``gossamer train new`` writes of steps and merges."""
+    """Return the optimizer and merge sections that ``gossamer train new`` writes."""
     chosen = msgspec.to_builtins(default_run("chosen"))
     return {section: chosen[section] for section in ("optimizer", "schedule", "exchange", "outer")}
 
@@ -105,11 +105,11 @@ EXACT_MUON = Method(
     },
     how="data-parallel",
 )
-"""At its own best rates, which are not those of a swarm."""
+"""Uses the best hyperparameters for data-parallel training, which differ from those for a swarm."""
 CHOSEN = Method(DEFAULT, by_default())
 BEFORE = Method("AdamW, H = 30, E3M0", every(30, outer=DILOCO | {"warmup": 0.3, "wire": "e3m0"}))
-"""The best of those with AdamW."""
-HALF = Method("the default, half as long", by_default(), steps=960)
+"""The best method with AdamW as the inner optimizer."""
+HALF_LENGTH = Method("the default, half as long", by_default(), steps=960)
 FROM_SCRATCH = (
     EXACT,
     CHOSEN,
@@ -152,17 +152,17 @@ TABLES = (
         nodes=8,
         batch=4,
         steps=1000,
-        over_percent_max={BASELINE: 0.0},
-        fewer_times_min=100.0,
+        gap_percent_max={BASELINE: 0.0},
+        traffic_reduction_min=100.0,
     ),
     Table(
         "four-nodes",
-        (EXACT, EXACT_MUON, CHOSEN, HALF, BEFORE),
+        (EXACT, EXACT_MUON, CHOSEN, HALF_LENGTH, BEFORE),
         nodes=4,
         batch=8,
         steps=2000,
-        over_percent_max={BASELINE: -5.0, MUON: 10.0},
-        fewer_times_min=100.0,
+        gap_percent_max={BASELINE: -5.0, MUON: 10.0},
+        traffic_reduction_min=100.0,
     ),
     Table(
         "common-start",
@@ -171,17 +171,15 @@ TABLES = (
         batch=8,
         steps=2000,
         start_step=1000,
-        judged=BEFORE.name,
-        over_percent_max={BASELINE: 0.5},
-        fewer_times_min=200.0,
+        target_method=BEFORE.name,
+        gap_percent_max={BASELINE: 0.5},
+        traffic_reduction_min=200.0,
     ),
-    Table("methods", FROM_SCRATCH, nodes=8, batch=4, steps=1000, seeds=2),
+    Table("methods", FROM_SCRATCH, nodes=8, batch=4, steps=1000, seeds=2, omitted_rows=(BASELINE, DEFAULT)),
 )
 
 
 class Done(KeptRow, frozen=True, kw_only=True):
-    """A trial that is done."""
-
     table: str
     method: str
     seed: int
@@ -189,26 +187,19 @@ class Done(KeptRow, frozen=True, kw_only=True):
 
 
 def trials_of(table: Table) -> list[tuple[Table, Method, int]]:
-    """Every method with every seed."""
+    """Return every combination of the table's methods and seeds."""
     return [(table, method, seed) for method in table.methods for seed in range(1, table.seeds + 1)]
 
 
-def kept_of(table: Table, kept: KeptRows[Done]) -> list[Done]:
-    """Those of them that are done."""
-    keys = [digest(trial_of(*trial), trial[1].how) for trial in trials_of(table)]
-    return [row for key in keys if (row := kept.get(key)) is not None]
-
-
 def trial_of(table: Table, method: Method, seed: int) -> Trial:
-    """What one row of one seed is made of."""
     spec = base_spec(method.steps or table.steps, seed, {"train": {"batch": table.batch}} | method.changes)
-    # All steps of data-parallel training are taken once, wherever the comparison begins.
+    # The baseline always runs from step 0, so tables with different starting points share one run.
     start_step = 0 if method.how == "data-parallel" else table.start_step
     return Trial(spec=spec, nodes=table.nodes, start_step=start_step)
 
 
 def digest(trial: Trial, how: How) -> str:
-    """The key of a stored outcome: the trial, how it is trained, and how a small version of it behaves."""
+    """Return the storage key: a hash of the trial, its mode, and the result of a miniature version of it."""
     small = Trial(
         spec=shortened(trial.spec, PROBE_STEPS, *TINY_GPT),
         nodes=PROBE_NODES,
@@ -219,7 +210,7 @@ def digest(trial: Trial, how: How) -> str:
 
 
 def probe(trial: Trial, how: How) -> tuple[float, ...]:
-    """The figures of a small trial."""
+    """Run a miniature trial and return its results as plain values."""
 
     def begin() -> bytes | None:
         if not trial.start_step:
@@ -230,34 +221,34 @@ def probe(trial: Trial, how: How) -> tuple[float, ...]:
 
 
 def done(key: str, table: Table, method: Method, seed: int) -> Done:
-    """Do one trial, and say so on stderr."""
-    trial, began_s = trial_of(table, method, seed), time.perf_counter()
+    """Run one trial and report it on stderr."""
+    trial, start_s = trial_of(table, method, seed), time.perf_counter()
     outcome = trained(trial, method.how, _text(), seed=seed, begin=partial(_start, table, trial, seed))
-    took_s = time.perf_counter() - began_s
-    told = f"{table.name}: {method.name}, seed {seed}: {outcome.loss:.4f}, took {took_s:.0f} s"
-    print(told, file=sys.stderr, flush=True)
+    took_s = time.perf_counter() - start_s
+    message = f"{table.name}: {method.name}, seed {seed}: {outcome.loss:.4f}, took {took_s:.0f} s"
+    print(message, file=sys.stderr, flush=True)
     return Done(key=key, table=table.name, method=method.name, seed=seed, outcome=outcome)
 
 
 def missing(
-    trials: Iterable[tuple[Table, Method, int]], kept: KeptRows[Done]
+    trials: Iterable[tuple[Table, Method, int]], store: KeptRows[Done]
 ) -> dict[str, tuple[Table, Method, int]]:
-    """The ``trials`` that are not stored yet, by key. A trial that several tables share appears once."""
+    """Return the ``trials`` that are not stored yet, by key. A trial that several tables share appears once."""
     by_key = {digest(trial_of(*trial), trial[1].how): trial for trial in trials}
-    return {key: trial for key, trial in by_key.items() if kept.get(key) is None}
+    return {key: trial for key, trial in by_key.items() if store.get(key) is None}
 
 
-def do(
-    trials: Iterable[tuple[Table, Method, int]], kept: KeptRows[Done], processes: ProcessPoolExecutor
+def run_missing(
+    trials: Iterable[tuple[Table, Method, int]], store: KeptRows[Done], processes: ProcessPoolExecutor
 ) -> None:
-    """Do those of ``trials`` that are missing, and keep each as soon as it is done."""
-    started = [processes.submit(done, key, *trial) for key, trial in missing(trials, kept).items()]
-    for ended in as_completed(started):
-        kept.add(ended.result())
+    """Run the ``trials`` that are not stored yet, and store each result as soon as it is ready."""
+    futures = [processes.submit(done, key, *trial) for key, trial in missing(trials, store).items()]
+    for future in as_completed(futures):
+        store.add(future.result())
 
 
 def set_up_process() -> None:
-    """Compute on one thread, and log warnings only."""
+    """Limit torch to one thread and logging to warnings."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     torch.set_num_threads(1)
 
@@ -268,33 +259,36 @@ def _text() -> Corpus:
 
 
 def measured(table: Table, method: Method, *, seed: int, kept: KeptRows[Done]) -> Outcome:
-    """What one row came to with one seed, of a trial that is done."""
+    """Return the stored result for one method and seed.
+
+    The baseline's traffic, time and merges are scaled to the steps that the table compares.
+    """
     row = kept.get(digest(trial_of(table, method, seed), method.how))
-    assert row is not None, "it is missing"
+    assert row is not None, "the trial has not been run"
     if method.how != "data-parallel":
         return row.outcome
-    whole = row.outcome
+    full_run = row.outcome
     share = 1 - table.start_step / table.steps
     return msgspec.structs.replace(
-        whole,
-        bytes_per_node=whole.bytes_per_node * share,
-        time_s=whole.time_s * share,
-        merges=round(whole.merges * share),
+        full_run,
+        bytes_per_node=full_run.bytes_per_node * share,
+        time_s=full_run.time_s * share,
+        merges=round(full_run.merges * share),
     )
 
 
-def all_measured(table: Table, method: Method, kept: KeptRows[Done]) -> Iterator[Outcome]:
-    """What one row came to with every seed that is done."""
+def outcomes_by_seed(table: Table, method: Method, store: KeptRows[Done]) -> Iterator[Outcome]:
+    """Yield a method's results for seeds 1, 2, ... until one is not stored."""
     for seed in itertools.count(1):
-        if kept.get(digest(trial_of(table, method, seed), method.how)) is None:
+        if store.get(digest(trial_of(table, method, seed), method.how)) is None:
             return
-        yield measured(table, method, seed=seed, kept=kept)
+        yield measured(table, method, seed=seed, kept=store)
 
 
 def trained(
     trial: Trial, how: How, corpus: Corpus, *, seed: int, begin: Callable[[], bytes | None]
 ) -> Outcome:
-    """What ``trial`` comes to; ``begin()`` gives the state that a swarm begins with."""
+    """Run ``trial``. For a swarm, ``begin()`` returns the initial trainer state, or None to start from scratch."""
     match how:
         case "data-parallel":
             return data_parallel(trial, corpus)[0]
@@ -305,51 +299,51 @@ def trained(
 
 
 def _start(table: Table, trial: Trial, seed: int) -> bytes | None:
-    """The state of data-parallel training that a swarm begins with; None where that is what its spec says anyway."""
+    """Return the data-parallel checkpoint that a swarm starts from, or None if it starts from scratch."""
     if not trial.start_step:
         return None
-    exact = next(method for method in table.methods if method.how == "data-parallel")
-    _, model = data_parallel(trial_of(table, exact, seed), _text(), until=trial.start_step)
+    baseline = next(method for method in table.methods if method.how == "data-parallel")
+    _, model = data_parallel(trial_of(table, baseline, seed), _text(), until=trial.start_step)
     return started_at(trial, _text(), model)
 
 
 def rows(methods: Sequence[Method], outcomes: dict[str, list[Outcome]]) -> list[list[str]]:
-    """A header and a row for each method, best loss first."""
+    """Return a header and one row per method, sorted by loss."""
     baseline = outcomes[baseline_of(outcomes)]
-    exact = statistics.fmean(outcome.loss for outcome in baseline)
-    exact_bytes = baseline[0].bytes_per_node
+    baseline_loss = statistics.fmean(outcome.loss for outcome in baseline)
+    baseline_bytes = baseline[0].bytes_per_node
     lines = []
     for method in methods:
-        of = outcomes[method.name]
-        loss = statistics.fmean(outcome.loss for outcome in of)
-        spread = max(outcome.loss for outcome in of) - min(outcome.loss for outcome in of)
-        sent = statistics.fmean(outcome.bytes_per_node for outcome in of)
+        results = outcomes[method.name]
+        loss = statistics.fmean(outcome.loss for outcome in results)
+        spread = max(outcome.loss for outcome in results) - min(outcome.loss for outcome in results)
+        sent = statistics.fmean(outcome.bytes_per_node for outcome in results)
         lines.append(
             (
                 loss,
                 [
                     method.name,
                     f"{loss:.4f} ± {spread / 2:.4f}",
-                    f"{100 * (loss / exact - 1):+.1f}",
-                    f"{statistics.fmean(outcome.local_loss for outcome in of):.4f}",
+                    f"{100 * (loss / baseline_loss - 1):+.1f}",
+                    f"{statistics.fmean(outcome.local_loss for outcome in results):.4f}",
                     f"{sent / 1e6:.1f}",
-                    f"{exact_bytes / sent:.0f} ×" if sent else "-",
-                    f"{max(outcome.peak_bytes_per_s for outcome in of) / 1e6:.2f}",
-                    f"{statistics.fmean(outcome.time_s for outcome in of):.0f}",
-                    str(of[0].merges),
-                    str(len(of)),
+                    f"{baseline_bytes / sent:.0f} ×" if sent else "-",
+                    f"{max(outcome.peak_bytes_per_s for outcome in results) / 1e6:.2f}",
+                    f"{statistics.fmean(outcome.time_s for outcome in results):.0f}",
+                    str(results[0].merges),
+                    str(len(results)),
                 ],
             )
         )
     head = [
         "method",
         "held-out loss",
-        "% over data-parallel",
-        "nodes before the last merge",
+        "% above data-parallel",
+        "local loss",
         "MB sent per node",
-        "fewer than data-parallel",
+        "traffic reduction",
         "peak MB/s",
-        "s",
+        "seconds",
         "merges",
         "seeds",
     ]
@@ -357,48 +351,52 @@ def rows(methods: Sequence[Method], outcomes: dict[str, list[Outcome]]) -> list[
 
 
 def verdict(table: Table, outcomes: dict[str, list[Outcome]]) -> tuple[bool, str]:
-    """Whether the default comes to what it has to, and a sentence that says so."""
-    if table.fewer_times_min is None or table.judged not in outcomes:
+    """Return whether the table's targets are met, and a summary for the console."""
+    if table.traffic_reduction_min is None or table.target_method not in outcomes:
         return True, ""
-    chosen = outcomes[table.judged]
+    chosen = outcomes[table.target_method]
     loss = statistics.fmean(outcome.loss for outcome in chosen)
-    over = {
+    gaps = {
         name: 100 * (loss / statistics.fmean(outcome.loss for outcome in outcomes[name]) - 1)
-        for name in table.over_percent_max
+        for name in table.gap_percent_max
         if name in outcomes
     }
     sent = statistics.fmean(outcome.bytes_per_node for outcome in chosen)
-    fewer = outcomes[baseline_of(outcomes)][0].bytes_per_node / sent
-    met = fewer >= table.fewer_times_min and all(over[name] <= table.over_percent_max[name] for name in over)
-    ends = ", ".join(
-        f"{over[name]:+.1f} % over {name} (at most {table.over_percent_max[name]:+g})" for name in over
+    reduction = outcomes[baseline_of(outcomes)][0].bytes_per_node / sent
+    met = reduction >= table.traffic_reduction_min and all(
+        gaps[name] <= table.gap_percent_max[name] for name in gaps
+    )
+    summary = ", ".join(
+        f"{gaps[name]:+.1f} % relative to {name} (at most {table.gap_percent_max[name]:+g})" for name in gaps
     )
     return met, (
-        f"**{'Shown' if met else 'Not shown'}:** {table.judged} ends {ends}, at {fewer:.0f} times fewer bytes "
-        f"(at least {table.fewer_times_min:g})."
+        f"**{'Shown' if met else 'Not shown'}:** {table.target_method} ends at {summary}, "
+        f"with {reduction:.0f} times less traffic (at least {table.traffic_reduction_min:g})."
     )
 
 
 def baseline_of(outcomes: Mapping[str, object]) -> str:
-    """What the others are compared with: the first way of data-parallel training that is there."""
+    """Return the name of the baseline: data-parallel AdamW if present, otherwise data-parallel Muon."""
     return BASELINE if BASELINE in outcomes else MUON
 
 
 def main() -> int:
-    """Run what is missing and write the page."""
+    """Run the trials that are not stored yet, and update the page."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--tables", nargs="*", default=[], metavar="NAME", help="instead of all")
-    parser.add_argument("--methods", nargs="*", default=[], metavar="NAME", help="instead of all")
-    parser.add_argument("--seeds", type=int, help="instead of each table's own")
-    parser.add_argument("--steps", type=int, help="instead of each table's own")
-    parser.add_argument("-j", "--jobs", type=int, default=os.cpu_count() or 1, help="trials at a time")
+    parser.add_argument("--tables", nargs="*", default=[], metavar="NAME", help="default: all")
+    parser.add_argument("--methods", nargs="*", default=[], metavar="NAME", help="default: all")
+    parser.add_argument("--seeds", type=int, help="override each table's seed count")
+    parser.add_argument("--steps", type=int, help="override each table's step count")
+    parser.add_argument(
+        "-j", "--jobs", type=int, default=os.cpu_count() or 1, help="trials to run in parallel"
+    )
     parser.add_argument("--page", type=Path, default=PAGE)
-    parser.add_argument("--kept", type=Path, default=KEPT)
+    parser.add_argument("--kept", type=Path, default=RESULTS_FILE)
     arguments = parser.parse_args()
     set_up_process()
-    kept, met = KeptRows(arguments.kept, Done), True
+    store, met = KeptRows(arguments.kept, Done), True
     tables = [
         replace(
             table,
@@ -414,28 +412,28 @@ def main() -> int:
         if not arguments.tables or table.name in arguments.tables
     ]
     with ProcessPoolExecutor(arguments.jobs, get_context("spawn"), set_up_process) as processes:
-        trials = [trial for own in tables for trial in trials_of(own)]
-        if left := len(missing(trials, kept)):
-            told = f"{left} trials to do, some minutes of a core each; until then {arguments.page} has the last tables"
-            print(told, file=sys.stderr, flush=True)
-        # Seed by seed, so that every method has one before any has two.
-        do(sorted(trials, key=lambda trial: trial[-1]), kept, processes)
-    for own in tables:
-        outcomes = {method.name: list(all_measured(own, method, kept)) for method in own.methods}
-        passed, sentence = verdict(own, outcomes)
+        trials = [trial for table in tables for trial in trials_of(table)]
+        if remaining := len(missing(trials, store)):
+            message = f"running {remaining} trials of a few CPU minutes each, then updating {arguments.page}"
+            print(message, file=sys.stderr, flush=True)
+        # Order by seed, so that every method gets a first result before any gets a second.
+        run_missing(sorted(trials, key=lambda trial: trial[-1]), store, processes)
+    for table in tables:
+        outcomes = {method.name: list(outcomes_by_seed(table, method, store)) for method in table.methods}
+        passed, sentence = verdict(table, outcomes)
         met = met and passed
-        shown = as_markdown(rows(own.methods, outcomes))
-        print(f"{shown}\n\n{sentence}\n", flush=True)
-        picture = arguments.page.parent / "quality" / f"{own.name}.png"
+        lines = rows(table.methods, outcomes)
+        print(f"{as_markdown(lines)}\n\n{sentence}\n", flush=True)
+        picture = arguments.page.parent / "quality" / f"{table.name}.png"
         draw(outcomes, picture, baseline=baseline_of(outcomes), default=DEFAULT)
-        part = f"{sentence}\n\n" * bool(sentence)
-        part += f"{own.nodes} nodes, {own.steps - own.start_step:,} steps"
-        part += f" from where data-parallel training has come after {own.start_step:,}" * bool(own.start_step)
-        part += f", {own.batch * 128:,} bytes of text a node and step. "
-        part += f"{made_by(kept_of(own, kept))}\n\n{shown}\n\n"
-        part += f"![{own.name}](quality/{own.name}.png)"
+        markdown = as_markdown([line for line in lines if line[0] not in table.omitted_rows])
+        part = f"{table.nodes} nodes, {table.steps - table.start_step:,} steps"
+        if table.start_step:
+            part += f" after {table.start_step:,} data-parallel steps"
+        part += f", {table.batch * 128:,} bytes of text per node and step.\n\n{markdown}\n\n"
+        part += f"![{table.name}](quality/{table.name}.png)"
         page = arguments.page.read_text(encoding="utf-8")
-        arguments.page.write_text(replaced(page, own.name, part, by="make quality"), encoding="utf-8")
+        arguments.page.write_text(replaced(page, table.name, part, by="make quality"), encoding="utf-8")
     return 0 if met else 1
 
 

@@ -1,8 +1,4 @@
-"""The picture of a table of ``benchmarks.quality.methods``: what each method learns, for the bytes and the time
-that it takes.
-
-Owns the drawing. Nothing here touches matplotlib's global state.
-"""
+"""Plot a table of ``benchmarks.quality.methods``, without using matplotlib's global state."""
 
 from __future__ import annotations
 
@@ -20,38 +16,42 @@ INCHES = (32 / 3, 4.6)
 
 
 def draw(outcomes: Mapping[str, Sequence[Outcome]], out: Path, *, baseline: str, default: str) -> None:
-    """Losses over megabytes sent, and over seconds on lines of 20 Mbit/s; bars from the best seed to the worst."""
+    """Plot loss against traffic and against time. Error bars span the best and the worst seed."""
     figure = Figure(figsize=INCHES, dpi=DPI, layout="constrained")
-    sent, took = figure.subplots(1, 2, sharey=True)
-    exact = statistics.fmean(outcome.loss for outcome in outcomes[baseline])
-    sent.set_xlabel("MB sent per node, everything included", fontsize=9)
-    took.set_xlabel("seconds over home links of 20 Mbit/s", fontsize=9)
-    for axes in (sent, took):
-        axes.axhline(exact, color="#777777", linewidth=0.9, linestyle="--")
+    traffic_axes, time_axes = figure.subplots(1, 2, sharey=True)
+    baseline_loss = statistics.fmean(outcome.loss for outcome in outcomes[baseline])
+    traffic_axes.set_xlabel("MB sent per node, everything included", fontsize=9)
+    time_axes.set_xlabel("seconds over home links of 20 Mbit/s", fontsize=9)
+    for axes in (traffic_axes, time_axes):
+        axes.axhline(baseline_loss, color="#777777", linewidth=0.9, linestyle="--")
         axes.set_xscale("log")
-        # Few numbers, whole ones, whether the axis is one decade long or three.
+        # These ticks stay few and integral whether the axis spans one decade or three.
         axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
         axes.xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
         axes.xaxis.set_minor_formatter(NullFormatter())
         axes.grid(color="#DDDDDD", linewidth=0.6)
         axes.spines[["top", "right"]].set_visible(False)
         axes.tick_params(labelsize=8)
-    sent.set_ylabel("held-out loss, nats per byte", fontsize=9)
-    for number, (name, of) in enumerate(outcomes.items()):
-        losses = [outcome.loss for outcome in of]
-        middle = statistics.fmean(losses)
-        bar = [[middle - min(losses)], [max(losses) - middle]]
-        look = {
+    traffic_axes.set_ylabel("held-out loss, nats per byte", fontsize=9)
+    for number, (name, results) in enumerate(outcomes.items()):
+        losses = [outcome.loss for outcome in results]
+        mean_loss = statistics.fmean(losses)
+        bar = [[mean_loss - min(losses)], [max(losses) - mean_loss]]
+        style = {
             "color": COLOURS[number % len(COLOURS)],
             "marker": "*" if name == default else "os^DvP"[number // len(COLOURS) % 6],
             "markersize": 12 if name == default else 6,
             "linestyle": "none",
             "label": name,
         }
-        bytes_sent = statistics.fmean(outcome.bytes_per_node for outcome in of)
+        bytes_sent = statistics.fmean(outcome.bytes_per_node for outcome in results)
         if bytes_sent:
-            sent.errorbar([bytes_sent / 1e6], [middle], yerr=bar, **look)
-        took.errorbar([statistics.fmean(outcome.time_s for outcome in of)], [middle], yerr=bar, **look)
-    figure.legend(*took.get_legend_handles_labels(), loc="outside right upper", fontsize=8, frameon=False)
+            traffic_axes.errorbar([bytes_sent / 1e6], [mean_loss], yerr=bar, **style)
+        time_axes.errorbar(
+            [statistics.fmean(outcome.time_s for outcome in results)], [mean_loss], yerr=bar, **style
+        )
+    figure.legend(
+        *time_axes.get_legend_handles_labels(), loc="outside right upper", fontsize=8, frameon=False
+    )
     out.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(out)

@@ -1,8 +1,8 @@
-"""Conversations to fine-tune a model on: questions about Python's standard library, answered by its own docstrings.
+"""Generate sample fine-tuning data: questions about Python's standard library, answered by its docstrings.
 
     python -m benchmarks.quality.python_questions FILE.jsonl
 
-Owns the choice and the form of the questions; the answers are those of the Python that runs this, about 2,200 of them.
+The docstrings come from the running interpreter and yield about 2,200 conversations.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ MODULES = """
 QUESTIONS = ("What does {} do?", "Explain {}.", "How would you describe {}?", "Tell me about {}.")
 ANSWER_CHARS_MIN, ANSWER_CHARS_MAX = 40, 600
 WHOLE_PARAGRAPHS_CHARS = 420
-"""Paragraphs are added to an answer as long as it stays below this."""
+"""Further paragraphs are added to an answer only while it stays below this length."""
 
 
 def conversations() -> list[list[dict[str, str]]]:
-    """Lists of messages, in an order that is the same every time."""
+    """Return the conversations as lists of messages, in a deterministic order."""
     answers: dict[str, str] = {}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -44,19 +44,19 @@ def conversations() -> list[list[dict[str, str]]]:
             if len(answer) >= ANSWER_CHARS_MIN:
                 answers.setdefault(answer, name)
     rng = random.Random(1)
-    found = [
+    chats = [
         [
             {"role": "user", "content": rng.choice(QUESTIONS).format(name)},
             {"role": "assistant", "content": answer},
         ]
         for answer, name in answers.items()
     ]
-    rng.shuffle(found)
-    return found
+    rng.shuffle(chats)
+    return chats
 
 
 def _documented() -> Iterator[tuple[str, str]]:
-    """Names in the standard library, and what is written about them there."""
+    """Yield the name and docstring of each module and of its public classes, functions and methods."""
     for module_name in MODULES.split():
         module = importlib.import_module(module_name)
         yield f"the module {module_name}", module.__doc__ or ""
@@ -77,7 +77,7 @@ def _methods(owner: str, kind: type) -> Iterator[tuple[str, str]]:
 
 
 def _shortened(doc: str) -> str:
-    """The first paragraphs of ``doc``, each on one line."""
+    """Return the first paragraphs of ``doc``, each on one line."""
     paragraphs = [" ".join(part.split()) for part in re.split(r"\n\s*\n", inspect.cleandoc(doc))]
     answer = paragraphs[0]
     for paragraph in paragraphs[1:]:
@@ -88,10 +88,10 @@ def _shortened(doc: str) -> str:
 
 
 def main(file: Path) -> None:
-    """Write them to ``file``, one record a line."""
-    found = conversations()
-    file.write_text("".join(json.dumps({"messages": messages}) + "\n" for messages in found))
-    print(f"{file}: {len(found):,} conversations")
+    """Write the conversations to ``file`` as JSON Lines."""
+    chats = conversations()
+    file.write_text("".join(json.dumps({"messages": messages}) + "\n" for messages in chats))
+    print(f"{file}: {len(chats):,} conversations")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""What all trials of ``benchmarks.quality.methods`` have in common: the text, the model, the optimizer.
+"""The run spec shared by all trials of ``benchmarks.quality.methods``.
 
-Owns their spec, and nothing that runs. It stands apart from the trials, so that another default does not make what is
-kept of them worthless: an outcome is kept under its own spec.
+It is independent of the default run, so changing a default does not invalidate the stored results of other methods.
 """
 
 from __future__ import annotations
@@ -31,26 +30,28 @@ learning_rate = 3e-3
 warmup_steps = 100
 beta2 = 0.99
 """
-"""369,312 parameters, and 512 bytes of text for each node and step."""
+"""369,312 parameters, and 512 bytes of text per node and step."""
 TINY_GPT = ("model.width=24", "model.context=16")
-"""The model of probes."""
+"""The model for the miniature runs that validate stored results."""
 
 
 def base_spec(steps: int, seed: int, changes: dict[str, Any]) -> RunSpec:
-    """The spec of all trials with sections changed; the same text, model and optimizer for all."""
+    """Return the shared spec with ``changes`` applied, section by section."""
     spec = parse_run_spec(BASE, origin="the benchmark")
     fields = msgspec.to_builtins(spec)
     fields["seed"] = seed
     fields["train"]["steps"] = steps
     for section, values in changes.items():
-        # A section that comes in kinds has no keys in common with another kind.
+        # A section with a ``kind`` is replaced whole, because different kinds have different keys.
         fields[section] = values if "kind" in values else fields[section] | values
     return msgspec.convert(fields, RunSpec)
 
 
 def shortened(spec: RunSpec, steps: int, *model: str) -> RunSpec:
-    """``spec`` for a probe (``benchmarks.stored_results``): one seed, few steps, several merges, these ``model``
-    settings."""
+    """Return a miniature ``spec`` for ``benchmarks.stored_results``.
+
+    It has a fixed seed, few steps, several merges, and the overrides in ``model``.
+    """
     every_steps = min(spec.exchange.every_steps, steps // 4)
     short = [f"train.steps={steps}", f"exchange.every_steps={every_steps}", "optimizer.warmup_steps=2"]
     return changed(spec, ["seed=1", "data.held_out_bytes=4096", *short, *model])

@@ -1,7 +1,6 @@
-"""The swarms of ``benchmarks.quality.methods``: one method, one seed, one setting.
+"""Run one swarm trial of ``benchmarks.quality.methods`` in the simulator.
 
-Owns how a swarm is trained in the simulator over home links. Swarms are the product's nodes with its own trainer, in
-virtual time; bytes are counted where the simulated network takes them.
+Real nodes train in virtual time over home links. Traffic is counted as it enters the simulated network.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ from gossamer.training.data.corpus import Corpus
 
 
 def swarm(trial: Trial, corpus: Corpus, *, seed: int, start: bytes | None = None) -> Outcome:
-    """Train a swarm in the simulator. ``start``: the state that all begin with, from ``quality_trials.started_at``."""
+    """Train a swarm. If given, ``start`` is the initial state of every node, from ``trials.initial_state``."""
     torch.set_num_threads(1)
-    course = train_swarm(
+    result = train_swarm(
         trial.spec,
         [
             trainer_of(Examined, trial, corpus, number, peer=machine_peer(seed, number))
@@ -28,13 +27,13 @@ def swarm(trial: Trial, corpus: Corpus, *, seed: int, start: bytes | None = None
         step_s=STEP_S,
         start=None if start is None else Start(trial.start_step, start),
     )
-    if not course.together:
-        raise RuntimeError(f"{trial.spec.name} did not end with one model of everybody's")
+    if not result.together:
+        raise RuntimeError(f"{trial.spec.name} did not end with the same model on all members")
     return Outcome(
-        loss=course.loss,
-        bytes_per_node=course.bytes_per_node,
-        peak_bytes_per_s=course.peak_bytes_per_s,
-        time_s=course.time_s,
-        merges=course.merges,
-        local_loss=course.local_loss,
+        loss=result.loss,
+        bytes_per_node=result.bytes_per_node,
+        peak_bytes_per_s=result.peak_bytes_per_s,
+        time_s=result.time_s,
+        merges=result.merges,
+        local_loss=result.local_loss,
     )

@@ -1,11 +1,8 @@
-"""What a trial of ``benchmarks.quality.methods`` is, and how it is trained without a swarm.
+"""Trial definitions for ``benchmarks.quality.methods``, and the baselines that need no swarm.
 
-Owns exact data-parallel training, every node for itself, and what a trial comes to. Nothing here takes part in a swarm,
-so that what is kept of such training outlives changes of the network. Never compares anything.
-
-Data-parallel training averages the nodes' gradients and takes one step with the product's optimizer; its bytes are
-those of a ring all-reduce in fp32, 8 d (N - 1) / N for d parameters at every step, and its time is its steps and those
-bytes on the line.
+The baselines use no networking code, so their stored results survive protocol changes. Data-parallel training
+averages the nodes' gradients and takes one step with Gossamer's optimizer. It is charged a ring all-reduce in
+fp32 per step, 8 d (N - 1) / N bytes for d parameters. Its time is the compute time plus the transfer time.
 """
 
 from __future__ import annotations
@@ -25,15 +22,15 @@ T = TypeVar("T", bound=Trainer)
 
 LATENCY_S = 0.03
 STEP_S = 0.1
-"""An inner step takes as long on every machine."""
+"""The virtual duration of an inner step on every machine."""
 LINE_BITS_PER_S = 20e6
-"""What the line of each machine carries, up and down."""
+"""Each machine's bandwidth in each direction."""
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """A swarm of ``nodes`` with this spec over home links.
+    """A run of ``nodes`` nodes over home links.
 
-    ``start_step``: all begin with the weights and the optimizer that data-parallel training has after so many steps.
+    All nodes start with the weights and optimizer state of data-parallel training after ``start_step`` steps.
     """
 
     spec: RunSpec
@@ -42,36 +39,36 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What a trial came to. ``loss`` is held out, in nats per byte; of the merged model, where there is one."""
+    """The result of a trial. ``loss`` is held-out, in nats per byte, for the merged model if there is one."""
 
     loss: float
     bytes_per_node: float
-    """Sent, everything included."""
+    """Bytes sent, including all protocol overhead."""
     peak_bytes_per_s: float
-    """By the busiest node in its busiest second."""
+    """Bytes sent by the busiest node in its busiest second."""
     time_s: float
-    """Virtual seconds, from the first step until all nodes hold the result."""
+    """Virtual seconds from the first step until all nodes hold the result."""
     merges: int
     local_loss: float
-    """Mean over the nodes, of their own models before the last merge."""
+    """The mean loss of the nodes' own models before the last merge."""
 
 
 def trainers(trial: Trial, corpus: Corpus) -> list[Trainer]:
-    """The nodes' trainers, each on its part, all from the same weights."""
+    """Create one trainer per node, each on its own part of the text."""
     return [
         trainer_of(Trainer, trial, corpus, number, peer=f"node-{number}") for number in range(trial.nodes)
     ]
 
 
 def trainer_of(kind: type[T], trial: Trial, corpus: Corpus, number: int, *, peer: str) -> T:
-    """Of the node ``number``, on its part of the text."""
+    """Create the trainer of node ``number``, on its part of the text."""
     part = (number % trial.nodes + 1, trial.nodes)
     run = run_id(trial.spec)
     return kind(trial.spec, corpus, run=run, peer=peer, part=part, device="cpu")
 
 
 def data_parallel(trial: Trial, corpus: Corpus, *, until: int | None = None) -> tuple[Outcome, Trainer]:
-    """Exact data-parallel training: one model, the mean of the nodes' gradients at every step; ``until`` some step."""
+    """Train one model on the mean of the nodes' gradients, stopping after ``until`` steps if given."""
     spec = trial.spec
     nodes = trainers(trial, corpus)
     model = nodes[0]
@@ -100,7 +97,7 @@ def data_parallel(trial: Trial, corpus: Corpus, *, until: int | None = None) -> 
 
 
 def alone(trial: Trial, corpus: Corpus) -> Outcome:
-    """Every node for itself, and nothing ever sent: the mean of what they come to."""
+    """Train every node without communication, and report their mean loss."""
     losses = []
     for node in trainers(trial, corpus):
         node.run_slice(trial.spec.train.steps)
@@ -116,9 +113,9 @@ def alone(trial: Trial, corpus: Corpus) -> Outcome:
 
 
 def started_at(trial: Trial, corpus: Corpus, model: Trainer) -> bytes:
-    """The state of a node of ``trial`` that begins where ``model`` is: its weights, its optimizer's state, its step."""
+    """Return a saved trainer state for ``trial`` with the weights, optimizer state and step of ``model``."""
     node = trainers(trial, corpus)[0]
-    assert node.layout.spans == model.layout.spans, "an optimizer's state is in the order of the layout"
+    assert node.layout.spans == model.layout.spans, "optimizer state can be copied only between equal layouts"
     for name, vector in node._vectors().items():
         vector.copy_(model._vectors()[name])
     node.step, node.tokens = model.step, model.step * model.task.batch_tokens

@@ -17,36 +17,36 @@ from gossamer.training.data.corpus import Corpus
 
 
 class Shape(NamedTuple):
-    """The size of a model, which has as many attention heads as layers."""
+    """The dimensions of a model. It has as many attention heads as layers."""
 
     vocabulary: int
     context: int
     width: int
     layers: int
     tokenizer_bytes: int
-    """How much text the tokenizer is trained on."""
+    """The amount of text that the tokenizer is trained on."""
 
 
 TINY = Shape(vocabulary=512, context=64, width=32, layers=2, tokenizer_bytes=64 << 10)
-"""The model of probes (``benchmarks.stored_results``)."""
+"""The model for the miniature runs that validate stored results."""
 
 
 @cache
 def model_folder(shape: Shape, seed: int) -> Path:
-    """A temporary folder with the model and its tokenizer, as ``save_pretrained`` writes them."""
+    """Save the model and its tokenizer to a temporary folder, which is removed at exit, and return it."""
     folder = Path(tempfile.mkdtemp(prefix="gossamer-untrained-model-"))
     atexit.register(shutil.rmtree, folder)
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
-    chosen_by = trainers.BpeTrainer(
+    bpe_trainer = trainers.BpeTrainer(
         vocab_size=shape.vocabulary,
         special_tokens=["<|endoftext|>"],
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
         show_progress=False,
     )
     text = Corpus.load("stdlib", None).train[: shape.tokenizer_bytes].tobytes().decode(errors="replace")
-    tokenizer.train_from_iterator(text.splitlines(keepends=True), chosen_by)
+    tokenizer.train_from_iterator(text.splitlines(keepends=True), bpe_trainer)
     end = "<|endoftext|>"
     saved = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=end, bos_token=end)
     saved.save_pretrained(folder)

@@ -1,14 +1,11 @@
-"""In how many rounds does variance-corrected averaging come to what plain averaging ends at? Sixteen nodes in lockstep.
+"""Measure how many rounds variance-corrected averaging needs to reach the final loss of plain averaging.
 
     python -m benchmarks.quality.variance_correction [--seeds 1 2] [--nodes 16] [--steps N]
 
-The byte-level GPT of ``benchmarks.quality.methods`` on the standard library's sources: from different initial
-weights, where averages of unlike models lose variance, and from equal ones, where nothing is lost that could be
-corrected. A round is an exchange, one random peer each, every five steps. Losses are held out, in nats per byte,
-mean over the nodes: what a node has if the swarm stops now. Exit code 1 where the corrected swarm needs more than
-half the plain one's rounds from different weights; from equal ones the table says what comes of it, and no bar holds.
-
-Relies on ``benchmarks.quality.lockstep`` for one exchange without a network.
+Nodes train the GPT of ``benchmarks.quality.methods`` in lockstep. In each round they take five steps and mix with one
+random peer. They start once from different weights, where averaging loses variance, and once from equal weights,
+where it does not. The loss is the mean held-out loss of the nodes' own models, in nats per byte. The exit code is 1
+if, from different weights, correction needs more than half the rounds. There is no target for equal weights.
 """
 
 from __future__ import annotations
@@ -34,29 +31,27 @@ from gossamer.training.spec.sections import MixingRuleName
 
 EVERY_STEPS = 5
 MEASURED_EVERY = 6
-"""Rounds between two measurements."""
+"""Rounds between evaluations."""
 MEASURED_BYTES = 16_384
-"""Of held-out text, for each node and measurement."""
+"""Held-out bytes per node and evaluation."""
 SHARE_OF_ROUNDS_MAX = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
-    """One swarm over its rounds."""
-
+class LossCurve:
     rounds: tuple[int, ...]
     losses: tuple[float, ...]
-    """Mean over the nodes, after so many rounds."""
+    """The mean over the nodes after each of ``rounds``."""
     merged: float
-    """Of the exact average of all nodes at the end."""
+    """The loss of the exact average of all nodes at the end."""
 
     def reaches(self, loss: float) -> int | None:
-        """The first measured round at or below ``loss``."""
-        return next((at for at, own in zip(self.rounds, self.losses, strict=True) if own <= loss), None)
+        """Return the first evaluated round with a loss of at most ``loss``, or None."""
+        return next((at for at, value in zip(self.rounds, self.losses, strict=True) if value <= loss), None)
 
 
-def course(spec: RunSpec, rule: MixingRuleName, corpus: Corpus, nodes: int) -> Course:
-    """Train a swarm in lockstep by ``rule``."""
+def train(spec: RunSpec, rule: MixingRuleName, corpus: Corpus, nodes: int) -> LossCurve:
+    """Train a swarm in lockstep with the mixing rule ``rule``."""
     spec = changed(spec, [f'exchange.rule="{rule}"'])
     swarm = trainers(Trial(spec=spec, nodes=nodes), corpus)
     rng = random.Random(spec.seed)
@@ -69,13 +64,12 @@ def course(spec: RunSpec, rule: MixingRuleName, corpus: Corpus, nodes: int) -> C
         exchange_once(swarm, 0, [codec.encode(trainer.read(0)) for trainer in swarm], spec, rng)
         if round_ % MEASURED_EVERY == 0 or round_ == total:
             rounds.append(round_)
-            losses.append(statistics.fmean(own.evaluate(bytes_max=MEASURED_BYTES) for own in swarm))
+            losses.append(statistics.fmean(node.evaluate(bytes_max=MEASURED_BYTES) for node in swarm))
     average = weighted_average([(trainer.read(), trainer.tokens) for trainer in swarm])
-    return Course(tuple(rounds), tuple(losses), swarm[0].evaluate(average, bytes_max=MEASURED_BYTES))
+    return LossCurve(tuple(rounds), tuple(losses), swarm[0].evaluate(average, bytes_max=MEASURED_BYTES))
 
 
 def main() -> int:
-    """Run all seeds, both beginnings, both rules; print the table."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -93,31 +87,30 @@ def main() -> int:
                 [f'init="{init}"', 'schedule.preset="constant"'],
             )
             plain, corrected = (
-                course(spec, rule, corpus, arguments.nodes) for rule in ("mean", "variance_corrected")
+                train(spec, rule, corpus, arguments.nodes) for rule in ("mean", "variance_corrected")
             )
             rows.append(row(init, seed, plain, corrected))
             print(" | ".join(rows[-1]), file=sys.stderr, flush=True)
             reached = corrected.reaches(plain.losses[-1])
             if init == "per-peer":
                 met = met and reached is not None and reached <= SHARE_OF_ROUNDS_MAX * plain.rounds[-1]
-    print(as_markdown([HEAD, *rows]))
+    print(as_markdown([HEADER, *rows]))
     return 0 if met else 1
 
 
-HEAD = [
+HEADER = [
     "initial weights",
     "seed",
-    "plain mean, its rounds",
-    "its loss then",
-    "corrected there after",
-    "share of the rounds",
-    "corrected, loss at the end",
-    "averages of all: plain, corrected",
+    "rounds",
+    "final loss, plain",
+    "rounds to match it, corrected",
+    "fraction of rounds",
+    "final loss, corrected",
+    "merged loss: plain, corrected",
 ]
 
 
-def row(init: str, seed: int, plain: Course, corrected: Course) -> Sequence[str]:
-    """One line of the table."""
+def row(init: str, seed: int, plain: LossCurve, corrected: LossCurve) -> Sequence[str]:
     reached = corrected.reaches(plain.losses[-1])
     return [
         {"per-peer": "different", "shared": "equal"}[init],
