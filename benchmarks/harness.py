@@ -51,6 +51,6 @@ def ratios(subject: Sequence[float], baseline: Sequence[float]) -> tuple[float, 
     return tuple(mine / theirs for mine, theirs in zip(subject, baseline, strict=True))
 
 
-def lost(subject: Sequence[float], baseline: Sequence[float]) -> tuple[float, ...]:
+def percent_lost(subject: Sequence[float], baseline: Sequence[float]) -> tuple[float, ...]:
     """Return the pairwise percentages by which the subject falls below the baseline."""
     return tuple(100 * (1 - ratio) for ratio in ratios(subject, baseline))

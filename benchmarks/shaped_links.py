@@ -28,7 +28,7 @@ from gossamer.node.status import NodeStatus
 PORT = 4100
 SWITCH = "gossamer-switch"
 STOP_S_MAX = 20.0
-LOOK_S = 0.1
+POLL_S = 0.1
 MERGE_S_MAX = 120.0
 
 
@@ -37,9 +37,11 @@ class NeedsRoot(GossamerError):
 
 
 @contextlib.contextmanager
-def home_lines(mbit_per_s: Sequence[float]) -> Iterator[list[Line]]:
+def shaped_hosts(mbit_per_s: Sequence[float]) -> Iterator[list[ShapedHost]]:
     """Yield one host per link rate in ``mbit_per_s``. A rate of 0 is unlimited. Raises NeedsRoot."""
-    hosts = [Line(f"gossamer-{number}", f"10.78.0.{number}") for number in range(1, len(mbit_per_s) + 1)]
+    hosts = [
+        ShapedHost(f"gossamer-{number}", f"10.78.0.{number}") for number in range(1, len(mbit_per_s) + 1)
+    ]
     namespaces = [SWITCH, *(host.space for host in hosts)]
     _delete_namespaces(namespaces)
     try:
@@ -66,7 +68,7 @@ def home_lines(mbit_per_s: Sequence[float]) -> Iterator[list[Line]]:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class ShapedHost:
     """A simulated machine: its network namespace and its IP address."""
 
     namespace: str
@@ -81,7 +83,7 @@ class Daemon:
 
     def __init__(
         self,
-        host: Line,
+        host: ShapedHost,
         folder: Path,
         arguments: Sequence[str | Path],
         *,
@@ -152,13 +154,13 @@ class Daemon:
             status = await self.status()
             if status is not None and condition(status):
                 return status
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
     async def merge_now(self) -> None:
         """Request a global merge. Raises GossamerError."""
         await ask(self._home.control_socket, "merge_now", MergeNow(), timeout_s=MERGE_S_MAX)
 
-    def told_s(self, event: str) -> float | None:
+    def first_logged_s(self, event: str) -> float | None:
         """Return the Unix time at which ``event`` was first logged, or None if it has not been."""
         for line in self._log.read_text(errors="replace").splitlines():
             with contextlib.suppress(msgspec.MsgspecError):
@@ -167,7 +169,7 @@ class Daemon:
                     return datetime.fromisoformat(entry["ts"]).timestamp()
         return None
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         return self._log.read_text(errors="replace")[-600:]
 
 

@@ -45,17 +45,17 @@ the results are measured again.
 """
 
 
-class KeptRow(msgspec.Struct, frozen=True, kw_only=True):
+class StoredRow(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     """Equal for runs that must produce the same result."""
     commit: str = ""
     """The commit that produced the row. Empty outside a git checkout."""
 
 
-R = TypeVar("R", bound=KeptRow)
+R = TypeVar("R", bound=StoredRow)
 
 
-class KeptRows(Generic[R]):
+class ResultStore(Generic[R]):
     """An append-only JSON Lines file of rows of one type, indexed by key."""
 
     def __init__(self, file: Path, row_type: type[R]) -> None:
@@ -85,7 +85,7 @@ class KeptRows(Generic[R]):
         return row
 
 
-def made_by(rows: Iterable[KeptRow]) -> str:
+def made_by(rows: Iterable[StoredRow]) -> str:
     """Return a sentence naming the commits that produced ``rows``."""
     commits = sorted({row.commit for row in rows if row.commit})
     named = " and ".join(filter(None, [", ".join(commits[:-1]), *commits[-1:]]))

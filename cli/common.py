@@ -20,7 +20,7 @@ import msgspec
 import typer
 from rich.console import Console, RenderableType
 
-from gossamer.cli.views.advice import Place
+from gossamer.cli.views.advice import CommandTarget
 
 if TYPE_CHECKING:
     from gossamer.node.home.folder import Home
@@ -66,7 +66,7 @@ NoColorFlag = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class Common:
+class CommandContext:
     """The global options, which every command accepts before or after its name."""
 
     home_path: Path | None = None
@@ -80,7 +80,9 @@ class Common:
         """The home selected by ``--home`` or the environment."""
         from gossamer.node.home.folder import Home
 
-        return replace(Home.locate(self.home_path, os.environ), typed=lambda text: self.place.typed(text))
+        return replace(
+            Home.locate(self.home_path, os.environ), adapt_commands=lambda text: self.target.adapt(text)
+        )
 
     @property
     def log_level(self) -> Literal["debug", "warning"] | None:
@@ -95,13 +97,15 @@ class Common:
         return self._console(sys.stderr, quiet=self.quiet)
 
     @property
-    def place(self) -> Place:
+    def target(self) -> CommandTarget:
         """The home that suggested commands must refer to."""
-        return Place(None if self.home_path is None else str(self.home_path), settings=self.home.config_file)
+        return CommandTarget(
+            None if self.home_path is None else str(self.home_path), settings=self.home.config_file
+        )
 
     def hint(self, text: str) -> None:
         """Print a hint on stderr, with its commands adapted to this home."""
-        self.err().print(self.place.typed(text), markup=False, soft_wrap=True)
+        self.err().print(self.target.adapt(text), markup=False, soft_wrap=True)
 
     def print(self, result: object, text: RenderableType) -> None:
         """Print ``result`` as JSON if ``--json`` was given, and ``text`` otherwise."""
@@ -112,7 +116,7 @@ class Common:
         else:
             self.out().print(text, soft_wrap=isinstance(text, str))
 
-    def ask(
+    def request(
         self,
         method: str,
         params: Params | None = None,
@@ -132,9 +136,9 @@ class Common:
 
     def warn(self, text: str) -> None:
         """Print a warning on stderr even with ``--quiet``, with its commands adapted to this home."""
-        self._console(sys.stderr).print(self.place.typed(text), markup=False, soft_wrap=True, style="yellow")
+        self._console(sys.stderr).print(self.target.adapt(text), markup=False, soft_wrap=True, style="yellow")
 
-    def working(self, doing: str) -> AbstractContextManager[None]:
+    def activity(self, description: str) -> AbstractContextManager[None]:
         """Show ``doing`` on stderr if the block takes a while, unless ``--quiet`` or ``--json`` was given."""
         from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
@@ -143,7 +147,7 @@ class Common:
 
         if self.quiet or self.json:
             return nullcontext()
-        return ACTIVITY.shown(doing, report, in_place=sys.stderr.isatty())
+        return ACTIVITY.shown(description, report, in_place=sys.stderr.isatty())
 
     def show_log(self) -> None:
         """Send log output to stderr, for commands that do slow work themselves, such as a download."""
@@ -197,12 +201,12 @@ def command(app: typer.Typer, name: str | None = None, **settings: Any) -> Calla
 
         @functools.wraps(function)
         def run(ctx: typer.Context, **values: Any) -> None:
-            before: Common = ctx.find_root().obj or Common()
+            before: CommandContext = ctx.find_root().obj or CommandContext()
             after = {parameter.name: values.pop(parameter.name) for parameter in _COMMON_PARAMETERS}
             merged = {key: value or getattr(before, key) for key, value in after.items()}
             for key, group in groups.items():
                 values[key] = group(**{field.name: values.pop(field.name) for field in fields(group)})
-            function(Common(**merged), **values)
+            function(CommandContext(**merged), **values)
 
         context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
         run.__signature__ = inspect.Signature([context, *own, *_COMMON_PARAMETERS])  # type: ignore[attr-defined]
@@ -222,4 +226,4 @@ def store_global_options(
     no_color: NoColorFlag = False,
 ) -> None:
     """Store the global options given before the command name. This is the root command's callback."""
-    ctx.obj = Common(home_path, json, quiet, debug, no_color)
+    ctx.obj = CommandContext(home_path, json, quiet, debug, no_color)

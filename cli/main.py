@@ -21,14 +21,14 @@ from rich.console import Console
 from gossamer.cli.checks import doctor
 from gossamer.cli.commands import control, node, swarms, train
 from gossamer.cli.commands import home as home_commands
-from gossamer.cli.common import Common, store_global_options
+from gossamer.cli.common import CommandContext, store_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
 from gossamer.cli.help_flags import RootGroup
 from gossamer.cli.service import commands as service_commands
 from gossamer.cli.sim import commands as sim_commands
 from gossamer.cli.sim import compare as sim_compare
 from gossamer.cli.testnet import commands as testnet
-from gossamer.cli.views.advice import Place
+from gossamer.cli.views.advice import CommandTarget
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.process.heap import use_large_pages
 
@@ -119,12 +119,12 @@ def _explain(error: BaseException, arguments: Sequence[str]) -> ExitCode:
 
 def _print_error(shown: GossamerError, code: ExitCode, arguments: Sequence[str]) -> None:
     place = _place(arguments)
-    what, why, fix = (place.typed(text) for text in (shown.what, shown.why, shown.fix))
+    what, why, fix = (place.adapt(text) for text in (shown.what, shown.why, shown.fix))
     if "--json" in arguments:
         fields = {"code": int(code), "what": what, "why": why, "fix": fix}
         sys.stderr.write(msgspec.json.encode({"error": fields}).decode() + "\n")
         return
-    console: Console = Common(no_color="--no-color" in arguments).err()
+    console: Console = CommandContext(no_color="--no-color" in arguments).err()
     for label, style, text in [
         ("error", "bold red", what),
         ("why", "bold", why),
@@ -135,15 +135,15 @@ def _print_error(shown: GossamerError, code: ExitCode, arguments: Sequence[str])
             console.print(text, markup=False, soft_wrap=True)
 
 
-def _place(arguments: Sequence[str]) -> Place:
+def _place(arguments: Sequence[str]) -> CommandTarget:
     """Return the home or testnet that the command line refers to, for use in suggested commands."""
     from gossamer.node.home.folder import Home
 
-    named = Place.named_in(arguments)
+    named = CommandTarget.from_arguments(arguments)
     if named.testnet is not None and "--parent" not in arguments:
         return named  # Each node of a testnet has its own settings file.
     home = Home.locate(Path(named.home) if named.home else None, os.environ)
-    return Place(named.home, named.testnet, home.config_file)
+    return CommandTarget(named.home, named.testnet, home.config_file)
 
 
 def _unexpected(error: BaseException) -> GossamerError:

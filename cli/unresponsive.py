@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, ask
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.folder import Home
-from gossamer.node.home.startup_marker import Starting, read_start_note
-from gossamer.node.status import WITHOUT_MODEL, NodeStatus
+from gossamer.node.home.startup_marker import StartupInfo, read_startup_marker
+from gossamer.node.status import EMPTY_STATUS, NodeStatus
 
 if TYPE_CHECKING:
-    from gossamer.cli.common import Common
+    from gossamer.cli.common import CommandContext
 
 T = TypeVar("T")
 START_WAIT_S = 1800.0
@@ -27,12 +27,12 @@ POLL_S = 0.25
 WAITING = "waiting for the node to start"
 
 
-def retry_while_starting(common: Common, request: Callable[[], T]) -> T:
+def retry_while_starting(common: CommandContext, request: Callable[[], T]) -> T:
     """Return the result of ``request``, retrying while this home's node is still starting."""
     pause = threading.Event()
     with contextlib.ExitStack() as stack:
         for attempt in range(round(START_WAIT_S / POLL_S)):
-            note = read_start_note(common.home)
+            note = read_startup_marker(common.home)
             # ``join`` asks for swarms before it starts its node, and must not wait for itself.
             if note is None or note.pid == os.getpid():
                 break
@@ -46,7 +46,7 @@ def retry_while_starting(common: Common, request: Callable[[], T]) -> T:
                     raise
                 doing = error.why if error.code == "NoDaemon" else note.doing
             if attempt == 0:
-                stack.enter_context(common.working(WAITING))
+                stack.enter_context(common.activity(WAITING))
             ACTIVITY.set(WAITING, f"{WAITING}: {doing}")
             pause.wait(POLL_S)
     return request()
@@ -55,7 +55,7 @@ def retry_while_starting(common: Common, request: Callable[[], T]) -> T:
 async def status_of(home: Home, *, timeout_s: float = 30.0) -> NodeStatus:
     """Return the status of the node in ``home``, even if it is still starting. Raises NoDaemon or ControlError."""
     # Read the startup marker first: a node removes it only after opening its control socket.
-    note = read_start_note(home)
+    note = read_startup_marker(home)
     with explain_unresponsive(home):
         try:
             return await ask(home.control_socket, "status", result_type=NodeStatus, timeout_s=timeout_s)
@@ -65,9 +65,9 @@ async def status_of(home: Home, *, timeout_s: float = 30.0) -> NodeStatus:
     return _status_from_marker(note)
 
 
-def _status_from_marker(note: Starting) -> NodeStatus:
+def _status_from_marker(note: StartupInfo) -> NodeStatus:
     return replace(
-        WITHOUT_MODEL,
+        EMPTY_STATUS,
         peer=note.peer,
         name=note.name,
         pid=note.pid,
@@ -85,13 +85,13 @@ def explain_unresponsive(home: Home) -> Iterator[None]:
         yield
     except ControlError as error:
         # Suggest kill, because ``gossamer stop`` needs the same unresponsive socket.
-        holder = home.holder() if error.code == "Timeout" else None
+        holder = home.lock_holder() if error.code == "Timeout" else None
         if holder is None:
             raise
         fix = f"wait and check its log    or kill it without a checkpoint: kill -9 {holder}"
         raise ControlError(error.code, error.what, why=error.why, fix=fix) from error
     except NoDaemon as error:
-        holder = home.holder()
+        holder = home.lock_holder()
         if holder is None:
             raise
         raise NoDaemon(

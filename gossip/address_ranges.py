@@ -11,11 +11,11 @@ import ipaddress
 from collections.abc import Iterable, Sequence
 from typing import Literal, get_args
 
-from gossamer.p2p.eviction import LOCAL, RANGES_REMEMBERED, range_of_host
+from gossamer.p2p.eviction import LOCAL, RANGE_CACHE_SIZE, range_of_host
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId
 
-NAMES = "names"
+DNS_RANGE = "names"
 
 Scope = Literal["anyone", "ipv6", "overlay", "local-network", "this-machine"]
 """The hosts that can dial an address. ``ipv6``: any host with IPv6. ``overlay``: members of an overlay network."""
@@ -26,15 +26,15 @@ OVERLAY_NETWORKS = ipaddress.ip_network("100.64.0.0/10"), ipaddress.ip_network("
 LOCAL_DOMAINS = (".local", ".lan", ".internal", ".home.arpa")
 
 
-@functools.lru_cache(maxsize=RANGES_REMEMBERED)
+@functools.lru_cache(maxsize=RANGE_CACHE_SIZE)
 def range_of(address: str) -> str:
     """Return a multiaddr's address range. All DNS names are one range, as an owner can point a name anywhere."""
     _, family, host, *_ = address.split("/")
-    return NAMES if family.startswith("dns") else range_of_host(host)
+    return DNS_RANGE if family.startswith("dns") else range_of_host(host)
 
 
-@functools.lru_cache(maxsize=RANGES_REMEMBERED)
-def is_routed(host: str) -> bool:
+@functools.lru_cache(maxsize=RANGE_CACHE_SIZE)
+def is_public_host(host: str) -> bool:
     """Return whether ``host`` is a global unicast IP address without a zone (``%eth0``), which is machine-local."""
     try:
         ip = ipaddress.ip_address(host)
@@ -43,7 +43,7 @@ def is_routed(host: str) -> bool:
     return ip.is_global and not ip.is_multicast and "%" not in host
 
 
-def best_for_strangers(addresses: Sequence[str]) -> str:
+def best_public_address(addresses: Sequence[str]) -> str:
     """Return the address at which a remote host is most likely to reach a peer. ``addresses`` must not be empty.
 
     Public addresses and DNS names are preferred, then relay circuits, then local addresses.

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from gossamer.common.buffers import Data
 
-Parts = Callable[[], Awaitable[Data]]
+PartReader = Callable[[], Awaitable[Data]]
 """Returns the next part of a file, or no bytes at the end. A part is valid only until the next call."""
 
 
@@ -32,7 +32,7 @@ class Disk(Protocol):
         be fetched again.
         """
 
-    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+    async def write_parts(self, folder: str, parts: PartReader, name: Callable[[], str]) -> None:
         """Stream a file into ``folder``, atomically and with ``sync``. Only one such write per folder may run
         at a time.
 

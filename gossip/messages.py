@@ -25,16 +25,19 @@ Count = Annotated[int, Meta(ge=0, le=2**53)]
 Label = Annotated[str, Meta(max_length=64)]
 
 
-class Message(WireMessage, frozen=True):
+class GossipMessage(WireMessage, frozen=True):
     """Base of all messages."""
 
 
-class ShardRef(Message, frozen=True):
+# --- used by several protocols ---------------------------------------------------------------------------
+
+
+class BlobRef(GossipMessage, frozen=True, tag="ShardRef"):
     """A blob's content address: the BLAKE3 digest of its canonically encoded manifest, and its size in bytes."""
 
     root: Hash
     size: Annotated[int, Meta(ge=1, le=1 << 30)]
 
 
-class Noted(Message, frozen=True):
+class Ack(GossipMessage, frozen=True, tag="Noted"):
     """Acknowledges a request."""

@@ -23,7 +23,7 @@ import trio
 from gossamer.common.errors import CallRefused
 from gossamer.p2p.transport import PeerId
 
-STANDING_MAX = 100.0
+SCORE_MAX = 100.0
 HALF_LIFE_S = 600.0
 BAN_S = 600.0
 PEERS_MAX = 4096
@@ -82,7 +82,7 @@ class _PeerScore:
     last_problem: str = ""
 
 
-class PeerLedger:
+class PeerReputation:
     """Tracks the scores of peers that have committed offences. All other peers have the full score."""
 
     def __init__(self, allowed: Collection[PeerId] = ()) -> None:
@@ -92,42 +92,42 @@ class PeerLedger:
         self._on_ban: list[Callable[[PeerId, str], None]] = []
         self.refusals: Counter[str] = Counter()
         """Offences since startup by reason, summed over all peers."""
-        self.resting = ""
+        self.pause_reason = ""
         """The user-facing reason why this node is paused, or empty if it is not."""
 
     def on_ban(self, callback: Callable[[PeerId, str], None]) -> None:
         """Register ``callback(peer, problem)`` to be called when a peer is banned. It must not block."""
         self._on_ban.append(callback)
 
-    def note(self, peer: PeerId, reason: str, detail: str = "") -> None:
+    def penalize(self, peer: PeerId, reason: str, detail: str = "") -> None:
         """Record an offence, reduce the peer's score, and ban the peer if the score reaches 0.
 
         While the peer is banned, ``reason`` and ``detail`` are sent to it in refusals.
         """
         self.refusals[reason] += 1
-        entry = self.account(peer)
+        entry = self.entry_for(peer)
         entry.lost_points += COSTS.get(reason, DEFAULT_COST)
         entry.last_problem = f"{reason}: {detail}"[:REASON_CHARS_MAX] if detail else reason
         report = log.debug if reason in ROUTINE else log.info
         report("refused", peer=peer, reason=reason, detail=detail[:REASON_CHARS_MAX])
-        if entry.lost_points >= STANDING_MAX and not self.banned(peer):
+        if entry.lost_points >= SCORE_MAX and not self.is_banned(peer):
             entry.banned_until_s = entry.updated_s + BAN_S
             log.warning("banned", peer=peer, seconds=BAN_S, problem=entry.last_problem)
             for callback in self._on_ban:
                 callback(peer, entry.last_problem)
 
-    def shuns(self, peer: PeerId) -> bool:
+    def is_blocked(self, peer: PeerId) -> bool:
         """Return whether traffic with ``peer`` is blocked, because it is banned or this node is paused."""
-        return bool(self.resting) or self.banned(peer)
+        return bool(self.pause_reason) or self.is_banned(peer)
 
-    def admit(self, peer: PeerId) -> None:
+    def check_not_blocked(self, peer: PeerId) -> None:
         """Raise CallRefused if ``peer`` is blocked. The reason is sent to the peer."""
-        if self.banned(peer):
+        if self.is_banned(peer):
             raise CallRefused("banned", f"for a while: {self.last_problem(peer)}")
-        if self.resting:
+        if self.pause_reason:
             raise CallRefused("resting", "it is in touch with nobody for now, and comes back by itself")
 
-    def banned(self, peer: PeerId) -> bool:
+    def is_banned(self, peer: PeerId) -> bool:
         """Return whether ``peer`` is serving a ban or is missing from the allow-list."""
         if not self._allows(peer):
             return True
@@ -137,11 +137,11 @@ class PeerLedger:
     def _allows(self, peer: PeerId) -> bool:
         return not self._allowed or peer in self._allowed
 
-    def standing(self, peer: PeerId) -> float:
+    def score(self, peer: PeerId) -> float:
         """Return the peer's score, from 0 (banned or about to be) to 100 (no offences)."""
         if peer not in self._scores:
-            return STANDING_MAX
-        return max(0.0, STANDING_MAX - self._decay(self._scores[peer]).lost_points)
+            return SCORE_MAX
+        return max(0.0, SCORE_MAX - self._decay(self._scores[peer]).lost_points)
 
     def last_problem(self, peer: PeerId) -> str:
         if not self._allows(peer):
@@ -152,11 +152,11 @@ class PeerLedger:
     def __len__(self) -> int:
         return len(self._scores)
 
-    def account(self, peer: PeerId) -> _PeerScore:
+    def entry_for(self, peer: PeerId) -> _PeerScore:
         """Return the up-to-date entry of ``peer``, creating it if necessary."""
         if peer not in self._scores:
             if len(self._scores) >= PEERS_MAX:
-                del self._scores[max(self._scores, key=self.standing)]
+                del self._scores[max(self._scores, key=self.score)]
             self._scores[peer] = _PeerScore(updated_s=trio.current_time())
         return self._decay(self._scores[peer])
 
@@ -164,7 +164,7 @@ class PeerLedger:
         now_s = trio.current_time()
         if entry.updated_s < entry.banned_until_s <= now_s:
             # The ban has ended, so the peer returns with half the full score.
-            entry.lost_points = STANDING_MAX / 2
+            entry.lost_points = SCORE_MAX / 2
             entry.updated_s = entry.banned_until_s
         if now_s >= entry.banned_until_s:
             entry.lost_points *= 0.5 ** ((now_s - entry.updated_s) / HALF_LIFE_S)

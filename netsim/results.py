@@ -135,7 +135,7 @@ class SeedResult(_Line, frozen=True, kw_only=True, tag="seed"):
     """Metrics by name. ``[[expect]]`` bounds them, and the final table shows them."""
 
 
-Line: TypeAlias = Header | Sample | Event | SeedResult
+ResultLine: TypeAlias = Header | Sample | Event | SeedResult
 
 
 class ResultsError(GossamerError):
@@ -146,7 +146,7 @@ def header_for(scenario_toml: str) -> Header:
     return Header(format=FORMAT, version=version("gossamer"), scenario=scenario_toml)
 
 
-def encode_line(line: Line) -> bytes:
+def encode_line(line: ResultLine) -> bytes:
     """Encode ``line`` as newline-terminated JSON. Non-finite metrics are omitted because JSON cannot hold them."""
     if isinstance(line, SeedResult):
         finite = {name: value for name, value in line.summary.items() if math.isfinite(value)}
@@ -166,7 +166,7 @@ def read_lines(path: Path) -> Iterator[Sample | Event | SeedResult]:
     yield from lines  # type: ignore[misc]
 
 
-_DECODER = msgspec.json.Decoder(Line)
+_DECODER = msgspec.json.Decoder(ResultLine)
 
 
 class _VersionHeader(msgspec.Struct):
@@ -177,7 +177,7 @@ class _VersionHeader(msgspec.Struct):
     version: str = "unknown"
 
 
-def _lines(path: Path) -> Iterator[Line]:
+def _lines(path: Path) -> Iterator[ResultLine]:
     try:
         with path.open("rb") as file:
             yield _header(path, file.readline())

@@ -24,7 +24,7 @@ NODES_MAX = 1024
 """The largest allowed swarm (``Limits.members_max``)."""
 
 DISK_BYTES = 64 << 20
-WEIGHTS_HELD = 32
+WEIGHT_COPIES = 32
 """How many copies of the weights fit on a default disk, for merge inputs, results and checkpoints."""
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
@@ -326,4 +326,6 @@ class Scenario(_Section, frozen=True, kw_only=True):
     def disk_bytes(self) -> int:
         """The capacity of each machine's disk."""
         configured = self.machines.disk_bytes
-        return max(configured, 4 * WEIGHTS_HELD * self.parameters) if configured == DISK_BYTES else configured
+        return (
+            max(configured, 4 * WEIGHT_COPIES * self.parameters) if configured == DISK_BYTES else configured
+        )

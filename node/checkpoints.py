@@ -37,7 +37,7 @@ class Checkpoint:
     state: bytes
     serial: int
     is_newest: bool
-    on: bytes | None
+    based_on: bytes | None
     """The merge that the weights are based on; None if an older release wrote the checkpoint."""
 
 
@@ -55,7 +55,7 @@ class Checkpoints:
         self,
         step: int,
         state: bytes | Iterable[Data],
-        on: bytes = b"",
+        based_on: bytes = b"",
         run: Callable[[Callable[[], Data]], Awaitable[Data]] = _run_inline,
     ) -> str:
         """Durably write ``state`` as the newest generation and return its hash.
@@ -72,7 +72,7 @@ class Checkpoints:
             return part
 
         def name() -> str:
-            return f"{serial:012d}-{step}-{hasher.hexdigest()}{'-' if on else ''}{on.hex()}.safetensors"
+            return f"{serial:012d}-{step}-{hasher.hexdigest()}{'-' if based_on else ''}{based_on.hex()}.safetensors"
 
         await self._disk.write_parts(FOLDER, lambda: run(next_part), name)
         self.step = step
@@ -97,7 +97,9 @@ class Checkpoints:
                 continue
             if blake3(state).hexdigest() == named_hash:
                 self.step = step
-                return Checkpoint(step, state, serial, is_newest=path == generations[0], on=_merge_in(path))
+                return Checkpoint(
+                    step, state, serial, is_newest=path == generations[0], based_on=_merge_in(path)
+                )
             log.warning("checkpoint damaged, trying the previous one", path=path)
         return None
 
@@ -123,7 +125,7 @@ def _merge_in(path: str) -> bytes | None:
     return None if name is None or name[4] is None else bytes.fromhex(name[4])
 
 
-def step_in(name: str) -> int | None:
+def checkpoint_step_of(name: str) -> int | None:
     """Return the step in a checkpoint's file name, or None if ``name`` is not a checkpoint."""
     generation = NAME.fullmatch(name)
     return None if generation is None else int(generation[2])

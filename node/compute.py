@@ -19,7 +19,7 @@ import outcome
 import trio
 
 T = TypeVar("T")
-Lane = Literal["train", "side"]
+Worker = Literal["train", "side"]
 """``train`` is the only writer of the live weights. ``side`` does the background work: encoding, mixing,
 hashing, sums.
 """
@@ -33,16 +33,16 @@ operation, and by default would wait 5 ms each time the event loop is busy with 
 class Compute(Protocol):
     """Runs pure, synchronous functions. Calls on the same worker run one at a time, in FIFO order."""
 
-    async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
+    async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Return ``function()``. ``cost_s`` is the virtual time that the simulator charges; production ignores it."""
 
-    def is_wanted(self, lane: Lane) -> bool:
+    def has_waiters(self, worker: Worker) -> bool:
         """Return whether more calls are queued for the worker. The running job may call this.
 
         Always False in the simulator, which charges a job's time before running it.
         """
 
-    def busy_s(self, lane: Lane) -> float:
+    def busy_s(self, worker: Worker) -> float:
         """Return how long the worker's current job has run. The job may call this. In the simulator, no time passes."""
 
     def is_loop_busy(self) -> bool:
@@ -59,22 +59,22 @@ class ThreadCompute:
 
     def __init__(self) -> None:
         sys.setswitchinterval(THREAD_SWITCH_S)
-        self._workers: dict[Lane, _WorkerThread] = {
+        self._workers: dict[Worker, _WorkerThread] = {
             "train": _WorkerThread("train"),
             "side": _WorkerThread("side"),
         }
         self._loop = _LoopWatch()
 
-    async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
+    async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Run ``function`` on the worker's thread. Cancellation waits for it, so weights are never half written."""
         trio.lowlevel.add_instrument(self._loop)  # Idempotent.
-        return await self._workers[lane].run(function)
+        return await self._workers[worker].run(function)
 
-    def is_wanted(self, lane: Lane) -> bool:
-        return self._workers[lane].is_wanted
+    def has_waiters(self, worker: Worker) -> bool:
+        return self._workers[worker].has_waiters
 
-    def busy_s(self, lane: Lane) -> float:
-        return time.perf_counter() - self._workers[lane].began_s
+    def busy_s(self, worker: Worker) -> float:
+        return time.perf_counter() - self._workers[worker].began_s
 
     def is_loop_busy(self) -> bool:
         return not self._loop.is_idle
@@ -102,7 +102,7 @@ class _WorkerThread:
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
     @property
-    def is_wanted(self) -> bool:
+    def has_waiters(self) -> bool:
         """True if a caller is waiting for this worker. Thread-safe."""
         return self._lock.statistics().tasks_waiting > 0
 

@@ -18,31 +18,31 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
-from gossamer.gossip.address_ranges import best_for_strangers, scope_of
+from gossamer.gossip.address_ranges import best_public_address, scope_of
 from gossamer.gossip.discovery.address_book import AddressBook, parse_peer_address, without_foreign_relays
-from gossamer.gossip.discovery.advert_table import ADVERT_S
+from gossamer.gossip.discovery.advert_table import ADVERT_LIFETIME_S
 from gossamer.gossip.discovery.adverts import AdvertExchange
-from gossamer.gossip.discovery.connection_manager import Links
-from gossamer.gossip.discovery.dht.client import SEEDS_MAX, DhtSearch
+from gossamer.gossip.discovery.connection_manager import ConnectionManager
+from gossamer.gossip.discovery.dht.client import SEEDS_MAX, DhtClient
 from gossamer.gossip.discovery.dht.routing_table import KEY_BYTES, run_key
-from gossamer.gossip.discovery.dht.service import Dht
+from gossamer.gossip.discovery.dht.service import DhtService
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.discovery.reachability import Reachability
-from gossamer.gossip.discovery.transient_connections import GUESTS_MAX
+from gossamer.gossip.discovery.transient_connections import INBOUND_TRANSIENT_MAX
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.anti_entropy import AntiEntropy
-from gossamer.gossip.membership.duplicate_key import KeyUse
+from gossamer.gossip.membership.duplicate_key import DuplicateKeyDetector
 from gossamer.gossip.membership.members import MemberTable
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import Message
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.messages import GossipMessage
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.runtime import ContactOptions
-from gossamer.p2p.identity.advert import ADDRESSES_MAX, Advert, Claim, sign_advert
+from gossamer.p2p.identity.advert import ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.libp2p.relay.client import split_circuit
-from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerRecord, PeerUp, Transport
+from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerInfo, PeerUp, Transport
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 
 OUT_OF_REACH_S = 30.0
@@ -77,38 +77,38 @@ class Contact(abc.ABC):
         self.local = signer.peer
         self.signer = signer
         self.transport = transport
-        self.ledger = PeerLedger(options.allowed and options.allowed | {signer.peer})
+        self.reputation = PeerReputation(options.allowed and options.allowed | {signer.peer})
         self.swarm_key = options.swarm_key
         self._about = options.advertise
         if self._about:
             self._check_open()
-        self.notices = NoticeTable(signer=signer, run=self.run_id, incarnation=incarnation, limits=limits)
+        self.registers = RegisterTable(signer=signer, run=self.run_id, incarnation=incarnation, limits=limits)
         self.members = MemberTable(local=self.local, pace=self.pace)
         self.book = AddressBook(disk, local=self.local, limits=limits, rng=rng)
         self.swarm = Swarm(
             transport=transport,
             signer=signer,
             run=self.run_id,
-            ledger=self.ledger,
+            reputation=self.reputation,
             members=self.members,
             limits=limits,
             rng=rng,
         )
-        self.links = Links(
+        self.connections = ConnectionManager(
             self.swarm,
             book=self.book,
-            notices=self.notices,
+            registers=self.registers,
             spec=canonical_bytes(spec),
             agent=options.agent,
             bootstrap=options.bootstrap,
-            guests_max=GUESTS_MAX if options.dht else 0,
+            inbound_transient_max=INBOUND_TRANSIENT_MAX if options.dht else 0,
         )
-        self.reachability = Reachability(self.swarm, links=self.links, book=self.book)
-        self.anti_entropy = AntiEntropy(self.swarm, self.notices, pace=self.pace)
+        self.reachability = Reachability(self.swarm, connections=self.connections, book=self.book)
+        self.anti_entropy = AntiEntropy(self.swarm, self.registers, pace=self.pace)
         self._bootstrap = bootstrap_records(options.bootstrap, limits)
         named = [each for record in self._bootstrap if record.peer == self.local for each in record.addresses]
-        self.key_use = KeyUse(transport, named)
-        self.notices.on_answer(self.key_use.answered)
+        self.duplicate_key = DuplicateKeyDetector(transport, named)
+        self.registers.on_conflict(self.duplicate_key.record_conflict)
         self.dht = self._build_dht(wall_time_s) if options.dht else None
         if self.dht is not None:
             self.reachability.on_change(self.dht.addresses_changed)
@@ -128,16 +128,16 @@ class Contact(abc.ABC):
     def stop(self) -> None:
         """Ask this peer to shut down, which makes ``run`` return."""
 
-    async def rest(self, why: str) -> None:
+    async def pause(self, why: str) -> None:
         """Leave the swarm gracefully and stay disconnected until ``resume``. ``why`` is shown to the user."""
-        self.links.rest(why)
-        if self.links.neighbours:
+        self.connections.pause(why)
+        if self.connections.neighbours:
             await self._say_goodbye()
-        await self.links.part_with_all("resting")
+        await self.connections.disconnect_all("resting")
 
     def resume(self) -> None:
         """Rejoin the swarm after a pause, as a machine does when it wakes from sleep."""
-        self.links.resume()
+        self.connections.resume()
 
     @abc.abstractmethod
     async def _say_goodbye(self) -> None:
@@ -145,9 +145,9 @@ class Contact(abc.ABC):
 
     def problems(self) -> list[str]:
         """Return the current problems as user-facing text, most serious first."""
-        if self.ledger.resting:
-            return [self.ledger.resting]
-        problems = (self.key_use.problem, self.links.problem, self._out_of_reach_problem())
+        if self.reputation.pause_reason:
+            return [self.reputation.pause_reason]
+        problems = (self.duplicate_key.problem, self.connections.problem, self._out_of_reach_problem())
         return [problem for problem in problems if problem]
 
     def _out_of_reach_problem(self) -> str:
@@ -167,7 +167,7 @@ class Contact(abc.ABC):
 
     def refusals(self) -> dict[str, int]:
         """Return rejection counts by reason, from both the transport and the reputation table."""
-        return dict(self.ledger.refusals + Counter(self.transport.traffic().connections_refused))
+        return dict(self.reputation.refusals + Counter(self.transport.traffic().connections_refused))
 
     @property
     def own_addresses(self) -> OwnAddresses:
@@ -182,25 +182,25 @@ class Contact(abc.ABC):
         own = [each for each in ranked if scope_of(each) in ("anyone", "ipv6")][
             :OWN_ADVERTISED_MAX
         ] or ranked[:1]
-        near = (self.book.record(peer) for peer in self.links.neighbours)
+        near = (self.book.get(peer) for peer in self.connections.neighbours)
         return [
             *(f"{address}/p2p/{self.local}" for address in own),
             *(f"{self._best_address_of(each)}/p2p/{each.peer}" for each in near if each and each.addresses),
         ]
 
-    def _best_address_of(self, neighbour: PeerRecord) -> str:
+    def _best_address_of(self, neighbour: PeerInfo) -> str:
         """Prefer a public address that we have dialled, or a relay circuit. Its other public addresses may be
         guesses.
         """
         dialled = self.transport.dialled(neighbour.peer)
         addresses = without_foreign_relays(neighbour.addresses)
         safe = [each for each in addresses if each == dialled or split_circuit(each) is not None]
-        return best_for_strangers([each for each in safe if scope_of(each) == "anyone"] or addresses)
+        return best_public_address([each for each in safe if scope_of(each) == "anyone"] or addresses)
 
     def advert(self, about: str, expires_unix_s: int) -> Advert:
         """Return a signed advert of the run. Raises GossamerError in a private swarm."""
         self._check_open()
-        claim = Claim(
+        claim = AdvertClaim(
             name=self.spec.name,
             about=about,
             run=self.run_id.hex(),
@@ -220,48 +220,48 @@ class Contact(abc.ABC):
             )
 
     @abc.abstractmethod
-    def _heard(self, author: PeerId, beat: Heartbeat) -> None:
+    def _on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         """Handle a member's newest heartbeat."""
 
-    def _keep_contact(self, nursery: trio.Nursery) -> None:
+    def _start_networking(self, nursery: trio.Nursery) -> None:
         """Start the networking tasks. Call this after loading the address book and publishing our own registers."""
-        self.notices.on_change(self._on_register_change)
-        nursery.start_soon(self.links.run)
+        self.registers.on_change(self._on_register_change)
+        nursery.start_soon(self.connections.run)
         nursery.start_soon(self.reachability.run)
         nursery.start_soon(self.anti_entropy.run)
         nursery.start_soon(self._follow_connections, self.transport.peer_events())
-        if self.key_use.named:
-            nursery.start_soon(self.key_use.visit_named)
+        if self.duplicate_key.named:
+            nursery.start_soon(self.duplicate_key.probe_addresses)
         if self.dht is not None:
             nursery.start_soon(self.dht.run)
         if self.adverts is not None:
             nursery.start_soon(self.adverts.run)
 
-    def _build_dht(self, wall_time_s: Callable[[], float]) -> Dht:
-        search = DhtSearch(
+    def _build_dht(self, wall_time_s: Callable[[], float]) -> DhtService:
+        search = DhtClient(
             transport=self.transport,
-            visits=self.links.visits,
+            transient=self.connections.transient,
             signer=self.signer,
-            ledger=self.ledger,
+            reputation=self.reputation,
             limits=self.limits,
             wall_time_s=wall_time_s,
             seeds=self._dht_seeds,
             addresses=lambda: self.transport.local.addresses[: self.limits.addresses_per_peer_max],
         )
-        return Dht(
+        return DhtService(
             self.swarm,
-            search=search,
+            client=search,
             wall_time_s=wall_time_s,
             key=run_key(self.run_id),
-            hint=partial(self.links.try_soon, source="dht"),
-            is_alone=lambda: not self.links.neighbours,
+            hint=partial(self.connections.add_hint, source="dht"),
+            is_alone=lambda: not self.connections.neighbours,
         )
 
-    def _dht_seeds(self) -> Iterator[PeerRecord]:
+    def _dht_seeds(self) -> Iterator[PeerInfo]:
         """Yield DHT bootstrap candidates, which may belong to any run. At least one is needed to join the DHT."""
         yield from self._bootstrap
-        for peer in self.links.neighbours:
-            if (record := self.book.record(peer)) is not None:
+        for peer in self.connections.neighbours:
+            if (record := self.book.get(peer)) is not None:
                 yield record
         yield from self.book.due(SEEDS_MAX, exclude=(), now_s=trio.current_time())
 
@@ -269,30 +269,30 @@ class Contact(abc.ABC):
         def own() -> Advert | None:
             if not self._about or not self.known_addresses():
                 return None
-            return self.advert(self._about, int(wall_time_s()) + ADVERT_S)
+            return self.advert(self._about, int(wall_time_s()) + ADVERT_LIFETIME_S)
 
-        def known() -> list[PeerRecord]:
-            near = [self.book.record(peer) or PeerRecord(peer, ()) for peer in self.links.neighbours]
+        def known() -> list[PeerInfo]:
+            near = [self.book.get(peer) or PeerInfo(peer, ()) for peer in self.connections.neighbours]
             return near + (
-                self.dht.search.table.closest(self.swarm.rng.randbytes(KEY_BYTES)) if self.dht else []
+                self.dht.client.table.closest(self.swarm.rng.randbytes(KEY_BYTES)) if self.dht else []
             )
 
         return AdvertExchange(
             self.swarm,
-            visits=self.links.visits,
+            transient=self.connections.transient,
             wall_time_s=wall_time_s,
             own=own,
             known=known,
         )
 
-    def _on_register_change(self, author: PeerId, kind: str, body: Message | None) -> None:
+    def _on_register_change(self, author: PeerId, kind: str, body: GossipMessage | None) -> None:
         """Pass heartbeats, however they arrived, to the member table and to the mode."""
         if kind != "heartbeat" or author == self.local:
             return
-        notice = self.notices.get(author, kind)
-        if isinstance(body, Heartbeat) and notice is not None:
-            self.members.heard(author, body, trio.current_time(), said_s=notice.sequence / 1000)
-            self._heard(author, body)
+        register = self.registers.get(author, kind)
+        if isinstance(body, Heartbeat) and register is not None:
+            self.members.record_heartbeat(author, body, trio.current_time(), sent_s=register.sequence / 1000)
+            self._on_heartbeat(author, body)
         else:
             self.members.forget(author)
 
@@ -308,10 +308,10 @@ class Contact(abc.ABC):
                 self._in_touch_s = now_s
 
 
-def bootstrap_records(bootstrap: Sequence[str], limits: Limits) -> list[PeerRecord]:
+def bootstrap_records(bootstrap: Sequence[str], limits: Limits) -> list[PeerInfo]:
     """Parse ``ADDRESS/p2p/PEER`` strings into one record per peer. Raises AddressError."""
     addresses: dict[PeerId, list[str]] = {}
     for text in dict.fromkeys(bootstrap):
         peer, address = parse_peer_address(text, chars_max=limits.address_chars_max)
         addresses.setdefault(peer, []).append(address)
-    return [PeerRecord(peer, tuple(each)) for peer, each in addresses.items()]
+    return [PeerInfo(peer, tuple(each)) for peer, each in addresses.items()]

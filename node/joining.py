@@ -24,17 +24,17 @@ from gossamer.common.errors import (
 )
 from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import scope_of, widest_scope
-from gossamer.gossip.discovery.dht.client import DhtSearch
+from gossamer.gossip.discovery.dht.client import DhtClient
 from gossamer.gossip.discovery.dht.routing_table import run_key
 from gossamer.gossip.discovery.dht.service import HINTS_MAX
 from gossamer.gossip.discovery.join_queries import fetch_spec
 from gossamer.gossip.discovery.messages import ProviderRecord
-from gossamer.gossip.discovery.transient_connections import Visits
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.discovery.transient_connections import TransientConnections
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.contact import bootstrap_records
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.libp2p.relay.client import split_circuit
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 LAN_WAIT_S = 15.0
 """How long to search the local network for a member of the run."""
@@ -47,7 +47,7 @@ PROGRESS_S = 4.0
 log = structlog.get_logger()
 
 
-class Newcomer:
+class SpecFetcher:
     """Fetches the spec of ``run``. Nothing else may be using ``transport`` yet."""
 
     def __init__(
@@ -62,13 +62,13 @@ class Newcomer:
         self._run = run
         self._transport = transport
         self._limits = limits
-        self._visits = Visits(transport, guests_max=0)
-        self._other_run_peers: list[PeerRecord] = []
-        self._search = DhtSearch(
+        self._visits = TransientConnections(transport, inbound_max=0)
+        self._other_run_peers: list[PeerInfo] = []
+        self._search = DhtClient(
             transport=transport,
-            visits=self._visits,
+            transient=self._visits,
             signer=signer,
-            ledger=PeerLedger(),
+            reputation=PeerReputation(),
             limits=limits,
             wall_time_s=wall_time_s,
             seeds=lambda: self._other_run_peers,
@@ -81,7 +81,7 @@ class Newcomer:
         """True if any peer answered, even if only to refuse the connection."""
 
     async def fetch_spec(
-        self, bootstrap: Sequence[str], found: trio.MemoryReceiveChannel[PeerRecord] | None, *, dht: bool
+        self, bootstrap: Sequence[str], lan_peers: trio.MemoryReceiveChannel[PeerInfo] | None, *, dht: bool
     ) -> tuple[bytes, str]:
         """Return the spec's canonical bytes and the full address of the first peer that supplied them.
 
@@ -89,7 +89,7 @@ class Newcomer:
         another run, and otherwise PeerUnreachable or AddressError.
         """
         records = bootstrap_records(bootstrap, self._limits)
-        if records and found is None and all(each.peer == self._transport.local.peer for each in records):
+        if records and lan_peers is None and all(each.peer == self._transport.local.peer for each in records):
             raise PeerUnreachable(
                 "the address points to this node itself: it has the same key",
                 why="the invite was created in this home, or this home is a copy of the inviter's",
@@ -97,7 +97,7 @@ class Newcomer:
             )
         async with open_service_nursery() as services:
             services.start_soon(self._log_progress)
-            await self._ask_all(records, found, dht)
+            await self._ask_all(records, lan_peers, dht)
         if self._answer is None and self._other_run_peers and not self._any_failed:
             raise OtherRun(
                 "every peer that answered belongs to another run",
@@ -109,7 +109,7 @@ class Newcomer:
         if self._answer is None:
             reason = (
                 "no bootstrap address was given"
-                if found is None
+                if lan_peers is None
                 else "no member was found on the local network"
             )
             raise PeerUnreachable(
@@ -120,17 +120,17 @@ class Newcomer:
         return self._answer
 
     async def _ask_all(
-        self, records: Sequence[PeerRecord], found: trio.MemoryReceiveChannel[PeerRecord] | None, dht: bool
+        self, records: Sequence[PeerInfo], lan_peers: trio.MemoryReceiveChannel[PeerInfo] | None, dht: bool
     ) -> None:
         async with trio.open_nursery() as nursery:
             for record in records:
                 nursery.start_soon(self._ask_until_up, nursery, self._without_own_address(record), dht)
-            if found is not None:
+            if lan_peers is not None:
                 with trio.move_on_after(LAN_WAIT_S):
-                    async for record in found:
+                    async for record in lan_peers:
                         nursery.start_soon(self._ask_until_up, nursery, record, False)
 
-    def _without_own_address(self, record: PeerRecord) -> PeerRecord:
+    def _without_own_address(self, record: PeerInfo) -> PeerInfo:
         """Drop our own LAN address. Households reuse private addresses, so dialling it would give a
         misleading error.
         """
@@ -138,7 +138,7 @@ class Newcomer:
         others = tuple(
             each for each in record.addresses if each not in own or scope_of(each) != "local-network"
         )
-        return PeerRecord(record.peer, others or record.addresses)
+        return PeerInfo(record.peer, others or record.addresses)
 
     async def _log_progress(self) -> None:
         began_s = trio.current_time()
@@ -147,7 +147,7 @@ class Newcomer:
             event = "connected; waiting for the run spec" if self._connected else "trying to reach a member"
             log.info(event, waited_s=round(trio.current_time() - began_s))
 
-    async def _ask_until_up(self, nursery: trio.Nursery, record: PeerRecord, dht: bool) -> None:
+    async def _ask_until_up(self, nursery: trio.Nursery, record: PeerInfo, dht: bool) -> None:
         """Ask one peer for the spec. If it belongs to another run and ``dht`` is set, search the DHT through it."""
         for attempt in range(1, STARTING_ATTEMPTS + 1):
             try:
@@ -176,7 +176,7 @@ class Newcomer:
             hints += 1
             if hints <= HINTS_MAX:
                 nursery.start_soon(
-                    self._ask_provider, nursery, PeerRecord(PeerId(record.peer), tuple(record.addresses))
+                    self._ask_provider, nursery, PeerInfo(PeerId(record.peer), tuple(record.addresses))
                 )
 
         with trio.move_on_after(DHT_WAIT_S):
@@ -189,14 +189,14 @@ class Newcomer:
             "no member listed in the DHT answered" if hints else "the DHT lists no member of this run"
         )
 
-    async def _ask_provider(self, nursery: trio.Nursery, record: PeerRecord) -> None:
+    async def _ask_provider(self, nursery: trio.Nursery, record: PeerInfo) -> None:
         try:
-            async with self._visits.visit(record):
+            async with self._visits.connect(record):
                 await self._ask(nursery, record)
         except GossamerError as error:
             log.debug("a provider did not answer", peer=record.peer, error=error.what)
 
-    async def _ask(self, nursery: trio.Nursery, record: PeerRecord) -> None:
+    async def _ask(self, nursery: trio.Nursery, record: PeerInfo) -> None:
         """Ask a connected peer. The first answer cancels all other requests. Raises GossamerError."""
         data = await fetch_spec(
             self._transport, record.peer, self._run, timeout_s=self._limits.call_timeout_s
@@ -204,11 +204,11 @@ class Newcomer:
         self._answer = data, self._full_address(record)
         nursery.cancel_scope.cancel()
 
-    def _full_address(self, record: PeerRecord) -> str:
+    def _full_address(self, record: PeerInfo) -> str:
         return f"{self._transport.dialled(record.peer) or record.addresses[0]}/p2p/{record.peer}"
 
 
-def _unreachable(records: Sequence[PeerRecord], failures: Sequence[str]) -> PeerUnreachable:
+def _unreachable(records: Sequence[PeerInfo], failures: Sequence[str]) -> PeerUnreachable:
     """Return the error for the case that no address accepted a connection, with the most likely cause."""
     addresses = [address for record in records for address in record.addresses]
     ask = "ask the inviter to check that the node is running and reachable, with: gossamer invite"

@@ -46,7 +46,7 @@ class LossMonitor:
         self._worse_steps = self._non_finite_steps = 0
         """Lengths of the current streaks."""
 
-    def took(self, step: int, steps: int, loss: float) -> None:
+    def update(self, step: int, steps: int, loss: float) -> None:
         """Record that the last ``steps`` steps, ending at ``step``, had the mean ``loss``."""
         if not math.isfinite(loss):
             # Steps that overflow do not change the weights, and their loss would poison the average forever.

@@ -22,15 +22,15 @@ import structlog
 import trio
 from torch import Tensor
 
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import ShardFetcher
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, heartbeat_interval_s
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.progress import Progress
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.contact import Contact
 from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
@@ -56,11 +56,11 @@ LATE_S_MAX = 0.25
 """How much delay a rate-limited transfer may catch up on. It competes with training for the CPU."""
 STALL_S, STALL_STEPS = 600.0, 20.0
 """Training counts as stalled after both STALL_S and STALL_STEPS times the usual step time without a step."""
-LOSS_TOLD_MAX = 1e9
+HEARTBEAT_LOSS_MAX = 1e9
 """The highest loss that a heartbeat can carry. Peers treat a higher value as hostile."""
 
 
-Which = Literal["live", "anchor"]
+WeightsKind = Literal["live", "anchor"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -81,7 +81,7 @@ class Node(Contact):
         *,
         spec: RunSpec,
         state: NodeState,
-        shards: ShardServer | None = None,
+        blobs: BlobServer | None = None,
     ) -> None:
         """``blobs`` is a blob server that is already running, which this node takes over."""
         transport, disk, rng = runtime.transport, runtime.disk, runtime.rng
@@ -100,14 +100,18 @@ class Node(Contact):
         self._stopping = trio.Event()
         self._held = False
         self._withdrawn = False
-        self._progress = Progress()
+        self._progress = ChangeNotifier()
         self.checkpoints = Checkpoints(disk)
-        self._pull_pacer = pacer_of(options.download_bytes_per_s_max)
-        self.shard_server = shards or open_shards(transport, disk, options)
-        self.shard_server.ledger = self.ledger
-        self.store = self.shard_server.store
-        self.fetcher = ShardFetcher(
-            transport=transport, ledger=self.ledger, limits=self.limits, rng=rng, reach=self.links.reach
+        self._download_limiter = rate_limiter_for(options.download_bytes_per_s_max)
+        self.blob_server = blobs or open_blobs(transport, disk, options)
+        self.blob_server.reputation = self.reputation
+        self.store = self.blob_server.store
+        self.fetcher = BlobFetcher(
+            transport=transport,
+            reputation=self.reputation,
+            limits=self.limits,
+            rng=rng,
+            reach=self.connections.reach,
         )
 
         self.phase = "starting"
@@ -131,11 +135,11 @@ class Node(Contact):
         """Tokens trained on since the run began."""
 
     @abc.abstractmethod
-    def facts(self) -> dict[str, int]:
+    def log_counters(self) -> dict[str, int]:
         """Return the counters to include in progress log lines."""
 
     @abc.abstractmethod
-    async def weights(self, which: Which) -> Weights:
+    async def weights(self, which: WeightsKind) -> Weights:
         """Return the live weights (``live``) or the last merge's global weights (``anchor``). Raises GossamerError."""
 
     @abc.abstractmethod
@@ -147,11 +151,11 @@ class Node(Contact):
         """Build this node's current heartbeat."""
 
     @abc.abstractmethod
-    async def _remember(self) -> None:
+    async def _restore(self) -> None:
         """Restore the mode's state from disk. The blob store and the address book are already loaded."""
 
     @abc.abstractmethod
-    def _begin(self, nursery: trio.Nursery) -> None:
+    def _start_tasks(self, nursery: trio.Nursery) -> None:
         """Start the mode's tasks."""
 
     @abc.abstractmethod
@@ -162,7 +166,7 @@ class Node(Contact):
         """Finish, within a few seconds, any work that other members depend on. Called before the goodbye."""
 
     @abc.abstractmethod
-    async def _make_durable(self) -> None:
+    async def _persist(self) -> None:
         """Persist the mode's state, within ``STOP_TIMEOUT_S`` plus the duration of one step."""
 
     # --- starting and stopping --------------------------------------------------------------------------------
@@ -178,7 +182,7 @@ class Node(Contact):
     def release_training(self) -> None:
         """Let a held node start training. Idempotent."""
         self._held = False
-        self._progress.made()
+        self._progress.notify()
 
     async def _wait_for_release(self) -> None:
         while self._held and not self._stopping.is_set():
@@ -189,32 +193,32 @@ class Node(Contact):
         """Run until ``stop`` is called. Cancellation skips the checkpoint and the goodbye."""
         await self.store.load()
         await self.book.load()
-        await self._remember()
+        await self._restore()
         self._publish_heartbeat()
-        self.shard_server.serve()
+        self.blob_server.serve()
         self.reachability.on_change(self._publish_heartbeat)
         async with trio.open_nursery() as nursery:
-            self._keep_contact(nursery)
+            self._start_networking(nursery)
             nursery.start_soon(self._beat)
             nursery.start_soon(self._announce_address_changes)
-            nursery.start_soon(self.fetcher.kept.watch)
-            self._begin(nursery)
+            nursery.start_soon(self.fetcher.partial_downloads.run_expiry)
+            self._start_tasks(nursery)
             await self._stopping.wait()
             self.phase = "stopping"
             await self._withdraw()
             self._withdrawn = True
             await self._say_goodbye()
             serve_until_s = trio.current_time() + DRAIN_S
-            await self._make_durable()
+            await self._persist()
             with trio.move_on_at(serve_until_s):
-                await self.shard_server.wait_idle()
+                await self.blob_server.wait_idle()
             nursery.cancel_scope.cancel()
 
     async def _say_goodbye(self) -> None:
         """Publish a goodbye heartbeat. It stays in effect until a later heartbeat replaces it."""
         self._publish_heartbeat()
         with trio.move_on_after(GOODBYE_S):
-            await self.anti_entropy.reconcile_with_all()
+            await self.anti_entropy.sync_with_all()
 
     def resume(self) -> None:
         """Rejoin the swarm and retract the goodbye."""
@@ -230,13 +234,13 @@ class Node(Contact):
     @property
     def _leaving(self) -> bool:
         """True if the node is stopping or paused, so that other members should not count on it."""
-        return self._withdrawn or bool(self.ledger.resting)
+        return self._withdrawn or bool(self.reputation.pause_reason)
 
     def _heartbeat_of(self, peer: PeerId) -> Heartbeat | None:
-        return self.notices.body_of(peer, "heartbeat", Heartbeat)
+        return self.registers.body_of(peer, "heartbeat", Heartbeat)
 
     def _publish_heartbeat(self) -> None:
-        self.notices.publish("heartbeat", self._heartbeat(), trio.current_time())
+        self.registers.publish("heartbeat", self._heartbeat(), trio.current_time())
 
     async def _beat(self) -> None:
         pause_s = HEARTBEAT_S_MIN
@@ -273,29 +277,29 @@ class Node(Contact):
             " before. The device may be hung. To test it, run: gossamer doctor"
         )
 
-    def _took(self, steps: int, tokens: int, loss: float, elapsed_s: float) -> None:
+    def _record_steps(self, steps: int, tokens: int, loss: float, elapsed_s: float) -> None:
         """Update the smoothed loss and speed after ``steps`` steps.
 
         ``elapsed_s`` includes time spent queued for the training worker, so the advertised speed does too.
         """
         self._stepped_s = trio.current_time()
-        self.losses.took(self.step, steps, loss)
+        self.losses.update(self.step, steps, loss)
         keep = math.exp(-steps / SMOOTHING_STEPS)
         speed = steps / elapsed_s
         self.steps_per_s = speed if self.steps_per_s == 0.0 else keep * self.steps_per_s + (1 - keep) * speed
         self.tokens_per_s = self.steps_per_s * tokens / steps
 
 
-def open_shards(transport: Transport, disk: Disk, options: NodeOptions) -> ShardServer:
+def open_blobs(transport: Transport, disk: Disk, options: NodeOptions) -> BlobServer:
     """Return a server for the blobs on ``disk``. It starts answering when ``serve`` is called."""
-    return ShardServer(
+    return BlobServer(
         transport=transport,
-        store=ShardStore(disk, quota_bytes=options.store_bytes_max),
-        ledger=PeerLedger(),
-        pacer=pacer_of(options.upload_bytes_per_s_max),
+        store=BlobStore(disk, quota_bytes=options.store_bytes_max),
+        reputation=PeerReputation(),
+        pacer=rate_limiter_for(options.upload_bytes_per_s_max),
     )
 
 
-def pacer_of(bytes_per_s_max: int) -> Pacer | None:
+def rate_limiter_for(bytes_per_s_max: int) -> RateLimiter | None:
     """Return a rate limiter, or None if the limit is 0."""
-    return Pacer(bytes_per_s_max, late_s_max=LATE_S_MAX) if bytes_per_s_max else None
+    return RateLimiter(bytes_per_s_max, late_s_max=LATE_S_MAX) if bytes_per_s_max else None

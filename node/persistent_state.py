@@ -16,7 +16,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.node.status import MergeReport
 
 PATH = "node.json"
@@ -27,7 +27,7 @@ log = structlog.get_logger()
 class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     incarnation: int = 0
     """Incremented on every start."""
-    tokens_at_anchor: int = 0
+    tokens_at_last_merge: int = msgspec.field(name="tokens_at_anchor", default=0)
     """This node's token count at the last adopted merge. Its weight in the next merge counts from here."""
     last_merge: MergeReport | None = None
     """The merge that the newest checkpoint is based on; None before the first merge."""
@@ -37,17 +37,17 @@ class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Held-out loss of the weights that the run began with, if it was measured."""
 
 
-class NodeMemory:
+class NodeStateStore:
     """The persistent state of a running node. It takes the incarnation from the node's register table."""
 
-    def __init__(self, disk: Disk, state: NodeState, notices: NoticeTable) -> None:
+    def __init__(self, disk: Disk, state: NodeState, registers: RegisterTable) -> None:
         self.state = state
         self._disk = disk
-        self._notices = notices
+        self._registers = registers
 
     async def save(self, **changes: Any) -> None:
         """Apply ``changes`` and write the state durably. On OSError, the changes still apply in memory."""
-        self.state = replace(self.state, incarnation=self._notices.incarnation, **changes)
+        self.state = replace(self.state, incarnation=self._registers.incarnation, **changes)
         await save_state(self._disk, self.state)
 
 
@@ -59,7 +59,7 @@ async def read_state(disk: Disk) -> NodeState:
         return NodeState()
 
 
-async def begin_life(disk: Disk, *, wall_time_s: float) -> NodeState:
+async def begin_incarnation(disk: Disk, *, wall_time_s: float) -> NodeState:
     """Load the state, increment the incarnation and write it durably.
 
     The incarnation must never decrease, so the wall clock replaces the counter if the file is missing or damaged.

@@ -52,12 +52,12 @@ class Rendezvous(Contact):
     async def run(self) -> None:
         await self.book.load()
         async with trio.open_nursery() as nursery:
-            self._keep_contact(nursery)
+            self._start_networking(nursery)
             await self._stopping.wait()
             nursery.cancel_scope.cancel()
 
     async def _say_goodbye(self) -> None:
         """Do nothing: no peer counts a rendezvous as a member."""
 
-    def _heard(self, author: PeerId, beat: Heartbeat) -> None:
+    def _on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         """Ignore heartbeats."""

@@ -48,7 +48,7 @@ class MergeReport(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float
 
 
-class Arrival(msgspec.Struct, frozen=True, kw_only=True):
+class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
     """Progress of downloading the merged weights, on a node that has just joined or was offline."""
 
     received: int
@@ -58,7 +58,7 @@ class Arrival(msgspec.Struct, frozen=True, kw_only=True):
     """Peers that have sent data."""
 
 
-class RecordStatus(msgspec.Struct, frozen=True, kw_only=True):
+class ProbeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One-byte mode: which probes are applied to the weights, and how many members agree."""
 
     applied: int
@@ -102,7 +102,7 @@ class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
     forked: bool
 
 
-class Verification(msgspec.Struct, frozen=True, kw_only=True):
+class LogVerification(msgspec.Struct, frozen=True, kw_only=True):
     """The result of ``gossamer log verify``."""
 
     batches: int
@@ -150,7 +150,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     """True if the member reports our state hash; None if its version vector differs from ours."""
 
 
-class Newcomer(msgspec.Struct, frozen=True, kw_only=True):
+class JoiningPeer(msgspec.Struct, frozen=True, kw_only=True):
     """A connected peer that is not ready to train yet."""
 
     peer: str
@@ -159,7 +159,7 @@ class Newcomer(msgspec.Struct, frozen=True, kw_only=True):
     """``downloading`` or ``loading``."""
 
 
-class Waiting(msgspec.Struct, frozen=True, kw_only=True):
+class WaitStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Training is on hold until ``wanted`` members are ready (``--wait-for``)."""
 
     wanted: int
@@ -167,7 +167,7 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     """Names and short peer ids of the ready members. This node comes first once it is ready."""
 
 
-class Foretold(msgspec.Struct, frozen=True, kw_only=True):
+class MergePreview(msgspec.Struct, frozen=True, kw_only=True):
     """The preview of a global merge. All losses are measured on the same held-out data."""
 
     losses: dict[str, float]
@@ -208,8 +208,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """True if the final merge is done and the phase is still ``merging`` because the held-out loss is being
     measured.
     """
-    waiting: Waiting | None = None
-    newcomers: list[Newcomer] = []
+    waiting: WaitStatus | None = None
+    newcomers: list[JoiningPeer] = []
     problem: str
     """The most serious current problem and its fix; empty if there is none."""
     problems: list[str] = []
@@ -247,9 +247,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_merge_s_ago: float | None = None
     """Seconds since this process adopted the last merge; None if that happened before a restart."""
     merges: int
-    arrival: Arrival | None = None
+    arrival: WeightsDownload | None = None
     """None unless merged weights are being downloaded."""
-    records: RecordStatus | None = None
+    records: ProbeStatus | None = None
     """None in gossip mode."""
     bytes_sent: int
     bytes_received: int
@@ -263,7 +263,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int
 
 
-WITHOUT_MODEL = NodeStatus(
+EMPTY_STATUS = NodeStatus(
     peer="",
     name="",
     version=VERSION,
@@ -297,7 +297,7 @@ WITHOUT_MODEL = NodeStatus(
 """The template for the status of a node that has no model."""
 
 
-def counted(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     """Format a count with its noun: ``1 member``, ``2 members``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 

@@ -46,9 +46,9 @@ class ConnectionGater:
         """Count and log a refused connection."""
         self.refusals[reason] += 1
         self.refused_s[reason] = trio.current_time()
-        self.tell(logging.WARNING, reason, detail)
+        self.log_throttled(logging.WARNING, reason, detail)
 
-    def tell(self, level: int, topic: str, detail: str) -> None:
+    def log_throttled(self, level: int, topic: str, detail: str) -> None:
         """Log ``detail`` unless ``topic`` was logged within the last LOG_PAUSE_S. Topics must come from a small set."""
         now_s = trio.current_time()
         if now_s - self._logged_s.get(topic, -math.inf) < LOG_PAUSE_S:

@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from gossamer.p2p.transport import PeerId
 
 RANGE_BITS_IPV4, RANGE_BITS_IPV6 = 16, 32
-RANGES_REMEMBERED = 1 << 14
+RANGE_CACHE_SIZE = 1 << 14
 LOCAL = "local"
 
 
-@functools.lru_cache(maxsize=RANGES_REMEMBERED)
+@functools.lru_cache(maxsize=RANGE_CACHE_SIZE)
 def range_of_host(host: str) -> str:
     """Return the /16 of an IPv4 address or the /32 of an IPv6 address. All non-public addresses form one range."""
     ip = ipaddress.ip_address(host)

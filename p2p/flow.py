@@ -179,7 +179,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
                 raise trio.ClosedResourceError("the end of the stream was already sent")
             await trio.lowlevel.checkpoint()
             view = memoryview(data)
-            if view and self.takes(len(view)):  # Fast path: most sends need no timeout.
+            if view and self.can_send_now(len(view)):  # Fast path: most sends need no timeout.
                 self._check_open()
                 return self._send_frame(view)
             with trio.move_on_after(self._timeout_s) as timeout:
@@ -200,16 +200,16 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._check_open()
         if self._eof_sent:
             raise trio.ClosedResourceError("the end of the stream was already sent")
-        if self._sending or not self.takes(len(data)):
+        if self._sending or not self.can_send_now(len(data)):
             return False
         self._send_frame(memoryview(data))
         return True
 
-    def takes(self, size: int) -> bool:
+    def can_send_now(self, size: int) -> bool:
         """Return whether ``size`` bytes can be sent in one frame right now."""
         return size <= self._credit and size <= self._frame_bytes and self._sink.sendable
 
-    async def wait_turn(self, size: int) -> None:
+    async def wait_queue_space(self, size: int) -> None:
         """Wait for space in the sink's queue, if that is all that prevents sending ``size`` bytes in one frame."""
         if size <= self._credit and size <= self._frame_bytes and not self._sink.sendable:
             with trio.move_on_after(self._timeout_s):
@@ -226,7 +226,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
             await trio.lowlevel.checkpoint()
             await self._wait_credit()
 
-    async def wait_taken(self) -> None:
+    async def wait_consumed(self) -> None:
         """Wait until the peer has read everything sent, to within one step of returned credit."""
         with Exclusive(self, "_sending", "another task is sending"):
             self._check_open()
@@ -251,7 +251,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     # --- receiving ------------------------------------------------------------------------------------------
 
-    def expect_much(self) -> None:
+    def expect_bulk(self) -> None:
         """Hint that a bulk transfer is about to be read. Subclasses may enlarge ``window_bytes``."""
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
@@ -353,9 +353,9 @@ class FlowStream(trio.abc.HalfCloseableStream):
             self._sink.send_reset(self)
             self._sink.forget(self)
             self._unread.clear()
-            self.break_off(reason)
+            self.mark_broken(reason)
 
-    def break_off(self, reason: str) -> None:
+    def mark_broken(self, reason: str) -> None:
         """Record that the connection was lost or the peer reset the stream. Buffered data stays readable."""
         self._broken = reason
         self._wake()

@@ -43,7 +43,7 @@ ProtocolName = NewType("ProtocolName", str)
 
 
 @dataclass(frozen=True, slots=True)
-class PeerRecord:
+class PeerInfo:
     """A peer and the addresses it can be dialled at (multiaddrs without the ``/p2p/`` part)."""
 
     peer: PeerId
@@ -88,7 +88,7 @@ class Traffic:
     """Time of the latest refusal for each reason."""
 
 
-class Company(Protocol):
+class PeerSet(Protocol):
     """A changing set of peers: all connected peers, or a subset of them."""
 
     def peers(self) -> frozenset[PeerId]:
@@ -98,11 +98,11 @@ class Company(Protocol):
         """Subscribe to peers being added and removed. On overflow the oldest event is dropped."""
 
 
-class Transport(Company, Protocol):
+class Transport(PeerSet, Protocol):
     """A node's interface to the network. Any operation may be delayed, and any connection may drop."""
 
     @property
-    def local(self) -> PeerRecord:
+    def local(self) -> PeerInfo:
         """Our own id and the addresses others can dial."""
 
     def peers(self) -> frozenset[PeerId]:
@@ -126,7 +126,7 @@ class Transport(Company, Protocol):
     def relays(self) -> frozenset[PeerId]:
         """Return the peers that relay our connections or hold our reservations. They must stay connected."""
 
-    async def portion(self, peer: PeerId) -> int | None:
+    async def request_size(self, peer: PeerId) -> int | None:
         """Return how many bytes to request from ``peer`` at a time, or None unless its relay has low limits.
 
         If the circuit is about to reach its limit, waits a few seconds at most for its replacement.
@@ -135,7 +135,7 @@ class Transport(Company, Protocol):
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         """Subscribe to connects and disconnects. On overflow the oldest event is dropped."""
 
-    async def connect(self, record: PeerRecord, *, direct: bool = False) -> None:
+    async def connect(self, info: PeerInfo, *, direct: bool = False) -> None:
         """Connect to a peer by trying its addresses. Returns immediately if it is already connected.
 
         With ``direct``, try to replace a relayed connection with a direct one. Raises PeerUnreachable, or its

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-def bare(kind: type[T], **attributes: object) -> T:
+def bare_instance(kind: type[T], **attributes: object) -> T:
     """Return an instance of ``kind`` that has only ``attributes``, without calling ``__init__``."""
     instance = kind.__new__(kind)
     for name, value in attributes.items():
@@ -15,7 +15,7 @@ def bare(kind: type[T], **attributes: object) -> T:
     return instance
 
 
-def returning(value: object) -> Any:
+def async_returning(value: object) -> Any:
     """Return an async function that ignores its arguments and returns ``value``."""
 
     async def answer(*_: object, **__: object) -> object:

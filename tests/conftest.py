@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 from structlog.testing import capture_logs
 
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
-from gossamer.netsim.world.shared_work import notices_worked_out_once, own_encodings_known
+from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
 DISABLE_AVX512 = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
@@ -61,7 +61,7 @@ OTHER_SIM_PATHS = (
 )
 """Folders and files that also get the ``sim`` marker, because they reach the simulator in other ways."""
 
-Entries = list[MutableMapping[str, Any]]
+LogEntries = list[MutableMapping[str, Any]]
 
 
 @functools.cache
@@ -90,9 +90,9 @@ def pytest_collection_finish() -> None:
 
 
 @contextmanager
-def one_history(seed: int) -> Iterator[None]:
+def deterministic_run(seed: int) -> Iterator[None]:
     """Make ``trio.run`` on a SimClock deterministic, and cache results that every simulated machine would compute."""
-    with deterministic_scheduling(seed), notices_worked_out_once(), own_encodings_known():
+    with deterministic_scheduling(seed), memoize_registers(), trust_own_encodings():
         yield
 
 
@@ -111,12 +111,12 @@ def restore_logging() -> Iterator[None]:
 @pytest.fixture
 def autojump_clock() -> Iterator[SimClock]:
     """A deterministic clock that jumps ahead when every task is blocked. The simulated network requires it."""
-    with one_history(0):
+    with deterministic_run(0):
         yield SimClock()
 
 
 @pytest.fixture
-def told() -> Iterator[Entries]:
+def log_entries() -> Iterator[LogEntries]:
     """The captured log entries at level INFO and above."""
     quiet = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.INFO))

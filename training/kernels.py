@@ -59,7 +59,7 @@ _ARGUMENTS = {
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Packed:
+class PackedValues:
     """Quantized values that have not been decoded yet.
 
     Each byte of ``codes`` holds two or four values. ``levels`` maps a byte to those values, which are then
@@ -73,9 +73,9 @@ class Packed:
     start: int = 0
     """Offset of the first value. A multiple of ``BLOCK``."""
 
-    def part(self, at: slice) -> Packed:
+    def part(self, at: slice) -> PackedValues:
         """Return a slice of the values. ``at`` must start at a block boundary."""
-        return Packed(self.scales, self.codes, self.levels, at.stop - at.start, self.start + at.start)
+        return PackedValues(self.scales, self.codes, self.levels, at.stop - at.start, self.start + at.start)
 
     def unpacked(self) -> Tensor:
         assert _library is not None
@@ -91,25 +91,25 @@ class Packed:
         return sums
 
 
-Values = Tensor | Packed
+Values = Tensor | PackedValues
 """``PackedValues`` occur only if the kernels are available."""
 
 
 def count_of(values: Values) -> int:
-    return values.count if isinstance(values, Packed) else len(values)
+    return values.count if isinstance(values, PackedValues) else len(values)
 
 
-def plain(values: Values) -> Tensor:
-    return values.unpacked() if isinstance(values, Packed) else values
+def as_tensor(values: Values) -> Tensor:
+    return values.unpacked() if isinstance(values, PackedValues) else values
 
 
-def without(values: Tensor, less: Values, *, out: Tensor | None = None) -> Tensor:
+def subtract(values: Tensor, subtrahend: Values, *, out: Tensor | None = None) -> Tensor:
     """Return ``values - subtrahend``. ``out`` may be ``values`` itself. All tensors must be contiguous."""
-    if not isinstance(less, Packed):
-        return torch.sub(values, less, out=out)
+    if not isinstance(subtrahend, PackedValues):
+        return torch.sub(values, subtrahend, out=out)
     assert _library is not None
     out = torch.empty_like(values) if out is None else out
-    _library.subtract(values.data_ptr(), _input(less), len(values), out.data_ptr())
+    _library.subtract(values.data_ptr(), _input(subtrahend), len(values), out.data_ptr())
     return out
 
 
@@ -170,7 +170,7 @@ def average(
     return out, list(dots), square
 
 
-class Counter:
+class MomentCounter:
     """Accumulates the moments of the tensors at ``spans`` (ascending start and stop offsets) from values fed
     in order.
 
@@ -182,10 +182,10 @@ class Counter:
         self._parts = (_DOUBLE * 3 * len(spans))()
         self.tally = _Tally(ctypes.addressof(self._spans), ctypes.addressof(self._parts), len(spans), 0)
 
-    def add(self, values: Tensor, less: Values | None) -> float:
+    def add(self, values: Tensor, subtrahend: Values | None) -> float:
         """Accumulate ``values - subtrahend``, and return the subtrahend's squared norm (0 if it is None)."""
         assert _library is not None
-        values, struct = values.contiguous(), None if less is None else _input(less)
+        values, struct = values.contiguous(), None if subtrahend is None else _input(subtrahend)
         return float(_library.count_values(values.data_ptr(), struct, values.numel(), self.tally))
 
     def parts(self) -> list[Sequence[float]]:
@@ -201,32 +201,40 @@ class OuterStep:
     delta: Values
     momentum: Tensor
     rate: float
-    memory: float
+    momentum_factor: float
 
     def __len__(self) -> int:
         return self.parent.numel()
 
 
-def nesterov(step: OuterStep, anchor: Tensor, momentum: Tensor, counter: Counter | None = None) -> None:
+def nesterov(
+    step: OuterStep, global_weights: Tensor, momentum: Tensor, counter: MomentCounter | None = None
+) -> None:
     """Write the new global weights and momentum, and feed the weights to ``counter``. Outputs must not alias inputs."""
     assert _library is not None
     _library.nesterov(
-        *_arguments(step), anchor.data_ptr(), momentum.data_ptr(), None if counter is None else counter.tally
+        *_arguments(step),
+        global_weights.data_ptr(),
+        momentum.data_ptr(),
+        None if counter is None else counter.tally,
     )
 
 
-def rebase(live: Tensor, step: OuterStep, base: Tensor, less: Values | None) -> None:
+def rebase(live: Tensor, step: OuterStep, base: Tensor, subtrahend: Values | None) -> None:
     """Compute ``live <- live - (base - subtrahend) + w`` in place, where w is the result of ``step``."""
     assert _library is not None
     assert live.numel() == base.numel() == len(step)
     _library.rebase(
-        *_arguments(step), base.data_ptr(), None if less is None else _input(less), live.data_ptr()
+        *_arguments(step),
+        base.data_ptr(),
+        None if subtrahend is None else _input(subtrahend),
+        live.data_ptr(),
     )
 
 
 def _arguments(step: OuterStep) -> tuple[object, ...]:
     assert all(values.is_contiguous() for values in (step.parent, step.momentum))
-    constants = step.memory, 1.0 - step.rate, step.rate * step.memory
+    constants = step.momentum_factor, 1.0 - step.rate, step.rate * step.momentum_factor
     return step.parent.data_ptr(), _input(step.delta), step.momentum.data_ptr(), len(step), *constants
 
 
@@ -249,7 +257,7 @@ def move(numbers: Tensor, keys: Sequence[tuple[int, int]], coefficients: Sequenc
 
 def _input(values: Values) -> _Input:
     """Describe ``values`` to a kernel. The caller must keep them alive until the kernel returns."""
-    if isinstance(values, Packed):
+    if isinstance(values, PackedValues):
         each = values.levels.numel() // 256
         scales = values.scales.data_ptr() + 4 * (values.start // BLOCK)
         return _Input(

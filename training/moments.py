@@ -27,13 +27,13 @@ class Moments(NamedTuple):
     mean: float
 
     @property
-    def square(self) -> float:
+    def mean_square(self) -> float:
         return self.variance + self.mean**2
 
     def within(self, distance: float) -> Moments:
         """Return upper bounds on the moments of any tensor within an RMS ``distance`` of this one."""
         variance = (math.sqrt(self.variance) + distance) ** 2
-        square = (math.sqrt(self.square) + distance) ** 2
+        square = (math.sqrt(self.mean_square) + distance) ** 2
         return Moments(variance, math.sqrt(max(0.0, square - variance)))
 
 
@@ -46,27 +46,27 @@ class _Part(NamedTuple):
     """Sum of squared deviations from the mean."""
 
 
-class Tally:
+class MomentAccumulator:
     """Accumulates the moments of the tensors at ``spans`` from values that arrive in order, one block at a time."""
 
     def __init__(self, spans: Sequence[TensorSpan]) -> None:
         self._spans = [(span.start, span.stop) for span in spans]
-        self.counter = kernels.Counter(self._spans) if kernels.available() else None
+        self.counter = kernels.MomentCounter(self._spans) if kernels.available() else None
         """If set, a kernel can accumulate its own output while that is still in the cache."""
         self._parts = [_Part(0, 0.0, 0.0)] * len(spans)
         self._counted = 0
-        self.square_less = 0.0
+        self.subtrahend_square = 0.0
         """The squared norm of all subtrahends so far."""
 
-    def add(self, values: Tensor, less: Values | None = None) -> None:
+    def add(self, values: Tensor, subtrahend: Values | None = None) -> None:
         """Accumulate the next block: ``values``, minus ``subtrahend`` if given."""
         if self.counter is not None:
-            self.square_less += self.counter.add(values, less)
+            self.subtrahend_square += self.counter.add(values, subtrahend)
             return
-        if less is not None:
-            offset = kernels.plain(less)
+        if subtrahend is not None:
+            offset = kernels.as_tensor(subtrahend)
             values = values - offset
-            self.square_less += torch.dot(offset, offset).item()
+            self.subtrahend_square += torch.dot(offset, offset).item()
         for number, (start, stop) in enumerate(self._spans):
             first, last = max(start - self._counted, 0), min(stop - self._counted, len(values))
             for at in range(first, last, CHUNK):
@@ -80,7 +80,7 @@ class Tally:
 
 
 def moments_of_each(values: Tensor, spans: Sequence[TensorSpan]) -> list[Moments]:
-    tally = Tally(spans)
+    tally = MomentAccumulator(spans)
     tally.add(values)
     return tally.moments()
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from gossamer.common.buffers import REUSED_BYTES_MIN, buffer_of
+from gossamer.common.buffers import REUSED_BYTES_MIN, allocate_buffer
 
 
-def room_for(count: int) -> Tensor:
+def pooled_empty(count: int) -> Tensor:
     """Return an uninitialized flat fp32 tensor of ``count`` elements."""
     if 4 * count < REUSED_BYTES_MIN:
         return torch.empty(count)
-    return torch.frombuffer(buffer_of(4 * count), dtype=torch.float32)
+    return torch.frombuffer(allocate_buffer(4 * count), dtype=torch.float32)

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.training.codecs.codec import memory_of
-from gossamer.training.pooled_tensors import room_for
+from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 
 HEADER_BYTES_MAX = 16 << 20
@@ -62,7 +62,7 @@ def safetensors_parts(vectors: dict[str, Tensor], metadata: Mapping[str, str]) -
     for (name, vector), offsets in zip(vectors.items(), pairwise(ends), strict=True):
         entries[name] = {"dtype": "F32", "shape": [len(vector)], "data_offsets": offsets}
     yield _framed(json.dumps(entries))
-    buffer = room_for(min(PART_VALUES, max(map(len, vectors.values()))))
+    buffer = pooled_empty(min(PART_VALUES, max(map(len, vectors.values()))))
     for vector in map(vectors.pop, list(vectors)):
         for start in range(0, len(vector), PART_VALUES):
             part = vector[start : start + PART_VALUES]

@@ -25,7 +25,7 @@ from typing import Literal
 from blake3 import blake3
 from msgspec.structs import replace
 
-from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
+from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.netsim.plan.registry import load_scenario, scenario_as_toml
 from gossamer.netsim.results import Event, Sample, SeedResult, header_for
 from gossamer.netsim.run.campaign import Job, run_campaign
@@ -50,7 +50,7 @@ from gossamer.netsim.scenario import (
 
 SCENARIO = "swarm-test"
 SEEDS = "0:500"
-KEPT = Path("docs/campaign/outcomes.jsonl")
+OUTCOMES_FILE = Path("docs/campaign/outcomes.jsonl")
 
 PROBE_NODES, PROBE_S, PROBE_CALM_S = 4, 1500.0, 240.0
 PROBE_FAULTS = (
@@ -75,7 +75,7 @@ PROBE_FAULTS = (
 """Every kind of fault that the campaign draws, at fixed times."""
 
 
-class Outcome(KeptRow, frozen=True, kw_only=True):
+class SeedOutcome(StoredRow, frozen=True, kw_only=True):
     """The stored result of one seed."""
 
     seed: int
@@ -86,10 +86,10 @@ class Outcome(KeptRow, frozen=True, kw_only=True):
     wall_s: float
 
 
-class Keeper:
+class OutcomeRecorder:
     """A campaign view that stores each seed's outcome as soon as it finishes, and reports it on stderr."""
 
-    def __init__(self, stored: KeptRows[Outcome], keys: dict[int, str]) -> None:
+    def __init__(self, stored: ResultStore[SeedOutcome], keys: dict[int, str]) -> None:
         self._stored = stored
         self._keys = keys
         self._left = len(keys)
@@ -101,7 +101,7 @@ class Keeper:
         failures = [f"{failure.checker}: {failure.what}" for failure in result.failures]
         if all(failure.checker != "process" for failure in result.failures):
             self._stored.add(
-                Outcome(
+                SeedOutcome(
                     key=self._keys[result.seed],
                     seed=result.seed,
                     verdict=result.verdict,
@@ -167,11 +167,11 @@ def main() -> int:
     parser.add_argument(
         "-j", "--jobs", type=int, default=os.cpu_count() or 1, help="seeds to run in parallel"
     )
-    parser.add_argument("--kept", type=Path, default=KEPT)
+    parser.add_argument("--kept", type=Path, default=OUTCOMES_FILE)
     arguments = parser.parse_args()
     scenario = load_scenario(SCENARIO)
     keys = keys_of(scenario, arguments.seeds)
-    stored = KeptRows(arguments.kept, Outcome)
+    stored = ResultStore(arguments.kept, SeedOutcome)
     missing = {seed: key for seed, key in keys.items() if stored.get(key) is None}
     if missing:
         with tempfile.TemporaryDirectory() as folder:
@@ -180,7 +180,7 @@ def main() -> int:
                 processes=arguments.jobs,
                 header=header_for(scenario_as_toml(scenario)),
                 out=Path(folder) / "results.jsonl",
-                view=Keeper(stored, missing),
+                view=OutcomeRecorder(stored, missing),
             )
     outcomes = [outcome for key in keys.values() if (outcome := stored.get(key)) is not None]
     failed = [outcome for outcome in outcomes if outcome.verdict == "failed"]

@@ -119,8 +119,8 @@ class MergeObserver:
         await trio.sleep(POLL_S)
         for node in self._nodes:
             if not node.up and node not in self.away:
-                raise SystemExit(f"{node.name} has died: {node.last_words()}")
-            await node.look()
+                raise SystemExit(f"{node.name} has died: {node.log_tail()}")
+            await node.refresh()
             if node.status is not None:
                 self._refusals[node.name, node.status.pid] = node.status.refusals
             if last := node.status and node.status.last_merge:
@@ -179,7 +179,7 @@ async def stop_and_resume(
     await observer.until(f"the exit of {names}", lambda: not any(node.up for node in group))
     for node in group:
         if node.state != "died (0)":
-            raise SystemExit(f"{node.name} did not stop cleanly: {node.last_words()}")
+            raise SystemExit(f"{node.name} did not stop cleanly: {node.log_tail()}")
     if 2 * len(group) > len(nodes):
         await observer.watch(MAJORITY_AWAY_S)
     else:

@@ -91,7 +91,7 @@ class SoakMonitor:
     async def poll(self, nodes: Sequence[NodeProcess], ports: Sequence[int], began_s: float) -> None:
         async with trio.open_nursery() as nursery:
             for node in nodes:
-                nursery.start_soon(node.look)
+                nursery.start_soon(node.refresh)
         at_s = trio.current_time() - began_s
         for node in nodes:
             merge = node.status.last_merge if node.status is not None else None
@@ -224,7 +224,7 @@ async def soak(seconds: float, seed: int, folder: Path) -> list[Figure]:
         with trio.fail_after(START_S_MAX):
             while any(node.state == "starting" for node in nodes):
                 for node in nodes:
-                    await node.look()
+                    await node.refresh()
                 await trio.sleep(1.0)
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:

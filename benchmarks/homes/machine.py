@@ -26,18 +26,18 @@ STATUS_S_MAX = 10.0
 POLL_S = 0.5
 
 
-class Failed(Exception):
+class WalkthroughFailed(Exception):
     """The scenario cannot continue. The message says where it stopped."""
 
 
-class Merge(NamedTuple):
+class ObservedMerge(NamedTuple):
     """A merge, and when a node first reported it."""
 
     at_s: float
     report: MergeReport
 
 
-class Machine:
+class HomeMachine:
     """Runs commands with default settings and an empty Hugging Face cache. All output goes to ``log_file``."""
 
     def __init__(self, name: str, host: Host, folder: Path) -> None:
@@ -48,7 +48,7 @@ class Machine:
         self.log_file = folder / f"{name}.log"
         self.status: NodeStatus | None = None
         """The latest status of the running node; None before it has answered."""
-        self.merges: list[Merge] = []
+        self.merges: list[ObservedMerge] = []
         self._host = host
         self._node: subprocess.Popen[bytes] | None = None
         self._environment = {
@@ -74,9 +74,13 @@ class Machine:
                 process.wait()
             self._log(output.decode())
             if process.returncode:
-                raise Failed(f"{self.name}: `{' '.join(command[:2])}` exited with code {process.returncode}")
+                raise WalkthroughFailed(
+                    f"{self.name}: `{' '.join(command[:2])}` exited with code {process.returncode}"
+                )
             return output.decode()
-        raise Failed(f"{self.name}: `{' '.join(command[:2])}` did not end within {COMMAND_S_MAX:g} s")
+        raise WalkthroughFailed(
+            f"{self.name}: `{' '.join(command[:2])}` did not end within {COMMAND_S_MAX:g} s"
+        )
 
     def start(self, command: Command) -> None:
         """Start the node in the background."""
@@ -90,9 +94,9 @@ class Machine:
         try:
             code = await trio.to_thread.run_sync(node.wait, COMMAND_S_MAX, abandon_on_cancel=True)
         except subprocess.TimeoutExpired:
-            raise Failed(f"{self.name}: the node ignored Ctrl-C for {COMMAND_S_MAX:g} s") from None
+            raise WalkthroughFailed(f"{self.name}: the node ignored Ctrl-C for {COMMAND_S_MAX:g} s") from None
         if code:
-            raise Failed(f"{self.name}: after Ctrl-C the node exited with code {code}")
+            raise WalkthroughFailed(f"{self.name}: after Ctrl-C the node exited with code {code}")
 
     def kill(self) -> None:
         if self._node is not None:
@@ -108,7 +112,7 @@ class Machine:
             if (node := self._node) is None:
                 continue
             if node.poll() is not None:
-                raise Failed(f"{self.name}: the node exited with code {node.returncode}")
+                raise WalkthroughFailed(f"{self.name}: the node exited with code {node.returncode}")
             with contextlib.suppress(GossamerError):
                 status = await ask(
                     self._control_socket, "status", result_type=NodeStatus, timeout_s=STATUS_S_MAX
@@ -119,7 +123,7 @@ class Machine:
     def _record(self, status: NodeStatus) -> None:
         self.status, last = status, status.last_merge
         if last is not None and not (self.merges and self.merges[-1].report.record == last.record):
-            self.merges.append(Merge(trio.current_time(), last))
+            self.merges.append(ObservedMerge(trio.current_time(), last))
 
     def _detach(self) -> subprocess.Popen[bytes]:
         assert self._node is not None

@@ -36,7 +36,7 @@ import huggingface_hub.utils
 import trio
 from blake3 import blake3
 
-from benchmarks.homes.machine import POLL_S, Failed, Machine, Merge
+from benchmarks.homes.machine import POLL_S, HomeMachine, ObservedMerge, WalkthroughFailed
 from benchmarks.homes.readme import README, Instructions, instructions, option, with_option
 from benchmarks.internet import Place, Unavailable, internet
 from benchmarks.quality import python_questions
@@ -63,13 +63,13 @@ class Gaps:
         return self.after_stop_s <= GAP_AFTER_STOP_S_MAX and self.after_kill_s <= GAP_AFTER_KILL_S_MAX
 
 
-def longest_gap(histories: Iterable[Sequence[Merge]], from_s: float, until_s: float) -> float:
+def longest_gap(histories: Iterable[Sequence[ObservedMerge]], from_s: float, until_s: float) -> float:
     """Return the longest interval between consecutive merges that ended in the given period."""
     pairs = (pair for merges in histories for pair in pairwise(merge.at_s for merge in merges))
     return max(later - earlier for earlier, later in pairs if from_s < later <= until_s)
 
 
-def conflicting_heights(merges: Iterable[Merge]) -> list[int]:
+def conflicting_heights(merges: Iterable[ObservedMerge]) -> list[int]:
     """Return the heights for which nodes reported different records or different weights."""
     seen = defaultdict(set)
     for _, report in merges:
@@ -78,7 +78,7 @@ def conflicting_heights(merges: Iterable[Merge]) -> list[int]:
 
 
 class Walkthrough:
-    def __init__(self, machines: Sequence[Machine], readme: Instructions, rng: random.Random) -> None:
+    def __init__(self, machines: Sequence[HomeMachine], readme: Instructions, rng: random.Random) -> None:
         self._all = machines
         self._founder, self._friend, self._latecomer = machines
         self._readme = readme
@@ -144,7 +144,7 @@ class Walkthrough:
         await self._merged_by([self._founder, self._latecomer])
         return stopped_s
 
-    async def _kill_founder(self, survivors: Sequence[Machine]) -> float:
+    async def _kill_founder(self, survivors: Sequence[HomeMachine]) -> float:
         await self._random_moment()
         self._report("founder is killed")
         killed_s = trio.current_time()
@@ -152,7 +152,7 @@ class Walkthrough:
         await self._merged_by(survivors)
         return killed_s
 
-    async def _resume(self, machine: Machine) -> None:
+    async def _resume(self, machine: HomeMachine) -> None:
         present = [each for each in self._all if each.status is not None or each is machine]
         self._report(f"{machine.name} starts again")
         machine.start(with_option(self._readme.resume, "--data", self._data_file(machine)))
@@ -161,10 +161,10 @@ class Walkthrough:
     async def _finish(self) -> None:
         await self._until("the run has finished", lambda: all(map(_finished, self._all)), FINISH_S_MAX)
         if heights := conflicting_heights(merge for machine in self._all for merge in machine.merges):
-            raise Failed(f"the members disagree about merges {heights}")
+            raise WalkthroughFailed(f"the members disagree about merges {heights}")
         hashes = {machine.name: machine.merges[-1].report.weights_hash[:16] for machine in self._all}
         if len(set(hashes.values())) > 1:
-            raise Failed(f"the members end with different weights: {hashes}")
+            raise WalkthroughFailed(f"the members end with different weights: {hashes}")
         last = self._latecomer.merges[-1].report
         self._report(f"all have the weights {last.weights_hash[:16]} after {last.height} merges")
 
@@ -175,19 +175,19 @@ class Walkthrough:
                 nursery.start_soon(machine.run, self._readme.export)
         folder = option(self._readme.export, "--out")
         if len({_weights_digest(machine.folder / folder) for machine in self._all}) > 1:
-            raise Failed("the exported weights differ")
+            raise WalkthroughFailed("the exported weights differ")
         answer = await self._latecomer.run(("python", "-c", self._readme.use_model))
         self._report(f"the exports are equal; loaded by transformers, the model says {answer.strip()[:50]!r}")
         async with trio.open_nursery() as nursery:
             for machine in self._all:
                 nursery.start_soon(machine.stop)
 
-    async def _merged_by(self, members: Sequence[Machine]) -> None:
+    async def _merged_by(self, members: Sequence[HomeMachine]) -> None:
         """Wait until all ``members`` report a new merge whose contributors are exactly these members."""
         known = max((each.merges[-1].report.height for each in self._all if each.merges), default=0)
         names = ", ".join(each.name for each in members)
 
-        def has_merged(machine: Machine) -> bool:
+        def has_merged(machine: HomeMachine) -> bool:
             peers = {each.status and each.status.peer for each in members}
             return any(
                 report.height > known and set(report.contributors) == peers for _, report in machine.merges
@@ -197,7 +197,9 @@ class Walkthrough:
             f"a merge of {names}", lambda: all(map(has_merged, members)) or all(map(_finished, members))
         )
         if not all(map(has_merged, members)):
-            raise Failed(f"the run finished before a merge of {names}; a fast machine needs more --steps")
+            raise WalkthroughFailed(
+                f"the run finished before a merge of {names}; a fast machine needs more --steps"
+            )
         self._report(f"merge {members[0].merges[-1].report.height}: {names}")
 
     async def _random_moment(self) -> None:
@@ -210,22 +212,22 @@ class Walkthrough:
             while not condition():  # noqa: ASYNC110 - it depends on other processes
                 await trio.sleep(POLL_S)
             return
-        raise Failed(
+        raise WalkthroughFailed(
             "\n".join([f"timed out after {seconds:g} s waiting for: {what}", *map(_state, self._all)])
         )
 
-    def _data_file(self, machine: Machine) -> str:
+    def _data_file(self, machine: HomeMachine) -> str:
         return option(self._readme.start if machine is self._founder else self._readme.join, "--data")
 
     def _report(self, text: str) -> None:
         print(f"{trio.current_time() - self._began_s:6.0f} s  {text}", flush=True)
 
 
-def _finished(machine: Machine) -> bool:
+def _finished(machine: HomeMachine) -> bool:
     return machine.status is not None and machine.status.phase == "finished"
 
 
-def _state(machine: Machine) -> str:
+def _state(machine: HomeMachine) -> str:
     if (status := machine.status) is None:
         return f"  {machine.name}: no node answers"
     return f"  {machine.name}: {status.phase}, step {status.step}, {status.merges} merges. {status.problem}"
@@ -233,7 +235,7 @@ def _state(machine: Machine) -> str:
 
 def _weights_digest(folder: Path) -> str:
     if not (files := sorted(folder.glob("*.safetensors"))):
-        raise Failed(f"{folder} has no weights")
+        raise WalkthroughFailed(f"{folder} has no weights")
     return blake3(b"".join(file.read_bytes() for file in files)).hexdigest()
 
 
@@ -241,7 +243,7 @@ async def play(folder: Path, model: Path, seed: int, *, steps: int, lose_quorum:
     """Do one run with its homes and logs in ``folder``. Return None if it fails."""
     readme, gaps = instructions(README.read_text(encoding="utf-8")), None
     with internet(PLACES) as hosts:
-        machines = [Machine(name, host, folder) for name, host in zip(NAMES, hosts, strict=True)]
+        machines = [HomeMachine(name, host, folder) for name, host in zip(NAMES, hosts, strict=True)]
         try:
             async with trio.open_nursery() as nursery:
                 for machine in machines:
@@ -250,7 +252,7 @@ async def play(folder: Path, model: Path, seed: int, *, steps: int, lose_quorum:
                     model, steps=steps, lose_quorum=lose_quorum
                 )
                 nursery.cancel_scope.cancel()
-        except* Failed as group:
+        except* WalkthroughFailed as group:
             error: BaseException = group
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]

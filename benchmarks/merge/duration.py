@@ -179,7 +179,7 @@ async def _spent_after(swarm: Sequence[StubNode], height: int) -> tuple[float, l
             taken = [event for event in node.events() if event.what != "called" and event.height >= height]
         times_s.append(taken[0].at_s)
     for node in swarm:
-        await node.look()
+        await node.refresh()
     return max(times_s), [sum(kind) for kind in zip(*map(_spent, swarm), strict=True)]
 
 

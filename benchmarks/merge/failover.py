@@ -81,7 +81,7 @@ async def _height(swarm: Sequence[StubNode]) -> int:
     """Return the height that all nodes have adopted, or 0 if there is none or they do not all see each other."""
     reports = []
     for node in swarm:
-        await node.look()
+        await node.refresh()
         known = node.status is not None and sum(peer.state == "alive" for peer in node.status.peers)
         reports.append(
             node.status.last_merge if node.status is not None and known >= len(swarm) - 1 else None

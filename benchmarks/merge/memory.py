@@ -54,7 +54,7 @@ async def together(spec: RunSpec) -> tuple[int, int]:
             while not all(node.finished for node in swarm):
                 await trio.sleep(POLL_S)
                 for node in swarm:
-                    await node.look()
+                    await node.refresh()
         return max(peak_memory(node.row().pid) for node in swarm), 4 * swarm[0].status.parameters
 
 

@@ -18,7 +18,7 @@ import msgspec
 import torch
 
 from gossamer.cli.main import main
-from gossamer.gossip.merge.effects import Effect
+from gossamer.gossip.merge.effects import ProposerEffect
 from gossamer.gossip.merge.proposer import Proposal
 from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
 from gossamer.training.inner.learner import SliceReport
@@ -56,7 +56,7 @@ def _log_event(event: StubEvent) -> None:
 def run_slice(trainer: Trainer, steps: int) -> SliceReport:
     """Sleep for the duration of ``steps``, and change the weights if that is due."""
     taken = 0
-    while taken < steps and not (taken and trainer.is_wanted()):
+    while taken < steps and not (taken and trainer.should_yield()):
         taken += 1
         paused_s = time.perf_counter() - _ready_s.pop() if _ready_s else 0.0
         time.sleep(STEP_S * trainer.layout.total)
@@ -86,8 +86,8 @@ def install_stubs() -> None:
     start, rebase, adopted = Proposal.start, NodeMergeHost.rebase, NodeMergeHost.adopted
     rebased_s = 0.0
 
-    def logged_start(proposal: Proposal) -> list[Effect]:
-        _log_event(StubEvent("called", time.perf_counter(), proposal.link.height))
+    def logged_start(proposal: Proposal) -> list[ProposerEffect]:
+        _log_event(StubEvent("called", time.perf_counter(), proposal.round.height))
         return start(proposal)
 
     def logged_rebase(*arguments: Any) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import trio
 
-from benchmarks.mixing.lockstep import Member, Model, Received, Seat, Vector, mean_with, unpack
+from benchmarks.mixing.lockstep import Member, MemberContext, Model, Received, Vector, mean_with, unpack
 from gossamer.netsim.world.topology import random_regular_graph
 
 
@@ -22,7 +22,7 @@ class Epidemic(Member):
 
     requests = Model
 
-    def __init__(self, seat: Seat, values: Vector, *, s: int) -> None:
+    def __init__(self, seat: MemberContext, values: Vector, *, s: int) -> None:
         super().__init__(seat, values)
         self._s = s
 
@@ -30,11 +30,11 @@ class Epidemic(Member):
         super().begin(round_number)
         self._inbox: dict[int, Vector] = {}
 
-    async def talk(self) -> None:
+    async def communicate(self) -> None:
         async with trio.open_nursery() as nursery:
             for other in self.targets():
-                model = Model(round=self.round, values=self.seat.pack(self.values))
-                nursery.start_soon(self.seat.call, other, model, Received)
+                model = Model(round=self.round, values=self.context.pack(self.values))
+                nursery.start_soon(self.context.call, other, model, Received)
 
     async def answer(self, sender: int, request: Model) -> Received:
         self.check_round(request.round)
@@ -53,14 +53,14 @@ class ELLocal(Epidemic):
     """Epidemic Learning in which each member samples ``s`` targets independently."""
 
     def targets(self) -> Sequence[int]:
-        return self.seat.rng.sample(self.seat.others, self._s)
+        return self.context.rng.sample(self.context.others, self._s)
 
 
 class ELOracle(Epidemic):
     """Epidemic Learning on an ``s``-regular graph that is redrawn each round. s * n must be even."""
 
     def targets(self) -> Sequence[int]:
-        return _oracle(self.seat.seed, self.round, self._s, self.seat.members)[self.seat.index]
+        return _oracle(self.context.seed, self.round, self._s, self.context.members)[self.context.index]
 
 
 @functools.lru_cache(maxsize=2)

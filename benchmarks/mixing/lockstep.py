@@ -27,7 +27,7 @@ from gossamer.common.limits import Limits
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.streams.rpc import call, serve_calls
-from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
 
 PROTOCOL = ProtocolName("/netsim/research/1")
 
@@ -40,26 +40,26 @@ Vector: TypeAlias = NDArray[np.float64]
 T = TypeVar("T")
 
 
-class Message(WireMessage, frozen=True):
+class MixingMessage(WireMessage, frozen=True):
     """Base class of the messages between members."""
 
 
-class Model(Message, frozen=True, kw_only=True):
+class Model(MixingMessage, frozen=True, kw_only=True):
     """A member's values at the start of ``round``, as little-endian fp64."""
 
     round: int
     values: bytes
 
 
-class Received(Message, frozen=True, kw_only=True):
+class Received(MixingMessage, frozen=True, kw_only=True):
     """An acknowledgement."""
 
 
-class Seat:
+class MemberContext:
     """One member's view of the simulation: its index, the group size, its RNG and its transport."""
 
     def __init__(
-        self, index: int, transport: Transport, others: Mapping[int, PeerRecord], *, seed: int, loss: float
+        self, index: int, transport: Transport, others: Mapping[int, PeerInfo], *, seed: int, loss: float
     ) -> None:
         self.index = index
         self.seed = seed
@@ -87,7 +87,7 @@ class Seat:
         self.models_sent += 1
         return values.astype("<f8").tobytes()
 
-    async def call(self, other: int, request: Message, reply_type: type[T]) -> T | None:
+    async def call(self, other: int, request: MixingMessage, reply_type: type[T]) -> T | None:
         """Call ``other`` and return its reply, or None if the request or the reply was lost."""
         record = self._records[other]
         try:
@@ -111,8 +111,8 @@ class Member(abc.ABC):
     requests: ClassVar[Any]
     """The request types that the member serves."""
 
-    def __init__(self, seat: Seat, values: Vector) -> None:
-        self.seat = seat
+    def __init__(self, seat: MemberContext, values: Vector) -> None:
+        self.context = seat
         self.values = values
         """The local values, which change only between rounds."""
         self.round = -1
@@ -122,11 +122,11 @@ class Member(abc.ABC):
         self.round = round_number
 
     @abc.abstractmethod
-    async def talk(self) -> None:
+    async def communicate(self) -> None:
         """Make this round's calls. Cancelled when the round ends."""
 
     @abc.abstractmethod
-    async def answer(self, sender: int, request: Any) -> Message:
+    async def answer(self, sender: int, request: Any) -> MixingMessage:
         """Return the reply to a call from ``sender``. Raises CallRefused."""
 
     @abc.abstractmethod
@@ -144,11 +144,11 @@ class Member(abc.ABC):
             raise CallRefused("round", f"round {round_number} is over")
 
 
-MemberFactory: TypeAlias = Callable[[Seat, Vector], Member]
+MemberFactory: TypeAlias = Callable[[MemberContext, Vector], Member]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Outcome:
+class LockstepResult:
     """The measurements of one run."""
 
     estimates: NDArray[np.float64]
@@ -188,7 +188,7 @@ class Outcome:
 
 def run_lockstep(
     factory: MemberFactory, start: NDArray[np.float64], *, rounds: int, seed: int, loss: float = 0.0
-) -> Outcome:
+) -> LockstepResult:
     """Run an algorithm in its own simulation. ``start`` has shape (n, d), with one row per member."""
     with deterministic_scheduling(seed):
         return trio.run(
@@ -198,7 +198,7 @@ def run_lockstep(
 
 async def lockstep(
     factory: MemberFactory, start: NDArray[np.float64], *, rounds: int, seed: int, loss: float = 0.0
-) -> Outcome:
+) -> LockstepResult:
     """Run an algorithm inside a running simulation. Each message is lost with probability ``loss``."""
     limits = Limits(peers_max=len(start))
     async with contextlib.AsyncExitStack() as stack:
@@ -212,7 +212,7 @@ async def lockstep(
         members = []
         for index, host in enumerate(hosts):
             others = {other: peer.local for other, peer in enumerate(hosts) if other != index}
-            member = factory(Seat(index, host, others, seed=seed, loss=loss), start[index])
+            member = factory(MemberContext(index, host, others, seed=seed, loss=loss), start[index])
             _serve(host, member, limits)
             members.append(member)
         history = [np.stack([member.estimate for member in members])]
@@ -224,15 +224,15 @@ async def lockstep(
             with trio.move_on_at(ends_s):
                 async with trio.open_nursery() as talks:
                     for member in members:
-                        talks.start_soon(member.talk)
+                        talks.start_soon(member.communicate)
             await trio.sleep_until(ends_s)
             for member in members:
                 member.end()
             history.append(np.stack([member.estimate for member in members]))
-    return Outcome(
+    return LockstepResult(
         estimates=np.stack(history),
-        models_sent=sum(member.seat.models_sent for member in members) / (len(members) * rounds),
-        lost=sum(member.seat.lost for member in members),
+        models_sent=sum(member.context.models_sent for member in members) / (len(members) * rounds),
+        lost=sum(member.context.lost for member in members),
     )
 
 
@@ -246,7 +246,7 @@ def mean_with(own: Vector, received: Mapping[int, Vector]) -> Vector:
 
 
 def _serve(host: Transport, member: Member, limits: Limits) -> None:
-    async def answer(peer: PeerId, request: Any) -> Message:
+    async def answer(peer: PeerId, request: Any) -> MixingMessage:
         return await member.answer(int(peer.removeprefix("member-")), request)
 
     def on_malformed(_: PeerId, error: MalformedMessage) -> None:

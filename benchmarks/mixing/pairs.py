@@ -20,21 +20,21 @@ class RandomMatching(Member):
     def begin(self, round_number: int) -> None:
         super().begin(round_number)
         self._theirs: Vector | None = None
-        order = list(range(self.seat.members))
-        random.Random(f"{self.seat.seed}/matching/{round_number}").shuffle(order)
-        place = order.index(self.seat.index) ^ 1
-        self._partner = order[place] if place < len(order) else self.seat.index
+        order = list(range(self.context.members))
+        random.Random(f"{self.context.seed}/matching/{round_number}").shuffle(order)
+        place = order.index(self.context.index) ^ 1
+        self._partner = order[place] if place < len(order) else self.context.index
 
-    async def talk(self) -> None:
-        if self.seat.index < self._partner:
-            offer = Model(round=self.round, values=self.seat.pack(self.values))
-            if reply := await self.seat.call(self._partner, offer, Model):
+    async def communicate(self) -> None:
+        if self.context.index < self._partner:
+            offer = Model(round=self.round, values=self.context.pack(self.values))
+            if reply := await self.context.call(self._partner, offer, Model):
                 self._theirs = unpack(reply.values)
 
     async def answer(self, sender: int, request: Model) -> Model:
         self.check_round(request.round)
         self._theirs = unpack(request.values)
-        return Model(round=self.round, values=self.seat.pack(self.values))
+        return Model(round=self.round, values=self.context.pack(self.values))
 
     def end(self) -> None:
         """Take the mean. Addition commutes, so both partners get bit-identical values."""

@@ -13,11 +13,11 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from benchmarks.mixing.lockstep import Member, Message, Model, Seat, Vector, mean_with, unpack
+from benchmarks.mixing.lockstep import Member, MemberContext, MixingMessage, Model, Vector, mean_with, unpack
 from gossamer.netsim.world.topology import Topology, Weights
 
 
-class Want(Message, frozen=True, kw_only=True):
+class Want(MixingMessage, frozen=True, kw_only=True):
     """A request for a member's values in a round."""
 
     round: int
@@ -32,14 +32,14 @@ class Puller(Member):
         super().begin(round_number)
         self._received: dict[int, Vector] = {}
 
-    async def talk(self) -> None:
+    async def communicate(self) -> None:
         async with trio.open_nursery() as nursery:
             for other in self.sources():
                 nursery.start_soon(self._pull, other)
 
     async def answer(self, sender: int, request: Want) -> Model:
         self.check_round(request.round)
-        return Model(round=self.round, values=self.seat.pack(self.values))
+        return Model(round=self.round, values=self.context.pack(self.values))
 
     def end(self) -> None:
         self.values = self.mix(self._received)
@@ -53,35 +53,35 @@ class Puller(Member):
         """Combine the local values with those received, keyed by sender. Some replies may be missing."""
 
     async def _pull(self, other: int) -> None:
-        if model := await self.seat.call(other, Want(round=self.round), Model):
+        if model := await self.context.call(other, Want(round=self.round), Model):
             self._received[other] = unpack(model.values)
 
 
 class GraphGossip(Puller):
     """Weighted averaging with graph neighbours. The weight of a missing reply goes to the local values."""
 
-    def __init__(self, seat: Seat, values: Vector, *, topology: Topology, weights: Weights) -> None:
+    def __init__(self, seat: MemberContext, values: Vector, *, topology: Topology, weights: Weights) -> None:
         super().__init__(seat, values)
         self._topology = topology
         self._weights: Weights = weights
 
     def sources(self) -> Sequence[int]:
-        return self._topology.at(self.round).neighbours(self.seat.index)
+        return self._topology.at(self.round).neighbours(self.context.index)
 
     def mix(self, received: Mapping[int, Vector]) -> Vector:
-        row = self._topology.row(self.seat.index, self._weights, self.round)
+        row = self._topology.row(self.context.index, self._weights, self.round)
         return self.values + sum(row[other] * (received[other] - self.values) for other in sorted(received))
 
 
 class RandomPull(Puller):
     """Averaging with ``s`` members sampled each round. Missing replies are left out of the mean."""
 
-    def __init__(self, seat: Seat, values: Vector, *, s: int) -> None:
+    def __init__(self, seat: MemberContext, values: Vector, *, s: int) -> None:
         super().__init__(seat, values)
         self._s = s
 
     def sources(self) -> Sequence[int]:
-        return self.seat.rng.sample(self.seat.others, self._s)
+        return self.context.rng.sample(self.context.others, self._s)
 
     def mix(self, received: Mapping[int, Vector]) -> Vector:
         return mean_with(self.values, received)

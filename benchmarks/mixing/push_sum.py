@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import trio
 
-from benchmarks.mixing.lockstep import Member, Message, Received, Seat, Vector, unpack
+from benchmarks.mixing.lockstep import Member, MemberContext, MixingMessage, Received, Vector, unpack
 from gossamer.netsim.world.topology import Topology
 
 
-class Parcel(Message, frozen=True, kw_only=True):
+class Parcel(MixingMessage, frozen=True, kw_only=True):
     """A share of a member's mass. ``round`` is when it was split off, which may be before it is sent."""
 
     round: int
@@ -30,7 +30,7 @@ class PushSum(Member):
 
     requests = Parcel
 
-    def __init__(self, seat: Seat, values: Vector, *, topology: Topology, keep: bool) -> None:
+    def __init__(self, seat: MemberContext, values: Vector, *, topology: Topology, keep: bool) -> None:
         super().__init__(seat, values)
         self._neighbours = topology.neighbours(seat.index)
         self._keep = keep
@@ -53,7 +53,7 @@ class PushSum(Member):
         for other in free:
             self._unconfirmed[other] = (round_number, self.values, self._weight)
 
-    async def talk(self) -> None:
+    async def communicate(self) -> None:
         """Send every unacknowledged parcel."""
         async with trio.open_nursery() as nursery:
             for other in sorted(self._unconfirmed):
@@ -76,6 +76,6 @@ class PushSum(Member):
 
     async def _send(self, other: int) -> None:
         made, values, weight = self._unconfirmed[other]
-        parcel = Parcel(round=made, values=self.seat.pack(values), weight=weight)
-        if await self.seat.call(other, parcel, Received):
+        parcel = Parcel(round=made, values=self.context.pack(values), weight=weight)
+        if await self.context.call(other, parcel, Received):
             del self._unconfirmed[other]

@@ -27,7 +27,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from benchmarks.mixing.epidemic import ELLocal, ELOracle
-from benchmarks.mixing.lockstep import MemberFactory, Outcome, run_lockstep
+from benchmarks.mixing.lockstep import LockstepResult, MemberFactory, run_lockstep
 from benchmarks.mixing.pairs import RandomMatching
 from benchmarks.mixing.pulling import GraphGossip, RandomPull
 from benchmarks.mixing.push_sum import PushSum
@@ -97,12 +97,12 @@ def fan_out_rates(
         schemes = [local(members, s), pull(members, s), oracle(members, s)]
         if s > 1:
             topology = draw_topology(f"k-regular:{s}", members, random.Random(s))
-            schemes.append(on_graph_from_anywhere(topology, rounds))
+            schemes.append(on_graph_from_random_start(topology, rounds))
         table[s] = [measure(scheme, members, rounds=rounds, seeds=seeds) for scheme in schemes]
     return table
 
 
-def curves(members: int, *, rounds: int, seed: int) -> dict[str, Outcome]:
+def curves(members: int, *, rounds: int, seed: int) -> dict[str, LockstepResult]:
     """Run each kind of scheme once from the same random values, for plotting."""
     rng = random.Random(seed)
     start = _random_start(members, seed)
@@ -157,7 +157,7 @@ def on_graph(topology: Topology) -> Scheme:
     return Scheme(topology.text, factory, 1 - topology.spectral_gap("metropolis"), topology)
 
 
-def on_graph_from_anywhere(topology: Topology, rounds: int) -> Scheme:
+def on_graph_from_random_start(topology: Topology, rounds: int) -> Scheme:
     """Like ``on_graph``, but from independent values, where r rounds leave a variance of |W^r - J|_F^2 / (n - 1)."""
     matrix = np.linalg.matrix_power(topology.mixing_matrix("metropolis"), rounds)
     variance = np.square(matrix - 1 / len(matrix)).sum() / (len(matrix) - 1)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from benchmarks.mixing.lockstep import Outcome
+from benchmarks.mixing.lockstep import LockstepResult
 from benchmarks.mixing.rates import EXACT, FAN_OUT_ROUNDS, Rate, curves, fan_out_rates, mixing_rates
 
 MEMBERS = (16, 64)
@@ -80,7 +80,7 @@ def fan_out_table(members: int, table: Mapping[int, Sequence[Rate]]) -> str:
     return "\n".join([*lines, ""])
 
 
-def draw_curves(outcomes: Mapping[str, Outcome], path: Path) -> None:
+def draw_curves(outcomes: Mapping[str, LockstepResult], path: Path) -> None:
     """Plot the members' distance from their current mean and from the initial mean, as a two-panel PNG."""
     figure = Figure(figsize=(10, 6), layout="constrained")
     apart, off = figure.subplots(1, 2, sharey=True)

@@ -21,20 +21,20 @@ import trio
 
 from benchmarks.harness import Figure, ratios
 from benchmarks.network import bare_transfer
-from gossamer.common.buffers import buffer_of
+from gossamer.common.buffers import allocate_buffer
 from gossamer.common.limits import Limits
-from gossamer.gossip.blobs.fetcher import ShardFetcher
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.daemon.process.heap import keep_freed_memory
 from gossamer.node.home.disk import LocalDisk
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
-SHARD_BYTES = 64 << 20
+BLOB_BYTES = 64 << 20
 WRITE_BYTES = 1 << 20
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 
@@ -50,14 +50,14 @@ async def serve() -> None:
     """Serve the same bytes as a blob, over raw TCP and over the bare encrypted socket."""
     settle()
     limits = Limits()
-    data = os.urandom(SHARD_BYTES)
+    data = os.urandom(BLOB_BYTES)
     bare = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=bare_transfer.serve, args=(bare, memoryview(data)), daemon=True).start()
     with tempfile.TemporaryDirectory() as folder:
         async with open_libp2p(Identity.generate(), listen=LOOPBACK, limits=limits) as transport:
-            store = ShardStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
+            store = BlobStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
             ref = await store.put(data)
-            ShardServer(transport=transport, store=store, ledger=PeerLedger()).serve()
+            BlobServer(transport=transport, store=store, reputation=PeerReputation()).serve()
 
             async def send_raw(stream: trio.SocketStream) -> None:
                 for start in range(0, len(data), WRITE_BYTES):
@@ -88,33 +88,33 @@ async def measure(repeats: int = 21) -> list[Figure]:
     try:
         assert process.stdout is not None
         endpoints = json.loads(await process.stdout.receive_some())
-        sender = PeerRecord(PeerId(endpoints["peer"]), tuple(endpoints["addresses"]))
-        ref = ShardRef(root=bytes.fromhex(endpoints["root"]), size=SHARD_BYTES)
-        shard_rates, raw_rates, bare_rates = [], [], []
+        sender = PeerInfo(PeerId(endpoints["peer"]), tuple(endpoints["addresses"]))
+        ref = BlobRef(root=bytes.fromhex(endpoints["root"]), size=BLOB_BYTES)
+        blob_rates, raw_rates, bare_rates = [], [], []
         async with open_libp2p(Identity.generate(), listen=LOOPBACK, limits=limits) as transport:
             await transport.connect(sender)
-            fetcher = ShardFetcher(
+            fetcher = BlobFetcher(
                 transport=transport,
-                ledger=PeerLedger(),
+                reputation=PeerReputation(),
                 limits=limits,
                 rng=random.Random(1),
                 reach=lambda _: transport.connect(sender),
             )
             for _ in range(repeats + 1):
                 began = perf_counter()
-                await fetcher.fetch_shard(ref, [sender.peer], timeout_s=60)
-                shard_rates.append(SHARD_BYTES / 1e6 / (perf_counter() - began))
+                await fetcher.fetch_blob(ref, [sender.peer], timeout_s=60)
+                blob_rates.append(BLOB_BYTES / 1e6 / (perf_counter() - began))
                 raw_rates.append(await _receive_raw(endpoints["port"]))
-                bare_rates.append(bare_transfer.receive(endpoints["bare_port"], buffer_of(SHARD_BYTES)))
+                bare_rates.append(bare_transfer.receive(endpoints["bare_port"], allocate_buffer(BLOB_BYTES)))
     finally:
         process.kill()
         await process.wait()
     # The first round warms both paths up.
-    shard_rates, raw_rates = shard_rates[1:], raw_rates[1:]
+    blob_rates, raw_rates = blob_rates[1:], raw_rates[1:]
     return [
-        Figure("blob transfer, two processes, verified", "MB/s", tuple(shard_rates)),
+        Figure("blob transfer, two processes, verified", "MB/s", tuple(blob_rates)),
         Figure("raw trio TCP, 1 MiB writes", "MB/s", tuple(raw_rates)),
-        Figure("blob transfer / raw TCP", "x", ratios(shard_rates, raw_rates), at_least=0.3),
+        Figure("blob transfer / raw TCP", "x", ratios(blob_rates, raw_rates), at_least=0.3),
         Figure("cipher and hash on a bare socket / raw TCP", "x", ratios(bare_rates[1:], raw_rates)),
     ]
 
@@ -126,8 +126,8 @@ async def _receive_raw(port: int) -> float:
     async with stream:
         while chunk := await stream.receive_some(WRITE_BYTES):
             received += len(chunk)
-    assert received == SHARD_BYTES
-    return SHARD_BYTES / 1e6 / (perf_counter() - began)
+    assert received == BLOB_BYTES
+    return BLOB_BYTES / 1e6 / (perf_counter() - began)
 
 
 if __name__ == "__main__":

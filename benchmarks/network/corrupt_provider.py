@@ -6,16 +6,16 @@ from typing import Any, cast
 
 import gossamer.node.node
 from gossamer.cli.main import main
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.netsim.world.attackers import RottenStore
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.netsim.world.attackers import CorruptingStore
 
 
-class _CorruptServer(ShardServer):
-    def __init__(self, *, store: ShardStore, **others: Any) -> None:
-        super().__init__(store=cast(ShardStore, RottenStore(store)), **others)
+class _CorruptServer(BlobServer):
+    def __init__(self, *, store: BlobStore, **others: Any) -> None:
+        super().__init__(store=cast(BlobStore, CorruptingStore(store)), **others)
 
 
 if __name__ == "__main__":
-    gossamer.node.node.ShardServer = _CorruptServer  # type: ignore[misc]
+    gossamer.node.node.BlobServer = _CorruptServer  # type: ignore[misc]
     raise SystemExit(main())

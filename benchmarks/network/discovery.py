@@ -24,7 +24,7 @@ from gossamer.cli.testnet.node_process import free_ports
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.node.daemon.context import open_surroundings, wall_time_s
+from gossamer.node.daemon.context import open_daemon_context, wall_time_s
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
@@ -113,7 +113,7 @@ async def time_to_find_s(hosts: Hosts, run: RunSpec) -> float:
         config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",))
         try:
             async with (
-                open_surroundings(
+                open_daemon_context(
                     home, config, spec=None, run=run_id(run), bootstrap=[hosts.bootstrap_address]
                 ) as around,
                 open_service_nursery() as nursery,
@@ -123,7 +123,7 @@ async def time_to_find_s(hosts: Hosts, run: RunSpec) -> float:
                 )
                 nursery.start_soon(node.run)
                 members = hosts.members_up(run)
-                async for event in node.links.peer_events():
+                async for event in node.connections.peer_events():
                     if event.peer in members:
                         break
                 took_s = trio.current_time() - began_s

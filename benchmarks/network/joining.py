@@ -21,7 +21,7 @@ import trio
 
 from benchmarks.harness import Figure
 from benchmarks.network import corrupt_provider
-from benchmarks.shaped_links import LOOK_S, Daemon, Line, home_lines
+from benchmarks.shaped_links import POLL_S, Daemon, ShapedHost, shaped_hosts
 from gossamer.training.spec.run_spec import parse_run_spec
 
 MBIT_PER_S = 100
@@ -73,15 +73,15 @@ class JoinResult:
 
     async def watch(self, victim: Daemon | None) -> None:
         """Wait until the newcomer has caught up and contributed to a merge. Kills ``victim`` mid-transfer."""
-        while (caught_up_s := self._newcomer.told_s("caught up")) is None:
-            await trio.sleep(LOOK_S)
+        while (caught_up_s := self._newcomer.first_logged_s("caught up")) is None:
+            await trio.sleep(POLL_S)
             status = await self._newcomer.status()
             received = sum(peer.bytes_pulled for peer in status.peers) if status is not None else 0
             if victim is not None and received > KILL_AT * STATE_BYTES:
                 victim.kill()
                 victim = None
         status = await self._newcomer.until(lambda status: status.last_merge is not None)
-        connected_s = self._newcomer.told_s("connected")
+        connected_s = self._newcomer.first_logged_s("connected")
         assert connected_s is not None
         self.seconds = caught_up_s - connected_s
         self.received = sum(peer.bytes_pulled for peer in status.peers)
@@ -94,7 +94,7 @@ class JoinResult:
 
 
 @contextlib.asynccontextmanager
-async def _swarm(lines: list[Line], folder: Path, *, corrupt: bool) -> AsyncIterator[list[Daemon]]:
+async def _swarm(lines: list[ShapedHost], folder: Path, *, corrupt: bool) -> AsyncIterator[list[Daemon]]:
     """Start members and let them merge. With ``corrupt``, the last one serves corrupt blobs."""
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC)
@@ -118,11 +118,11 @@ async def _until_merged(members: list[Daemon]) -> None:
         for _ in range(MERGES_BEFORE):
             await members[0].merge_now()
         return
-    raise SystemExit(f"the members did not merge: {members[0].last_words()}")
+    raise SystemExit(f"the members did not merge: {members[0].log_tail()}")
 
 
 async def join(
-    lines: list[Line], *, killed: bool = False, corrupt: bool = False
+    lines: list[ShapedHost], *, killed: bool = False, corrupt: bool = False
 ) -> tuple[JoinResult, list[Daemon]]:
     """Start a new swarm and measure one newcomer."""
     with tempfile.TemporaryDirectory() as name:
@@ -134,14 +134,14 @@ async def join(
                 with trio.move_on_after(WAIT_S_MAX) as deadline:
                     await joined.watch(members[1] if killed else None)
                 if deadline.cancelled_caught:
-                    raise SystemExit(f"the newcomer did not join: {newcomer.last_words()}")
+                    raise SystemExit(f"the newcomer did not join: {newcomer.log_tail()}")
     return joined, members
 
 
 async def measure() -> list[Figure]:
     needed_s = STATE_BYTES / LINK_BYTES_PER_S
     figures = []
-    with home_lines([0] * MEMBERS + [MBIT_PER_S]) as lines:
+    with shaped_hosts([0] * MEMBERS + [MBIT_PER_S]) as lines:
         for title, killed, corrupt in (
             ("healthy", False, False),
             ("one killed", True, False),

@@ -17,7 +17,7 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
 
 CONNECTIONS = 40
 SLOW_CONNECTIONS = 3
@@ -56,7 +56,7 @@ async def measure(repeats: int = 5) -> list[Figure]:
     return lines
 
 
-async def _set_up_ms(near: Libp2pTransport, record: PeerRecord, count: int) -> float:
+async def _set_up_ms(near: Libp2pTransport, record: PeerInfo, count: int) -> float:
     spent_s = 0.0
     for _ in range(count):
         began_s = perf_counter()
@@ -87,7 +87,7 @@ async def _rate(near: Libp2pTransport, far: Libp2pTransport) -> float:
 
 
 @contextlib.asynccontextmanager
-async def _delaying_proxy(target: PeerRecord) -> AsyncIterator[PeerRecord]:
+async def _delaying_proxy(target: PeerInfo) -> AsyncIterator[PeerInfo]:
     """Yield a proxy for ``target`` that adds ONE_WAY_S in each direction, except to the TCP handshake."""
     port = int(target.addresses[0].rpartition("/")[2])
 
@@ -119,4 +119,4 @@ async def _delaying_proxy(target: PeerRecord) -> AsyncIterator[PeerRecord]:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         nursery.start_soon(trio.serve_listeners, carry, listeners)
         address = f"/ip4/127.0.0.1/tcp/{listeners[0].socket.getsockname()[1]}"
-        yield PeerRecord(target.peer, (address,))
+        yield PeerInfo(target.peer, (address,))

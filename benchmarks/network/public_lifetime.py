@@ -47,7 +47,7 @@ def measure(folder: Path, ipfs: str, minutes: list[int], *, hidden: bool) -> int
                 time.sleep(max(0.0, start_s + 60 * minute - time.perf_counter()))
                 listed = is_listed(visitor, folder / "visitor", public)
                 found += listed
-                outcome = "found" if listed else f"NOT found; the member's log ends: {member.last_words()}"
+                outcome = "found" if listed else f"NOT found; the member's log ends: {member.log_tail()}"
                 print(f"after {minute} min: {outcome}", flush=True)
     return found
 

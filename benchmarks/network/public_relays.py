@@ -29,7 +29,7 @@ from benchmarks.internet import Host, Place, Unavailable, internet
 from benchmarks.network.kubo import add_ipfs_option, kubo_network
 from gossamer.node.status import NodeStatus
 from tests.process.single_node import SingleNode
-from tests.process.swarm import gossamer, merged_alike
+from tests.process.swarm import gossamer, report_same_merge
 
 KUBO_PLACES = [Place(subnet, 100) for subnet in (1, 2, 3)]
 HOME_MBIT_PER_S = 20
@@ -63,7 +63,7 @@ async def wait_for(nodes: Sequence[SingleNode], condition: Callable[[list[NodeSt
         for node in nodes:
             if not node.up:
                 raise ChildProcessError(f"{node.name} has exited")
-            await node.look()
+            await node.refresh()
         statuses = [node.status for node in nodes if node.status is not None]
         if len(statuses) == len(nodes) and condition(statuses):
             return trio.current_time()
@@ -80,7 +80,7 @@ def merged_directly(statuses: list[NodeStatus]) -> bool:
     """Return whether all nodes are connected directly and have the same merge, to which all contributed."""
     merge = statuses[0].last_merge
     complete = merge is not None and len(merge.contributors) == len(statuses)
-    return complete and merged_alike(statuses, 1) and all_direct(statuses)
+    return complete and report_same_merge(statuses, 1) and all_direct(statuses)
 
 
 def all_warn(statuses: list[NodeStatus]) -> bool:
@@ -124,7 +124,7 @@ async def try_once(folder: Path, homes: Sequence[Host], options: list[str], *, w
         print(f"  {error}")
     for node in nodes:
         if took_s is None and node.process is not None:
-            print(f"  {node.name}: {node.last_words()}")
+            print(f"  {node.name}: {node.log_tail()}")
     return took_s
 
 

@@ -17,8 +17,8 @@ from torch.nn import functional as F
 
 from benchmarks.harness import Figure
 from gossamer.training.data.corpus import Corpus
-from gossamer.training.one_byte.directions import KeySequence, along
-from gossamer.training.one_byte.learner import OneByteLearner, RecordRun, build_one_byte_task
+from gossamer.training.one_byte.directions import KeySequence, perturber
+from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 
 NODES = 4
@@ -103,14 +103,14 @@ def _two_forwards(learner: OneByteLearner) -> None:
 
 def _make_direction(learner: OneByteLearner, number: int) -> None:
     grid = learner.state.grid
-    perturb = along(KeySequence(bytes(32), LOGS[0]).key(number), grid.words, torch.device("cpu"))
+    perturb = perturber(KeySequence(bytes(32), LOGS[0]).key(number), grid.words, torch.device("cpu"))
     weights = torch.zeros(grid.size)
     for step in (1e-3, -1e-3):
         perturb(weights, 0, step, weights)
 
 
-def _random_probes(log: int, batch: int, count: int) -> RecordRun:
-    return RecordRun(LOGS[log], batch * count, batch * count, os.urandom(count))
+def _random_probes(log: int, batch: int, count: int) -> ProbeRun:
+    return ProbeRun(LOGS[log], batch * count, batch * count, os.urandom(count))
 
 
 def _replayed_per_s(learner: OneByteLearner, number: int) -> float:

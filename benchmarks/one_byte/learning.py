@@ -28,9 +28,9 @@ import structlog
 from blake3 import blake3
 from torch import Tensor
 
-from benchmarks.one_byte.outcome import Outcome, draw
+from benchmarks.one_byte.outcome import MezoComparison, draw
 from benchmarks.one_byte.trials import (
-    Course,
+    LossCurve,
     Method,
     Setting,
     Trial,
@@ -38,8 +38,8 @@ from benchmarks.one_byte.trials import (
     gossip_base,
     run_trial,
 )
-from benchmarks.sim.experiments import PAGE, PICTURES, as_markdown, replaced
-from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
+from benchmarks.sim.experiments import PAGE, PICTURES, as_markdown, replace_section
+from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.training.models.base_weights import base_to_bytes
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.models import GptSpec
@@ -129,11 +129,11 @@ SMALL = Plan(
 )
 
 
-class Row(KeptRow, frozen=True, kw_only=True):
+class Row(StoredRow, frozen=True, kw_only=True):
     """A stored trial."""
 
     trial: Trial
-    course: Course
+    course: LossCurve
     seconds: float
     """CPU time."""
 
@@ -143,7 +143,7 @@ class Row(KeptRow, frozen=True, kw_only=True):
 
 def measure(plan: Plan, folder: Path) -> list[Row]:
     """Return a row for each trial of ``plan``, running those that are not stored in ``folder``."""
-    store = KeptRows(folder / "rows.jsonl", Row)
+    store = ResultStore(folder / "rows.jsonl", Row)
     setting = Setting(plan.tuned, load_or_train_base(plan, folder), character_names())
     rows = []
     for trial in plan.trials():
@@ -200,16 +200,16 @@ def main() -> int:
     parser.add_argument("--dir", type=Path, default=Path(NAME), help="folder for the base model and results")
     options = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
-    outcome = Outcome.of(
+    outcome = MezoComparison.of(
         (row.trial, row.course) for row in measure(SMALL if options.small else Plan(), options.dir)
     )
     draw(outcome, (options.dir if options.small else PICTURES) / f"{NAME}.png")
     table = as_markdown(outcome.table())
-    print(table, *outcome.sentences(), sep="\n")
+    print(table, *outcome.verdicts(), sep="\n")
     if not options.small:
         part = "\n\n".join([*outcome.summaries(), table, f"![{NAME}](experiments/{NAME}.png)"])
         PAGE.write_text(
-            replaced(PAGE.read_text(encoding="utf-8"), NAME, part, by=f"make {NAME}"), encoding="utf-8"
+            replace_section(PAGE.read_text(encoding="utf-8"), NAME, part, by=f"make {NAME}"), encoding="utf-8"
         )
     return 0 if outcome.as_good and outcome.as_fast else 1
 

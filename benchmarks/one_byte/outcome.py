@@ -20,7 +20,7 @@ from pathlib import Path
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.one_byte.trials import Course, Method, Trial
+from benchmarks.one_byte.trials import LossCurve, Method, Trial
 from gossamer.netsim.report.plots import COLOURS
 
 STANDARD_ERRORS = 2.0
@@ -36,7 +36,7 @@ class Arm:
     method: Method
     nodes: int
     step_size: float
-    courses: tuple[Course, ...]
+    curves: tuple[LossCurve, ...]
 
     @property
     def name(self) -> str:
@@ -45,23 +45,23 @@ class Arm:
 
     @property
     def final_losses(self) -> list[float]:
-        return [course.losses[-1] for course in self.courses]
+        return [course.losses[-1] for course in self.curves]
 
     @property
     def drops(self) -> list[float]:
         """The loss reduction for each seed."""
-        return [course.losses[0] - course.losses[-1] for course in self.courses]
+        return [course.losses[0] - course.losses[-1] for course in self.curves]
 
     def steps_to(self, goal: float) -> list[float]:
         """Return the steps per node to reach ``goal``, for each seed.
 
         A miss counts as infinity for a swarm, and as the full step count for a single node.
         """
-        never = math.inf if self.nodes > 1 else float(self.courses[0].steps[-1])
-        return [_steps_to(course, goal, never) for course in self.courses]
+        never = math.inf if self.nodes > 1 else float(self.curves[0].steps[-1])
+        return [_steps_to(course, goal, never) for course in self.curves]
 
 
-def _steps_to(course: Course, goal: float, never: float) -> float:
+def _steps_to(course: LossCurve, goal: float, never: float) -> float:
     """Interpolate linearly between the evaluations before and after the goal was reached."""
     for after, loss in enumerate(course.losses):
         if loss <= goal:
@@ -74,69 +74,72 @@ def _steps_to(course: Course, goal: float, never: float) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class MezoComparison:
     """All arms of a comparison, and the best ones for each criterion."""
 
     arms: tuple[Arm, ...]
-    of_bytes: Arm
+    best_one_byte: Arm
     """The single-node arm with the lowest final loss. ``best_mezo`` is chosen the same way."""
-    of_floats: Arm
+    best_mezo: Arm
     goal: float
     """The held-out loss to reach for the speed criterion."""
-    one: Arm
+    single_node: Arm
     """The single-node arm that reaches ``goal`` first. ``swarm`` is chosen the same way."""
     swarm: Arm
 
     @classmethod
-    def of(cls, results: Iterable[tuple[Trial, Course]]) -> Outcome:
+    def of(cls, results: Iterable[tuple[Trial, LossCurve]]) -> MezoComparison:
         """Group trials into arms. Every arm must have the same seeds in the same order."""
-        courses: dict[tuple[Method, int, float], list[Course]] = {}
+        courses: dict[tuple[Method, int, float], list[LossCurve]] = {}
         for trial, course in results:
             courses.setdefault((trial.method, trial.nodes, trial.step_size), []).append(course)
         arms = tuple(Arm(*key, tuple(curves)) for key, curves in courses.items())
         one_node = [arm for arm in arms if arm.method == "bytes" and arm.nodes == 1]
         of_bytes = _lowest_loss(one_node)
-        goal = statistics.fmean(course.losses[0] for course in of_bytes.courses)
+        goal = statistics.fmean(course.losses[0] for course in of_bytes.curves)
         goal -= GOAL * statistics.fmean(of_bytes.drops)
         return cls(
             arms=arms,
-            of_bytes=of_bytes,
-            of_floats=_lowest_loss([arm for arm in arms if arm.method == "floats"]),
+            best_one_byte=of_bytes,
+            best_mezo=_lowest_loss([arm for arm in arms if arm.method == "floats"]),
             goal=goal,
-            one=_fastest(one_node, goal),
+            single_node=_fastest(one_node, goal),
             swarm=_fastest([arm for arm in arms if arm.nodes > 1], goal),
         )
 
     @property
-    def behind(self) -> list[float]:
+    def gaps(self) -> list[float]:
         """The final loss of one-byte mode minus that of MeZO, for each seed."""
-        return [a - b for a, b in zip(self.of_bytes.final_losses, self.of_floats.final_losses, strict=True)]
+        return [
+            a - b for a, b in zip(self.best_one_byte.final_losses, self.best_mezo.final_losses, strict=True)
+        ]
 
     @property
     def gap_max(self) -> float:
         """The largest mean gap that the quality criterion allows."""
         return max(
-            STANDARD_ERRORS * standard_error(self.behind),
-            SHARE_OF_DROP * statistics.fmean(self.of_floats.drops),
+            STANDARD_ERRORS * standard_error(self.gaps),
+            SHARE_OF_DROP * statistics.fmean(self.best_mezo.drops),
         )
 
     @property
     def as_good(self) -> bool:
         """True if the quality criterion is met."""
-        return statistics.fmean(self.behind) <= self.gap_max
+        return statistics.fmean(self.gaps) <= self.gap_max
 
     @property
     def ratios(self) -> list[float]:
         """The swarm's steps to the goal divided by one node's, for each seed."""
         return [
-            a / b for a, b in zip(self.swarm.steps_to(self.goal), self.one.steps_to(self.goal), strict=True)
+            a / b
+            for a, b in zip(self.swarm.steps_to(self.goal), self.single_node.steps_to(self.goal), strict=True)
         ]
 
     @property
     def ratio(self) -> float:
         """The swarm's mean steps to the goal divided by one node's."""
         return statistics.fmean(self.swarm.steps_to(self.goal)) / statistics.fmean(
-            self.one.steps_to(self.goal)
+            self.single_node.steps_to(self.goal)
         )
 
     @property
@@ -146,17 +149,17 @@ class Outcome:
 
     def summaries(self) -> tuple[str, str]:
         """Describe the measured quality and speed, for the manual."""
-        start = self.of_bytes.courses[0].losses[0]
-        swarm, one = (statistics.fmean(arm.steps_to(self.goal)) for arm in (self.swarm, self.one))
+        start = self.best_one_byte.curves[0].losses[0]
+        swarm, one = (statistics.fmean(arm.steps_to(self.goal)) for arm in (self.swarm, self.single_node))
         return (
             f"The held-out loss starts at {start:.4f}. With the best step size for each, the final loss of one-byte"
-            f" mode minus that of fp32 MeZO is {spread(self.behind, sign='+')}.",
+            f" mode minus that of fp32 MeZO is {spread(self.gaps, sign='+')}.",
             f"{self.swarm.nodes} nodes reach a loss of {self.goal:.4f} in {swarm / one:.3f} times as many steps as one"
             f" node. Per seed, the ratio is {spread(self.ratios, digits=3)}"
             f" ({min(self.ratios):.3f} .. {max(self.ratios):.3f}).",
         )
 
-    def sentences(self) -> list[str]:
+    def verdicts(self) -> list[str]:
         """Return the summaries with their verdicts and limits, for the console."""
         quality, speed = self.summaries()
         return [
@@ -179,7 +182,7 @@ class Outcome:
 
     def _line(self, arm: Arm) -> list[str]:
         steps = arm.steps_to(self.goal)
-        never = sum(min(course.losses) > self.goal for course in arm.courses)
+        never = sum(min(course.losses) > self.goal for course in arm.curves)
         reached = (
             "never"
             if never == len(steps)
@@ -187,7 +190,7 @@ class Outcome:
         )
         if 0 < never < len(steps):
             reached = f"{len(steps) - never} of {len(steps)} seeds"
-        best = {"loss": (self.of_bytes, self.of_floats), "steps": (self.one, self.swarm)}
+        best = {"loss": (self.best_one_byte, self.best_mezo), "steps": (self.single_node, self.swarm)}
         return [
             arm.name,
             f"{arm.step_size:g}",
@@ -195,7 +198,7 @@ class Outcome:
             reached,
             *(
                 f"{statistics.fmean(shares):.1%}" if arm.method == "bytes" else ""
-                for shares in ([c.zero for c in arm.courses], [c.clipped for c in arm.courses])
+                for shares in ([c.zero for c in arm.curves], [c.clipped for c in arm.curves])
             ),
             ", ".join(word for word, arms in best.items() if arm in arms),
         ]
@@ -228,16 +231,16 @@ def _verdict(met: bool) -> str:
 # --- plotting -----------------------------------------------------------------------------------------------------
 
 
-def draw(outcome: Outcome, file: Path) -> None:
+def draw(outcome: MezoComparison, file: Path) -> None:
     """Plot the held-out loss of one-byte mode against MeZO, and of one node against the swarm."""
     figure = Figure(figsize=(32 / 3, 4.6), dpi=150, layout="constrained")
     by_probes, by_steps = figure.subplots(1, 2, sharey=True)
-    for colour, best in zip(COLOURS, (outcome.of_bytes, outcome.of_floats), strict=False):
+    for colour, best in zip(COLOURS, (outcome.best_one_byte, outcome.best_mezo), strict=False):
         for arm in outcome.arms:
             if (arm.method, arm.nodes) == (best.method, best.nodes) and arm is not best:
                 _draw(by_probes, arm, colour, label=None)
         _draw(by_probes, best, colour, label=f"{best.name}, step size {best.step_size:g}")
-    for colour, arm in zip((COLOURS[0], COLOURS[2]), (outcome.one, outcome.swarm), strict=True):
+    for colour, arm in zip((COLOURS[0], COLOURS[2]), (outcome.single_node, outcome.swarm), strict=True):
         _draw(by_steps, arm, colour, label=f"{arm.name}, step size {arm.step_size:g}")
     by_steps.axhline(outcome.goal, color="#555555", linewidth=0.8, linestyle="--")
     by_steps.text(
@@ -251,9 +254,9 @@ def draw(outcome: Outcome, file: Path) -> None:
     by_steps.set_xlabel("steps per node, one probe each", fontsize=8)
     # Fit the axis to the best arms. Curves with too large a step size may leave the plot.
     final_losses = [
-        loss for arm in (outcome.of_bytes, outcome.of_floats, outcome.swarm) for loss in arm.final_losses
+        loss for arm in (outcome.best_one_byte, outcome.best_mezo, outcome.swarm) for loss in arm.final_losses
     ]
-    start = outcome.of_bytes.courses[0].losses[0]
+    start = outcome.best_one_byte.curves[0].losses[0]
     by_probes.set_ylim(
         min(final_losses) - 0.1 * (start - min(final_losses)), start + 0.05 * (start - min(final_losses))
     )
@@ -268,8 +271,8 @@ def draw(outcome: Outcome, file: Path) -> None:
 
 def _draw(axes: Axes, arm: Arm, colour: str, *, label: str | None) -> None:
     """Plot the mean over seeds. With a ``label``, also shade their range."""
-    steps = arm.courses[0].steps
-    by_time = list(zip(*(course.losses for course in arm.courses), strict=True))
+    steps = arm.curves[0].steps
+    by_time = list(zip(*(course.losses for course in arm.curves), strict=True))
     means = [statistics.fmean(losses) for losses in by_time]
     axes.plot(steps, means, color=colour, label=label, linewidth=1.6 if label else 0.6)
     if label:

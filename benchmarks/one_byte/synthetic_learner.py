@@ -32,7 +32,7 @@ class _LinearClassifier(nn.Module):
         return out
 
 
-class SketchedTask:
+class SyntheticTask:
     """A task with random examples and labels. There is nothing to learn, but every probe measures a slope."""
 
     unit = "example"
@@ -62,7 +62,7 @@ class SketchedTask:
         )
 
 
-def sketched_learner(spec: RunSpec, run: bytes, peer: str) -> OneByteLearner:
-    task = SketchedTask(peer)
+def synthetic_learner(spec: RunSpec, run: bytes, peer: str) -> OneByteLearner:
+    task = SyntheticTask(peer)
     base = {name: parameter.detach().clone() for name, parameter in task.model.named_parameters()}
     return OneByteLearner(spec, task, run=run, base=base)

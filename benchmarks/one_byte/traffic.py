@@ -180,8 +180,8 @@ async def _read_processes(swarm: Sequence[NodeProcess]) -> list[_Counters]:
     for node in swarm:
         node.status = None
         while node.status is None:
-            assert node.up, node.last_words()
-            await node.look()
+            assert node.up, node.log_tail()
+            await node.refresh()
             await trio.sleep(0.05)
         status = node.status
         assert status.records is not None
@@ -204,7 +204,7 @@ async def _simulated(steps: int, batch: int) -> list[tuple[_Counters, _Counters]
 
 
 def _simulate(steps: int, batch: int) -> list[tuple[_Counters, _Counters]]:
-    from benchmarks.one_byte.synthetic_learner import sketched_learner
+    from benchmarks.one_byte.synthetic_learner import synthetic_learner
     from gossamer.netsim.world.determinism import SimClock
     from gossamer.netsim.world.network import open_sim_network
     from gossamer.netsim.world.world import World
@@ -220,7 +220,7 @@ def _simulate(steps: int, batch: int) -> list[tuple[_Counters, _Counters]]:
                 nursery,
                 spec=spec,
                 seed=0,
-                learners=lambda machine: sketched_learner(spec, run_id(spec), machine.peer),
+                learners=lambda machine: synthetic_learner(spec, run_id(spec), machine.peer),
             )
             for _ in range(SIMULATED_NODES):
                 world.add_machine(costs=Costs(step_s=SIMULATED_STEP_S))
@@ -250,7 +250,7 @@ def _read_simulated(world: World) -> list[_Counters]:
             _Counters(
                 trio.current_time(),
                 transport.traffic().bytes_received,
-                node.applied.records - PROBES * node.learner.step,
+                node.applied.probes - PROBES * node.learner.step,
                 len(transport.peers()),
             )
         )

@@ -30,12 +30,12 @@ from torch.nn import functional as F
 
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.world import open_world
-from gossamer.node.one_byte.applied_probes import AppliedRecords
+from gossamer.node.one_byte.applied_probes import AppliedProbes
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.models.base_weights import base_to_bytes
 from gossamer.training.one_byte.byte_code import SIZE_MAX
-from gossamer.training.one_byte.learner import OneByteLearner, RecordRun, build_one_byte_task
+from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
 from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 from gossamer.training.spec.sections import OneByteSpec
@@ -69,7 +69,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     every: int
 
 
-class Course(msgspec.Struct, frozen=True, kw_only=True):
+class LossCurve(msgspec.Struct, frozen=True, kw_only=True):
     """A trial's loss curve. ``losses[i]`` is the held-out loss in nats per byte after ``steps[i]`` steps per node."""
 
     steps: list[int]
@@ -145,7 +145,7 @@ def gossip_base(spec: RunSpec, *, machines: int) -> bytes:
 # --- fine-tuning --------------------------------------------------------------------------------------------------
 
 
-def run_trial(setting: Setting, trial: Trial) -> Course:
+def run_trial(setting: Setting, trial: Trial) -> LossCurve:
     match trial.method:
         case "bytes":
             return _run_one_byte(setting, trial)
@@ -155,21 +155,21 @@ def run_trial(setting: Setting, trial: Trial) -> Course:
             assert_never(trial.method)
 
 
-def _run_one_byte(setting: Setting, trial: Trial) -> Course:
+def _run_one_byte(setting: Setting, trial: Trial) -> LossCurve:
     """Run real learners in lockstep. In each step, every node applies its own probes and then the others'."""
     learners = [_learner(setting, trial, number) for number in range(trial.nodes)]
-    nodes = [AppliedRecords(learner) for learner in learners]
+    nodes = [AppliedProbes(learner) for learner in learners]
     logs = [blake3(f"log {number}".encode()).digest(length=16) for number in range(trial.nodes)]
     steps, losses, probe_bytes = [0], [learners[0].evaluate()], bytearray()
     for step in range(trial.steps):
         probes = len(probe_bytes) // trial.nodes
         runs = [
-            RecordRun(log, probes, len(probe_bytes), node.take_step(log, probes, len(probe_bytes)).records)
+            ProbeRun(log, probes, len(probe_bytes), node.take_step(log, probes, len(probe_bytes)).probes)
             for log, node in zip(logs, nodes, strict=True)
         ]
         for number, learner in enumerate(learners):
             learner.apply([run for run in runs if run.log != logs[number]])
-        probe_bytes += b"".join(run.records for run in runs)
+        probe_bytes += b"".join(run.probes for run in runs)
         if (step + 1) % trial.every == 0:
             assert len({learner.digest() for learner in learners}) == 1, (
                 "the same probes led to different states"
@@ -177,7 +177,7 @@ def _run_one_byte(setting: Setting, trial: Trial) -> Course:
             steps.append(step + 1)
             losses.append(learners[0].evaluate())
     sizes = [byte & SIZE_MAX for byte in probe_bytes]
-    return Course(
+    return LossCurve(
         steps=steps,
         losses=losses,
         zero=sizes.count(0) / len(sizes),
@@ -200,7 +200,7 @@ def _learner(setting: Setting, trial: Trial, number: int) -> OneByteLearner:
     return OneByteLearner(spec, task, run=run, base=setting.base)
 
 
-def _run_mezo(setting: Setting, trial: Trial) -> Course:
+def _run_mezo(setting: Setting, trial: Trial) -> LossCurve:
     """Run an independent fp32 implementation of MeZO (arXiv 2305.17333), with Gaussian directions and no
     quantization.
 
@@ -224,7 +224,7 @@ def _run_mezo(setting: Setting, trial: Trial) -> Course:
     for name, view in _views(parameters, perturbed).items():
         parameters[name].requires_grad_(False)
         parameters[name].data = view
-    generator = normals(trial)
+    generator = direction_generator(trial)
 
     @torch.no_grad()
     def loss_at(direction: Tensor, distance: float) -> float:
@@ -248,10 +248,10 @@ def _run_mezo(setting: Setting, trial: Trial) -> Course:
         if (step + 1) % trial.every == 0:
             steps.append(step + 1)
             losses.append(evaluate())
-    return Course(steps=steps, losses=losses)
+    return LossCurve(steps=steps, losses=losses)
 
 
-def normals(trial: Trial) -> torch.Generator:
+def direction_generator(trial: Trial) -> torch.Generator:
     """Return the generator for all Gaussian directions of a trial.
 
     It is seeded once, not per direction. On the CPU, torch uses only the low 32 bits of a seed, so a seed

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from gossamer.cli.testnet.report import Report
+from gossamer.cli.testnet.report import FinalReport
 from gossamer.training.spec.run_spec import RunSpec, load_run_spec, spec_as_toml
 
 MARGIN_OVER_ALONE = 0.01
@@ -93,7 +93,7 @@ def with_rule(spec: RunSpec, rule: str) -> RunSpec:
     return msgspec.structs.replace(spec, exchange=msgspec.structs.replace(spec.exchange, rule=rule))
 
 
-def testnet(spec: RunSpec, seed: int, nodes: int, *, alone: int) -> Report:
+def testnet(spec: RunSpec, seed: int, nodes: int, *, alone: int) -> FinalReport:
     """Run a testnet to completion. If it fails, raise CalledProcessError; the reason is on stderr."""
     with tempfile.TemporaryDirectory() as folder:
         spec_file = Path(folder, "spec.toml")
@@ -102,7 +102,7 @@ def testnet(spec: RunSpec, seed: int, nodes: int, *, alone: int) -> Report:
         command += ["--run", str(spec_file), "--dir", f"{folder}/swarm"]
         command += ["--nodes", str(nodes), "--alone", str(alone), "--seed", str(seed)]
         process = subprocess.run(command, stdout=subprocess.PIPE, check=True)
-        return msgspec.json.decode(process.stdout, type=Report)
+        return msgspec.json.decode(process.stdout, type=FinalReport)
 
 
 if __name__ == "__main__":

@@ -14,24 +14,24 @@ from typing import NamedTuple
 from torch import Tensor
 
 from gossamer.training.codecs.codec import Codec
-from gossamer.training.kernels import Values, without
+from gossamer.training.kernels import Values, subtract
 
 
-class Told(NamedTuple):
+class EncodedMessage(NamedTuple):
     """The encoded bytes, their decoded values, and the residual to keep once they have been delivered."""
 
     data: bytes
     values: Values
-    owed: Tensor
+    residual: Tensor
 
 
-def encode_with(codec: Codec, values: Tensor, owed: Tensor) -> Told:
+def encode_with_feedback(codec: Codec, values: Tensor, residual: Tensor) -> EncodedMessage:
     """Encode ``values`` plus the residual. Both are flat fp32 tensors, and neither is modified.
 
     Raises NotFinite if the codec does.
     """
-    corrected = values + owed
+    corrected = values + residual
     data = codec.encode(corrected)
     packed = codec.packed(data, len(corrected))
     decoded = codec.decode(data, len(corrected)) if packed is None else packed
-    return Told(data, decoded, without(corrected, decoded, out=corrected))
+    return EncodedMessage(data, decoded, subtract(corrected, decoded, out=corrected))

@@ -29,21 +29,21 @@ import trio
 from blake3 import blake3
 
 from benchmarks.quality import python_questions
-from benchmarks.quality.error_feedback import encode_with
-from benchmarks.quality.lockstep import changed
+from benchmarks.quality.error_feedback import encode_with_feedback
+from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.spec import shortened
 from benchmarks.quality.untrained_model import TINY, model_folder
-from benchmarks.sim.experiments import as_markdown, replaced
-from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
+from benchmarks.sim.experiments import as_markdown, replace_section
+from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.node.model.base import pack_model, spec_based_on
 from gossamer.node.model.hub import downloaded
-from gossamer.training.data.corpus import DataPlace
+from gossamer.training.data.corpus import DataLocation
 from gossamer.training.data.windows import Batch
 from gossamer.training.inner.tasks import Task, build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.outer.averaging import weighted_average
-from gossamer.training.outer.state import OuterState, updates_of
+from gossamer.training.outer.state import OuterState, outer_optimizer_of
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
@@ -69,16 +69,16 @@ class Method:
 
 
 DATA_PARALLEL = Method("data-parallel", "data-parallel")
-CHOSEN = Method("the default", "swarm")
+DEFAULT_METHOD = Method("the default", "swarm")
 ALONE = Method("one node alone", "alone")
 TABLES = {
     "adapters": (
         DATA_PARALLEL,
-        CHOSEN,
+        DEFAULT_METHOD,
         Method("the default, A frozen", "swarm", ("model.lora.freeze_a=true",)),
         ALONE,
     ),
-    "whole-model": (DATA_PARALLEL, CHOSEN, ALONE),
+    "whole-model": (DATA_PARALLEL, DEFAULT_METHOD, ALONE),
 }
 
 
@@ -91,7 +91,7 @@ class TrialResult(NamedTuple):
     parameters: int
 
 
-class Outcome(KeptRow, frozen=True, kw_only=True):
+class FineTuningRow(StoredRow, frozen=True, kw_only=True):
     table: str
     method: str
     seed: int
@@ -115,7 +115,7 @@ def main() -> None:
     parser.add_argument("--kept", type=Path, default=RESULTS_FILE)
     arguments = parser.parse_args()
     torch.set_num_threads(arguments.threads)
-    store = KeptRows(arguments.kept, Outcome)
+    store = ResultStore(arguments.kept, FineTuningRow)
     for seed in range(1, arguments.seeds + 1):
         for table in arguments.tables:
             for method in TABLES[table]:
@@ -138,7 +138,7 @@ def main() -> None:
         part = format_section(rows, arguments.steps)
         print(part, flush=True)
         page = arguments.page.read_text(encoding="utf-8")
-        text = replaced(page, f"fine-tuning-{table}", part, by="make fine-tuning")
+        text = replace_section(page, f"fine-tuning-{table}", part, by="make fine-tuning")
         arguments.page.write_text(text, encoding="utf-8")
 
 
@@ -148,8 +148,8 @@ def spec_of(table: str, method: Method, seed: int, steps: int, changes: list[str
     spec = fine_tuning_run(
         "fine-tuning", model=model, source="jsonl", parameters=PARAMETERS, accelerated=False
     )
-    spec = changed(spec, [*SIZE_OVERRIDES, f"train.steps={steps}", f"seed={seed}"])
-    return changed(changed(spec, changes), list(method.changes))
+    spec = with_overrides(spec, [*SIZE_OVERRIDES, f"train.steps={steps}", f"seed={seed}"])
+    return with_overrides(with_overrides(spec, changes), list(method.changes))
 
 
 def key_of(spec: RunSpec, method: Method) -> str:
@@ -169,14 +169,14 @@ def train(spec: RunSpec, mode: TrainingMode, folder: Path) -> TrialResult:
     return {"swarm": swarm, "data-parallel": data_parallel, "alone": alone}[mode](spec, folder)
 
 
-def run_trial(table: str, method: Method, spec: RunSpec) -> Outcome:
+def run_trial(table: str, method: Method, spec: RunSpec) -> FineTuningRow:
     """Run one trial and report it on stderr."""
     start_s = time.perf_counter()
     result = train(spec, method.mode, _downloaded())
     message = f"{table}: {method.name}, seed {spec.seed}: {result.before:.4f} -> {result.loss:.4f}"
     print(f"{message}, took {time.perf_counter() - start_s:.0f} s", file=sys.stderr, flush=True)
     key = key_of(spec, method)
-    return Outcome(key=key, table=table, method=method.name, seed=spec.seed, **result._asdict())
+    return FineTuningRow(key=key, table=table, method=method.name, seed=spec.seed, **result._asdict())
 
 
 # --- nodes in lockstep ------------------------------------------------------------------------------------------------
@@ -205,7 +205,7 @@ def build_tasks(spec: RunSpec, folder: Path, count: int) -> list[Task]:
     ]
 
 
-class Together:
+class InterleavedTask:
     """A task that interleaves the batches of several tasks.
 
     With one gradient accumulation step per task, each optimizer step uses one batch from every task.
@@ -223,8 +223,8 @@ class Together:
 
 def data_parallel(spec: RunSpec, folder: Path) -> TrialResult:
     """Train one model on the mean of the nodes' gradients at every step."""
-    combined = cast(Task, Together(build_tasks(spec, folder, NODES)))
-    model = make_trainer(changed(spec, [f"train.accumulate={NODES}"]), combined)
+    combined = cast(Task, InterleavedTask(build_tasks(spec, folder, NODES)))
+    model = make_trainer(with_overrides(spec, [f"train.accumulate={NODES}"]), combined)
     before = model.evaluate()
     model.run_slice(spec.train.steps)
     size = model.layout.total
@@ -242,26 +242,26 @@ def alone(spec: RunSpec, folder: Path) -> TrialResult:
 def swarm(spec: RunSpec, folder: Path) -> TrialResult:
     """Train the nodes with DiLoCo, merging on the spec's schedule."""
     nodes = [make_trainer(spec, task) for task in build_tasks(spec, folder, NODES)]
-    updates, size, before = updates_of(spec.outer), nodes[0].layout.total, nodes[0].evaluate()
+    updates, size, before = outer_optimizer_of(spec.outer), nodes[0].layout.total, nodes[0].evaluate()
     assert updates is not None, "the default run has an outer optimizer"
     state, residual = OuterState(nodes[0].read(), torch.zeros(size)), torch.zeros(size)
     sent, merged_tokens = 0, [0] * NODES
     for steps, progress in _rounds(spec):
         for node in nodes:
             node.run_slice(steps)
-        encoded = [updates.codec.encode(state.anchor - node.read()) for node in nodes]
+        encoded = [updates.codec.encode(state.global_weights - node.read()) for node in nodes]
         pseudo_gradients = [updates.codec.decode(data, size) for data in encoded]
         weights = [node.tokens - previous for node, previous in zip(nodes, merged_tokens, strict=True)]
         merged_tokens = [node.tokens for node in nodes]
         average = weighted_average(list(zip(pseudo_gradients, weights, strict=True)))
-        merged = encode_with(updates.codec, average, residual)
+        merged = encode_with_feedback(updates.codec, average, residual)
         sent += len(encoded[0]) + len(merged.data)
-        anchor, residual = state.anchor, merged.owed
-        state = updates.apply(OuterState(anchor, state.momentum, progress), merged.values)
+        global_weights, residual = state.global_weights, merged.residual
+        state = updates.apply(OuterState(global_weights, state.momentum, progress), merged.values)
         for node, delta in zip(nodes, pseudo_gradients, strict=True):
-            node.write(state.anchor + (node.read() - (anchor - delta)))
+            node.write(state.global_weights + (node.read() - (global_weights - delta)))
     # Each node sends every peer one partition of its pseudo-gradient, and the sum of the partition that it owns.
-    return TrialResult(before, nodes[0].evaluate(state.anchor), sent * (NODES - 1) / NODES, size)
+    return TrialResult(before, nodes[0].evaluate(state.global_weights), sent * (NODES - 1) / NODES, size)
 
 
 def _rounds(spec: RunSpec) -> Iterator[tuple[int, float]]:
@@ -275,7 +275,7 @@ def _rounds(spec: RunSpec) -> Iterator[tuple[int, float]]:
 def _downloaded() -> Path:
     folder = downloaded(MODEL, None)
     if folder is None:
-        trio.run(spec_based_on, spec_of("whole-model", CHOSEN, 1, STEPS, []), None)
+        trio.run(spec_based_on, spec_of("whole-model", DEFAULT_METHOD, 1, STEPS, []), None)
         folder = downloaded(MODEL, None)
     assert folder is not None
     return folder
@@ -287,7 +287,7 @@ def _packed(folder: Path) -> Pretrained:
 
 
 @cache
-def _questions() -> DataPlace:
+def _questions() -> DataLocation:
     version = blake3(msgspec.json.encode(python_questions.conversations())).hexdigest(length=8)
     folder = Path(tempfile.gettempdir()) / f"gossamer-questions-{version}"
     folder.mkdir(exist_ok=True)
@@ -296,13 +296,13 @@ def _questions() -> DataPlace:
         temporary = file.with_suffix(".new")
         python_questions.main(temporary)
         temporary.replace(file)
-    return DataPlace(file, cache=folder / "tokens")
+    return DataLocation(file, cache=folder / "tokens")
 
 
 # --- the page ---------------------------------------------------------------------------------------------------------
 
 
-def format_section(rows: dict[str, list[Outcome]], steps: int) -> str:
+def format_section(rows: dict[str, list[FineTuningRow]], steps: int) -> str:
     """Return the caption and the Markdown table, sorted by loss."""
     baseline_loss = statistics.fmean(outcome.loss for outcome in rows[DATA_PARALLEL.name])
     baseline_bytes = rows[DATA_PARALLEL.name][0].bytes_per_node

@@ -20,14 +20,14 @@ import torch
 import trio
 
 from benchmarks.harness import Figure
-from benchmarks.quality.methods import by_default
+from benchmarks.quality.methods import default_sections
 from benchmarks.quality.spec import base_spec
-from benchmarks.quality.trials import LATENCY_S, LINE_BITS_PER_S, STEP_S, Trial, trainer_of
-from gossamer.netsim.run.trained_swarm import Examined
+from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S, STEP_S, Trial, trainer_of
+from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.network import LinkModel, open_sim_network
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.data.corpus import Corpus
@@ -47,7 +47,7 @@ PULLS: dict[str, Any] = {
     "exchange": {"every_steps": EVERY_STEPS},
 }
 """Each exchange pulls from two members, and the whole swarm merges halfway and at the end."""
-ATTACKS = (("turned-inputs", by_default()), ("turned-fragments", PULLS))
+ATTACKS = (("turned-inputs", default_sections()), ("turned-fragments", PULLS))
 
 
 @dataclass(slots=True)
@@ -67,8 +67,8 @@ def train(spec: RunSpec, corpus: Corpus, attack: str | None) -> AttackResult:
 async def _train(spec: RunSpec, corpus: Corpus, attack: str | None) -> AttackResult:
     trial = Trial(spec=spec, nodes=MEMBERS)
 
-    def learner(machine: Machine) -> Learner:
-        return trainer_of(Examined, trial, corpus, machine.number, peer=machine.peer)
+    def learner(machine: SimMachine) -> Learner:
+        return trainer_of(MeasuredTrainer, trial, corpus, machine.number, peer=machine.peer)
 
     async with (
         open_sim_network(random.Random(spec.seed), link=LinkModel(latency_s=LATENCY_S)) as network,
@@ -78,17 +78,17 @@ async def _train(spec: RunSpec, corpus: Corpus, attack: str | None) -> AttackRes
         for _ in range(MEMBERS):
             machine = world.add_machine()
             machine.costs = Costs(step_s=STEP_S, evaluate_s=0.0)
-            rate = LINE_BITS_PER_S / 8
-            network.set_line(machine.peer, up_bytes_per_s=rate, down_bytes_per_s=rate)
+            rate = LINK_BITS_PER_S / 8
+            network.set_bandwidth(machine.peer, up_bytes_per_s=rate, down_bytes_per_s=rate)
         last = world.machines[-1]
         if attack is not None:
-            last.spoil = ATTACKERS[attack].spoil
-        outcome = await _run_and_watch(world, last, None if attack is None else ATTACKERS[attack].refused_as)
+            last.corrupt = ATTACKERS[attack].corrupt
+        outcome = await _run_and_watch(world, last, None if attack is None else ATTACKERS[attack].offence)
         nursery.cancel_scope.cancel()
     return outcome
 
 
-async def _run_and_watch(world: World, attacker: Machine, offence: str | None) -> AttackResult:
+async def _run_and_watch(world: World, attacker: SimMachine, offence: str | None) -> AttackResult:
     nodes = [node for node in await world.start_all() if isinstance(node, GossipNode)]
     honest = [node for node in nodes if node.local != attacker.peer]
     rounds: int | None = None
@@ -96,13 +96,13 @@ async def _run_and_watch(world: World, attacker: Machine, offence: str | None) -
         await trio.sleep(STEP_S)
         if offence is None or rounds is not None or not isinstance(attacker.node, GossipNode):
             continue
-        if any(node.ledger.last_problem(attacker.peer).startswith(offence) for node in honest):
+        if any(node.reputation.last_problem(attacker.peer).startswith(offence) for node in honest):
             rounds = attacker.node.trainer.step // world.spec.exchange.every_steps
-    anchor = honest[0].merge_host.anchor
-    assert anchor is not None
+    global_weights = honest[0].merge_host.global_weights
+    assert global_weights is not None
     trainer = honest[0].trainer
-    assert isinstance(trainer, Examined)
-    return AttackResult(trainer.examine(anchor), rounds)
+    assert isinstance(trainer, MeasuredTrainer)
+    return AttackResult(trainer.evaluate_fully(global_weights), rounds)
 
 
 def main() -> None:

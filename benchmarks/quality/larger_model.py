@@ -22,17 +22,25 @@ from typing import Any, cast
 import msgspec
 from blake3 import blake3
 
-from benchmarks.quality.fine_tuning import Together
-from benchmarks.quality.lockstep import changed
-from benchmarks.quality.methods import BEFORE, CHOSEN, EXACT, EXACT_MUON, How, Method, set_up_process
+from benchmarks.quality.fine_tuning import InterleavedTask
+from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.methods import (
+    BEST_ADAMW,
+    DATA_PARALLEL,
+    DATA_PARALLEL_MUON,
+    DEFAULT_METHOD,
+    Method,
+    TrainingMode,
+    set_up_process,
+)
 from benchmarks.quality.spec import base_spec, shortened
-from benchmarks.quality.trials import LATENCY_S, LINE_BITS_PER_S
+from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
 from benchmarks.quality.untrained_model import TINY, Shape, model_folder
-from benchmarks.sim.experiments import as_markdown, replaced
-from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
-from gossamer.netsim.run.comparison import Comparison, Place
-from gossamer.netsim.run.trained_swarm import Line
-from gossamer.training.data.corpus import Corpus, DataPlace
+from benchmarks.sim.experiments import as_markdown, replace_section
+from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
+from gossamer.netsim.run.comparison import Comparison, ComparisonSetup
+from gossamer.netsim.run.trained_swarm import LinkSpec
+from gossamer.training.data.corpus import Corpus, DataLocation
 from gossamer.training.inner.tasks import Task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
@@ -40,7 +48,7 @@ from gossamer.training.spec.sections import AdamWSpec
 
 PAGE = Path("docs/QUALITY.md")
 RESULTS_FILE = Path("docs/quality/larger-model.jsonl")
-METHODS = (EXACT_MUON, CHOSEN, EXACT, BEFORE)
+METHODS = (DATA_PARALLEL_MUON, DEFAULT_METHOD, DATA_PARALLEL, BEST_ADAMW)
 """From best to worst, as ranked with the small model."""
 NODES, STEPS, SEEDS = 4, 150, 3
 SHAPE = Shape(vocabulary=8192, context=256, width=288, layers=8, tokenizer_bytes=4 << 20)
@@ -57,7 +65,7 @@ HELD_OUT_BYTES = 64 << 10
 """Enough to separate the methods, yet evaluated in seconds."""
 
 
-class Outcome(KeptRow, frozen=True, kw_only=True):
+class LargerModelRow(StoredRow, frozen=True, kw_only=True):
     """A stored trial. The loss is held-out, in nats per token."""
 
     method: str
@@ -79,30 +87,32 @@ def spec_of(method: Method, seed: int, steps: int, changes: Sequence[str]) -> Ru
     overrides = [f"optimizer.warmup_steps={WARMUP_STEPS}"]
     if isinstance(spec.optimizer, AdamWSpec):
         overrides.append(f"optimizer.learning_rate={ADAMW_RATE}")
-    return changed(changed(spec, overrides), changes)
+    return with_overrides(with_overrides(spec, overrides), changes)
 
 
 def data_parallel(comparison: Comparison, spec: RunSpec) -> Trainer:
     """Train one model on the mean of the nodes' gradients at every step."""
-    spec = comparison.based(spec)
+    spec = comparison.with_pinned_model(spec)
     nodes = [comparison.trainer(spec, number) for number in range(NODES)]
-    combined = cast(Task, Together([node.task for node in nodes]))
-    accumulating = changed(spec, [f"train.accumulate={NODES}"])
-    place = DataPlace(None)
+    combined = cast(Task, InterleavedTask([node.task for node in nodes]))
+    accumulating = with_overrides(spec, [f"train.accumulate={NODES}"])
+    place = DataLocation(None)
     trainer = Trainer(accumulating, place, run=run_id(spec), peer="", part=None, device="cpu", task=combined)
     trainer.run_slice(spec.train.steps)
     return trainer
 
 
-def train(how: How, spec: RunSpec, shape: Shape, text: Path | None = None) -> tuple[float, float, int, int]:
+def train(
+    how: TrainingMode, spec: RunSpec, shape: Shape, text: Path | None = None
+) -> tuple[float, float, int, int]:
     """Return the held-out loss, bytes sent per node, merge count and parameter count of a trial.
 
     If ``text`` is given, it replaces the standard library's source.
     """
-    line = Line(LINE_BITS_PER_S / 8, LATENCY_S)
-    place = Place(DataPlace(text), model_folder(shape, spec.seed), NODES, line, seed=spec.seed)
+    line = LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S)
+    place = ComparisonSetup(DataLocation(text), model_folder(shape, spec.seed), NODES, line, seed=spec.seed)
     comparison = Comparison(place, spec, step_s=STEP_S)
-    parameters = comparison.trainer(comparison.based(spec), 0).layout.total
+    parameters = comparison.trainer(comparison.with_pinned_model(spec), 0).layout.total
     if how == "data-parallel":
         step_bytes = 8 * parameters * (NODES - 1) / NODES
         steps = spec.train.steps
@@ -111,7 +121,7 @@ def train(how: How, spec: RunSpec, shape: Shape, text: Path | None = None) -> tu
     return result.loss, result.bytes_per_node, result.merges, parameters
 
 
-def probe(how: How, spec: RunSpec) -> tuple[object, ...]:
+def probe(how: TrainingMode, spec: RunSpec) -> tuple[object, ...]:
     """Run a tiny model on a sample of the text, and return its results with the hash of the full text.
 
     Tokenizing the full text would take minutes.
@@ -120,25 +130,25 @@ def probe(how: How, spec: RunSpec) -> tuple[object, ...]:
     with tempfile.TemporaryDirectory() as folder:
         sample = Path(folder) / "sample.txt"
         sample.write_text(corpus.train[:PROBE_BYTES].tobytes().decode("ascii", errors="ignore"))
-        figures = train(how, changed(spec, ['data.source="text"']), TINY, sample)
+        figures = train(how, with_overrides(spec, ['data.source="text"']), TINY, sample)
     return *figures, blake3(corpus.train.tobytes()).digest()
 
 
 def key_of(method: Method, spec: RunSpec) -> str:
     """Return the storage key: a hash of the trial and of the result of a miniature version of it."""
     small = shortened(spec, PROBE_STEPS, f"model.context={TINY.context}")
-    hasher = blake3(canonical_bytes(spec) + msgspec.json.encode([method.how, SHAPE]))
-    return hasher.update(probe_digest(probe, method.how, small)).hexdigest()
+    hasher = blake3(canonical_bytes(spec) + msgspec.json.encode([method.mode, SHAPE]))
+    return hasher.update(probe_digest(probe, method.mode, small)).hexdigest()
 
 
-def load_or_run(method: Method, spec: RunSpec, store: KeptRows[Outcome]) -> Outcome:
+def load_or_run(method: Method, spec: RunSpec, store: ResultStore[LargerModelRow]) -> LargerModelRow:
     """Return the stored result of a trial, running it first if necessary."""
     key = key_of(method, spec)
     if (stored := store.get(key)) is not None:
         return stored
     start_s = time.perf_counter()
-    loss, sent, merges, parameters = train(method.how, spec, SHAPE)
-    outcome = Outcome(
+    loss, sent, merges, parameters = train(method.mode, spec, SHAPE)
+    outcome = LargerModelRow(
         key=key,
         method=method.name,
         seed=spec.seed,
@@ -152,10 +162,10 @@ def load_or_run(method: Method, spec: RunSpec, store: KeptRows[Outcome]) -> Outc
     return store.add(outcome)
 
 
-def format_section(outcomes: Mapping[str, Sequence[Outcome]], steps: int) -> str:
+def format_section(outcomes: Mapping[str, Sequence[LargerModelRow]], steps: int) -> str:
     """Return the caption and the Markdown table, sorted by loss."""
     head = ["method", "held-out loss", "MB sent per node", "traffic reduction", "merges", "seeds"]
-    baseline_bytes = outcomes[EXACT.name][0].bytes_per_node
+    baseline_bytes = outcomes[DATA_PARALLEL.name][0].bytes_per_node
     lines = []
     for name, results in sorted(outcomes.items(), key=lambda row: mean_loss(row[1])):
         losses = [outcome.loss for outcome in results]
@@ -170,12 +180,12 @@ def format_section(outcomes: Mapping[str, Sequence[Outcome]], steps: int) -> str
                 str(len(results)),
             ]
         )
-    parameters = outcomes[EXACT.name][0].parameters
+    parameters = outcomes[DATA_PARALLEL.name][0].parameters
     about = f"{NODES} nodes, {steps} steps of {BATCH * SHAPE.context:,} tokens per node, {parameters:,} parameters."
     return f"{about}\n\n{as_markdown([head, *lines])}"
 
 
-def mean_loss(outcomes: Sequence[Outcome]) -> float:
+def mean_loss(outcomes: Sequence[LargerModelRow]) -> float:
     return statistics.fmean(outcome.loss for outcome in outcomes)
 
 
@@ -192,19 +202,21 @@ def main() -> int:
     parser.add_argument("--kept", type=Path, default=RESULTS_FILE)
     arguments = parser.parse_args()
     set_up_process()
-    store = KeptRows(arguments.kept, Outcome)
+    store = ResultStore(arguments.kept, LargerModelRow)
     methods = [method for method in METHODS if not arguments.methods or method.name in arguments.methods]
-    outcomes: dict[str, list[Outcome]] = {method.name: [] for method in methods}
+    outcomes: dict[str, list[LargerModelRow]] = {method.name: [] for method in methods}
     for seed in range(1, arguments.seeds + 1):
         for method in methods:
             spec = spec_of(method, seed, arguments.steps, arguments.set)
             outcomes[method.name].append(load_or_run(method, spec, store))
-    if EXACT.name not in outcomes:
+    if DATA_PARALLEL.name not in outcomes:
         return 0
     table = format_section(outcomes, arguments.steps)
     print(table, flush=True)
     page = arguments.page.read_text(encoding="utf-8")
-    arguments.page.write_text(replaced(page, "larger-model", table, by="make quality"), encoding="utf-8")
+    arguments.page.write_text(
+        replace_section(page, "larger-model", table, by="make quality"), encoding="utf-8"
+    )
     return 0 if sorted(outcomes, key=lambda name: mean_loss(outcomes[name])) == [*outcomes] else 1
 
 

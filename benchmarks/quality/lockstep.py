@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 import torch
 
-from gossamer.training.codecs.registry import WIRES
+from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weighted_average
@@ -49,7 +49,7 @@ def main() -> None:
     print("seed   alone best   alone mean   plain merged   corrected merged   corrected local   ms/step")
     over_alone, over_plain = [], []
     for seed in arguments.seeds:
-        spec = changed(load_run_spec(arguments.spec), [*arguments.set, f"seed={seed}"])
+        spec = with_overrides(load_run_spec(arguments.spec), [*arguments.set, f"seed={seed}"])
         start_s = time.perf_counter()
         alone, _ = swarm(spec, None, corpus, arguments.nodes, arguments.lag)
         step_ms = 1e3 * (time.perf_counter() - start_s) / (arguments.nodes * spec.train.steps)
@@ -73,7 +73,7 @@ def main() -> None:
 def swarm(spec: RunSpec, rule: str | None, corpus: Corpus, nodes: int, lag: int) -> tuple[list[float], float]:
     """Train nodes in lockstep, and return the final held-out loss of each node and of their exact average."""
     if rule is not None:
-        spec = changed(spec, [f'exchange.rule="{rule}"'])
+        spec = with_overrides(spec, [f'exchange.rule="{rule}"'])
     trainers = [
         Trainer(
             spec,
@@ -87,7 +87,7 @@ def swarm(spec: RunSpec, rule: str | None, corpus: Corpus, nodes: int, lag: int)
     ]
     rng = random.Random(spec.seed)
     published: list[list[bytes]] = []
-    codec = WIRES[spec.exchange.wire]
+    codec = WEIGHT_CODECS[spec.exchange.wire]
     for exchange in range(spec.train.steps // spec.exchange.every_steps):
         for trainer in trainers:
             trainer.run_slice(spec.exchange.every_steps)
@@ -112,14 +112,14 @@ def exchange_once(
         own = trainer.read(fragment)
         spans = trainer.layout.fragment_spans(fragment)
         peers = rng.sample([peer for peer in range(len(trainers)) if peer != index], phase.peers)
-        pulled = [WIRES[spec.exchange.wire].decode(snapshots[peer], own.numel()) for peer in peers]
+        pulled = [WEIGHT_CODECS[spec.exchange.wire].decode(snapshots[peer], own.numel()) for peer in peers]
         for values in pulled:
             if refused := check_peer_values(own, values, spans):
                 raise SystemExit(f"step {trainer.step}: {refused.text}")
         trainer.add(fragment, mix(spec.exchange.rule, own, pulled, spans).values - own)
 
 
-def changed(spec: RunSpec, assignments: Sequence[str]) -> RunSpec:
+def with_overrides(spec: RunSpec, assignments: Sequence[str]) -> RunSpec:
     """Return ``spec`` with ``assignments`` applied, each a TOML line such as ``train.steps=10``."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
     for section, values in tomllib.loads("\n".join(assignments)).items():

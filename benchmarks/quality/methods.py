@@ -35,9 +35,9 @@ from blake3 import blake3
 from benchmarks.quality.plot import draw
 from benchmarks.quality.spec import TINY_GPT, base_spec, shortened
 from benchmarks.quality.swarms import swarm
-from benchmarks.quality.trials import Outcome, Trial, alone, data_parallel, started_at
-from benchmarks.sim.experiments import as_markdown, replaced
-from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
+from benchmarks.quality.trials import Trial, TrialResult, alone, data_parallel, initial_state
+from benchmarks.sim.experiments import as_markdown, replace_section
+from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import canonical_bytes
@@ -50,7 +50,7 @@ MUON = "data-parallel, Muon"
 DILOCO = {"kind": "nesterov", "rate": 0.7, "momentum": 0.9, "wire": "fp32"}
 PROBE_NODES, PROBE_STEPS = 3, 40
 
-How = Literal["swarm", "data-parallel", "alone"]
+TrainingMode = Literal["swarm", "data-parallel", "alone"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class Method:
 
     name: str
     changes: dict[str, Any] = field(default_factory=dict)
-    how: How = "swarm"
+    mode: TrainingMode = "swarm"
     steps: int | None = None
     """Overrides the table's step count."""
 
@@ -90,31 +90,31 @@ def every(steps: int, **more: Any) -> dict[str, Any]:
     return {"schedule": {"preset": "every"}, "exchange": {"every_steps": steps}} | more
 
 
-def by_default() -> dict[str, Any]:
+def default_sections() -> dict[str, Any]:
     """Return the optimizer and merge sections that ``gossamer train new`` writes."""
     chosen = msgspec.to_builtins(default_run("chosen"))
     return {section: chosen[section] for section in ("optimizer", "schedule", "exchange", "outer")}
 
 
-EXACT = Method(BASELINE, how="data-parallel")
-EXACT_MUON = Method(
+DATA_PARALLEL = Method(BASELINE, mode="data-parallel")
+DATA_PARALLEL_MUON = Method(
     MUON,
     {
-        "optimizer": by_default()["optimizer"]
+        "optimizer": default_sections()["optimizer"]
         | {"learning_rate": 0.02, "adamw_learning_rate": 3e-3, "momentum": 0.95, "weight_decay": 0.1}
     },
-    how="data-parallel",
+    mode="data-parallel",
 )
 """Uses the best hyperparameters for data-parallel training, which differ from those for a swarm."""
-CHOSEN = Method(DEFAULT, by_default())
-BEFORE = Method("AdamW, H = 30, E3M0", every(30, outer=DILOCO | {"warmup": 0.3, "wire": "e3m0"}))
+DEFAULT_METHOD = Method(DEFAULT, default_sections())
+BEST_ADAMW = Method("AdamW, H = 30, E3M0", every(30, outer=DILOCO | {"warmup": 0.3, "wire": "e3m0"}))
 """The best method with AdamW as the inner optimizer."""
-HALF_LENGTH = Method("the default, half as long", by_default(), steps=960)
+HALF_LENGTH = Method("the default, half as long", default_sections(), steps=960)
 FROM_SCRATCH = (
-    EXACT,
-    CHOSEN,
-    BEFORE,
-    Method("local only", how="alone"),
+    DATA_PARALLEL,
+    DEFAULT_METHOD,
+    BEST_ADAMW,
+    Method("local only", mode="alone"),
     Method("final-only", {"schedule": {"preset": "final-only"}}),
     Method("FedAvg, H = 50", every(50)),
     Method("DiLoCo, H = 50", every(50, outer=DILOCO)),
@@ -142,13 +142,13 @@ FROM_SCRATCH = (
     Method("int8, H = 20", every(20, outer=DILOCO | {"momentum": 0.8, "wire": "int8"})),
     Method(
         "early-dense",
-        BEFORE.changes | {"schedule": {"preset": "early-dense"}, "exchange": {"every_steps": 8}},
+        BEST_ADAMW.changes | {"schedule": {"preset": "early-dense"}, "exchange": {"every_steps": 8}},
     ),
 )
 TABLES = (
     Table(
         "eight-nodes",
-        (EXACT, CHOSEN),
+        (DATA_PARALLEL, DEFAULT_METHOD),
         nodes=8,
         batch=4,
         steps=1000,
@@ -157,7 +157,7 @@ TABLES = (
     ),
     Table(
         "four-nodes",
-        (EXACT, EXACT_MUON, CHOSEN, HALF_LENGTH, BEFORE),
+        (DATA_PARALLEL, DATA_PARALLEL_MUON, DEFAULT_METHOD, HALF_LENGTH, BEST_ADAMW),
         nodes=4,
         batch=8,
         steps=2000,
@@ -166,12 +166,12 @@ TABLES = (
     ),
     Table(
         "common-start",
-        (EXACT, BEFORE),
+        (DATA_PARALLEL, BEST_ADAMW),
         nodes=4,
         batch=8,
         steps=2000,
         start_step=1000,
-        target_method=BEFORE.name,
+        target_method=BEST_ADAMW.name,
         gap_percent_max={BASELINE: 0.5},
         traffic_reduction_min=200.0,
     ),
@@ -179,11 +179,11 @@ TABLES = (
 )
 
 
-class Done(KeptRow, frozen=True, kw_only=True):
+class TrialRow(StoredRow, frozen=True, kw_only=True):
     table: str
     method: str
     seed: int
-    outcome: Outcome
+    outcome: TrialResult
 
 
 def trials_of(table: Table) -> list[tuple[Table, Method, int]]:
@@ -194,11 +194,11 @@ def trials_of(table: Table) -> list[tuple[Table, Method, int]]:
 def trial_of(table: Table, method: Method, seed: int) -> Trial:
     spec = base_spec(method.steps or table.steps, seed, {"train": {"batch": table.batch}} | method.changes)
     # The baseline always runs from step 0, so tables with different starting points share one run.
-    start_step = 0 if method.how == "data-parallel" else table.start_step
+    start_step = 0 if method.mode == "data-parallel" else table.start_step
     return Trial(spec=spec, nodes=table.nodes, start_step=start_step)
 
 
-def digest(trial: Trial, how: How) -> str:
+def digest(trial: Trial, how: TrainingMode) -> str:
     """Return the storage key: a hash of the trial, its mode, and the result of a miniature version of it."""
     small = Trial(
         spec=shortened(trial.spec, PROBE_STEPS, *TINY_GPT),
@@ -209,40 +209,40 @@ def digest(trial: Trial, how: How) -> str:
     return hasher.update(msgspec.json.encode([trial.nodes, trial.start_step])).hexdigest()
 
 
-def probe(trial: Trial, how: How) -> tuple[float, ...]:
+def probe(trial: Trial, how: TrainingMode) -> tuple[float, ...]:
     """Run a miniature trial and return its results as plain values."""
 
     def begin() -> bytes | None:
         if not trial.start_step:
             return None
-        return started_at(trial, _text(), data_parallel(trial, _text(), until=trial.start_step)[1])
+        return initial_state(trial, _text(), data_parallel(trial, _text(), until=trial.start_step)[1])
 
     return msgspec.structs.astuple(trained(trial, how, _text(), seed=1, begin=begin))
 
 
-def done(key: str, table: Table, method: Method, seed: int) -> Done:
+def run_trial(key: str, table: Table, method: Method, seed: int) -> TrialRow:
     """Run one trial and report it on stderr."""
     trial, start_s = trial_of(table, method, seed), time.perf_counter()
-    outcome = trained(trial, method.how, _text(), seed=seed, begin=partial(_start, table, trial, seed))
+    outcome = trained(trial, method.mode, _text(), seed=seed, begin=partial(_start, table, trial, seed))
     took_s = time.perf_counter() - start_s
     message = f"{table.name}: {method.name}, seed {seed}: {outcome.loss:.4f}, took {took_s:.0f} s"
     print(message, file=sys.stderr, flush=True)
-    return Done(key=key, table=table.name, method=method.name, seed=seed, outcome=outcome)
+    return TrialRow(key=key, table=table.name, method=method.name, seed=seed, outcome=outcome)
 
 
 def missing(
-    trials: Iterable[tuple[Table, Method, int]], store: KeptRows[Done]
+    trials: Iterable[tuple[Table, Method, int]], store: ResultStore[TrialRow]
 ) -> dict[str, tuple[Table, Method, int]]:
     """Return the ``trials`` that are not stored yet, by key. A trial that several tables share appears once."""
-    by_key = {digest(trial_of(*trial), trial[1].how): trial for trial in trials}
+    by_key = {digest(trial_of(*trial), trial[1].mode): trial for trial in trials}
     return {key: trial for key, trial in by_key.items() if store.get(key) is None}
 
 
 def run_missing(
-    trials: Iterable[tuple[Table, Method, int]], store: KeptRows[Done], processes: ProcessPoolExecutor
+    trials: Iterable[tuple[Table, Method, int]], store: ResultStore[TrialRow], processes: ProcessPoolExecutor
 ) -> None:
     """Run the ``trials`` that are not stored yet, and store each result as soon as it is ready."""
-    futures = [processes.submit(done, key, *trial) for key, trial in missing(trials, store).items()]
+    futures = [processes.submit(run_trial, key, *trial) for key, trial in missing(trials, store).items()]
     for future in as_completed(futures):
         store.add(future.result())
 
@@ -258,14 +258,14 @@ def _text() -> Corpus:
     return Corpus.load("stdlib", None)
 
 
-def measured(table: Table, method: Method, *, seed: int, kept: KeptRows[Done]) -> Outcome:
+def stored_outcome(table: Table, method: Method, *, seed: int, store: ResultStore[TrialRow]) -> TrialResult:
     """Return the stored result for one method and seed.
 
     The baseline's traffic, time and merges are scaled to the steps that the table compares.
     """
-    row = kept.get(digest(trial_of(table, method, seed), method.how))
+    row = store.get(digest(trial_of(table, method, seed), method.mode))
     assert row is not None, "the trial has not been run"
-    if method.how != "data-parallel":
+    if method.mode != "data-parallel":
         return row.outcome
     full_run = row.outcome
     share = 1 - table.start_step / table.steps
@@ -277,17 +277,17 @@ def measured(table: Table, method: Method, *, seed: int, kept: KeptRows[Done]) -
     )
 
 
-def outcomes_by_seed(table: Table, method: Method, store: KeptRows[Done]) -> Iterator[Outcome]:
+def outcomes_by_seed(table: Table, method: Method, store: ResultStore[TrialRow]) -> Iterator[TrialResult]:
     """Yield a method's results for seeds 1, 2, ... until one is not stored."""
     for seed in itertools.count(1):
-        if store.get(digest(trial_of(table, method, seed), method.how)) is None:
+        if store.get(digest(trial_of(table, method, seed), method.mode)) is None:
             return
-        yield measured(table, method, seed=seed, kept=store)
+        yield stored_outcome(table, method, seed=seed, store=store)
 
 
 def trained(
-    trial: Trial, how: How, corpus: Corpus, *, seed: int, begin: Callable[[], bytes | None]
-) -> Outcome:
+    trial: Trial, how: TrainingMode, corpus: Corpus, *, seed: int, begin: Callable[[], bytes | None]
+) -> TrialResult:
     """Run ``trial``. For a swarm, ``begin()`` returns the initial trainer state, or None to start from scratch."""
     match how:
         case "data-parallel":
@@ -302,12 +302,12 @@ def _start(table: Table, trial: Trial, seed: int) -> bytes | None:
     """Return the data-parallel checkpoint that a swarm starts from, or None if it starts from scratch."""
     if not trial.start_step:
         return None
-    baseline = next(method for method in table.methods if method.how == "data-parallel")
+    baseline = next(method for method in table.methods if method.mode == "data-parallel")
     _, model = data_parallel(trial_of(table, baseline, seed), _text(), until=trial.start_step)
-    return started_at(trial, _text(), model)
+    return initial_state(trial, _text(), model)
 
 
-def rows(methods: Sequence[Method], outcomes: dict[str, list[Outcome]]) -> list[list[str]]:
+def rows(methods: Sequence[Method], outcomes: dict[str, list[TrialResult]]) -> list[list[str]]:
     """Return a header and one row per method, sorted by loss."""
     baseline = outcomes[baseline_of(outcomes)]
     baseline_loss = statistics.fmean(outcome.loss for outcome in baseline)
@@ -350,7 +350,7 @@ def rows(methods: Sequence[Method], outcomes: dict[str, list[Outcome]]) -> list[
     return [head, *(line for _, line in sorted(lines, key=lambda line: line[0]))]
 
 
-def verdict(table: Table, outcomes: dict[str, list[Outcome]]) -> tuple[bool, str]:
+def verdict(table: Table, outcomes: dict[str, list[TrialResult]]) -> tuple[bool, str]:
     """Return whether the table's targets are met, and a summary for the console."""
     if table.traffic_reduction_min is None or table.target_method not in outcomes:
         return True, ""
@@ -396,14 +396,14 @@ def main() -> int:
     parser.add_argument("--kept", type=Path, default=RESULTS_FILE)
     arguments = parser.parse_args()
     set_up_process()
-    store, met = KeptRows(arguments.kept, Done), True
+    store, met = ResultStore(arguments.kept, TrialRow), True
     tables = [
         replace(
             table,
             methods=tuple(
                 method
                 for method in table.methods
-                if not arguments.methods or method.name in arguments.methods or method.how == "data-parallel"
+                if not arguments.methods or method.name in arguments.methods or method.mode == "data-parallel"
             ),
             seeds=arguments.seeds or table.seeds,
             steps=arguments.steps or table.steps,
@@ -433,7 +433,9 @@ def main() -> int:
         part += f", {table.batch * 128:,} bytes of text per node and step.\n\n{markdown}\n\n"
         part += f"![{table.name}](quality/{table.name}.png)"
         page = arguments.page.read_text(encoding="utf-8")
-        arguments.page.write_text(replaced(page, table.name, part, by="make quality"), encoding="utf-8")
+        arguments.page.write_text(
+            replace_section(page, table.name, part, by="make quality"), encoding="utf-8"
+        )
     return 0 if met else 1
 
 

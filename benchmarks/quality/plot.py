@@ -9,13 +9,13 @@ from pathlib import Path
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 
-from benchmarks.quality.trials import Outcome
+from benchmarks.quality.trials import TrialResult
 from gossamer.netsim.report.plots import COLOURS, DPI
 
 INCHES = (32 / 3, 4.6)
 
 
-def draw(outcomes: Mapping[str, Sequence[Outcome]], out: Path, *, baseline: str, default: str) -> None:
+def draw(outcomes: Mapping[str, Sequence[TrialResult]], out: Path, *, baseline: str, default: str) -> None:
     """Plot loss against traffic and against time. Error bars span the best and the worst seed."""
     figure = Figure(figsize=INCHES, dpi=DPI, layout="constrained")
     traffic_axes, time_axes = figure.subplots(1, 2, sharey=True)

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.quality.lockstep import changed
+from benchmarks.quality.lockstep import with_overrides
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 
 BASE = """
@@ -54,4 +54,4 @@ def shortened(spec: RunSpec, steps: int, *model: str) -> RunSpec:
     """
     every_steps = min(spec.exchange.every_steps, steps // 4)
     short = [f"train.steps={steps}", f"exchange.every_steps={every_steps}", "optimizer.warmup_steps=2"]
-    return changed(spec, ["seed=1", "data.held_out_bytes=4096", *short, *model])
+    return with_overrides(spec, ["seed=1", "data.held_out_bytes=4096", *short, *model])

@@ -7,29 +7,29 @@ from __future__ import annotations
 
 import torch
 
-from benchmarks.quality.trials import LATENCY_S, LINE_BITS_PER_S, STEP_S, Outcome, Trial, trainer_of
-from gossamer.netsim.run.trained_swarm import Examined, Line, Start, train_swarm
+from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S, STEP_S, Trial, TrialResult, trainer_of
+from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, StartCheckpoint, train_swarm
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.training.data.corpus import Corpus
 
 
-def swarm(trial: Trial, corpus: Corpus, *, seed: int, start: bytes | None = None) -> Outcome:
+def swarm(trial: Trial, corpus: Corpus, *, seed: int, start: bytes | None = None) -> TrialResult:
     """Train a swarm. If given, ``start`` is the initial state of every node, from ``trials.initial_state``."""
     torch.set_num_threads(1)
     result = train_swarm(
         trial.spec,
         [
-            trainer_of(Examined, trial, corpus, number, peer=machine_peer(seed, number))
+            trainer_of(MeasuredTrainer, trial, corpus, number, peer=machine_peer(seed, number))
             for number in range(trial.nodes)
         ],
-        Line(LINE_BITS_PER_S / 8, LATENCY_S),
+        LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S),
         seed=seed,
         step_s=STEP_S,
-        start=None if start is None else Start(trial.start_step, start),
+        start=None if start is None else StartCheckpoint(trial.start_step, start),
     )
     if not result.together:
         raise RuntimeError(f"{trial.spec.name} did not end with the same model on all members")
-    return Outcome(
+    return TrialResult(
         loss=result.loss,
         bytes_per_node=result.bytes_per_node,
         peak_bytes_per_s=result.peak_bytes_per_s,

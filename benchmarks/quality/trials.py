@@ -23,7 +23,7 @@ T = TypeVar("T", bound=Trainer)
 LATENCY_S = 0.03
 STEP_S = 0.1
 """The virtual duration of an inner step on every machine."""
-LINE_BITS_PER_S = 20e6
+LINK_BITS_PER_S = 20e6
 """Each machine's bandwidth in each direction."""
 
 
@@ -38,7 +38,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     start_step: int = 0
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a trial. ``loss`` is held-out, in nats per byte, for the merged model if there is one."""
 
     loss: float
@@ -67,7 +67,7 @@ def trainer_of(kind: type[T], trial: Trial, corpus: Corpus, number: int, *, peer
     return kind(trial.spec, corpus, run=run, peer=peer, part=part, device="cpu")
 
 
-def data_parallel(trial: Trial, corpus: Corpus, *, until: int | None = None) -> tuple[Outcome, Trainer]:
+def data_parallel(trial: Trial, corpus: Corpus, *, until: int | None = None) -> tuple[TrialResult, Trainer]:
     """Train one model on the mean of the nodes' gradients, stopping after ``until`` steps if given."""
     spec = trial.spec
     nodes = trainers(trial, corpus)
@@ -85,24 +85,24 @@ def data_parallel(trial: Trial, corpus: Corpus, *, until: int | None = None) -> 
     step_bytes = 8 * model.layout.total * (trial.nodes - 1) / trial.nodes
     hops_s = 2 * (trial.nodes - 1) * LATENCY_S
     loss = model.evaluate() if until is None else math.nan
-    outcome = Outcome(
+    outcome = TrialResult(
         loss=loss,
         bytes_per_node=steps * step_bytes,
-        peak_bytes_per_s=LINE_BITS_PER_S / 8,
-        time_s=steps * (STEP_S + hops_s + step_bytes / (LINE_BITS_PER_S / 8)),
+        peak_bytes_per_s=LINK_BITS_PER_S / 8,
+        time_s=steps * (STEP_S + hops_s + step_bytes / (LINK_BITS_PER_S / 8)),
         merges=steps,
         local_loss=loss,
     )
     return outcome, model
 
 
-def alone(trial: Trial, corpus: Corpus) -> Outcome:
+def alone(trial: Trial, corpus: Corpus) -> TrialResult:
     """Train every node without communication, and report their mean loss."""
     losses = []
     for node in trainers(trial, corpus):
         node.run_slice(trial.spec.train.steps)
         losses.append(node.evaluate())
-    return Outcome(
+    return TrialResult(
         loss=sum(losses) / len(losses),
         bytes_per_node=0.0,
         peak_bytes_per_s=0.0,
@@ -112,7 +112,7 @@ def alone(trial: Trial, corpus: Corpus) -> Outcome:
     )
 
 
-def started_at(trial: Trial, corpus: Corpus, model: Trainer) -> bytes:
+def initial_state(trial: Trial, corpus: Corpus, model: Trainer) -> bytes:
     """Return a saved trainer state for ``trial`` with the weights, optimizer state and step of ``model``."""
     node = trainers(trial, corpus)[0]
     assert node.layout.spans == model.layout.spans, "optimizer state can be copied only between equal layouts"

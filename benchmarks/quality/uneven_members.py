@@ -26,13 +26,13 @@ import numpy as np
 import torch
 from blake3 import blake3
 
-from benchmarks.quality.lockstep import changed
-from benchmarks.quality.methods import BEFORE, CHOSEN, Method, set_up_process
+from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.methods import BEST_ADAMW, DEFAULT_METHOD, Method, set_up_process
 from benchmarks.quality.spec import TINY_GPT, base_spec, shortened
-from benchmarks.quality.trials import LATENCY_S, LINE_BITS_PER_S
-from benchmarks.sim.experiments import as_markdown, replaced
-from benchmarks.stored_results import KeptRow, KeptRows, probe_digest
-from gossamer.netsim.run.trained_swarm import Examined, Line, train_swarm
+from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
+from benchmarks.sim.experiments import as_markdown, replace_section
+from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
+from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, train_swarm
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
@@ -51,7 +51,7 @@ HELD_OUT_BYTES = 32 << 10
 PROBE_STEPS, PROBE_ALONE_S = 20, 8.0
 
 
-class Outcome(KeptRow, frozen=True, kw_only=True):
+class UnevenMembersRow(StoredRow, frozen=True, kw_only=True):
     """A stored trial. ``losses`` are held-out, in nats per byte, by kind of text."""
 
     method: str
@@ -83,22 +83,22 @@ def _files(folder: Path, pattern: str) -> list[bytes]:
     return contents
 
 
-def trainer(spec: RunSpec, number: int, seed: int) -> Examined:
+def trainer(spec: RunSpec, number: int, seed: int) -> MeasuredTrainer:
     """Create a member's trainer, which trains on its own kind of text and is evaluated on all kinds."""
     own = [*texts().values()][number]
     held_out = np.concatenate([corpus.held_out[:HELD_OUT_BYTES] for corpus in texts().values()])
     corpus = replace(own, held_out=held_out, held_out_digest=blake3(held_out.tobytes()).digest())
     peer = machine_peer(seed, number)
-    return Examined(spec, corpus, run=run_id(spec), peer=peer, part=None, device="cpu")
+    return MeasuredTrainer(spec, corpus, run=run_id(spec), peer=peer, part=None, device="cpu")
 
 
 def losses_by_kind(spec: RunSpec, weights: torch.Tensor) -> dict[str, float]:
     """Return the held-out loss of flat ``weights`` on each kind of text."""
     losses = {}
     for name, corpus in texts().items():
-        measured = corpus.evaluated_on(HELD_OUT_BYTES)
-        evaluator = Examined(spec, measured, run=run_id(spec), peer="", part=None, device="cpu")
-        losses[name] = evaluator.examine(weights)
+        measured = corpus.limit_held_out(HELD_OUT_BYTES)
+        evaluator = MeasuredTrainer(spec, measured, run=run_id(spec), peer="", part=None, device="cpu")
+        losses[name] = evaluator.evaluate_fully(weights)
     return losses
 
 
@@ -107,7 +107,7 @@ def swarm(spec: RunSpec, seed: int) -> tuple[dict[str, float], float, float]:
     result = train_swarm(
         spec,
         [trainer(spec, number, seed) for number in range(len(STEP_S))],
-        Line(LINE_BITS_PER_S / 8, LATENCY_S),
+        LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S),
         seed=seed,
         step_s=[*STEP_S.values()],
     )
@@ -117,21 +117,23 @@ def swarm(spec: RunSpec, seed: int) -> tuple[dict[str, float], float, float]:
 def alone(spec: RunSpec, kind: str, seed: int, seconds: float) -> tuple[dict[str, float], float, float]:
     """Train one member alone, with a learning rate schedule that fits ``seconds``."""
     steps = round(seconds / STEP_S[kind])
-    spec = changed(spec, [f"train.steps={steps}"])
+    spec = with_overrides(spec, [f"train.steps={steps}"])
     member = trainer(spec, [*STEP_S].index(kind), seed)
     member.run_slice(steps)
     return losses_by_kind(spec, member.read()), 0.0, seconds
 
 
 def methods() -> dict[str, Method]:
-    members = [replace(CHOSEN, name=f"the member with {kind}, alone", how="alone") for kind in STEP_S]
-    return {method.name: method for method in (CHOSEN, BEFORE, *members)}
+    members = [
+        replace(DEFAULT_METHOD, name=f"the member with {kind}, alone", mode="alone") for kind in STEP_S
+    ]
+    return {method.name: method for method in (DEFAULT_METHOD, BEST_ADAMW, *members)}
 
 
 def spec_of(method: Method, seed: int, changes: Sequence[str] = ()) -> RunSpec:
     """Return the spec for ``method``. Outlier rejection is off, because the members' data differs on purpose."""
     spec = base_spec(STEPS, seed, {"train": {"batch": BATCH}} | method.changes)
-    return changed(spec, ['outliers="keep"', *changes])
+    return with_overrides(spec, ['outliers="keep"', *changes])
 
 
 def train(spec: RunSpec, kind: str | None, alone_s: float) -> tuple[dict[str, float], float, float]:
@@ -146,7 +148,9 @@ def key_of(spec: RunSpec, kind: str | None) -> str:
     return blake3(canonical_bytes(spec) + setting + behaviour).hexdigest()
 
 
-def load_or_run(method: Method, seed: int, changes: Sequence[str], store: KeptRows[Outcome]) -> Outcome:
+def load_or_run(
+    method: Method, seed: int, changes: Sequence[str], store: ResultStore[UnevenMembersRow]
+) -> UnevenMembersRow:
     """Return the stored result of a trial, running it first if necessary."""
     spec = spec_of(method, seed, changes)
     kind = next((kind for kind in STEP_S if f"with {kind}," in method.name), None)
@@ -155,7 +159,7 @@ def load_or_run(method: Method, seed: int, changes: Sequence[str], store: KeptRo
         return stored
     start_s = time.perf_counter()
     losses, sent, time_s = train(spec, kind, ALONE_S)
-    outcome = Outcome(
+    outcome = UnevenMembersRow(
         key=key, method=method.name, seed=seed, losses=losses, bytes_per_node=sent, time_s=time_s
     )
     message = (
@@ -165,11 +169,11 @@ def load_or_run(method: Method, seed: int, changes: Sequence[str], store: KeptRo
     return store.add(outcome)
 
 
-def mean_loss(outcome: Outcome) -> float:
+def mean_loss(outcome: UnevenMembersRow) -> float:
     return statistics.fmean(outcome.losses.values())
 
 
-def rows(outcomes: Mapping[str, Sequence[Outcome]]) -> list[list[str]]:
+def rows(outcomes: Mapping[str, Sequence[UnevenMembersRow]]) -> list[list[str]]:
     """Return a header and one row per method, sorted by loss."""
     head = ["method", "mean held-out loss", *STEP_S, "MB sent per node", "seconds", "seeds"]
     lines = []
@@ -199,8 +203,8 @@ def main() -> int:
     parser.add_argument("--kept", type=Path, default=RESULTS_FILE)
     arguments = parser.parse_args()
     set_up_process()
-    store = KeptRows(arguments.kept, Outcome)
-    outcomes: dict[str, list[Outcome]] = {name: [] for name in methods()}
+    store = ResultStore(arguments.kept, UnevenMembersRow)
+    outcomes: dict[str, list[UnevenMembersRow]] = {name: [] for name in methods()}
     for seed in range(1, arguments.seeds + 1):
         for name, method in methods().items():
             outcomes[name].append(load_or_run(method, seed, arguments.set, store))
@@ -208,8 +212,10 @@ def main() -> int:
     table = as_markdown(rows(outcomes))
     print(table, flush=True)
     page = arguments.page.read_text(encoding="utf-8")
-    arguments.page.write_text(replaced(page, "uneven-members", table, by="make quality"), encoding="utf-8")
-    return 0 if best == CHOSEN.name else 1
+    arguments.page.write_text(
+        replace_section(page, "uneven-members", table, by="make quality"), encoding="utf-8"
+    )
+    return 0 if best == DEFAULT_METHOD.name else 1
 
 
 if __name__ == "__main__":

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 
 import torch
 
-from benchmarks.quality.lockstep import changed, exchange_once
+from benchmarks.quality.lockstep import exchange_once, with_overrides
 from benchmarks.quality.spec import base_spec
 from benchmarks.quality.trials import Trial, trainers
 from benchmarks.sim.experiments import as_markdown
-from gossamer.training.codecs.registry import WIRES
+from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.spec.run_spec import RunSpec
@@ -52,10 +52,10 @@ class LossCurve:
 
 def train(spec: RunSpec, rule: MixingRuleName, corpus: Corpus, nodes: int) -> LossCurve:
     """Train a swarm in lockstep with the mixing rule ``rule``."""
-    spec = changed(spec, [f'exchange.rule="{rule}"'])
+    spec = with_overrides(spec, [f'exchange.rule="{rule}"'])
     swarm = trainers(Trial(spec=spec, nodes=nodes), corpus)
     rng = random.Random(spec.seed)
-    codec = WIRES[spec.exchange.wire]
+    codec = WEIGHT_CODECS[spec.exchange.wire]
     rounds, losses = [], []
     total = spec.train.steps // EVERY_STEPS
     for round_ in range(1, total + 1):
@@ -82,7 +82,7 @@ def main() -> int:
     rows, met = [], True
     for init in ("per-peer", "shared"):
         for seed in arguments.seeds:
-            spec = changed(
+            spec = with_overrides(
                 base_spec(arguments.steps, seed, {"exchange": {"every_steps": EVERY_STEPS}}),
                 [f'init="{init}"', 'schedule.preset="constant"'],
             )

@@ -48,15 +48,14 @@ def _run(name: str) -> bool:
             raise SystemExit(f"{name} produced no verdict (exit code {ended.returncode})")
         plot_results(results, PICTURES / f"{short}.png")
     verdict = verdicts[-1]
-    shown = "**Shown:**" if verdict["passed"] else "**Not shown:**"
     table = with_comparison_rows(verdict["table"]) if short == "mixing-rates" else verdict["table"]
-    part = f"{shown} {verdict['sentence']}.\n\n{as_markdown(table)}\n\n![{name}](experiments/{short}.png)"
+    part = f"{as_markdown(table)}\n\n![{name}](experiments/{short}.png)"
     page = PAGE.read_text(encoding="utf-8")
-    PAGE.write_text(replaced(page, short, part), encoding="utf-8")
+    PAGE.write_text(replace_section(page, short, part), encoding="utf-8")
     return bool(verdict["passed"])
 
 
-def replaced(page: str, name: str, part: str, *, by: str = "make experiments") -> str:
+def replace_section(page: str, name: str, part: str, *, by: str = "make experiments") -> str:
     """Return ``page`` with ``part`` between the markers of ``name``. Raises ValueError if they are missing."""
     begin, end = BEGIN.format(name=name, by=by), END.format(name=name)
     before, found, rest = page.partition(begin)

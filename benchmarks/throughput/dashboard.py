@@ -74,7 +74,7 @@ async def measure(repeats: int = 6) -> list[Figure]:
             other.start([measured.address])
             while other.status is None or other.status.step < STEPS_BEFORE:
                 await trio.sleep(0.5)
-                await other.look()
+                await other.refresh()
             baseline_pid = other.row().pid
             assert baseline_pid is not None
             url = (await ask(measured.home.control_socket, "dashboard"))["url"]

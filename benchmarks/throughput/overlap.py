@@ -16,8 +16,8 @@ from pathlib import Path
 import msgspec
 import trio
 
-from benchmarks.harness import Figure, lost
-from benchmarks.shaped_links import Daemon, Line, home_lines
+from benchmarks.harness import Figure, percent_lost
+from benchmarks.shaped_links import Daemon, ShapedHost, shaped_hosts
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 from gossamer.training.spec.sections import ScheduleSpec
@@ -33,7 +33,9 @@ POLL_S = 0.5
 
 
 @contextlib.contextmanager
-def pair(lines: Sequence[Line], folder: Path, spec: RunSpec, *, together: bool) -> Iterator[list[Daemon]]:
+def pair(
+    lines: Sequence[ShapedHost], folder: Path, spec: RunSpec, *, together: bool
+) -> Iterator[list[Daemon]]:
     """Start two daemons, each with its own link and core."""
     spec_file = folder / "run.toml"
     spec_file.write_text(spec_as_toml(spec))
@@ -64,7 +66,7 @@ async def _reach(daemons: Sequence[Daemon], step: int, timeout_s: float) -> floa
             if max(steps) >= step:
                 return sum(steps) / len(steps)
             await trio.sleep(POLL_S)
-    logs = " / ".join(daemon.last_words() for daemon in daemons)
+    logs = " / ".join(daemon.log_tail() for daemon in daemons)
     raise SystemExit(f"the daemons did not reach step {step}: {logs}")
 
 
@@ -80,7 +82,7 @@ async def measure(repeats: int = 3) -> list[Figure]:
     runs_alone: list[tuple[float, float]] = []
     runs_together: list[tuple[float, float]] = []
     sent: list[float] = []
-    with home_lines([MBIT_PER_S, MBIT_PER_S]) as lines:
+    with shaped_hosts([MBIT_PER_S, MBIT_PER_S]) as lines:
         for _ in range(repeats):
             for spec, rates in ((quiet, runs_alone), (default, runs_together)):
                 with (
@@ -96,6 +98,11 @@ async def measure(repeats: int = 3) -> list[Figure]:
         Figure("inner steps alone, two daemons on one core each", "1/s", tuple(alone)),
         Figure("inner steps in a swarm over 20 Mbit/s", "1/s", tuple(together)),
         Figure("  sent by both nodes", "MB", tuple(sent)),
-        Figure("training lost to communication", "%", lost(together, alone), at_most=1.0),
-        Figure("  measured by the training thread's CPU share", "%", lost(share, share_alone), at_most=1.0),
+        Figure("training lost to communication", "%", percent_lost(together, alone), at_most=1.0),
+        Figure(
+            "  measured by the training thread's CPU share",
+            "%",
+            percent_lost(share, share_alone),
+            at_most=1.0,
+        ),
     ]

@@ -29,11 +29,11 @@ from benchmarks.quality.fine_tuning import MODEL, PARAMETERS
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-from gossamer.training.data.corpus import DataPlace
-from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.data.corpus import DataLocation
+from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.models.lora import adapter_config
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.defaults import PROCESSOR_TOKENS_PER_STEP, fine_tuning_run
+from gossamer.training.spec.defaults import CPU_TOKENS_PER_STEP, fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec, load_run_spec, spec_as_toml
 from gossamer.training.tokens.dataset import TokenData
@@ -89,7 +89,7 @@ def main() -> int:
 
 def _spec(*, whole: bool) -> RunSpec:
     model = HuggingFaceSpec(
-        name=MODEL, lora=msgspec.UNSET if whole else LoraSpec(), context=PROCESSOR_TOKENS_PER_STEP
+        name=MODEL, lora=msgspec.UNSET if whole else LoraSpec(), context=CPU_TOKENS_PER_STEP
     )
     return fine_tuning_run("plain", model=model, source="jsonl", parameters=PARAMETERS, accelerated=False)
 
@@ -113,7 +113,7 @@ def node(folder: Path, home: Path, steps: int, threads: int) -> Measurement:
     finally:
         process.terminate()
         process.wait()
-    return Measurement((steps - WARM_UP_STEPS) * PROCESSOR_TOKENS_PER_STEP / (ended_s - began_s), peak)
+    return Measurement((steps - WARM_UP_STEPS) * CPU_TOKENS_PER_STEP / (ended_s - began_s), peak)
 
 
 def _time_at_step(home: Path, step: int) -> float:
@@ -163,19 +163,19 @@ def plain_loop(folder: Path, steps: int) -> Measurement:
         if step == WARM_UP_STEPS:
             began_s = time.perf_counter()
         tokens, positions, targets = (torch.from_numpy(part).long() for part in rows.at(step))
-        labels = torch.cat([torch.full_like(targets[:, :1], NOT_LEARNED), targets[:, :-1]], 1)
+        labels = torch.cat([torch.full_like(targets[:, :1], IGNORE_INDEX), targets[:, :-1]], 1)
         model(input_ids=tokens, position_ids=positions, labels=labels, use_cache=False).loss.backward()
         torch.nn.utils.clip_grad_norm_(trained, spec.optimizer.clip_norm)
         optimizer.step()
         optimizer.zero_grad()
     elapsed_s = time.perf_counter() - began_s
-    return Measurement((steps - WARM_UP_STEPS) * PROCESSOR_TOKENS_PER_STEP / elapsed_s, _peak_bytes("self"))
+    return Measurement((steps - WARM_UP_STEPS) * CPU_TOKENS_PER_STEP / elapsed_s, _peak_bytes("self"))
 
 
 def _rows(folder: Path, spec: RunSpec, model: Path) -> Any:
     assert isinstance(spec.model, HuggingFaceSpec)
     with closing(ModelEncoder(Pretrained.read(model))) as encoder:
-        place = DataPlace(folder / "questions.jsonl", cache=folder / "tokens")
+        place = DataLocation(folder / "questions.jsonl", cache=folder / "tokens")
         data = TokenData.prepare("jsonl", place, encoder, held_out_bytes=4096)
     return data.batches(part=None, context=spec.model.context, batch=spec.train.batch, seed=b"")
 

@@ -20,15 +20,15 @@ from pathlib import Path
 import torch
 import trio
 
-from benchmarks.harness import Figure, lost
+from benchmarks.harness import Figure, percent_lost
 from benchmarks.network.blob_transfer import settle
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import ShardFetcher
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.home.disk import LocalDisk
@@ -36,14 +36,14 @@ from gossamer.node.weights.gossip_node import SLICE_S
 from gossamer.node.weights.live import LiveWeights
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.defaults import EVERY_STEPS
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 
 RATE_BYTES_PER_S = 100_000_000
-SHARD_BYTES = 32 << 20
+BLOB_BYTES = 32 << 20
 WINDOW_S = 2.0
 LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 LIMITS = Limits()
@@ -52,12 +52,12 @@ LIMITS = Limits()
 class Traffic:
     """Fetches the other process's blob repeatedly."""
 
-    def __init__(self, transport: Transport, peer: PeerRecord, shard: ShardRef) -> None:
+    def __init__(self, transport: Transport, peer: PeerInfo, blob: BlobRef) -> None:
         self._peer = peer
-        self._shard = shard
-        self._fetcher = ShardFetcher(
+        self._blob = blob
+        self._fetcher = BlobFetcher(
             transport=transport,
-            ledger=PeerLedger(),
+            reputation=PeerReputation(),
             limits=LIMITS,
             rng=random.Random(1),
             reach=lambda _: transport.connect(peer),
@@ -65,29 +65,29 @@ class Traffic:
 
     async def pull_for(self, seconds: float) -> None:
         """Fetch at the limited rate for ``seconds``."""
-        pacer = Pacer(RATE_BYTES_PER_S, late_s_max=0.1)
+        pacer = RateLimiter(RATE_BYTES_PER_S, late_s_max=0.1)
         with trio.move_on_after(seconds):
             while True:
-                await self._fetcher.fetch_shard(self._shard, [self._peer.peer], timeout_s=60, pacer=pacer)
+                await self._fetcher.fetch_blob(self._blob, [self._peer.peer], timeout_s=60, pacer=pacer)
 
 
-async def _store(transport: Transport, folder: str) -> tuple[ShardStore, ShardRef]:
-    store = ShardStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
-    shard = await store.put(os.urandom(SHARD_BYTES))
-    ShardServer(transport=transport, store=store, ledger=PeerLedger()).serve()
-    return store, shard
+async def _store(transport: Transport, folder: str) -> tuple[BlobStore, BlobRef]:
+    store = BlobStore(LocalDisk(Path(folder)), quota_bytes=1 << 30)
+    blob = await store.put(os.urandom(BLOB_BYTES))
+    BlobServer(transport=transport, store=store, reputation=PeerReputation()).serve()
+    return store, blob
 
 
-def _encode_offer(transport: Transport, shard: ShardRef) -> str:
+def _encode_offer(transport: Transport, blob: BlobRef) -> str:
     return json.dumps(
-        {"peer": transport.local.peer, "addresses": transport.local.addresses, "root": shard.root.hex()}
+        {"peer": transport.local.peer, "addresses": transport.local.addresses, "root": blob.root.hex()}
     )
 
 
-def _decode_offer(line: str) -> tuple[PeerRecord, ShardRef]:
+def _decode_offer(line: str) -> tuple[PeerInfo, BlobRef]:
     offer = json.loads(line)
-    record = PeerRecord(PeerId(offer["peer"]), tuple(offer["addresses"]))
-    return record, ShardRef(root=bytes.fromhex(offer["root"]), size=SHARD_BYTES)
+    record = PeerInfo(PeerId(offer["peer"]), tuple(offer["addresses"]))
+    return record, BlobRef(root=bytes.fromhex(offer["root"]), size=BLOB_BYTES)
 
 
 async def peer() -> None:
@@ -97,8 +97,8 @@ async def peer() -> None:
     settle()
     with tempfile.TemporaryDirectory() as folder:
         async with open_libp2p(Identity.generate(), listen=LOOPBACK, limits=LIMITS) as transport:
-            _, shard = await _store(transport, folder)
-            print(_encode_offer(transport, shard), flush=True)
+            _, blob = await _store(transport, folder)
+            print(_encode_offer(transport, blob), flush=True)
             lines = trio.wrap_file(sys.stdin)
             traffic = Traffic(transport, *_decode_offer(await lines.readline()))
             async for line in lines:
@@ -115,7 +115,7 @@ async def measure(repeats: int = 21) -> list[Figure]:
     settle()
     torch.set_num_threads(1)
     own, *others = cores = os.sched_getaffinity(0)
-    await compute.run(partial(os.sched_setaffinity, 0, [own]), lane="train", cost_s=0.0)
+    await compute.run(partial(os.sched_setaffinity, 0, [own]), worker="train", cost_s=0.0)
     os.sched_setaffinity(0, others)
     quiet, loaded, rates = [], [], []
     process = await trio.lowlevel.open_process(
@@ -126,9 +126,9 @@ async def measure(repeats: int = 21) -> list[Figure]:
         assert process.stdin is not None
         with tempfile.TemporaryDirectory() as folder:
             async with open_libp2p(identity, listen=LOOPBACK, limits=LIMITS) as transport:
-                _, shard = await _store(transport, folder)
+                _, blob = await _store(transport, folder)
                 traffic = Traffic(transport, *_decode_offer((await process.stdout.receive_some()).decode()))
-                await process.stdin.send_all(f"{_encode_offer(transport, shard)}\n".encode())
+                await process.stdin.send_all(f"{_encode_offer(transport, blob)}\n".encode())
                 await _train_for(trainer, compute, WINDOW_S)
                 for _ in range(repeats):
                     quiet.append(await _train_for(trainer, compute, WINDOW_S))
@@ -151,14 +151,19 @@ async def measure(repeats: int = 21) -> list[Figure]:
         Figure("training alone", "tokens/s", alone),
         Figure("training while sending and receiving", "tokens/s", beside),
         Figure("  rate in each direction", "MB/s", tuple(rates)),
-        Figure("training lost to traffic", "%", lost(beside, alone), at_most=3.0),
-        Figure("  measured by the training thread's CPU share", "%", lost(share, share_alone), at_most=3.0),
+        Figure("training lost to traffic", "%", percent_lost(beside, alone), at_most=3.0),
+        Figure(
+            "  measured by the training thread's CPU share",
+            "%",
+            percent_lost(share, share_alone),
+            at_most=3.0,
+        ),
     ]
 
 
 async def _train_for(trainer: Trainer, compute: ThreadCompute, seconds: float) -> tuple[float, float]:
     """Train for about ``seconds``. Return tokens per second and the training thread's share of its core."""
-    trained_s = partial(compute.run, time.thread_time, lane="train", cost_s=0.0)
+    trained_s = partial(compute.run, time.thread_time, worker="train", cost_s=0.0)
     live, before_s = LiveWeights(trainer, compute, Costs()), await trained_s()
     began_s, tokens, steps = trio.current_time(), 0, 1
     while trio.current_time() - began_s < seconds:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from gossamer.cli.checks.finding import SEE_KERNEL_LOG, Finding, Subject
+from gossamer.cli.checks.finding import SEE_KERNEL_LOG, CheckContext, Finding
 
 TEST_S_MAX = 80.0
 ERROR_MAX = 1e-3
@@ -36,7 +36,7 @@ class _SelfTestOutput(msgspec.Struct):
     unused: _SelfTestError | None = None
 
 
-async def check_accelerator(subject: Subject) -> Sequence[Finding]:
+async def check_accelerator(subject: CheckContext) -> Sequence[Finding]:
     """Compare a matrix product and its gradients on the device with an fp64 reference from the CPU."""
     device = subject.config.device
     with trio.move_on_after(TEST_S_MAX):

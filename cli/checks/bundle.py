@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from gossamer.cli.checks.finding import Finding, Subject
+from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
@@ -38,7 +38,7 @@ _PRIVATE_KEY = re.compile(
 
 
 def write_bundle(
-    file: Path, subject: Subject, findings: Sequence[Finding], status: NodeStatus | None
+    file: Path, subject: CheckContext, findings: Sequence[Finding], status: NodeStatus | None
 ) -> dict[str, str]:
     """Create ``file`` with mode 0600, and return a description of each entry by name. The file must not exist."""
     contents: dict[str, str] = {}
@@ -88,7 +88,7 @@ def without_secrets(text: str) -> str:
     return _SECRET_TEXT.sub(rf"\g<1>{REMOVED}", _PRIVATE_KEY.sub(REMOVED, text))
 
 
-def _settings(subject: Subject) -> object:
+def _settings(subject: CheckContext) -> object:
     try:
         loaded = load_config(subject.home.config_file, subject.environ)
     except ConfigError as error:
@@ -114,7 +114,7 @@ def _versions() -> object:
     }
 
 
-def _log_files(subject: Subject) -> list[Path]:
+def _log_files(subject: CheckContext) -> list[Path]:
     """Return the node's configured log file and any logs that a testnet supervisor wrote for it."""
     named = [subject.config.log_file] if subject.config.log_file is not None else []
     files = [*named, *sorted(subject.home.logs_folder.glob("*.log"))]

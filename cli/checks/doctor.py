@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import Common, command
+from gossamer.cli.common import CommandContext, command
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import read_invite
 from gossamer.common.errors import SwarmKeyError
 
 if TYPE_CHECKING:
-    from gossamer.cli.checks.finding import Finding, Subject
+    from gossamer.cli.checks.finding import CheckContext, Finding
     from gossamer.node.home.folder import Home
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
@@ -32,7 +32,7 @@ def register(app: typer.Typer) -> None:
 
 
 def doctor(
-    common: Common,
+    common: CommandContext,
     invite: Annotated[
         str | None,
         typer.Argument(
@@ -61,7 +61,7 @@ def doctor(
     import trio
 
     from gossamer.cli.checks.bundle import check_bundle_path
-    from gossamer.cli.checks.finding import CHECK_S_MAX, examine
+    from gossamer.cli.checks.finding import CHECK_S_MAX, run_checks
     from gossamer.cli.checks.registry import CHECKS
     from gossamer.cli.checks.running import status_if_any
 
@@ -69,7 +69,7 @@ def doctor(
         check_bundle_path(bundle)
     subject = _subject(common, invite, bootstrap or [])
     common.err().print(f"running checks (up to {CHECK_S_MAX:g} s)")
-    findings = [_adapt_commands(finding, common) for finding in trio.run(examine, subject, CHECKS)]
+    findings = [_adapt_commands(finding, common) for finding in trio.run(run_checks, subject, CHECKS)]
     result: dict[str, Any] = {"findings": findings, "failed": _count(findings, "fail")}
     lines = [text for finding in findings for text in _lines(finding)]
     lines.append(
@@ -88,8 +88,8 @@ def doctor(
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
-def _subject(common: Common, invite: str | None, bootstrap: Sequence[str]) -> Subject:
-    from gossamer.cli.checks.finding import Subject
+def _subject(common: CommandContext, invite: str | None, bootstrap: Sequence[str]) -> CheckContext:
+    from gossamer.cli.checks.finding import CheckContext
     from gossamer.node.home.config import ConfigError, NodeConfig
     from gossamer.node.home.config_file import load_config
 
@@ -100,7 +100,7 @@ def _subject(common: Common, invite: str | None, bootstrap: Sequence[str]) -> Su
     except ConfigError:  # The settings check reports this.
         config = NodeConfig()
     run = home.remembered_run() if invited is None else invited
-    return Subject(
+    return CheckContext(
         home=home,
         config=config,
         environ=os.environ,
@@ -120,11 +120,11 @@ def _swarm_key_of(home: Home, run: bytes | None) -> SwarmKey | None:
         return None
 
 
-def _adapt_commands(finding: Finding, common: Common) -> Finding:
+def _adapt_commands(finding: Finding, common: CommandContext) -> Finding:
     """Return ``finding`` with the commands in its fix adapted to this home."""
     import msgspec
 
-    return msgspec.structs.replace(finding, fix=common.place.typed(finding.fix))
+    return msgspec.structs.replace(finding, fix=common.target.adapt(finding.fix))
 
 
 def _now_unix_s() -> float:

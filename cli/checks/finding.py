@@ -39,7 +39,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Subject:
+class CheckContext:
     """The home and environment that the checks examine."""
 
     home: Home
@@ -55,11 +55,11 @@ class Subject:
     """The key to dial with, if the swarm is private."""
 
 
-Check = Callable[[Subject], Awaitable[Sequence[Finding]]]
+Check = Callable[[CheckContext], Awaitable[Sequence[Finding]]]
 
 
-async def examine(
-    subject: Subject, checks: Mapping[str, Check], *, timeout_s: float = CHECK_S_MAX
+async def run_checks(
+    subject: CheckContext, checks: Mapping[str, Check], *, timeout_s: float = CHECK_S_MAX
 ) -> list[Finding]:
     """Run ``checks`` concurrently, and return their findings in the order of ``checks``."""
     results: dict[str, Sequence[Finding]] = {}
@@ -73,7 +73,7 @@ async def examine(
     return [finding for name in checks for finding in results[name]]
 
 
-async def _run_check(name: str, check: Check, subject: Subject, timeout_s: float) -> Sequence[Finding]:
+async def _run_check(name: str, check: Check, subject: CheckContext, timeout_s: float) -> Sequence[Finding]:
     try:
         with trio.fail_after(timeout_s):
             return await check(subject)
@@ -105,10 +105,10 @@ def failure(check: str, error: GossamerError) -> Finding:
     return Finding(check=check, level="fail", found=error.what, why=error.why, fix=error.fix)
 
 
-def in_thread(blocking_check: Callable[[Subject], Sequence[Finding]]) -> Check:
+def in_thread(blocking_check: Callable[[CheckContext], Sequence[Finding]]) -> Check:
     """Wrap a blocking check. If it hangs, its thread is abandoned and does not keep the program from exiting."""
 
-    async def check(subject: Subject) -> Sequence[Finding]:
+    async def check(subject: CheckContext) -> Sequence[Finding]:
         return await trio.to_thread.run_sync(blocking_check, subject, abandon_on_cancel=True)  # type: ignore[call-arg]
 
     return check

@@ -11,13 +11,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossamer.cli.checks.finding import Finding, Subject, failure
+from gossamer.cli.checks.finding import CheckContext, Finding, failure
 from gossamer.common.errors import AddressError
 from gossamer.common.fsync import sync
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.node.home.config import ConfigError, format_bytes
 from gossamer.node.home.config_file import load_config
-from gossamer.node.home.folder import cure_for
+from gossamer.node.home.folder import fix_for
 
 FREE_BYTES_MIN = 256 << 20
 FREE_BYTES_WANTED = 2 << 30
@@ -27,7 +27,7 @@ SYNC_S_WANTED = 0.25
 """Every Paxos promise in a merge waits for an fsync, and so does every probe batch."""
 
 
-def check_key(subject: Subject) -> Sequence[Finding]:
+def check_key(subject: CheckContext) -> Sequence[Finding]:
     """Check that the key files exist, are valid and are readable only by their owner."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -50,16 +50,16 @@ def check_key(subject: Subject) -> Sequence[Finding]:
 _NAMED = {"data_path": "data_path", "base_path": "base_path", "log_file": "the folder of log_file"}
 
 
-def check_settings(subject: Subject) -> Sequence[Finding]:
+def check_settings(subject: CheckContext) -> Sequence[Finding]:
     """Check that the settings are valid and that the paths in them exist."""
     from gossamer.gossip.discovery.address_book import check_address
-    from gossamer.p2p.libp2p.relay_listening import named_relay
+    from gossamer.p2p.libp2p.relay_listening import parse_relay
 
     file = subject.home.config_file
     try:
         loaded = load_config(file, subject.environ)
         config = loaded.config
-        for address in (*config.announce, *filter(named_relay, config.listen)):
+        for address in (*config.announce, *filter(parse_relay, config.listen)):
             check_address(address, chars_max=DEFAULT_LIMITS.address_chars_max)
     except (ConfigError, AddressError) as error:
         return [failure("settings", error)]
@@ -86,7 +86,7 @@ def check_settings(subject: Subject) -> Sequence[Finding]:
     return [Finding(check="settings", level="ok", found=where)]
 
 
-def check_disk(subject: Subject) -> Sequence[Finding]:
+def check_disk(subject: CheckContext) -> Sequence[Finding]:
     """Check that the home's folders are writable, have free space and sync fast enough for merges."""
     home = subject.home
     return [_check_folder(folder) for folder in dict.fromkeys((home.data_folder, home.state_folder))]
@@ -133,7 +133,7 @@ def _cannot_write(folder: Path, error: OSError) -> Finding:
         level="fail",
         found=f"cannot write to {folder}: {error.strerror}",
         why="a node that cannot write cannot save checkpoints or vote in merges",
-        fix=cure_for(error, folder),
+        fix=fix_for(error, folder),
     )
 
 

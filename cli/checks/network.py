@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from gossamer.cli.checks.finding import Finding, Subject, failure
+from gossamer.cli.checks.finding import CheckContext, Finding, failure
 from gossamer.common.errors import (
     GossamerError,
     IdentityError,
@@ -26,11 +26,11 @@ from gossamer.common.errors import (
 )
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 if TYPE_CHECKING:
     from gossamer.gossip.address_ranges import Scope
-    from gossamer.gossip.membership.messages import Notice
+    from gossamer.gossip.membership.messages import SignedRegister
 
 PEERS_DIALLED = 8
 REGISTERS_REQUESTED = 64
@@ -47,12 +47,12 @@ KEY_POLL_PAUSES_S = (6.0, 11.0)
 # --- listening --------------------------------------------------------------------------------------------------------
 
 
-async def check_port(subject: Subject) -> Sequence[Finding]:
+async def check_port(subject: CheckContext) -> Sequence[Finding]:
     """Check that each listen address is free or in use by this home's own node."""
     return [await _check_listening(subject, address) for address in _sockets(subject.config.listen)]
 
 
-async def _check_listening(subject: Subject, address: str) -> Finding:
+async def _check_listening(subject: CheckContext, address: str) -> Finding:
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
@@ -65,7 +65,7 @@ async def _check_listening(subject: Subject, address: str) -> Finding:
         return failure("port", error)
 
 
-async def _is_own_node(subject: Subject, address: str) -> bool:
+async def _is_own_node(subject: CheckContext, address: str) -> bool:
     """Return whether the process listening at ``address`` authenticates with this home's key."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
@@ -77,7 +77,7 @@ async def _is_own_node(subject: Subject, address: str) -> bool:
         async with open_libp2p(
             Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=key
         ) as transport:
-            await transport.connect(PeerRecord(own, (_via_loopback(address),)))
+            await transport.connect(PeerInfo(own, (_via_loopback(address),)))
     except NotAllowed:  # It authenticated, then rejected our throwaway key.
         return True
     except (PeerUnreachable, IdentityError, SwarmKeyError):
@@ -92,7 +92,7 @@ def _via_loopback(address: str) -> str:
 # --- reachability -----------------------------------------------------------------------------------------------------
 
 
-async def check_addresses(subject: Subject) -> Sequence[Finding]:
+async def check_addresses(subject: CheckContext) -> Sequence[Finding]:
     """Check who can dial the addresses that the node announces."""
     listen = subject.config.listen
     everywhere = any("/0.0.0.0/" in address or "/::/" in address for address in listen)
@@ -101,7 +101,7 @@ async def check_addresses(subject: Subject) -> Sequence[Finding]:
     return [judge_addresses(addresses, listens_everywhere=everywhere, scope=scope)]
 
 
-async def _addresses_of_running_node(subject: Subject) -> tuple[Sequence[str], Scope | None]:
+async def _addresses_of_running_node(subject: CheckContext) -> tuple[Sequence[str], Scope | None]:
     """Return the running node's best address and its scope. Unlike the settings, this covers routers and relays."""
     from gossamer.node.daemon.control.socket import MakeInvite, ask
     from gossamer.p2p.identity.invite import Invite
@@ -177,11 +177,11 @@ def judge_addresses(
 class _PeerReplies:
     reached: list[PeerId] = dataclasses.field(default_factory=list)
     failures: list[str] = dataclasses.field(default_factory=list)
-    notices: list[Notice] = dataclasses.field(default_factory=list)
+    registers: list[SignedRegister] = dataclasses.field(default_factory=list)
     """The verified registers from all replies."""
 
 
-async def check_peers(subject: Subject) -> Sequence[Finding]:
+async def check_peers(subject: CheckContext) -> Sequence[Finding]:
     """Check that known peers respond, authenticate and follow the run, and compare clocks with them."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
@@ -202,11 +202,11 @@ async def check_peers(subject: Subject) -> Sequence[Finding]:
             nursery.start_soon(_query_peer, transport, record, subject.run, replies)
         if own is not None:
             # Also ask this home's running node, which knows more members than are dialled here.
-            ours = PeerRecord(own, tuple(_via_loopback(address) for address in subject.config.listen))
+            ours = PeerInfo(own, tuple(_via_loopback(address) for address in subject.config.listen))
             nursery.start_soon(_query_peer, transport, ours, subject.run, own_replies)
-    notices = {notice.author: notice for notice in (*replies.notices, *own_replies.notices)}
-    own_register = notices.pop(own, None) if own is not None else None
-    incarnations = [notice.incarnation for notice in notices.values()]
+    registers = {register.author: register for register in (*replies.registers, *own_replies.registers)}
+    own_register = registers.pop(own, None) if own is not None else None
+    incarnations = [register.incarnation for register in registers.values()]
     return [
         _judge_peers(records, replies),
         judge_clock(
@@ -215,9 +215,9 @@ async def check_peers(subject: Subject) -> Sequence[Finding]:
     ]
 
 
-async def check_key_use(subject: Subject) -> Sequence[Finding]:
+async def check_key_use(subject: CheckContext) -> Sequence[Finding]:
     """Check that no other node uses this home's key, which would mean that one of the homes is a copy."""
-    if subject.home.holder() is not None:
+    if subject.home.lock_holder() is not None:
         return [Finding(check="key use", level="ok", found="the running node checks this itself")]
     if await _is_key_in_use(subject):
         return [
@@ -232,7 +232,7 @@ async def check_key_use(subject: Subject) -> Sequence[Finding]:
     return [Finding(check="key use", level="ok", found="no peer has seen another node with this home's key")]
 
 
-async def _is_key_in_use(subject: Subject) -> bool:
+async def _is_key_in_use(subject: CheckContext) -> bool:
     """Return whether another node is currently sending heartbeats signed with this home's key.
 
     A killed node's last heartbeat circulates for an hour, and may still be spreading at the first poll. So
@@ -256,21 +256,21 @@ async def _is_key_in_use(subject: Subject) -> bool:
             async with trio.open_nursery() as nursery:
                 for record in records:
                     nursery.start_soon(_query_peer, transport, record, subject.run, replies)
-            beats = [each for each in replies.notices if each.author == own and not _is_goodbye(each)]
+            beats = [each for each in replies.registers if each.author == own and not _is_goodbye(each)]
             if not beats:
                 return False
             newest.append(max((beat.incarnation, beat.sequence) for beat in beats))
     return newest[-1] > newest[-2]
 
 
-def _is_goodbye(notice: Notice) -> bool:
+def _is_goodbye(register: SignedRegister) -> bool:
     from gossamer.common.cbor import decode
     from gossamer.gossip.membership.messages import Heartbeat
 
-    return decode(notice.body, Heartbeat, bytes_max=DIAL_LIMITS.notice_bytes_max).leaving
+    return decode(register.body, Heartbeat, bytes_max=DIAL_LIMITS.notice_bytes_max).leaving
 
 
-async def _known_peers(subject: Subject) -> list[PeerRecord]:
+async def _known_peers(subject: CheckContext) -> list[PeerInfo]:
     """Return the peers to dial: first those from the command line, then those in the run's address book."""
     from gossamer.gossip.discovery.address_book import AddressBook
     from gossamer.node.contact import bootstrap_records
@@ -287,12 +287,12 @@ async def _known_peers(subject: Subject) -> list[PeerRecord]:
 
 
 async def _query_peer(
-    transport: Transport, record: PeerRecord, run: bytes | None, replies: _PeerReplies
+    transport: Transport, record: PeerInfo, run: bytes | None, replies: _PeerReplies
 ) -> None:
     """Dial and authenticate a peer, then fetch the run spec and the members' registers from it."""
     from gossamer.gossip.discovery.join_queries import fetch_spec
     from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, WantPeers
-    from gossamer.gossip.membership.messages import Notices
+    from gossamer.gossip.membership.messages import Registers
     from gossamer.p2p.streams.rpc import call
 
     timeout_s = DIAL_LIMITS.call_timeout_s
@@ -301,8 +301,8 @@ async def _query_peer(
         if run is not None:
             await fetch_spec(transport, record.peer, run, timeout_s=timeout_s)
             want = WantPeers(count=REGISTERS_REQUESTED)
-            reply = await call(transport, record.peer, HELLO_PROTOCOL, want, Notices, timeout_s=timeout_s)
-            replies.notices += _verified(run, reply.notices)
+            reply = await call(transport, record.peer, HELLO_PROTOCOL, want, Registers, timeout_s=timeout_s)
+            replies.registers += _verified(run, reply.registers)
         replies.reached.append(record.peer)
     # The peer is up and authenticated. Its allow list has the node's key, not our throwaway key.
     except NotAllowed:
@@ -311,24 +311,24 @@ async def _query_peer(
         replies.failures.append(f"{record.peer}: {error.what}")
 
 
-def _verified(run: bytes, packed: Sequence[bytes]) -> list[Notice]:
+def _verified(run: bytes, packed: Sequence[bytes]) -> list[SignedRegister]:
     """Decode the registers that have valid signatures."""
     from gossamer.common.cbor import decode
-    from gossamer.gossip.membership.envelopes import Verdict
-    from gossamer.gossip.membership.messages import Notice
-    from gossamer.gossip.membership.register_table import NoticeTable
+    from gossamer.gossip.membership.envelopes import OfferResult
+    from gossamer.gossip.membership.messages import SignedRegister
+    from gossamer.gossip.membership.register_table import RegisterTable
     from gossamer.p2p.identity.keys import Identity
 
-    table = NoticeTable(signer=Identity.generate(), run=run, incarnation=1, limits=DIAL_LIMITS)
+    table = RegisterTable(signer=Identity.generate(), run=run, incarnation=1, limits=DIAL_LIMITS)
     now_s = trio.current_time()
     return [
-        decode(each, Notice, bytes_max=DIAL_LIMITS.notice_bytes_max)
+        decode(each, SignedRegister, bytes_max=DIAL_LIMITS.notice_bytes_max)
         for each in packed
-        if table.offer(each, now_s) is Verdict.ACCEPTED
+        if table.offer(each, now_s) is OfferResult.ACCEPTED
     ]
 
 
-def _judge_peers(records: Sequence[PeerRecord], replies: _PeerReplies) -> Finding:
+def _judge_peers(records: Sequence[PeerInfo], replies: _PeerReplies) -> Finding:
     if not records:
         return Finding(
             check="peers",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gossamer.cli.checks.finding import Finding, Subject
+from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.cli.checks.software import DISTRIBUTION, installed_version
 from gossamer.cli.unresponsive import explain_unresponsive
 from gossamer.cli.views.status import reach_text
@@ -15,13 +15,13 @@ from gossamer.node.status import NodeStatus
 ANSWER_S_MAX = 10.0
 
 
-async def check_node(subject: Subject) -> Sequence[Finding]:
+async def check_node(subject: CheckContext) -> Sequence[Finding]:
     """Report the node's phase, problems and refusals, and check that it runs the installed version."""
     try:
         with explain_unresponsive(subject.home):
             status = await ask_status(subject)
     except NoDaemon as error:
-        if subject.home.holder() is not None:
+        if subject.home.lock_holder() is not None:
             return [Finding(check="node", level="warn", found=error.what, why=error.why, fix=error.fix)]
         return [
             Finding(
@@ -79,12 +79,12 @@ async def check_node(subject: Subject) -> Sequence[Finding]:
     return [Finding(check="node", level="ok", found=found)]
 
 
-async def ask_status(subject: Subject) -> NodeStatus:
+async def ask_status(subject: CheckContext) -> NodeStatus:
     """Return the node's status. Raises NoDaemon, or another GossamerError on a timeout."""
     return await ask(subject.home.control_socket, "status", result_type=NodeStatus, timeout_s=ANSWER_S_MAX)
 
 
-async def status_if_any(subject: Subject) -> NodeStatus | None:
+async def status_if_any(subject: CheckContext) -> NodeStatus | None:
     try:
         return await ask_status(subject)
     except GossamerError:

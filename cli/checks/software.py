@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 import gossamer
-from gossamer.cli.checks.finding import Finding, Subject
+from gossamer.cli.checks.finding import CheckContext, Finding
 
 DISTRIBUTION = "gossamer"
 _ALSO_FINE = {("libp2p", "fastecdsa"): Requirement("fastecdsa>=2.3.2")}
@@ -22,7 +22,7 @@ _ALSO_FINE = {("libp2p", "fastecdsa"): Requirement("fastecdsa>=2.3.2")}
 _WHY_PACKAGES = "with other versions a node may fail in the middle of a run, or use an incompatible protocol"
 
 
-def check_python(_: Subject) -> Sequence[Finding]:
+def check_python(_: CheckContext) -> Sequence[Finding]:
     """Check the interpreter's version against the package metadata."""
     try:
         needed = metadata(DISTRIBUTION)["Requires-Python"]
@@ -41,7 +41,7 @@ def check_python(_: Subject) -> Sequence[Finding]:
     ]
 
 
-def check_packages(_: Subject) -> Sequence[Finding]:
+def check_packages(_: CheckContext) -> Sequence[Finding]:
     """Check that every direct and indirect dependency is installed in a compatible version."""
     try:
         required = list(_requirements())
@@ -71,7 +71,7 @@ def check_packages(_: Subject) -> Sequence[Finding]:
     ]
 
 
-def check_modules(_: Subject) -> Sequence[Finding]:
+def check_modules(_: CheckContext) -> Sequence[Finding]:
     """Report which installation is running."""
     folder = Path(gossamer.__file__).resolve().parents[1]
     return [Finding(check="modules", level="ok", found=f"all from {folder}")]

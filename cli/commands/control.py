@@ -17,11 +17,11 @@ from gossamer.cli.commands.dashboard import dashboard
 from gossamer.cli.commands.invite import invite
 from gossamer.cli.commands.log import WORK_TIMEOUT_S, log_app
 from gossamer.cli.commands.top import top
-from gossamer.cli.common import Common, command, parse_path
+from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.views.status import peers_table, printable, status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
-from gossamer.node.status import counted
+from gossamer.node.status import pluralize
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import NoDaemon
@@ -74,7 +74,7 @@ def register(app: typer.Typer) -> None:
 
 
 def status(
-    common: Common,
+    common: CommandContext,
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every two seconds until Ctrl-C.")] = False,
 ) -> None:
     """Show the node's status.
@@ -90,7 +90,7 @@ def status(
         return trio.run(status_of, common.home)
 
     def render(now: NodeStatus) -> str:
-        return common.place.typed(status_text(now))
+        return common.target.adapt(status_text(now))
 
     if not watch:
         now = fetch()
@@ -109,36 +109,36 @@ def status(
             pause.wait(REFRESH_S)
 
 
-def peers(common: Common) -> None:
+def peers(common: CommandContext) -> None:
     """List the known members with their progress, last contact and last problem."""
     from gossamer.node.status import NodeStatus
 
-    now = common.ask("status", result_type=NodeStatus)
+    now = common.request("status", result_type=NodeStatus)
     table = peers_table(now.peers, now.newcomers, steps_total=now.steps_total)
     common.print(now.peers, table if table.row_count else "no other members are known yet")
 
 
-def start(common: Common) -> None:
+def start(common: CommandContext) -> None:
     """Start training now instead of waiting for more members.
 
     Ends the wait set by --wait-for on all members that are ready.
     """
-    answer: dict[str, Any] = common.ask("start")
-    text = f"starting with {counted(answer['ready'], 'member')} ready; others can still join"
+    answer: dict[str, Any] = common.request("start")
+    text = f"starting with {pluralize(answer['ready'], 'member')} ready; others can still join"
     common.print(answer, text if answer["was_waiting"] else "this node is not waiting for members")
 
 
 @command(merge_app, "now")
-def merge_now(common: Common) -> None:
+def merge_now(common: CommandContext) -> None:
     """Merge with all live members now, and wait until the merge is committed."""
     from gossamer.node.daemon.control.socket import MergeNow
     from gossamer.node.status import MergeReport
 
     common.err().print("merging: waiting for the other members' weights")
-    with common.working("merging"):
-        report = common.ask("merge_now", MergeNow(), result_type=MergeReport, timeout_s=MERGE_TIMEOUT_S)
+    with common.activity("merging"):
+        report = common.request("merge_now", MergeNow(), result_type=MergeReport, timeout_s=MERGE_TIMEOUT_S)
     lines = [
-        f"merged   {counted(len(report.contributors), 'member')} in {report.duration_s:.1f} s",
+        f"merged   {pluralize(len(report.contributors), 'member')} in {report.duration_s:.1f} s",
         f"record   {report.record}  (merge {report.height})",
         f"weights  {report.weights_hash}",
     ]
@@ -153,7 +153,7 @@ def merge_now(common: Common) -> None:
 @command(merge_app, "foretell", hidden=True)
 @command(merge_app, "preview")
 def merge_preview(
-    common: Common,
+    common: CommandContext,
     text: Annotated[
         int, typer.Option("--bytes", min=1, help="Maximum bytes of held-out text to evaluate each model on.")
     ] = 1 << 16,
@@ -162,13 +162,13 @@ def merge_preview(
 
     Downloads every member's weights, averages them locally and evaluates the result on held-out data.
     """
-    from gossamer.node.daemon.control.socket import ForetellMerge
-    from gossamer.node.status import Foretold
+    from gossamer.node.daemon.control.socket import PreviewMerge
+    from gossamer.node.status import MergePreview
 
     common.err().print("downloading the members' weights; nothing will be changed")
-    with common.working("averaging and measuring"):
-        preview = common.ask(
-            "foretell_merge", ForetellMerge(bytes_max=text), result_type=Foretold, timeout_s=WORK_TIMEOUT_S
+    with common.activity("averaging and measuring"):
+        preview = common.request(
+            "foretell_merge", PreviewMerge(bytes_max=text), result_type=MergePreview, timeout_s=WORK_TIMEOUT_S
         )
     verdict = (
         "a merge would lower the loss"
@@ -184,7 +184,7 @@ def merge_preview(
 
 
 def export(
-    common: Common,
+    common: CommandContext,
     out: Annotated[
         Path,
         typer.Option(
@@ -221,9 +221,9 @@ def export(
     before = _modified_ns(out)
     format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
     is_running = True
-    with common.working("writing the model"):
+    with common.activity("writing the model"):
         try:
-            answer: dict[str, Any] = common.ask("export", request, timeout_s=WORK_TIMEOUT_S)
+            answer: dict[str, Any] = common.request("export", request, timeout_s=WORK_TIMEOUT_S)
         except NoDaemon as error:
             answer, is_running = _export_last(common, request, error), False
     if _modified_ns(out) == before:
@@ -247,14 +247,14 @@ def export(
         )
 
 
-def _export_last(common: Common, request: Export, no_daemon: NoDaemon) -> dict[str, Any]:
+def _export_last(common: CommandContext, request: Export, no_daemon: NoDaemon) -> dict[str, Any]:
     """Export the home's last run from disk. Raises ``no_daemon`` if that is impossible or a node holds the home."""
     import trio
 
     from gossamer.node.model.past_runs import past_run
 
     home = common.home
-    run = None if home.holder() is not None else past_run(home, home.remembered_run())
+    run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
     if run is None or not run.step or run.spec.one_byte:
         raise no_daemon
     from gossamer.node.model.last_result import export_last
@@ -264,7 +264,7 @@ def _export_last(common: Common, request: Export, no_daemon: NoDaemon) -> dict[s
         f" step {min(run.step, run.spec.train.steps):,} of {run.spec.train.steps:,}",
         soft_wrap=True,
     )
-    with home.lock(), home.explaining():
+    with home.lock(), home.translate_errors():
         return trio.run(export_last, home, run, request)
 
 
@@ -278,7 +278,7 @@ def _modified_ns(out: Path) -> int | None:
 
 
 def evaluate(
-    common: Common,
+    common: CommandContext,
     which: Which = "live",
     bytes_max: Annotated[
         int | None, typer.Option("--bytes", min=1, help="Maximum bytes of held-out data to evaluate on.")
@@ -291,8 +291,8 @@ def evaluate(
     from gossamer.node.daemon.control.socket import Evaluate
 
     request = Evaluate(which=which, bytes_max=bytes_max)
-    with common.working("measuring the held-out loss"):
-        answer: dict[str, Any] = common.ask("evaluate", request, timeout_s=WORK_TIMEOUT_S)
+    with common.activity("measuring the held-out loss"):
+        answer: dict[str, Any] = common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
     text = (
         f"loss  {answer['loss']:.4f} per {answer['unit']}, {'merged' if which == 'anchor' else 'live'} weights,"
         f" {answer['held_out_bytes']:,} held-out bytes"
@@ -301,7 +301,7 @@ def evaluate(
 
 
 def sample(
-    common: Common,
+    common: CommandContext,
     prompt: Annotated[str, typer.Argument(metavar="PROMPT", help="Text for the model to continue.")] = "",
     count: Annotated[
         int, typer.Option("--count", min=1, max=65536, help="Number of bytes to generate.")
@@ -318,13 +318,13 @@ def sample(
     from gossamer.node.daemon.control.socket import Sample
 
     request = Sample(prompt=prompt, count=count, temperature=temperature, which=which)
-    with common.working("generating text"):
-        answer: dict[str, Any] = common.ask("sample", request, timeout_s=WORK_TIMEOUT_S)
+    with common.activity("generating text"):
+        answer: dict[str, Any] = common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
     common.print(answer, escape(printable(answer["text"])))
 
 
 def stop(
-    common: Common,
+    common: CommandContext,
     now: Annotated[
         bool,
         typer.Option("--now", help="Exit immediately, without a checkpoint and without notifying peers."),
@@ -348,20 +348,20 @@ def stop(
     if hand_over:
         _hand_over(common)
         return
-    common.ask("stop", Stop(now=now))
+    common.request("stop", Stop(now=now))
     common.print(
         {"stopping": True, "now": now},
         "stopped" if now else "stopping: notifying peers and writing a checkpoint",
     )
 
 
-def _hand_over(common: Common) -> None:
+def _hand_over(common: CommandContext) -> None:
     from gossamer.node.daemon.control.socket import HandOver
     from gossamer.node.status import NodeStatus
 
-    before = common.ask("status", result_type=NodeStatus)
+    before = common.request("status", result_type=NodeStatus)
     common.err().print("handing over: finishing any merge in progress, then writing a checkpoint")
-    answer: dict[str, Any] = common.ask(
+    answer: dict[str, Any] = common.request(
         "hand_over", HandOver(wait_s=HAND_OVER_WAIT_S), timeout_s=HAND_OVER_WAIT_S + EXIT_S_MAX
     )
     if not _wait_for_exit(before.pid, EXIT_S_MAX):
@@ -378,7 +378,7 @@ def _hand_over(common: Common) -> None:
     common.print(
         {"pid": before.pid, "settled": answer["settled"]},
         f"handed over: process {before.pid} has exited, {end}\n"
-        + common.place.typed("next         resume: gossamer run    (a service restarts automatically)"),
+        + common.target.adapt("next         resume: gossamer run    (a service restarts automatically)"),
     )
 
 

@@ -11,19 +11,19 @@ from urllib.parse import urlsplit
 
 from rich.markup import escape
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 
 
-def dashboard(common: Common) -> None:
+def dashboard(common: CommandContext) -> None:
     """Open the node's dashboard in a browser.
 
     The dashboard shows the swarm, the loss over time and samples from the model.
     """
-    answer: dict[str, Any] = common.ask("dashboard")
+    answer: dict[str, Any] = common.request("dashboard")
     show_page(common, answer["url"])
 
 
-def show_page(common: Common, url: str) -> None:
+def show_page(common: CommandContext, url: str) -> None:
     """Print ``url``, and open it in a browser if the session is interactive and has a display."""
     common.print({"url": url}, escape(url))
     if common.json or not common.out().is_terminal:

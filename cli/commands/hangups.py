@@ -16,7 +16,7 @@ PARENT_CHECK_S = 0.5
 STDERR_FILENO = 2
 
 
-def heed_hangups(sink: LogSink, log_file: Path | None) -> None:
+def handle_sighup(sink: LogSink, log_file: Path | None) -> None:
     """Handle SIGHUP: stop cleanly if the node's terminal has closed, and otherwise reopen the rotated log file."""
     terminal = os.isatty(STDERR_FILENO)
 
@@ -30,7 +30,7 @@ def heed_hangups(sink: LogSink, log_file: Path | None) -> None:
     signal.signal(signal.SIGHUP, handle)
 
 
-def die_with(parent: int) -> None:
+def exit_with_parent(parent: int) -> None:
     """Kill this process as soon as process ``parent`` dies, so that a testnet leaves no orphans."""
 
     def watch() -> None:

@@ -12,7 +12,7 @@ import typer
 from rich.markup import escape
 from rich.table import Table
 
-from gossamer.cli.common import Common, command
+from gossamer.cli.common import CommandContext, command
 from gossamer.cli.exit_codes import ExitCode
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def register(app: typer.Typer) -> None:
 
 
 @command(config_app, "show")
-def config_show(common: Common) -> None:
+def config_show(common: CommandContext) -> None:
     """Show every setting with its value and where the value comes from."""
     from gossamer.node.home.config import ConfigError, setting_as_toml
     from gossamer.node.home.config_file import load_config
@@ -63,7 +63,7 @@ def _available_settings() -> Table:
 
 
 @command(config_app, "paths")
-def config_paths(common: Common) -> None:
+def config_paths(common: CommandContext) -> None:
     """Show where this node stores its key, settings, runs and logs."""
     home = common.home
     run = home.remembered_run()
@@ -83,7 +83,7 @@ def config_paths(common: Common) -> None:
 
 
 @command(config_app, "limits")
-def config_limits(common: Common) -> None:
+def config_limits(common: CommandContext) -> None:
     """Show the limits on the memory, traffic and time that a peer can make this node spend."""
     from gossamer.common.limits import Limits
 
@@ -96,7 +96,7 @@ def config_limits(common: Common) -> None:
 
 @command(config_app, "check")
 def config_check(
-    common: Common,
+    common: CommandContext,
     spec: Annotated[
         Path | None, typer.Argument(metavar="SPEC.toml", help="Run spec to validate as well.")
     ] = None,
@@ -135,7 +135,7 @@ def _describe_model(model: ModelSpec) -> str:
 
 
 @command(keys_app, "show")
-def keys_show(common: Common) -> None:
+def keys_show(common: CommandContext) -> None:
     """Show this node's peer id and the path of its key file.
 
     The peer id encodes the public key. The private key is never printed.
@@ -151,7 +151,7 @@ def keys_show(common: Common) -> None:
 
 
 @command(keys_app, "renew")
-def keys_renew(common: Common) -> None:
+def keys_renew(common: CommandContext) -> None:
     """Replace this home's identity key, for example after copying the home.
 
     Training progress is kept, and the old key is saved next to the new one.
@@ -160,7 +160,7 @@ def keys_renew(common: Common) -> None:
 
     home = common.home
     file = home.identity_file
-    with home.lock(), home.explaining():
+    with home.lock(), home.translate_errors():
         former = Identity.load(file).peer
         backup = file.with_name(f"identity-{former[-8:]}.key")
         file.replace(backup)
@@ -173,7 +173,7 @@ def keys_renew(common: Common) -> None:
     common.hint("next    resume the same run: gossamer run")
 
 
-def version(common: Common) -> None:
+def version(common: CommandContext) -> None:
     """Show the versions of gossamer and its main dependencies."""
     names = ("gossamer", "libp2p", "torch", "trio", "cbor2", "blake3")
     versions = {name: version_of(name) for name in names}
@@ -181,7 +181,7 @@ def version(common: Common) -> None:
 
 
 def help_topic(
-    common: Common,
+    common: CommandContext,
     topic: Annotated[
         Literal["exit-codes"],
         typer.Argument(metavar="TOPIC", help="Topic to show. The only topic is exit-codes."),

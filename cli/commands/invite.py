@@ -10,7 +10,7 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.durations import parse_duration_s
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ POLLS_PER_MESSAGE = 8
 
 
 def invite(
-    common: Common,
+    common: CommandContext,
     peers: Annotated[
         int, typer.Option("--peers", min=1, max=8, help="Maximum number of addresses in the invite.")
     ] = 6,
@@ -50,7 +50,7 @@ def invite(
     """
     from gossamer.cli.views.invite_advice import advice
     from gossamer.gossip.address_ranges import widest_scope
-    from gossamer.node.daemon.control.invites import Network
+    from gossamer.node.daemon.control.invites import NetworkFacts
     from gossamer.node.daemon.control.socket import MakeInvite
     from gossamer.p2p.identity.invite import utc_text
 
@@ -61,7 +61,7 @@ def invite(
     common.print(answer, escape(answer["invite"]))
     expires_unix_s = answer["expires_unix_s"]
     common.err().print("expires  " + ("never" if expires_unix_s is None else utc_text(expires_unix_s)))
-    network = msgspec.convert(answer.get("network", {}), Network)
+    network = msgspec.convert(answer.get("network", {}), NetworkFacts)
     for line in advice(answer["audience"], network, answer.get("pending", [])):
         common.hint(line)
     if answer["secret"]:
@@ -71,14 +71,14 @@ def invite(
         common.hint("next     send it over a private channel; there: gossamer join -    and paste it")
 
 
-def _poll_invite(common: Common, request: MakeInvite) -> dict[str, Any]:
+def _poll_invite(common: CommandContext, request: MakeInvite) -> dict[str, Any]:
     """Request an invite, polling until it works for anyone, no more addresses are pending, or time runs out."""
-    answer: dict[str, Any] = common.ask("invite", request)
+    answer: dict[str, Any] = common.request("invite", request)
     for poll in range(POLLS_MAX):
         if not answer.get("pending") or answer["audience"] == "anyone":
             break
         if poll % POLLS_PER_MESSAGE == 0:
             common.hint(f"waiting  for {' and '.join(answer['pending'])}")
         time.sleep(POLL_S)
-        answer = common.ask("invite", request)
+        answer = common.request("invite", request)
     return answer

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import Common, command
+from gossamer.cli.common import CommandContext, command
 from gossamer.cli.views.status import logs_table
 from gossamer.common.errors import GossamerError
 
@@ -30,21 +30,23 @@ class RecordsDamaged(GossamerError):
 
 
 @command(log_app, "show")
-def log_show(common: Common) -> None:
+def log_show(common: CommandContext) -> None:
     """List this node's probe logs with their authors, probe counts and last batches."""
     from gossamer.node.status import LogStatus
 
-    logs = common.ask("logs", result_type=list[LogStatus])
+    logs = common.request("logs", result_type=list[LogStatus])
     common.print(logs, logs_table(logs) if logs else "no probes yet")
 
 
 @command(log_app, "verify")
-def log_verify(common: Common) -> None:
+def log_verify(common: CommandContext) -> None:
     """Recheck the signatures and rules of all probe logs, and verify that the weights match them exactly."""
     from gossamer.node.daemon.control.socket import VerifyLogs
-    from gossamer.node.status import Verification
+    from gossamer.node.status import LogVerification
 
-    result = common.ask("verify_logs", VerifyLogs(), result_type=Verification, timeout_s=WORK_TIMEOUT_S)
+    result = common.request(
+        "verify_logs", VerifyLogs(), result_type=LogVerification, timeout_s=WORK_TIMEOUT_S
+    )
     origin = f"the snapshot of {result.settled:,} probes" if result.settled else "the base weights"
     common.print(
         result,

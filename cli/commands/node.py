@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.markup import escape
 
-from gossamer.cli.commands.hangups import die_with
+from gossamer.cli.commands.hangups import exit_with_parent
 from gossamer.cli.commands.node_options import NodeOptions
-from gossamer.cli.commands.startup import Start
-from gossamer.cli.commands.swarms import From, advertised_addresses, find
-from gossamer.cli.common import Common, command
+from gossamer.cli.commands.startup import StartupReporter
+from gossamer.cli.commands.swarms import From, advertised_addresses, find_by_name
+from gossamer.cli.common import CommandContext, command
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import RUN_ID, read_invite
 from gossamer.cli.inputs.public_network import find_public_members, no_members_error, split_bootstrap
@@ -41,7 +41,7 @@ def register(app: typer.Typer) -> None:
         command(app, name, rich_help_panel="Train with a swarm")(function)
 
 
-def init(common: Common) -> None:
+def init(common: CommandContext) -> None:
     """Create this node's identity key and a commented settings file.
 
     Existing files are left unchanged.
@@ -51,7 +51,7 @@ def init(common: Common) -> None:
     lines = [
         f"identity  {peer}  {home.identity_file} ({'created, ' if key else 'kept, '}mode 0600: back it up)",
         f"config    {home.config_file} ({'created: defaults, commented' if config else 'kept'})",
-        common.place.typed(
+        common.target.adapt(
             "next      try it on this machine: gossamer testnet up    join others: gossamer join 'INVITE'"
         ),
     ]
@@ -65,7 +65,7 @@ def init(common: Common) -> None:
 
 
 def run(
-    common: Common,
+    common: CommandContext,
     *,
     spec: Annotated[
         str | None,
@@ -93,7 +93,7 @@ def run(
     from gossamer.p2p.identity.keys import Identity
 
     if parent is not None:
-        die_with(parent)
+        exit_with_parent(parent)
     home, trains = common.home, not options.bootstrap_only
     config = _config(common, options)
     if private and config.public:
@@ -110,10 +110,10 @@ def run(
             why="the id of such a run depends on the model, which a rendezvous does not load",
             fix="start the run on a machine that trains, then run here: gossamer join 'INVITE' --bootstrap-only",
         )
-    with Start(common, config, trains=trains, supervised=parent is not None) as start:
+    with StartupReporter(common, config, trains=trains, supervised=parent is not None) as start:
         start.begin(peer, "" if run_spec is None else run_spec.name)
         if run_spec is not None:
-            run_spec = based_on(run_spec, config, explicit=options.base is not None, home=home)
+            run_spec = resolve_base_model(run_spec, config, explicit=options.base is not None, home=home)
         if run_spec is not None and trains:
             _check_past_runs(common, run_spec)
         if private:
@@ -122,7 +122,7 @@ def run(
 
 
 def join(
-    common: Common,
+    common: CommandContext,
     invite: Annotated[
         str,
         typer.Argument(
@@ -143,12 +143,12 @@ def join(
     known, public_peers = split_bootstrap(common, config, options.bootstrap)
     # Read the invite before showing any progress: the user may have to paste it.
     given = None if re.fullmatch(NAME, invite) else read_invite(common, invite)
-    with Start(common, config, trains=not options.bootstrap_only) as start:
+    with StartupReporter(common, config, trains=not options.bootstrap_only) as start:
         start.note("looking for the swarm")
-        with common.working("looking for the swarm"):
+        with common.activity("looking for the swarm"):
             invited = None
             if given is None:
-                run_id, listed = find(common, invite, source, public_peers)
+                run_id, listed = find_by_name(common, invite, source, public_peers)
             else:
                 invited, run_id = given
                 listed = (
@@ -184,7 +184,7 @@ def prepare_home(home: Home) -> tuple[str, bool, bool]:
     from gossamer.p2p.identity.keys import Identity
 
     home.create()
-    with home.explaining():
+    with home.translate_errors():
         new_key = not home.identity_file.exists()
         identity = Identity.create(home.identity_file) if new_key else Identity.load(home.identity_file)
         new_config = not home.config_file.exists()
@@ -193,7 +193,7 @@ def prepare_home(home: Home) -> tuple[str, bool, bool]:
     return identity.peer, new_key, new_config
 
 
-def _config(common: Common, options: NodeOptions) -> NodeConfig:
+def _config(common: CommandContext, options: NodeOptions) -> NodeConfig:
     """Validate ``options`` and return the settings with the options applied."""
     from gossamer.node.home.config_file import load_config
 
@@ -224,7 +224,9 @@ def _needs_base_model(spec: RunSpec, *, explicit: bool) -> bool:
     return explicit and not spec.start
 
 
-def based_on(spec: RunSpec, config: NodeConfig, *, explicit: bool, home: Home | None = None) -> RunSpec:
+def resolve_base_model(
+    spec: RunSpec, config: NodeConfig, *, explicit: bool, home: Home | None = None
+) -> RunSpec:
     """Return ``spec`` with its base model resolved from ``base_path`` or the Hub, unless the spec already pins it.
 
     ``explicit`` is true if ``base_path`` comes from the command line rather than from a setting, which may be
@@ -235,7 +237,7 @@ def based_on(spec: RunSpec, config: NodeConfig, *, explicit: bool, home: Home | 
     if not _needs_base_model(spec, explicit=explicit):
         return spec
     # Imported late, because a rendezvous must not load torch.
-    from gossamer.node.daemon.context import run_telling
+    from gossamer.node.daemon.context import run_with_status
     from gossamer.node.daemon.training_setup import check_data
     from gossamer.node.model.base import spec_based_on
     from gossamer.node.model.inspection import check_fits
@@ -246,29 +248,29 @@ def based_on(spec: RunSpec, config: NodeConfig, *, explicit: bool, home: Home | 
     async def find() -> RunSpec:
         if config.base_path is None:
             await check_fits(spec, config)
-        return await spec_based_on(spec, config.base_path, begun=begun)
+        return await spec_based_on(spec, config.base_path, has_run=begun)
 
     if home is None:
         return trio.run(find)
     check_data(home, config, spec)
-    resolved: RunSpec | None = trio.run(run_telling, home, config.name, spec, find)
+    resolved: RunSpec | None = trio.run(run_with_status, home, config.name, spec, find)
     if resolved is None:
         raise typer.Exit
     return resolved
 
 
-def _check_past_runs(common: Common, spec: RunSpec) -> None:
+def _check_past_runs(common: CommandContext, spec: RunSpec) -> None:
     """Copy the starting weights of ``spec`` from an earlier run in this home, if one has them.
 
     Also warn the user if editing the run file has turned the last run into a new one.
     """
-    from gossamer.node.model.past_runs import bring_along, past_run
+    from gossamer.node.model.past_runs import copy_base_from_past_runs, past_run
     from gossamer.training.spec.run_spec import run_id
 
     home = common.home
     past, run = past_run(home, home.remembered_run()), run_id(spec)
     is_new = not home.run_folder(run).exists()
-    bring_along(home, spec)
+    copy_base_from_past_runs(home, spec)
     if past is None or past.spec.name != spec.name or past.id == run or not past.step:
         return
     if spec.start or not is_new:
@@ -296,7 +298,7 @@ def _serve(
         from gossamer.node.daemon.rendezvous_daemon import run_rendezvous
 
         handed_over = run_rendezvous(
-            home, config, spec=spec, run=run, bootstrap=bootstrap, entrances=public_peers
+            home, config, spec=spec, run=run, bootstrap=bootstrap, public_bootstrap=public_peers
         )
     else:
         from gossamer.node.daemon.node_daemon import run_node
@@ -307,7 +309,7 @@ def _serve(
             spec=spec,
             run=run,
             bootstrap=bootstrap,
-            entrances=public_peers,
+            public_bootstrap=public_peers,
             linger=options.linger,
         )
     if handed_over:

@@ -8,8 +8,8 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from gossamer.cli.commands.hangups import heed_hangups
-from gossamer.cli.common import Common
+from gossamer.cli.commands.hangups import handle_sighup
+from gossamer.cli.common import CommandContext
 
 if TYPE_CHECKING:
     from gossamer.node.home.config import NodeConfig
@@ -17,30 +17,32 @@ if TYPE_CHECKING:
 LOADING = "loading the model"
 
 
-class Start(contextlib.ExitStack):
+class StartupReporter(contextlib.ExitStack):
     """A context manager that reports startup progress. It stays open until the node exits.
 
     ``trains`` is false for a rendezvous, which starts immediately. ``supervised`` is true in a testnet, where
     the supervisor informs the user instead.
     """
 
-    def __init__(self, common: Common, config: NodeConfig, *, trains: bool, supervised: bool = False) -> None:
-        from gossamer.node.home.startup_marker import StartNote
+    def __init__(
+        self, common: CommandContext, config: NodeConfig, *, trains: bool, supervised: bool = False
+    ) -> None:
+        from gossamer.node.home.startup_marker import StartupMarker
 
         super().__init__()
         self._common = common
         self._config = config
         self._explains = trains and not supervised
         self._began_unix_s = time.time()  # noqa: TID251 - another process computes the uptime from it
-        self._note = self.enter_context(contextlib.closing(StartNote(common.home))) if trains else None
+        self._note = self.enter_context(contextlib.closing(StartupMarker(common.home))) if trains else None
 
     def note(self, doing: str, *, peer: str = "", run_name: str = "") -> None:
         """Make ``gossamer status`` report ``doing`` until the node opens its control socket."""
-        from gossamer.node.home.startup_marker import Starting
+        from gossamer.node.home.startup_marker import StartupInfo
 
         if self._note is not None:
             self._note.write(
-                Starting(
+                StartupInfo(
                     pid=os.getpid(),
                     name=self._config.name,
                     doing=doing,
@@ -57,11 +59,11 @@ class Start(contextlib.ExitStack):
 
         common, config = self._common, self._config
         self.note(LOADING, peer=peer, run_name=run_name)
-        heed_hangups(set_up_logging(config, color=not common.no_color), config.log_file)
+        handle_sighup(set_up_logging(config, color=not common.no_color), config.log_file)
         if not self._explains or common.quiet:
             return
         invite, dashboard, top = (
-            common.place.typed(f"gossamer {name}") for name in ("invite", "dashboard", "top")
+            common.target.adapt(f"gossamer {name}") for name in ("invite", "dashboard", "top")
         )
         rows = [
             ("invite", f"to let others join, type in another terminal: {invite}"),

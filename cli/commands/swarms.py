@@ -21,11 +21,11 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.common import Common, command
+from gossamer.cli.common import CommandContext, command
 from gossamer.common.errors import AdvertError
 
 if TYPE_CHECKING:
-    from gossamer.p2p.identity.advert import Advert, Unusable
+    from gossamer.p2p.identity.advert import Advert, UnusableLine
 
 FETCH_S_MAX = 15.0
 PEER_PREFIXES = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/")
@@ -61,7 +61,10 @@ def register(app: typer.Typer) -> None:
 
 
 def swarms(
-    common: Common, source: From = None, public: SearchPublic = None, bootstrap: PublicBootstrap = None
+    common: CommandContext,
+    source: From = None,
+    public: SearchPublic = None,
+    bootstrap: PublicBootstrap = None,
 ) -> None:
     """List the swarms that anyone can join.
 
@@ -69,7 +72,9 @@ def swarms(
     """
     from gossamer.cli.views.status import one_line
 
-    adverts, unusable = look_up(common, source, _public_bootstrap_peers(common, source, public, bootstrap))
+    adverts, unusable = collect_adverts(
+        common, source, _public_bootstrap_peers(common, source, public, bootstrap)
+    )
     for origin, each in unusable:
         skipped = f"skipped   {origin}, line {each.line}: {one_line(each.why)}"
         common.err().print(skipped, markup=False, soft_wrap=True)
@@ -81,7 +86,7 @@ def swarms(
 
 
 def advertise(
-    common: Common,
+    common: CommandContext,
     about: Annotated[
         str, typer.Option("--about", metavar="TEXT", help="One-sentence description of the swarm.")
     ] = "",
@@ -97,7 +102,7 @@ def advertise(
     from gossamer.cli.inputs.durations import parse_duration_s
     from gossamer.node.daemon.control.socket import MakeAdvert
 
-    answer: dict[str, Any] = common.ask(
+    answer: dict[str, Any] = common.request(
         "advert", MakeAdvert(about=about, expires_s=parse_duration_s(expires))
     )
     common.print(answer, escape(answer["advert"]))
@@ -106,23 +111,23 @@ def advertise(
     )
 
 
-def advertised_addresses(common: Common, run: bytes, source: Sequence[str]) -> list[str]:
+def advertised_addresses(common: CommandContext, run: bytes, source: Sequence[str]) -> list[str]:
     """Return the member addresses that the lists in ``source`` advertise for ``run``."""
-    adverts, _ = look_up(common, source)
+    adverts, _ = collect_adverts(common, source)
     return [
         address for advert in adverts if advert.claim.run == run.hex() for address in advert.claim.addresses
     ]
 
 
-def find(
-    common: Common, name: str, source: Sequence[str] | None = None, public_peers: Sequence[str] = ()
+def find_by_name(
+    common: CommandContext, name: str, source: Sequence[str] | None = None, public_peers: Sequence[str] = ()
 ) -> tuple[bytes, list[str]]:
     """Return the run id and member addresses of the swarm called ``name``. Raises AdvertError or PeerUnreachable."""
-    from gossamer.p2p.identity.advert import chosen_by_name
+    from gossamer.p2p.identity.advert import adverts_named
 
-    adverts, _ = look_up(common, source, public_peers)
+    adverts, _ = collect_adverts(common, source, public_peers)
     try:
-        named = chosen_by_name(adverts, name)
+        named = adverts_named(adverts, name)
     except AdvertError as error:
         lists = [word for each in source or () for word in ("--from", each)]
         lists += ["--public"] if public_peers else []
@@ -133,7 +138,7 @@ def find(
 
 
 def _public_bootstrap_peers(
-    common: Common, source: Sequence[str] | None, public: bool | None, bootstrap: Sequence[str] | None
+    common: CommandContext, source: Sequence[str] | None, public: bool | None, bootstrap: Sequence[str] | None
 ) -> tuple[str, ...]:
     """Return the bootstrap peers of the public DHT, or none if it should not be searched. Raises AddressError."""
     from gossamer.node.home.config_file import load_config
@@ -144,15 +149,15 @@ def _public_bootstrap_peers(
         raise typer.BadParameter("--bootstrap names nodes of the public network: add --public, or use --from")
     if not public:
         return ()
-    from gossamer.gossip.discovery.public.bootstrap import entrances
+    from gossamer.gossip.discovery.public.bootstrap import bootstrap_peers_or_default
 
     common.hint("public    querying nodes of the public libp2p network, which see this machine's IP address")
-    return entrances(bootstrap or ())
+    return bootstrap_peers_or_default(bootstrap or ())
 
 
-def look_up(
-    common: Common, source: Sequence[str] | None, public_peers: Sequence[str] = ()
-) -> tuple[list[Advert], list[tuple[str, Unusable]]]:
+def collect_adverts(
+    common: CommandContext, source: Sequence[str] | None, public_peers: Sequence[str] = ()
+) -> tuple[list[Advert], list[tuple[str, UnusableLine]]]:
     """Collect adverts, and return them together with the list entries that were unusable.
 
     Reads the lists in ``source`` or, if there are none, the configured lists and the local node's adverts. If
@@ -166,7 +171,7 @@ def look_up(
     lists = {origin: _read(origin) for origin in named}
     if not source:
         with contextlib.suppress(NoDaemon):
-            lists["the local node"] = "\n".join(common.ask("adverts")["adverts"]).encode()
+            lists["the local node"] = "\n".join(common.request("adverts")["adverts"]).encode()
     if not lists and not public_peers:
         raise AdvertError(
             "no list of swarms is known",
@@ -176,7 +181,7 @@ def look_up(
         )
     now_unix_s = datetime.datetime.now(datetime.UTC).timestamp()
     adverts = {(each.claim.run, each.peer): each for each in _public_adverts(public_peers, now_unix_s)}
-    unusable: list[tuple[str, Unusable]] = []
+    unusable: list[tuple[str, UnusableLine]] = []
     for origin, data in lists.items():
         valid, invalid = read_list(data, now_unix_s, origin=origin)
         adverts |= {(advert.claim.run, advert.peer): advert for advert in valid}
@@ -251,13 +256,13 @@ def _fetch_from_peer(address: str) -> bytes:
     from gossamer.gossip.discovery.adverts import fetch_adverts
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
-    from gossamer.p2p.transport import PeerRecord
+    from gossamer.p2p.transport import PeerInfo
 
     peer, where = parse_peer_address(address, chars_max=DEFAULT_LIMITS.address_chars_max)
 
     async def ask() -> list[bytes]:
         async with open_libp2p(Identity.generate(), listen=[]) as transport:
-            await transport.connect(PeerRecord(peer, (where,)))
+            await transport.connect(PeerInfo(peer, (where,)))
             return await fetch_adverts(transport, peer)
 
     try:

@@ -18,8 +18,8 @@ from rich.console import Console
 from rich.live import Live
 from rich.markup import escape
 
-from gossamer.cli.common import Common
-from gossamer.cli.views.top import History, screen, snapshot_line
+from gossamer.cli.common import CommandContext
+from gossamer.cli.views.top import TopHistory, screen, snapshot_line
 
 if TYPE_CHECKING:
     import trio
@@ -31,7 +31,7 @@ STATUS_TIMEOUT_S = 5.0
 KEYS_READ_MAX = 64
 
 
-def top(common: Common) -> None:
+def top(common: CommandContext) -> None:
     """Show a live view of training, merges, traffic and members.
 
     Press q to quit. If the output is not a terminal, prints one line per second.
@@ -45,28 +45,28 @@ def top(common: Common) -> None:
         trio.run(_draw, common, out)
 
 
-async def _fetch_status(common: Common) -> NodeStatus:
+async def _fetch_status(common: CommandContext) -> NodeStatus:
     from gossamer.cli.unresponsive import status_of
 
     return await status_of(common.home, timeout_s=STATUS_TIMEOUT_S)
 
 
-async def _print_lines(common: Common) -> None:
+async def _print_lines(common: CommandContext) -> None:
     import trio
 
-    history = History()
+    history = TopHistory()
     while True:
         moment = history.add(await _fetch_status(common))
         common.print(moment, escape(snapshot_line(moment)))
         await trio.sleep(REFRESH_S)
 
 
-async def _draw(common: Common, out: Console) -> None:
+async def _draw(common: CommandContext, out: Console) -> None:
     import trio
 
     from gossamer.common.errors import GossamerError
 
-    history = History()
+    history = TopHistory()
     moment = history.add(await _fetch_status(common))
     remark = ""
     with _cbreak_mode(), Live(console=out, screen=True, auto_refresh=False) as live:

@@ -17,8 +17,14 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import Common, command, parse_path
-from gossamer.cli.inputs.data_files import Look, data_spec, inspect_data, is_labelled_file, labelled_run
+from gossamer.cli.common import CommandContext, command, parse_path
+from gossamer.cli.inputs.data_files import (
+    DataSummary,
+    data_spec,
+    inspect_data,
+    is_labelled_file,
+    labelled_run,
+)
 from gossamer.cli.inputs.invites import RUN_ID
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
@@ -26,9 +32,9 @@ from gossamer.node.home.folder import AlreadyRunning
 
 if TYPE_CHECKING:
     from gossamer.node.home.folder import Home
-    from gossamer.node.model.inspection import ModelLook
+    from gossamer.node.model.inspection import ModelInfo
     from gossamer.training.data.documents import Document, Encoder
-    from gossamer.training.inner.memory_plan import Work
+    from gossamer.training.inner.memory_plan import Workload
     from gossamer.training.spec.run_spec import RunSpec
 
 app = typer.Typer(help="Create a run spec, the file that defines what a swarm trains.", no_args_is_help=True)
@@ -80,7 +86,7 @@ def register(into: typer.Typer) -> None:
 
 @command(app, "new")
 def new(
-    common: Common,
+    common: CommandContext,
     file: Annotated[
         Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
     ],
@@ -125,13 +131,13 @@ def new(
     if data is not None and model is None and is_labelled_file(data):
         _write_labelled(common, file, run_name, data, public=public)
         return
-    with common.working("reading the data" if model is None else "inspecting the model and the data"):
+    with common.activity("reading the data" if model is None else "inspecting the model and the data"):
         result, lines = _write_new(common, file, run_name, model, data, lora=lora, public=public)
-    common.print(result, escape(common.place.typed("\n".join(lines))))
+    common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
 def _write_new(
-    common: Common,
+    common: CommandContext,
     file: Path,
     run_name: str,
     model: str | None,
@@ -141,7 +147,7 @@ def _write_new(
     public: bool,
 ) -> tuple[dict[str, object], list[str]]:
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
-    from gossamer.training.inner.memory_plan import work_of
+    from gossamer.training.inner.memory_plan import workload_of
 
     data_info = None if data is None else inspect_data(data)
     model_info = None if model is None else _inspect_model(common, model, data_info)
@@ -152,7 +158,7 @@ def _write_new(
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
     if model_info is not None:
-        work = work_of(spec, model_info.pretrained.config)
+        work = workload_of(spec, model_info.pretrained.config)
         assert work is not None
         result |= {"model": model_info.name, "revision": model_info.revision}
         parameters = work.parameters + (work.trained if work.frozen else 0)
@@ -173,7 +179,7 @@ def for_public_run(spec: RunSpec) -> RunSpec:
     return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, newcomers="light"))
 
 
-def _write_labelled(common: Common, file: Path, name: str, data: Path, *, public: bool) -> None:
+def _write_labelled(common: CommandContext, file: Path, name: str, data: Path, *, public: bool) -> None:
     from gossamer.training.spec.models import MlpSpec
 
     spec = labelled_run(name, data)
@@ -185,12 +191,12 @@ def _write_labelled(common: Common, file: Path, name: str, data: Path, *, public
         *next_step_lines(file, ["--data", str(data)], alone=False),
     ]
     result = {"file": str(file), "name": name, "source": "npz"}
-    common.print(result, escape(common.place.typed("\n".join(lines))))
+    common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
 @command(app, "continue")
 def continue_last(
-    common: Common,
+    common: CommandContext,
     file: Annotated[
         Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
     ],
@@ -231,7 +237,7 @@ def continue_last(
             fix="train first: gossamer run    or name the home of a node that has trained: --home PATH",
         )
     _check_stopped(home)
-    with home.lock(), home.explaining():
+    with home.lock(), home.translate_errors():
         spec = trio.run(partial(continue_run, home, past, steps=steps, learning_rate=learning_rate))
     write_run(file, spec)
     taken = min(past.step, past.spec.train.steps)
@@ -244,7 +250,7 @@ def continue_last(
         f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *data])}",
         "others   this is a new run, so invite them again once it has started: gossamer invite",
     ]
-    common.print(result, escape(common.place.typed("\n".join(lines))))
+    common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
 def _run_id(text: str) -> bytes:
@@ -254,7 +260,7 @@ def _run_id(text: str) -> bytes:
 
 
 def _check_stopped(home: Home) -> None:
-    if home.holder() is not None:
+    if home.lock_holder() is not None:
         raise AlreadyRunning(
             "the node in this home is running",
             why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
@@ -280,7 +286,7 @@ def write_run(file: Path, spec: RunSpec) -> None:
     """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
     from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 
-    text = commented(spec_as_toml(spec), section_comments(spec))
+    text = add_comments(spec_as_toml(spec), section_comments(spec))
     parse_run_spec(text, origin=f"called {spec.name}")
     try:
         with file.open("x", encoding="utf-8") as out:
@@ -320,7 +326,7 @@ def section_comments(spec: RunSpec) -> dict[str, str]:
     return about
 
 
-def commented(toml: str, about: dict[str, str]) -> str:
+def add_comments(toml: str, about: dict[str, str]) -> str:
     """Return ``toml`` with a comment from ``about`` above each section."""
     lines = [
         "# A run spec. Nodes with the same spec form one swarm, so make any changes before the run starts."
@@ -333,18 +339,18 @@ def commented(toml: str, about: dict[str, str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _inspect_model(common: Common, model: str, data_info: Look | None) -> ModelLook:
+def _inspect_model(common: CommandContext, model: str, data_info: DataSummary | None) -> ModelInfo:
     """Inspect ``model``, and check that it can encode the sampled data."""
     import trio
 
-    from gossamer.node.model.inspection import look_at_model
+    from gossamer.node.model.inspection import inspect_model
     from gossamer.training.tokens.tokenization import ModelEncoder
 
     directory = Path(model).expanduser()
     is_path = directory.is_dir() or directory.is_absolute() or model.startswith(".")
     common.show_log()
     try:
-        model_info = trio.run(look_at_model, directory if is_path else model)
+        model_info = trio.run(inspect_model, directory if is_path else model)
     except GossamerError as error:
         # The name of the flag in this command.
         error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")
@@ -368,7 +374,7 @@ def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
                 raise
 
 
-def _spec(name: str, model_info: ModelLook | None, data_info: Look | None, *, lora: bool) -> RunSpec:
+def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None, *, lora: bool) -> RunSpec:
     from msgspec import UNSET
 
     from gossamer.training.inner.trainer import resolve_device
@@ -395,7 +401,7 @@ def _spec(name: str, model_info: ModelLook | None, data_info: Look | None, *, lo
     return spec if data_info is None else _limit_to_one_epoch(spec, data_info)
 
 
-def _limit_to_one_epoch(spec: RunSpec, data_info: Look) -> RunSpec:
+def _limit_to_one_epoch(spec: RunSpec, data_info: DataSummary) -> RunSpec:
     """Cap the steps at one epoch (but at least STEPS_MIN), and schedule at least MERGES_MIN merges."""
     from gossamer.training.spec.models import HuggingFaceSpec
 
@@ -410,7 +416,7 @@ def _limit_to_one_epoch(spec: RunSpec, data_info: Look) -> RunSpec:
     )
 
 
-def _warn_of_unused_gpu(common: Common) -> None:
+def _warn_of_unused_gpu(common: CommandContext) -> None:
     """Warn about an unused GPU now, because the run is sized for the device that is in use."""
     from gossamer.training.inner.trainer import unused_gpu
 
@@ -418,13 +424,13 @@ def _warn_of_unused_gpu(common: Common) -> None:
         common.hint(f"warning  this run is sized for the CPU: {unused.what}\nfix      {unused.fix}")
 
 
-def _memory_line(work: Work) -> str:
+def _memory_line(work: Workload) -> str:
     """Report whether the run fits this machine's memory. A misfit is no error: the file may be for other machines."""
-    from gossamer.training.devices.capabilities import look_at_machine
-    from gossamer.training.inner.memory_plan import FitError, fit_to
+    from gossamer.training.devices.capabilities import detect_capabilities
+    from gossamer.training.inner.memory_plan import FitError, plan_memory
     from gossamer.training.inner.trainer import resolve_device
 
     try:
-        return f"memory   {fit_to(look_at_machine(resolve_device('auto')), work).summary}"
+        return f"memory   {plan_memory(detect_capabilities(resolve_device('auto')), work).summary}"
     except FitError as error:
         return f"memory   {error.what}, {error.why}; {error.fix}"

@@ -26,7 +26,7 @@ SAMPLE_DOCUMENTS = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class DataSummary:
     """The format and size of a data set."""
 
     source: Literal["text", "jsonl"]
@@ -38,29 +38,30 @@ class Look:
     """The text size of the counted documents."""
 
 
-def inspect_data(path: Path) -> Look:
+def inspect_data(path: Path) -> DataSummary:
     """Detect whether ``path`` holds text or structured examples, and count them. Raises DataError for neither."""
-    from gossamer.training.data.documents import DataError, plain
-    from gossamer.training.data.read_report import Account, shown
-    from gossamer.training.data.structured_files import Records, format_of
-    from gossamer.training.data.text_files import Texts, find_files
+    from gossamer.training.data.documents import DataError, document_bytes
+    from gossamer.training.data.read_report import ReadReport, printable_name
+    from gossamer.training.data.structured_files import StructuredFiles, format_of
+    from gossamer.training.data.text_files import TextFiles, find_files
 
     if is_labelled_file(path):
         raise DataError(
-            f"{shown(path)} holds labelled examples, which a language model cannot train on",
+            f"{printable_name(path)} holds labelled examples, which a language model cannot train on",
             why="an .npz file is for an MLP",
             fix="leave out --model    or name text, JSON Lines, CSV or Parquet files",
         )
-    account = Account()
+    account = ReadReport()
     files = find_files(path, None, account)
     source: Literal["text", "jsonl"] = (
         "jsonl" if _is_mostly_structured([(file.name, file.size) for file in files]) else "text"
     )
-    reader = Records(path, files) if source == "jsonl" else Texts(path, files)
+    reader = StructuredFiles(path, files) if source == "jsonl" else TextFiles(path, files)
     documents = reader.documents(account)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
     sizes = [
-        len(plain(document)) for document in chain(sample, islice(documents, COUNTED_MAX + 1 - len(sample)))
+        len(document_bytes(document))
+        for document in chain(sample, islice(documents, COUNTED_MAX + 1 - len(sample)))
     ]
     count = len(sizes)
     singular, plural = _kind(sample[0])
@@ -68,10 +69,10 @@ def inspect_data(path: Path) -> Look:
     remarks = list(account.remarks())
     if source == "text" and (structured := [file.name for file in files if format_of(file.name) == ".jsonl"]):
         remarks.append(
-            f"read as plain text, because most of the data is not structured: {shown(structured[0])}"
+            f"read as plain text, because most of the data is not structured: {printable_name(structured[0])}"
         )
-    description = f"{number} {singular if count == 1 else plural} in {shown(path)}"
-    return Look(source, "; ".join([description, *remarks]), sample, sum(sizes))
+    description = f"{number} {singular if count == 1 else plural} in {printable_name(path)}"
+    return DataSummary(source, "; ".join([description, *remarks]), sample, sum(sizes))
 
 
 def is_labelled_file(path: Path) -> bool:
@@ -101,7 +102,7 @@ def labelled_run(name: str, path: Path) -> RunSpec:
     )
 
 
-def data_spec(summary: Look) -> DataSpec:
+def data_spec(summary: DataSummary) -> DataSpec:
     """Return the ``data`` section of a run spec for the inspected data."""
     from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 

@@ -7,7 +7,7 @@ import re
 import sys
 from typing import TYPE_CHECKING
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 from gossamer.common.errors import InviteError
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ RUN_ID = "[0-9a-f]{64}"
 _BARE_RUN_ID = re.compile(rf"\W*({RUN_ID})\W*")
 
 
-def read_invite(common: Common, text: str) -> tuple[Invite | None, bytes]:
+def read_invite(common: CommandContext, text: str) -> tuple[Invite | None, bytes]:
     """Return ``(invite, run id)`` for the argument ``text``; the invite is None for a bare id. Raises InviteError."""
     from gossamer.p2p.identity.invite import SCHEME, Invite
 
@@ -38,7 +38,7 @@ def read_invite(common: Common, text: str) -> tuple[Invite | None, bytes]:
     return invite, invite.run
 
 
-def _pasted(common: Common) -> str:
+def _pasted(common: CommandContext) -> str:
     from gossamer.cli.inputs.pasted import read_pasted
     from gossamer.p2p.identity.invite import find_invite
 

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 from gossamer.common.errors import AddressError, InviteError
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ MEMBERS_MAX = 16
 
 
 def split_bootstrap(
-    common: Common, config: NodeConfig, bootstrap: Sequence[str] | None
+    common: CommandContext, config: NodeConfig, bootstrap: Sequence[str] | None
 ) -> tuple[list[str], tuple[str, ...]]:
     """Return the bootstrap addresses as ``(Gossamer peers, public DHT peers)``. Raises AddressError.
 
@@ -32,7 +32,7 @@ def split_bootstrap(
         for text in named:
             _reject_non_gossamer_peer(text)
         return named, ()
-    from gossamer.gossip.discovery.public.bootstrap import entrances
+    from gossamer.gossip.discovery.public.bootstrap import bootstrap_peers_or_default
 
     if config.public:
         common.hint(
@@ -45,7 +45,7 @@ def split_bootstrap(
         )
     option = "--no-public" if config.public else "--no-relays"
     common.hint(f"          what else leaves this machine: docs/PRIVACY.md    to turn this off: {option}")
-    return [], entrances(named)
+    return [], bootstrap_peers_or_default(named)
 
 
 def find_public_members(run: bytes, public_peers: Sequence[str]) -> list[str]:
@@ -80,11 +80,11 @@ def _reject_non_gossamer_peer(text: str) -> None:
 
     if is_peer_id(text.rpartition("/p2p/")[2]) and not text.startswith("/dnsaddr/"):
         return
-    from gossamer.gossip.discovery.public.bootstrap import check_entrance
+    from gossamer.gossip.discovery.public.bootstrap import check_bootstrap_peer
 
     foreign = False
     with contextlib.suppress(AddressError):  # Node startup reports other malformed addresses.
-        check_entrance(text)
+        check_bootstrap_peer(text)
         foreign = True
     if foreign:
         raise AddressError(

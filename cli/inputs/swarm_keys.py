@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 
 if TYPE_CHECKING:
     from gossamer.node.home.folder import Home
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from gossamer.training.spec.run_spec import RunSpec
 
 
-def make_private(common: Common, spec: RunSpec | None, run: bytes | None) -> None:
+def make_private(common: CommandContext, spec: RunSpec | None, run: bytes | None) -> None:
     """Create a swarm key for the run that is about to start, unless it has one."""
     from gossamer.p2p.identity.swarm_key import SwarmKey
     from gossamer.training.spec.run_spec import run_id

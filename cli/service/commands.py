@@ -21,9 +21,16 @@ from rich.markup import escape
 
 import gossamer
 from gossamer.cli.commands.node_options import BootstrapOnly
-from gossamer.cli.common import Common, command
+from gossamer.cli.common import CommandContext, command
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.service.home import ServiceError, check_startable, name_of, program_path, sudo, typed
+from gossamer.cli.service.home import (
+    ServiceError,
+    check_startable,
+    command_line,
+    program_path,
+    sudo,
+    user_name,
+)
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, Unit
 
 if TYPE_CHECKING:
@@ -82,7 +89,7 @@ class _Service:
     def manager(self) -> list[str]:
         return ["systemctl"] if self.system else ["systemctl", "--user"]
 
-    def typed(self, *words: str) -> str:
+    def command_line(self, *words: str) -> str:
         """Return the ``systemctl`` command line that a user would type."""
         return shlex.join([*(sudo() if self.system else []), *self.manager, *words])
 
@@ -96,14 +103,14 @@ class _Service:
             raise ServiceError(
                 f"{shlex.join([*self.manager, *words])} failed: {output or f'exit code {done.returncode}'}",
                 why="the service did not reach the requested state",
-                fix=self.typed("status", self.file.name),
+                fix=self.command_line("status", self.file.name),
             )
         return done.stdout
 
 
 @command(service_app, "install")
 def install(
-    common: Common,
+    common: CommandContext,
     system: System = False,
     name: Name = None,
     now: Annotated[bool, typer.Option("--now", help="Also enable and start the service.")] = False,
@@ -122,7 +129,7 @@ def install(
         raise ServiceError(
             f"a node is already running in {home.data_folder}",
             why="two nodes in one home would share an identity key",
-            fix=f"stop it first: {typed('stop', home, unit)}",
+            fix=f"stop it first: {command_line('stop', home, unit)}",
         )
     _write(service, unit.text())
     start = [["daemon-reload"], ["enable", "--now", unit.file_name]]
@@ -130,9 +137,9 @@ def install(
     if now:
         for words in start:
             service.run(*words)
-    next_commands = [] if now else [service.typed(*words) for words in start]
+    next_commands = [] if now else [service.command_line(*words) for words in start]
     if running:
-        next_commands.insert(0, typed("stop", home, unit))
+        next_commands.insert(0, command_line("stop", home, unit))
     lines = [f"wrote     {service.file}", f"home      {home.data_folder}"]
     lines += [f"started   {unit.file_name}"] if now else []
     lines += [f"{'next' if number == 0 else '':<9} {text}" for number, text in enumerate(next_commands)]
@@ -153,7 +160,7 @@ def install(
 
 
 @command(service_app, "status")
-def status(common: Common, system: System = False, name: Name = None) -> None:
+def status(common: CommandContext, system: System = False, name: Name = None) -> None:
     """Show whether the service is installed and active, and the node's status line.
 
     Exits with code 4 if the service is not active.
@@ -179,7 +186,7 @@ def status(common: Common, system: System = False, name: Name = None) -> None:
     if not service.file.exists():
         lines = [
             f"service   {service.file.name} is not installed",
-            common.place.typed(f"next      gossamer service install{_flags(system, name)}"),
+            common.target.adapt(f"next      gossamer service install{_flags(system, name)}"),
         ]
     else:
         enabled = "enabled" if result["enabled"] else "not enabled"
@@ -190,14 +197,14 @@ def status(common: Common, system: System = False, name: Name = None) -> None:
         if active:
             lines.append(f"status    {properties['StatusText'] or '-'}")
         else:
-            lines.append(f"next      {service.typed('start', service.file.name)}")
+            lines.append(f"next      {service.command_line('start', service.file.name)}")
     common.print(result, escape("\n".join(lines)))
     if not active:
         raise typer.Exit(ExitCode.NO_DAEMON)
 
 
 @command(service_app, "uninstall")
-def uninstall(common: Common, system: System = False, name: Name = None) -> None:
+def uninstall(common: CommandContext, system: System = False, name: Name = None) -> None:
     """Stop the service and remove its unit.
 
     The home, with its key and checkpoints, is kept.
@@ -209,7 +216,7 @@ def uninstall(common: Common, system: System = False, name: Name = None) -> None
             f"{service.file} does not exist",
             why="there is nothing to remove",
             fix="select a unit: --name N, --system"
-            f"    list the units: {service.typed('list-unit-files', 'gossamer*')}",
+            f"    list the units: {service.command_line('list-unit-files', 'gossamer*')}",
         )
     _check_generated_by_us(service)
     service.run("disable", "--now", service.file.name)
@@ -248,7 +255,7 @@ def _command(home: Path | None) -> list[str]:
     return [sys.executable, "-P", "-m", "gossamer", "run", *([] if home is None else ["--home", str(home)])]
 
 
-def _user_unit(common: Common, service: _Service, version: int) -> Unit:
+def _user_unit(common: CommandContext, service: _Service, version: int) -> Unit:
     named = common.home_path is not None or bool(os.environ.get("GOSSAMER_HOME"))
     folders = ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME")
     return Unit(
@@ -260,7 +267,7 @@ def _user_unit(common: Common, service: _Service, version: int) -> Unit:
     )
 
 
-def _system_unit(common: Common, service: _Service, version: int) -> Unit:
+def _system_unit(common: CommandContext, service: _Service, version: int) -> Unit:
     if os.geteuid():
         raise ServiceError(
             "only root can install a system unit",
@@ -301,7 +308,7 @@ def _system_unit(common: Common, service: _Service, version: int) -> Unit:
         command=_command(home),
         home=home,
         system=True,
-        user=name_of(owner),
+        user=user_name(owner),
         systemd_version=version,
     )
 

@@ -33,7 +33,7 @@ def check_startable(home: Home, unit: Unit) -> None:
         raise IdentityError(
             f"no identity key at {home.identity_file}",
             why="a node's peer id is derived from its key",
-            fix=typed("init", home, unit),
+            fix=command_line("init", home, unit),
         )
     _check_owner(home, unit)
     Identity.load(home.identity_file)
@@ -41,7 +41,7 @@ def check_startable(home: Home, unit: Unit) -> None:
         raise ServiceError(
             f"the home {home.data_folder} has not joined a run yet",
             why="a service resumes the last run of its home, with the settings in config.toml",
-            fix=f"{typed('join', home, unit)} 'INVITE'    then Ctrl-C once it trains, and install again",
+            fix=f"{command_line('join', home, unit)} 'INVITE'    then Ctrl-C once it trains, and install again",
         )
     if not unit.bootstrap_only:
         _check_data(home, unit)
@@ -85,15 +85,15 @@ def _check_owner(home: Home, unit: Unit) -> None:
             if file_owner == owner:
                 continue
             # systemd transfers root's files to the dynamic user.
-            new_owner = "root" if unit.state_folder else name_of(owner)
+            new_owner = "root" if unit.state_folder else user_name(owner)
             raise ServiceError(
-                f"{path} belongs to {name_of(file_owner)}, but the home belongs to {name_of(owner)}",
+                f"{path} belongs to {user_name(file_owner)}, but the home belongs to {user_name(owner)}",
                 why="the service could not open it, and would fail at every start",
                 fix=shlex.join([*sudo(), "chown", "-R", new_owner, str(folder)]),
             )
 
 
-def name_of(uid: int) -> str:
+def user_name(uid: int) -> str:
     """Return the user name for ``uid``, or else the number, which systemd and chown also accept."""
     try:
         return pwd.getpwuid(uid).pw_name
@@ -106,7 +106,7 @@ def sudo() -> list[str]:
     return [] if os.geteuid() == 0 and "SUDO_USER" not in os.environ else ["sudo"]
 
 
-def typed(verb: str, home: Home, unit: Unit) -> str:
+def command_line(verb: str, home: Home, unit: Unit) -> str:
     """Return a ``gossamer`` command line for ``home`` that runs as the unit's user, who must own the files."""
     from gossamer.node.home.folder import Home
 

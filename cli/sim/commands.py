@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from gossamer.cli.common import Common, command
+from gossamer.cli.common import CommandContext, command
 from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.common.errors import GossamerError
 
@@ -111,7 +111,7 @@ class ScenarioRequest:
 
 @command(sim_app, "run")
 def run(
-    common: Common,
+    common: CommandContext,
     scenario: ScenarioName,
     seed: Annotated[
         int | None,
@@ -199,7 +199,7 @@ def run(
 
 @command(sim_app, "replay")
 def replay(
-    common: Common,
+    common: CommandContext,
     seed: Annotated[int, typer.Argument(metavar="SEED", min=0, help="Seed to replay.")],
     scenario: Annotated[
         str | None,
@@ -275,7 +275,7 @@ def replay(
 
 @command(sim_app, "plot")
 def plot(
-    common: Common,
+    common: CommandContext,
     results: Annotated[
         Path, typer.Argument(metavar="RESULTS", help="Results file written by `gossamer sim run`.")
     ],
@@ -295,7 +295,7 @@ def plot(
 
 
 @command(sim_app, "ls")
-def ls(common: Common) -> None:
+def ls(common: CommandContext) -> None:
     """List the built-in scenarios."""
     from gossamer.cli.sim.views import scenarios_table
     from gossamer.netsim.plan.registry import builtin_names, load_scenario
@@ -381,7 +381,7 @@ def _processes(jobs: Sequence[Job], processes: int | None) -> int:
     return processes
 
 
-def _check_criterion(common: Common, scenario: Scenario, results: Sequence[SeedResult]) -> None:
+def _check_criterion(common: CommandContext, scenario: Scenario, results: Sequence[SeedResult]) -> None:
     """Print an experiment's verdict, and raise SimulationFailed if it misses its criterion."""
     from gossamer.cli.sim.views import verdict_view
     from gossamer.netsim.experiments import CRITERIA

@@ -14,11 +14,11 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from gossamer.cli.common import Common, command, parse_path
+from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.views.status import duration
 
 if TYPE_CHECKING:
-    from gossamer.netsim.run.comparison import Compared, Comparison
+    from gossamer.netsim.run.comparison import Comparison, ComparisonRow
     from gossamer.training.spec.run_spec import RunSpec
 
 LATENCY_S = 0.03
@@ -37,7 +37,7 @@ def register(app: typer.Typer) -> None:
 
 
 def compare(
-    common: Common,
+    common: CommandContext,
     runs: Annotated[
         list[Path],
         typer.Argument(
@@ -78,9 +78,9 @@ def compare(
     ] = None,
 ) -> None:
     """Train on your data in a simulated swarm, and recommend a merge schedule for your bandwidth."""
-    from gossamer.netsim.run.comparison import MEETING_S, Comparison, Place, recommended, runs_of
-    from gossamer.netsim.run.trained_swarm import Line
-    from gossamer.training.data.corpus import DataPlace
+    from gossamer.netsim.run.comparison import DISCOVERY_S, Comparison, ComparisonSetup, recommended, runs_of
+    from gossamer.netsim.run.trained_swarm import LinkSpec
+    from gossamer.training.data.corpus import DataLocation
     from gossamer.training.spec.models import HuggingFaceSpec
     from gossamer.training.spec.run_spec import load_run_spec
 
@@ -93,7 +93,7 @@ def compare(
         _check_comparable(spec, next(iter(specs.values())))
     compared = runs_of(specs, steps)
     common.show_log()
-    place = Place(DataPlace(data), base, nodes, Line(line * 1e6 / 8, LATENCY_S), common.home)
+    place = ComparisonSetup(DataLocation(data), base, nodes, LinkSpec(line * 1e6 / 8, LATENCY_S), common.home)
     comparison = Comparison(place, next(iter(compared.values())), step_s=step_s)
     rows = _train_all(common, comparison, compared, nodes)
     best = recommended(rows[1:])
@@ -104,7 +104,7 @@ def compare(
         return
     common.out().print(_table(rows, comparison.loss_before))
     lines = []
-    if max(row.time_s for row in rows) < MEETING_S:
+    if max(row.time_s for row in rows) < DISCOVERY_S:
         lines.append(TOO_SHORT_NOTE)
     elif not all(row.together for row in rows):
         lines.append(SPLIT_NOTE)
@@ -120,10 +120,10 @@ def compare(
 
 
 def _train_all(
-    common: Common, comparison: Comparison, runs: Mapping[str, RunSpec], nodes: int
-) -> list[Compared]:
+    common: CommandContext, comparison: Comparison, runs: Mapping[str, RunSpec], nodes: int
+) -> list[ComparisonRow]:
     """Train one node alone and then a swarm for each of ``runs``, with a progress bar."""
-    from gossamer.netsim.world.node_errors import errors_told
+    from gossamer.netsim.world.node_errors import capture_logged_errors
 
     first = next(iter(runs.values()))
     bar = Progress(
@@ -143,7 +143,7 @@ def _train_all(
     def progress(steps: int) -> None:
         bar.update(task, completed=done + steps)
 
-    with bar, errors_told(lambda error: bar.console.print(error, markup=False)):
+    with bar, capture_logged_errors(lambda error: bar.console.print(error, markup=False)):
         rows = [comparison.alone(first, progress)]
         done += first.train.steps
         for name, spec in runs.items():
@@ -165,7 +165,7 @@ def _check_comparable(spec: RunSpec, first: RunSpec) -> None:
         )
 
 
-def _table(rows: Sequence[Compared], loss_before: float) -> Table:
+def _table(rows: Sequence[ComparisonRow], loss_before: float) -> Table:
     table = Table(box=None, pad_edge=False)
     table.add_column("")
     for heading in ("held-out loss", "sent by each", "busiest second", "time", "merges"):

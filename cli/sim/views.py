@@ -12,10 +12,10 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 from gossamer.cli.sim.progress_view import seed_text
 from gossamer.cli.views.status import duration
-from gossamer.netsim.experiments import Verdict
+from gossamer.netsim.experiments import ExperimentVerdict
 from gossamer.netsim.results import METRICS, Event, Sample, SeedResult, encode_line
 from gossamer.netsim.scenario import ExpectSpec, Scenario
 from gossamer.node.home.config import format_bytes
@@ -77,7 +77,7 @@ def failures_text(result: SeedResult, *, until_s: float | None = None) -> Text:
     return text
 
 
-def verdict_view(verdict: Verdict) -> RenderableType:
+def verdict_view(verdict: ExperimentVerdict) -> RenderableType:
     table = _table(*verdict.table[0], right=verdict.table[0][1:]) if verdict.table else Table(box=None)
     for row in verdict.table[1:]:
         table.add_row(*map(Text, row))
@@ -192,7 +192,7 @@ def _table(*titles: str, right: Sequence[str] = ()) -> Table:
 class Timeline:
     """Prints events as they arrive, as text or JSON, and remembers the last sample."""
 
-    def __init__(self, common: Common) -> None:
+    def __init__(self, common: CommandContext) -> None:
         self._common = common
         self.last_sample: Sample | None = None
 

@@ -15,8 +15,8 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from gossamer.cli.commands.node import based_on
-from gossamer.cli.common import Common, command, parse_path
+from gossamer.cli.commands.node import resolve_base_model
+from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.inputs.data_files import (
     data_spec,
     inspect_data,
@@ -24,10 +24,10 @@ from gossamer.cli.inputs.data_files import (
     labelled_run,
     resolve_data_path,
 )
-from gossamer.cli.views.advice import TESTNET_FOLDER, Place, display_path
+from gossamer.cli.views.advice import TESTNET_FOLDER, CommandTarget, display_path
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
-from gossamer.node.status import counted
+from gossamer.node.status import pluralize
 
 if TYPE_CHECKING:
     from gossamer.node.params import Params
@@ -56,7 +56,7 @@ def register(app: typer.Typer) -> None:
 
 @command(testnet_app, "up")
 def up(
-    common: Common,
+    common: CommandContext,
     nodes: Annotated[
         int, typer.Option("-n", "--nodes", min=1, max=64, help="Number of nodes in the swarm.")
     ] = 4,
@@ -116,7 +116,7 @@ def up(
             "--alone cannot exceed --nodes, because each baseline node trains on one swarm node's data"
         )
     began_s = time.monotonic()  # noqa: TID251 - there is no event loop yet
-    with common.working("preparing the run"):
+    with common.activity("preparing the run"):
         common.show_log()
         spec = _spec(run, seed, steps, base, nodes, data)
         data_path = resolve_data_path(spec, data, os.environ)
@@ -137,18 +137,18 @@ def up(
         return
     import trio
 
-    from gossamer.cli.testnet.folder import Plan, with_legacy_defaults
+    from gossamer.cli.testnet.folder import LaunchPlan, with_legacy_defaults
     from gossamer.cli.testnet.live_view import view_for
     from gossamer.cli.testnet.report import check_weights, report_view
     from gossamer.cli.testnet.supervisor import Supervisor
 
     if run is None and not fresh:
         spec = with_legacy_defaults(folder, spec)
-    plan = Plan(folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path)
+    plan = LaunchPlan(folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path)
     err = common.err()
     err.print(
-        f"{counted(nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {spec.train.steps:,} steps each"
-        + plan.typed("    logs: gossamer testnet logs -f"),
+        f"{pluralize(nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {spec.train.steps:,} steps each"
+        + plan.adapt("    logs: gossamer testnet logs -f"),
         soft_wrap=True,
     )
     supervisor = Supervisor(
@@ -164,13 +164,13 @@ def up(
 
 
 @command(testnet_app, "status")
-def status(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
+def status(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
     """Show the state of each node and, after the final merge, the report."""
     from gossamer.cli.testnet.live_view import NodeRow, nodes_table
-    from gossamer.cli.testnet.report import Report, report_view
+    from gossamer.cli.testnet.report import FinalReport, report_view
 
     file = folder / "report.json"
-    report = msgspec.json.decode(file.read_bytes(), type=Report) if file.exists() else None
+    report = msgspec.json.decode(file.read_bytes(), type=FinalReport) if file.exists() else None
     try:
         rows = _ask(folder, "status", result_type=list[NodeRow])
     except GossamerError:
@@ -186,7 +186,7 @@ def status(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
 
 
 @command(testnet_app, "dashboard")
-def dashboard(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
+def dashboard(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
     """Open a dashboard of all nodes in a browser."""
     from gossamer.cli.commands.dashboard import show_page
 
@@ -196,7 +196,7 @@ def dashboard(common: Common, folder: Folder = TESTNET_FOLDER) -> None:
 
 @command(testnet_app, "logs")
 def logs(
-    common: Common,
+    common: CommandContext,
     node: Annotated[
         int | None,
         typer.Argument(min=1, metavar="NODE", help="Number of the node to show. Defaults to all nodes."),
@@ -223,7 +223,7 @@ def logs(
 
 
 @command(testnet_app, "kill")
-def kill(common: Common, node: Number, folder: Folder = TESTNET_FOLDER) -> None:
+def kill(common: CommandContext, node: Number, folder: Folder = TESTNET_FOLDER) -> None:
     """Kill a node with SIGKILL to simulate a crash.
 
     Restart it with `gossamer testnet start NODE`.
@@ -232,19 +232,19 @@ def kill(common: Common, node: Number, folder: Folder = TESTNET_FOLDER) -> None:
 
 
 @command(testnet_app, "start")
-def start(common: Common, node: Number, folder: Folder = TESTNET_FOLDER) -> None:
+def start(common: CommandContext, node: Number, folder: Folder = TESTNET_FOLDER) -> None:
     """Restart a killed node from its checkpoint."""
     _control_node(common, folder, "start", node, "started")
 
 
 @command(testnet_app, "down")
 def down(
-    common: Common,
+    common: CommandContext,
     purge: Annotated[bool, typer.Option("--purge", help="Also delete the testnet's files.")] = False,
     folder: Folder = TESTNET_FOLDER,
 ) -> None:
     """Stop all nodes cleanly, each with a checkpoint."""
-    from gossamer.cli.testnet.folder import held, supervisor_home
+    from gossamer.cli.testnet.folder import lock_folder, supervisor_home
     from gossamer.cli.testnet.folder import purge as purge_folder
     from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.home.folder import AlreadyRunning
@@ -266,11 +266,11 @@ def down(
             raise
         running = False
     if running:
-        with common.working("stopping the nodes"):
+        with common.activity("stopping the nodes"):
             _wait_until(ended, DOWN_S_MAX, "the testnet is still stopping")
     exists = (folder / "testnet.json").exists()
     if purge and exists:
-        with held(folder):
+        with lock_folder(folder):
             purge_folder(folder)
     text = "down" if not purge else "purged" if exists else f"there is no testnet in {escape(str(folder))}"
     common.print({"down": True, "purged": purge and exists}, text)
@@ -314,19 +314,19 @@ def _spec(
             why="they are in the home of a node that has trained before",
             fix=f"start it there: gossamer run --run {run}    or export the weights and pass the file: --base FILE",
         )
-    spec = based_on(spec, NodeConfig(base_path=base), explicit=base is not None)
+    spec = resolve_base_model(spec, NodeConfig(base_path=base), explicit=base is not None)
     check_startable(spec)
     check_fan_out(spec, nodes)
     return spec
 
 
-def _detach(common: Common, folder: Path, arguments: Sequence[str]) -> None:
+def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> None:
     """Start ``testnet up`` in the background, and return once its nodes are running."""
-    from gossamer.cli.testnet.folder import held, supervisor_home
+    from gossamer.cli.testnet.folder import lock_folder, supervisor_home
     from gossamer.cli.testnet.node_process import parse_final_error
 
     home = supervisor_home(folder)
-    with held(folder):
+    with lock_folder(folder):
         # Remove the socket of a killed supervisor, or it would be mistaken for the new one's.
         home.control_socket.unlink(missing_ok=True)
     log_file = folder / "testnet.log"
@@ -349,20 +349,20 @@ def _detach(common: Common, folder: Path, arguments: Sequence[str]) -> None:
         return home.control_socket.exists()
 
     pause = threading.Event()
-    with common.working("starting the nodes"):
+    with common.activity("starting the nodes"):
         while not started():  # The supervisor itself gives up when its nodes do not respond.
             pause.wait(POLL_S)
-    here = Place.of_testnet(folder)
+    here = CommandTarget.for_testnet(folder)
     common.print(
         {"folder": str(folder), "pid": process.pid},
-        here.typed(
+        here.adapt(
             "running in the background    watch it: gossamer testnet dashboard, or gossamer testnet status"
             "    stop it: gossamer testnet down"
         ),
     )
 
 
-def _control_node(common: Common, folder: Path, method: str, number: int, done: str) -> None:
+def _control_node(common: CommandContext, folder: Path, method: str, number: int, done: str) -> None:
     from gossamer.cli.testnet.live_view import NodeRow
     from gossamer.cli.testnet.supervisor import PickNode
 
@@ -377,7 +377,7 @@ def _ask(folder: Path, method: str, params: Params | None = None, *, result_type
     try:
         return call(supervisor_home(folder.resolve()).control_socket, method, params, result_type=result_type)
     except NoDaemon as error:
-        if holder := supervisor_home(folder.resolve()).holder():
+        if holder := supervisor_home(folder.resolve()).lock_holder():
             raise NoDaemon(
                 f"the testnet in {display_path(folder)} is starting or stopping (process {holder})",
                 why="it responds once all of its nodes are running",

@@ -9,20 +9,20 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from gossamer.cli.testnet.folder import Plan
+from gossamer.cli.testnet.folder import LaunchPlan
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.node.daemon.control.socket import Sample
-from gossamer.node.daemon.dashboard.samples import Written, prompt_of
-from gossamer.node.daemon.dashboard.scene import Watched
-from gossamer.node.daemon.dashboard.server import serve_page
+from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of
+from gossamer.node.daemon.dashboard.scene import MonitoredNode
+from gossamer.node.daemon.dashboard.server import serve_dashboard
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
 
 
-class NodesShown:
+class SwarmDashboard:
     """The dashboard's data source for the nodes of a testnet."""
 
-    def __init__(self, nodes: Sequence[NodeProcess], plan: Plan) -> None:
+    def __init__(self, nodes: Sequence[NodeProcess], plan: LaunchPlan) -> None:
         self._nodes = nodes
         self._plan = plan
         self._prompt = prompt_of(plan.spec)
@@ -33,23 +33,25 @@ class NodesShown:
         no page.
         """
         port, key = NodeConfig().dashboard_port, secrets.token_hex(16)
-        await serve_page(self, port=port, key=key, task_status=task_status)
+        await serve_dashboard(self, port=port, key=key, task_status=task_status)
 
-    async def look(self) -> Sequence[Watched]:
+    async def poll(self) -> Sequence[MonitoredNode]:
         """Return the current state of all nodes, including killed ones."""
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
-                nursery.start_soon(node.look)
-        return [Watched(node.name, node.state, self._status_of(node), node.alone) for node in self._nodes]
+                nursery.start_soon(node.refresh)
+        return [
+            MonitoredNode(node.name, node.state, self._status_of(node), node.alone) for node in self._nodes
+        ]
 
     def _status_of(self, node: NodeProcess) -> NodeStatus | None:
         """Return the node's status, with the commands in its problems adapted to the testnet."""
         status = node.status
         if status is None or not status.problems:
             return status
-        return replace(status, problems=[self._plan.typed(problem) for problem in status.problems])
+        return replace(status, problems=[self._plan.adapt(problem) for problem in status.problems])
 
-    async def write(self, count: int) -> Written | None:
+    async def write(self, count: int) -> GeneratedSample | None:
         """Generate text on the next node. Nodes take turns, which spreads the CPU cost."""
         up = [node for node in self._nodes if node.up]
         if self._prompt is None or not up:
@@ -57,4 +59,4 @@ class NodesShown:
         self._turn += 1
         node = up[self._turn % len(up)]
         answer = await node.ask("sample", Sample(prompt=self._prompt, count=count))
-        return Written(node.name, self._prompt + answer["text"], answer["cpu_s"], writers=len(up))
+        return GeneratedSample(node.name, self._prompt + answer["text"], answer["cpu_s"], writers=len(up))

@@ -22,9 +22,9 @@ from pathlib import Path
 import msgspec
 
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
-from gossamer.cli.views.advice import Place, display_path
+from gossamer.cli.views.advice import CommandTarget, display_path
 from gossamer.common.errors import GossamerError
-from gossamer.node.home.config import Measured
+from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_as_toml
@@ -38,7 +38,7 @@ class TestnetError(GossamerError):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class LaunchPlan:
     """The options of ``gossamer testnet up``."""
 
     folder: Path
@@ -52,12 +52,12 @@ class Plan:
     data: Path | None = None
     """The path of the training data. Each node trains on its own part."""
 
-    def typed(self, text: str) -> str:
+    def adapt(self, text: str) -> str:
         """Return ``text`` with its commands adapted to this testnet."""
-        return Place.of_testnet(self.folder).typed(text)
+        return CommandTarget.for_testnet(self.folder).adapt(text)
 
 
-def prepare_nodes(plan: Plan) -> tuple[list[NodeProcess], list[NodeProcess]]:
+def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess]]:
     """Claim the folder and write the run specs. Return the swarm's nodes and the baseline nodes, not yet started.
 
     Losses that are equal on all nodes are measured once: the initial loss by one node, and the merged loss on
@@ -76,13 +76,13 @@ def prepare_nodes(plan: Plan) -> tuple[list[NodeProcess], list[NodeProcess]]:
     return swarm, alone
 
 
-def _losses_of_first_node(spec: RunSpec) -> list[Measured]:
+def _losses_of_first_node(spec: RunSpec) -> list[MeasuredLoss]:
     """Return the losses that the first node measures. The initial loss is reported only for a pretrained model."""
     return ["start", "own"] if isinstance(spec.model, HuggingFaceSpec) or spec.start else ["own"]
 
 
 def _node(
-    plan: Plan, name: str, number: int, port: int, spec_file: Path, *, alone: bool = False
+    plan: LaunchPlan, name: str, number: int, port: int, spec_file: Path, *, alone: bool = False
 ) -> NodeProcess:
     node = NodeProcess(
         plan.folder,
@@ -98,7 +98,7 @@ def _node(
     return node
 
 
-def _baseline_node(plan: Plan, number: int, port: int) -> NodeProcess:
+def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
     """Return a node that trains in a separate run on the same data as ``node-<number>``."""
     # A different name gives a different run id, so a baseline node can never join another node.
     spec = msgspec.structs.replace(
@@ -115,7 +115,7 @@ def _baseline_node(plan: Plan, number: int, port: int) -> NodeProcess:
     return node
 
 
-def prepare_export_path(plan: Plan) -> Path:
+def prepare_export_path(plan: LaunchPlan) -> Path:
     """Return the path for the merged model, and delete an earlier export directory at that path."""
     if not isinstance(plan.spec.model, HuggingFaceSpec):
         return plan.folder / "merged.safetensors"
@@ -131,7 +131,7 @@ def supervisor_home(folder: Path) -> Home:
 
 
 @contextlib.contextmanager
-def held(folder: Path) -> Iterator[None]:
+def lock_folder(folder: Path) -> Iterator[None]:
     """Lock ``folder`` against other supervisors. Raises AlreadyRunning."""
     with contextlib.ExitStack() as stack:
         try:
@@ -156,7 +156,7 @@ def with_legacy_defaults(folder: Path, spec: RunSpec) -> RunSpec:
     return earlier if claimed == run_id(earlier).hex() else spec
 
 
-def claim_folder(plan: Plan) -> None:
+def claim_folder(plan: LaunchPlan) -> None:
     """Claim ``plan.folder``. It must be empty or hold the same testnet; ``plan.fresh`` deletes any earlier testnet."""
     marker = plan.folder / "testnet.json"
     claim = {"run_id": run_id(plan.spec).hex(), "nodes": plan.nodes, "alone": plan.alone}
@@ -179,7 +179,7 @@ def claim_folder(plan: Plan) -> None:
     marker.write_text(json.dumps(claim) + "\n")
 
 
-def _check_outside_folder(plan: Plan, *needed: Path | None) -> None:
+def _check_outside_folder(plan: LaunchPlan, *needed: Path | None) -> None:
     """Raise TestnetError if ``--fresh`` would delete one of the ``needed`` paths."""
     for path in needed:
         if path is not None and path.resolve().is_relative_to(plan.folder.resolve()):

@@ -13,7 +13,15 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.views.status import arrival_text, duration, linked, loss, mix_text, one_line, progress_text
+from gossamer.cli.views.status import (
+    arrival_text,
+    connected_count,
+    duration,
+    loss,
+    mix_text,
+    one_line,
+    progress_text,
+)
 from gossamer.node.home.config import format_bytes
 from gossamer.node.status import NodeStatus
 
@@ -40,10 +48,10 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     """The last status that the node reported. It is retained after the process ends."""
 
 
-class View(Protocol):
+class SupervisorView(Protocol):
     """A display of the testnet's progress. It draws only inside its context."""
 
-    def __enter__(self) -> View: ...
+    def __enter__(self) -> SupervisorView: ...
 
     def __exit__(self, *exc_info: Any) -> None: ...
 
@@ -53,11 +61,11 @@ class View(Protocol):
     def show_work(self, doing: str, elapsed_s: float) -> None:
         """Show what the supervisor is ``doing``. An empty string clears it."""
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print a permanent line."""
 
 
-def view_for(console: Console, title: str) -> View:
+def view_for(console: Console, title: str) -> SupervisorView:
     """Return a live table if ``console`` is a terminal, and a line-based view otherwise."""
     return LiveView(console, title) if console.is_terminal else PlainView(console)
 
@@ -87,7 +95,7 @@ class LiveView:
             Group(head, nodes_table(self._rows), *([Text(doing)] if doing else [])), refresh=True
         )
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         self._live.console.print(escape(text), soft_wrap=True)
 
 
@@ -120,16 +128,16 @@ class PlainView:
             self._lines_due_s = elapsed_s + max(LINES_EVERY_S, LINES_SHARE * elapsed_s)
         for row in rows if due else first:
             if row.name not in self._ended:
-                self.say(f"{duration(elapsed_s):>6}  {row_line(row, names)}")
+                self.print_line(f"{duration(elapsed_s):>6}  {row_line(row, names)}")
         if due:
             self._ended = {row.name for row in rows if row.state in ("finished", "killed")}
 
     def show_work(self, doing: str, elapsed_s: float) -> None:
         if doing and elapsed_s >= self._lines_due_s:
             self._lines_due_s = elapsed_s + LINES_EVERY_S
-            self.say(f"{duration(elapsed_s):>6}  {doing}")
+            self.print_line(f"{duration(elapsed_s):>6}  {doing}")
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         self._console.print(text, markup=False, soft_wrap=True)
 
 
@@ -196,7 +204,7 @@ def _cells(row: NodeRow, names: Mapping[str, str]) -> list[Text | ProgressBar | 
         f"{min(status.step, status.steps_total)}/{status.steps_total}",
         loss(status.loss),
         f"{status.tokens_per_s:,.0f}" if status.phase == "training" else "",
-        str(linked(status)),
+        str(connected_count(status)),
         format_bytes(status.bytes_sent),
         format_bytes(status.bytes_received),
         Text(status.problem, style="yellow") if status.problem else Text(last),

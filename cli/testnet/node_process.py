@@ -20,7 +20,7 @@ from gossamer.cli.commands.node import prepare_home
 from gossamer.cli.testnet.live_view import NodeRow
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import ask
-from gossamer.node.home.config import Measured
+from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
 from gossamer.node.status import NodeStatus
@@ -61,7 +61,7 @@ class NodeProcess:
         self._spec_file = spec_file
         self._base = base
         self._data = data
-        self.measure: Collection[Measured] = ("start", "own", "merged")
+        self.measure: Collection[MeasuredLoss] = ("start", "own", "merged")
         """The held-out losses that the node computes."""
         self._process: subprocess.Popen[bytes] | None = None
         self._killed = False
@@ -129,7 +129,7 @@ class NodeProcess:
         if self._process is not None and self.up:
             self._process.terminate()
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Refresh ``status``. If the node does not respond, the previous status is retained."""
         if not self.up:
             return
@@ -161,7 +161,7 @@ class NodeProcess:
         """Return the error that the process printed before it exited, if any."""
         return parse_final_error(self._log())
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the last lines of the log, for an error message."""
         lines = self._log().splitlines()
         return " / ".join(line.strip() for line in lines[-LOG_LINES_SHOWN:]) or "its log is empty"
@@ -189,7 +189,7 @@ def free_ports(count: int) -> list[int]:
         return [sock.getsockname()[1] for sock in sockets]
 
 
-def _node_environment(name: str, measure: Collection[Measured]) -> dict[str, str]:
+def _node_environment(name: str, measure: Collection[MeasuredLoss]) -> dict[str, str]:
     """Return a node's environment: ours without GOSSAMER_ settings, with one thread and no bandwidth limits."""
     own = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     return own | {

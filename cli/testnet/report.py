@@ -51,7 +51,7 @@ class AloneResult(msgspec.Struct, frozen=True, kw_only=True):
     loss: float | None
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class FinalReport(msgspec.Struct, frozen=True, kw_only=True):
     schema: int = 1
     run_name: str
     run_id: str
@@ -76,7 +76,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     exported_bytes: int | None = None
 
 
-def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Report:
+def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> FinalReport:
     """Build the report from up-to-date ``rows``. Fields that need a further request to a node are left as None."""
     nodes = [_node_result(row) for row in rows if not row.alone]
     up = [node for node in nodes if node.state == "finished"]
@@ -84,7 +84,7 @@ def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Rep
     (record, weights_hash), holders = ends.most_common(1)[0] if ends else ((None, None), 0)
     merged = [node.loss_merged for node in up if node.weights_hash == weights_hash]
     started = [row.status.loss_at_start for row in rows if row.status]
-    return Report(
+    return FinalReport(
         run_name=next((row.status.run_name for row in rows if row.status and not row.alone), ""),
         run_id=run_id,
         seconds=seconds,
@@ -99,7 +99,7 @@ def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Rep
     )
 
 
-def with_merged_loss(report: Report, loss: float) -> Report:
+def with_merged_loss(report: FinalReport, loss: float) -> FinalReport:
     """Return ``report`` with ``loss`` as the merged loss, overall and for each node that holds the merged weights."""
     nodes = [
         msgspec.structs.replace(node, loss_merged=loss) if node.weights_hash == report.weights_hash else node
@@ -108,7 +108,7 @@ def with_merged_loss(report: Report, loss: float) -> Report:
     return msgspec.structs.replace(report, nodes=nodes, merged_loss=loss)
 
 
-def check_weights(report: Report) -> None:
+def check_weights(report: FinalReport) -> None:
     """Raise WeightsDiffer unless all nodes ended with the same merged weights."""
     if report.weights_agree:
         return
@@ -120,7 +120,7 @@ def check_weights(report: Report) -> None:
     )
 
 
-def report_view(report: Report) -> RenderableType:
+def report_view(report: FinalReport) -> RenderableType:
     """Render the table of losses, the verdict and a sample from the model."""
     parts: list[RenderableType] = [Text(), _losses_table(report), Text()]
     holders = sum(node.weights_hash == report.weights_hash for node in report.nodes)
@@ -148,7 +148,7 @@ def report_view(report: Report) -> RenderableType:
     return Group(*parts)
 
 
-def _losses_table(report: Report) -> Table:
+def _losses_table(report: FinalReport) -> Table:
     table = Table(box=None, header_style="bold", pad_edge=False)
     for title in ("", "steps", "held-out loss", "sent", "received", "final weights"):
         table.add_column(title, justify="left" if title in ("", "final weights") else "right")

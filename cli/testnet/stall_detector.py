@@ -19,7 +19,7 @@ BUSY_SHARE = 0.1
 """The fraction of one CPU above which a node counts as busy. An idle node uses less."""
 
 
-class Patience:
+class StallDetector:
     """Tracks the activity of ``nodes``, starting at ``now_s``. All times must come from the same clock."""
 
     def __init__(self, nodes: Sequence[NodeProcess], now_s: float) -> None:

@@ -15,24 +15,24 @@ from typing import Any
 import msgspec
 import trio
 
-from gossamer.cli.testnet.dashboard import NodesShown
+from gossamer.cli.testnet.dashboard import SwarmDashboard
 from gossamer.cli.testnet.folder import (
-    Plan,
+    LaunchPlan,
     TestnetError,
-    held,
+    lock_folder,
     prepare_export_path,
     prepare_nodes,
     supervisor_home,
 )
-from gossamer.cli.testnet.live_view import NodeRow, View
+from gossamer.cli.testnet.live_view import NodeRow, SupervisorView
 from gossamer.cli.testnet.node_process import NodeProcess
-from gossamer.cli.testnet.report import Report, build_report, with_merged_loss
-from gossamer.cli.testnet.stall_detector import Patience
+from gossamer.cli.testnet.report import FinalReport, build_report, with_merged_loss
+from gossamer.cli.testnet.stall_detector import StallDetector
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Evaluate, Sample, serve_control
 from gossamer.node.daemon.dashboard.samples import prompt_of
-from gossamer.node.daemon.process.signals import EndSignals
+from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -84,7 +84,12 @@ TESTNET_METHODS: dict[str, type[Params]] = {
 
 class Supervisor:
     def __init__(
-        self, plan: Plan, view: View, *, reported: Callable[[Report], None], prepared_s: float = 0.0
+        self,
+        plan: LaunchPlan,
+        view: SupervisorView,
+        *,
+        reported: Callable[[FinalReport], None],
+        prepared_s: float = 0.0,
     ) -> None:
         """``prepared_s`` is the time that the command has already spent. It counts towards the reported duration."""
         self._prepared_s = prepared_s
@@ -98,10 +103,10 @@ class Supervisor:
         self._began_s = 0.0
         self._page_url = ""
 
-    async def run(self) -> Report | None:
+    async def run(self) -> FinalReport | None:
         """Run the testnet and return its report, or None if it was stopped early."""
-        report: Report | None = None
-        with held(self._plan.folder):
+        report: FinalReport | None = None
+        with lock_folder(self._plan.folder):
             self._swarm, self._alone = prepare_nodes(self._plan)
             self._began_s = trio.current_time() - self._prepared_s
             async with trio.open_nursery() as nursery:
@@ -109,9 +114,9 @@ class Supervisor:
                 nursery.start_soon(self._cancel_when_down, nursery.cancel_scope)
                 try:
                     with self._view:
-                        self._page_url = await nursery.start(NodesShown(self._nodes, self._plan).serve)
+                        self._page_url = await nursery.start(SwarmDashboard(self._nodes, self._plan).serve)
                         if self._page_url:
-                            self._view.say(f"dashboard (on this machine only): {self._page_url}")
+                            self._view.print_line(f"dashboard (on this machine only): {self._page_url}")
                         await self._start_all()
                         await nursery.start(
                             partial(
@@ -126,8 +131,8 @@ class Supervisor:
                     (self._plan.folder / "report.json").write_bytes(msgspec.json.encode(report))
                     self._reported(report)
                     if self._plan.keep:
-                        self._view.say(
-                            self._plan.typed(
+                        self._view.print_line(
+                            self._plan.adapt(
                                 "the nodes stay up; stop them with Ctrl-C or: gossamer testnet down"
                             )
                         )
@@ -156,7 +161,7 @@ class Supervisor:
         node.start([other.address for other in self._swarm if other is not node and other.up])
 
     async def _wait_until_started(self, nodes: Sequence[NodeProcess]) -> None:
-        detector = Patience(nodes, trio.current_time())
+        detector = StallDetector(nodes, trio.current_time())
         while True:
             await self._poll_and_draw()
             for node in nodes:
@@ -168,7 +173,7 @@ class Supervisor:
                 silent = next(node for node in nodes if node.state == "starting")
                 raise TestnetError(
                     f"{silent.name} did not start: no activity for {STARTUP_S_MAX:.0f} s",
-                    why=silent.last_words(),
+                    why=silent.log_tail(),
                     fix=f"start over with fewer nodes: the same command with --fresh -n {len(nodes) // 2}"
                     if len(nodes) > 1
                     else f"read its log: {silent.log_file}",
@@ -179,7 +184,7 @@ class Supervisor:
 
     async def _watch_until_finished(self) -> None:
         """Wait until all running nodes have finished and the swarm's nodes report the same merge."""
-        detector, finished_s = Patience(self._nodes, trio.current_time()), None
+        detector, finished_s = StallDetector(self._nodes, trio.current_time()), None
         demo = self._kill_demo() if self._plan.kill_demo else None
         while True:
             await self._poll_and_draw()
@@ -190,7 +195,7 @@ class Supervisor:
             if not swarm:
                 raise TestnetError(
                     "all nodes have exited",
-                    why=self._swarm[0].last_words(),
+                    why=self._swarm[0].log_tail(),
                     fix="read their logs: gossamer testnet logs",
                 )
             if all(node.finished for node in self._nodes if node.up):
@@ -211,12 +216,14 @@ class Supervisor:
         while victim.status is None or victim.status.step < KILL_AT * victim.status.steps_total:
             yield
         victim.kill()
-        self._view.say(f"killed {victim.name} (SIGKILL) at step {victim.status.step}; the others continue")
+        self._view.print_line(
+            f"killed {victim.name} (SIGKILL) at step {victim.status.step}; the others continue"
+        )
         restart_s = trio.current_time() + RESTART_AFTER_S
         while trio.current_time() < restart_s:
             yield
         self._restart(victim)
-        self._view.say(f"restarted {victim.name}; it resumes from its checkpoint")
+        self._view.print_line(f"restarted {victim.name}; it resumes from its checkpoint")
 
     async def _poll_and_draw(self) -> None:
         await self._poll()
@@ -225,11 +232,11 @@ class Supervisor:
     async def _poll(self) -> None:
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
-                nursery.start_soon(node.look)
+                nursery.start_soon(node.refresh)
 
     # --- ending -----------------------------------------------------------------------------------------------
 
-    async def _collect(self) -> Report:
+    async def _collect(self) -> FinalReport:
         """Build the report, and have one node export, evaluate and sample the merged model."""
         plan = self._plan
         report = build_report(
@@ -240,7 +247,7 @@ class Supervisor:
         reporter = next((node for node in self._swarm if node.finished), None)
         if report.weights_hash is None or reporter is None:
             return report
-        self._view.say("all nodes have merged; measuring and writing the merged model")
+        self._view.print_line("all nodes have merged; measuring and writing the merged model")
         async with self._showing("writing the merged model"):
             exported = await reporter.ask("export", Export(path=str(prepare_export_path(plan))))
         async with self._showing("measuring its held-out loss"):
@@ -286,14 +293,14 @@ class Supervisor:
     async def _handle_signals(self) -> None:
         """Stop the nodes cleanly on the first signal, and kill them on a repeated one."""
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-            ending = EndSignals()
+            ending = StopSignals()
             async for _ in signals:
-                action = ending.heard(trio.current_time())
+                action = ending.classify(trio.current_time())
                 if action == "at once" or (action == "stop" and self._down.is_set()):
                     for node in self._nodes:
                         node.kill()
                 elif action == "stop":
-                    self._view.say("stopping the nodes cleanly; press Ctrl-C again to kill them")
+                    self._view.print_line("stopping the nodes cleanly; press Ctrl-C again to kill them")
                 self._down.set()
 
     async def _cancel_when_down(self, scope: trio.CancelScope) -> None:
@@ -310,7 +317,7 @@ class Supervisor:
         async def kill(request: PickNode) -> NodeRow:
             node = self._pick(request.node)
             node.kill()
-            self._view.say(f"killed {node.name} (SIGKILL)")
+            self._view.print_line(f"killed {node.name} (SIGKILL)")
             return node.row()
 
         async def start(request: PickNode) -> NodeRow:
@@ -320,7 +327,7 @@ class Supervisor:
                     f"{node.name} is running", fix=f"kill it first: gossamer testnet kill {request.node}"
                 )
             self._restart(node)
-            self._view.say(f"restarted {node.name}")
+            self._view.print_line(f"restarted {node.name}")
             return node.row()
 
         async def dashboard(_: GetPage) -> dict[str, Any]:
@@ -357,7 +364,7 @@ def _startup_error(node: NodeProcess) -> TestnetError:
     """Explain why ``node`` exited during startup, with its own error message if it printed one."""
     error = node.last_error()
     if error is None:
-        error = GossamerError(node.state, why=node.last_words())
+        error = GossamerError(node.state, why=node.log_tail())
     fix = error.fix or f"read its log: {node.log_file}"
     return TestnetError(f"{node.name} ended while starting: {error.what}", why=error.why, fix=fix)
 

@@ -49,7 +49,7 @@ _PIP = re.compile(r"(?<!-m )(?<!uv )\bpip install\b")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class CommandTarget:
     """The home or testnet that a command line refers to."""
 
     home: str | None = None
@@ -59,7 +59,7 @@ class Place:
     """The path of config.toml."""
 
     @classmethod
-    def named_in(cls, arguments: Sequence[str]) -> Place:
+    def from_arguments(cls, arguments: Sequence[str]) -> CommandTarget:
         """Extract the home or testnet from a command line."""
         words = [word for word in arguments if not word.startswith("-")]
         home = _value_of("--home", arguments)
@@ -71,11 +71,11 @@ class Place:
         return cls(home=home)
 
     @classmethod
-    def of_testnet(cls, folder: Path) -> Place:
+    def for_testnet(cls, folder: Path) -> CommandTarget:
         shown = display_path(folder)
         return cls(testnet="" if shown == str(TESTNET_FOLDER) else shown)
 
-    def typed(self, text: str) -> str:
+    def adapt(self, text: str) -> str:
         """Return ``text`` with its commands adapted to this home or testnet."""
         if self.testnet is not None:
             text = text.replace("--home PATH", "--dir FOLDER").replace(", or GOSSAMER_HOME", "")

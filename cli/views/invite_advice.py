@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gossamer.gossip.address_ranges import Scope, is_routed, scope_of
+from gossamer.gossip.address_ranges import Scope, is_public_host, scope_of
 from gossamer.gossip.discovery.own_addresses import NO_HOST
-from gossamer.node.daemon.control.invites import Network
+from gossamer.node.daemon.control.invites import NetworkFacts
 from gossamer.p2p.libp2p.tcp import listening
 
 DEFAULT_PORT = 4100
@@ -19,7 +19,7 @@ _AUDIENCES: dict[Scope, str] = {
 }
 
 
-def advice(audience: Scope, network: Network, pending: Sequence[str]) -> list[str]:
+def advice(audience: Scope, network: NetworkFacts, pending: Sequence[str]) -> list[str]:
     """Return labelled lines for stderr. ``pending`` lists what the node is still waiting for."""
     lines = [_AUDIENCES[audience]]
     if audience == "anyone":
@@ -39,7 +39,7 @@ def _labelled(label: str, lines: Sequence[str]) -> list[str]:
     return [f"{'' if number else label:9}{line}" for number, line in enumerate(lines)]
 
 
-def _reasons(network: Network, pending: Sequence[str]) -> list[str]:
+def _reasons(network: NetworkFacts, pending: Sequence[str]) -> list[str]:
     reasons = []
     if pending:
         reasons.append(f"the node is still waiting for {' and '.join(pending)}; try again in a moment")
@@ -54,12 +54,12 @@ def _router_evidence(host: str | None) -> str:
     behind = "behind a second NAT (your provider's CGNAT, or another router)"
     if host == NO_HOST:
         return f"your router reports no public address: it is offline or {behind}"
-    if host is not None and is_routed(host):
+    if host is not None and is_public_host(host):
         return f"peers do not see your router's address {host}: this machine uses a VPN or is {behind}"
     return f"your router's external address {host} is private: it is {behind}"
 
 
-def _remedies(audience: Scope, network: Network) -> list[str]:
+def _remedies(audience: Scope, network: NetworkFacts) -> list[str]:
     port = network.port or DEFAULT_PORT
     forward = f"forward TCP port {port} on your router to {network.local_host or 'this machine'}"
     if network.second_nat:

@@ -12,11 +12,18 @@ from rich.text import Text
 
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.home.config import format_bytes
-from gossamer.node.status import WAIT_ADVICE, counted, phase_text, steps_text
+from gossamer.node.status import WAIT_ADVICE, phase_text, pluralize, steps_text
 from gossamer.node.status import duration as duration
 
 if TYPE_CHECKING:
-    from gossamer.node.status import Arrival, LogStatus, MixReport, Newcomer, NodeStatus, PeerStatus
+    from gossamer.node.status import (
+        JoiningPeer,
+        LogStatus,
+        MixReport,
+        NodeStatus,
+        PeerStatus,
+        WeightsDownload,
+    )
 
 MIX_PEERS_SHOWN = 3
 ARRIVAL_CELLS = 20
@@ -60,7 +67,7 @@ def members_text(status: NodeStatus) -> str:
     return ", ".join(f"{counts[state]} {state}" for state in _STATE_STYLES if state in counts)
 
 
-def linked(status: NodeStatus) -> int:
+def connected_count(status: NodeStatus) -> int:
     return sum(peer.connected for peer in status.peers)
 
 
@@ -74,14 +81,14 @@ def progress_text(status: NodeStatus) -> str:
     """Summarize progress, peers and traffic in one line of plain text."""
     return (
         f"step {min(status.step, status.steps_total)}/{status.steps_total}  loss {loss(status.loss)}"
-        f"  {status.tokens_per_s:,.0f} {status.unit}s/s  {counted(linked(status), 'peer')}"
+        f"  {status.tokens_per_s:,.0f} {status.unit}s/s  {pluralize(connected_count(status), 'peer')}"
         f"  up {format_bytes(status.bytes_sent)}  down {format_bytes(status.bytes_received)}"
     )
 
 
 def peers_table(
     peers: Sequence[PeerStatus],
-    newcomers: Sequence[Newcomer] = (),
+    newcomers: Sequence[JoiningPeer] = (),
     *,
     steps_total: int | None = None,
     rows_max: int | None = None,
@@ -276,7 +283,7 @@ def _run_text(status: NodeStatus) -> str:
 
 def _network_lines(status: NodeStatus) -> list[tuple[str, str]]:
     return [
-        ("members", f"{members_text(status)}   {linked(status)} connected"),
+        ("members", f"{members_text(status)}   {connected_count(status)} connected"),
         (
             "net",
             f"sent {format_bytes(status.bytes_sent)}, received {format_bytes(status.bytes_received)}; "
@@ -329,12 +336,12 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
     return lines
 
 
-def arrival_text(arrival: Arrival) -> str:
+def arrival_text(arrival: WeightsDownload) -> str:
     """Show the download progress of a merge's weights as a bar with byte counts."""
     filled = ARRIVAL_CELLS * arrival.received // arrival.total
     return (
         f"{'█' * filled}{'░' * (ARRIVAL_CELLS - filled)}  {format_bytes(arrival.received)} of "
-        f"{format_bytes(arrival.total)}, from {counted(len(arrival.holders), 'member')}"
+        f"{format_bytes(arrival.total)}, from {pluralize(len(arrival.holders), 'member')}"
     )
 
 
@@ -349,7 +356,7 @@ def _merge_text(status: NodeStatus) -> str:
         return "none yet"
     ago = "" if status.last_merge_s_ago is None else f", {duration(status.last_merge_s_ago)} ago"
     return (
-        f"number {merge.height}, {counted(len(merge.contributors), 'contributor')}{ago}, "
+        f"number {merge.height}, {pluralize(len(merge.contributors), 'contributor')}{ago}, "
         f"took {merge.duration_s:.1f} s, weights {merge.weights_hash[:16]}"
     )
 

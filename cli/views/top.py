@@ -43,7 +43,7 @@ EXTRA_LINES = 4
 BARS = "▁▂▃▄▅▆▇█"
 
 
-class Moment(msgspec.Struct, frozen=True, kw_only=True):
+class TopSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The node's state at one refresh, as printed by ``gossamer top --json``."""
 
     members: dict[str, int]
@@ -60,20 +60,20 @@ class _Sample(NamedTuple):
     received: int
 
 
-class History:
+class TopHistory:
     """Loss and traffic at the last SAMPLES_MAX refreshes."""
 
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
 
-    def add(self, status: NodeStatus) -> Moment:
+    def add(self, status: NodeStatus) -> TopSnapshot:
         """Add a sample and return the current state. A restart of the node clears the history."""
         if self._samples and status.uptime_s < self._samples[-1].uptime_s:
             self._samples.clear()
         self._samples.append(_Sample(status.uptime_s, status.loss, status.bytes_sent, status.bytes_received))
         recent = list(self._samples)[-SPEED_SAMPLES - 1 :]
         sent, received = _speed(recent[0], recent[-1])
-        return Moment(
+        return TopSnapshot(
             members=members_by_state(status),
             bytes_sent_per_s=sent,
             bytes_received_per_s=received,
@@ -115,9 +115,9 @@ def curve(values: Sequence[float], cells: int, *, low: float | None = None) -> s
     return "".join(BARS[round((mean - low) / span * (len(BARS) - 1)) if span else 0] for mean in means)
 
 
-def snapshot_line(moment: Moment) -> str:
+def snapshot_line(snapshot: TopSnapshot) -> str:
     """Return one line of plain text, for output that is not a terminal."""
-    status = moment.status
+    status = snapshot.status
     problem = f"  ! {one_line(status.problem)}" if status.problem else ""
     if status.doing:
         return f"{duration(status.uptime_s):>6}  {status.phase}: {one_line(status.doing)}{problem}"
@@ -125,14 +125,16 @@ def snapshot_line(moment: Moment) -> str:
         problem = f"  {len(status.waiting.ready)} of {status.waiting.wanted} members ready{problem}"
     return (
         f"{duration(status.uptime_s):>6}  {status.phase:<9} {progress_text(status)}"
-        f"  {_speed_text(moment)}  {members_text(status)}{problem}"
+        f"  {_speed_text(snapshot)}  {members_text(status)}{problem}"
     )
 
 
-def screen(moment: Moment, history: History, *, width: int, height: int, remark: str = "") -> RenderableType:
+def screen(
+    snapshot: TopSnapshot, history: TopHistory, *, width: int, height: int, remark: str = ""
+) -> RenderableType:
     """Render the whole screen. A ``remark`` explains why the data is stale, and dims everything else."""
-    status = moment.status
-    curves = {"train": _loss_curve(history, width), "net": _speed_curves(moment, history)}
+    status = snapshot.status
+    curves = {"train": _loss_curve(history, width), "net": _speed_curves(snapshot, history)}
     lines = []
     for label, text in status_lines(status):
         lines.append(labelled(label, text))
@@ -165,7 +167,7 @@ def _truncate(line: Text) -> Text:
     return line
 
 
-def _loss_curve(history: History, width: int) -> str:
+def _loss_curve(history: TopHistory, width: int) -> str:
     losses = history.losses()
     if len(losses) < 2:
         return ""
@@ -174,7 +176,7 @@ def _loss_curve(history: History, width: int) -> str:
     return f"[cyan]{curve(losses, cells)}[/]  {span} in {duration(history.seconds())}"
 
 
-def _speed_curves(moment: Moment, history: History) -> str:
+def _speed_curves(moment: TopSnapshot, history: TopHistory) -> str:
     sent, received = (curve(values, SPEED_CELLS, low=0.0) for values in history.speeds(SPEED_CELLS))
     return (
         f"[magenta]{sent}[/] {format_bytes(moment.bytes_sent_per_s)}/s up"
@@ -182,5 +184,5 @@ def _speed_curves(moment: Moment, history: History) -> str:
     )
 
 
-def _speed_text(moment: Moment) -> str:
+def _speed_text(moment: TopSnapshot) -> str:
     return f"{format_bytes(moment.bytes_sent_per_s)}/s up  {format_bytes(moment.bytes_received_per_s)}/s down"

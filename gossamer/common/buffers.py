@@ -27,7 +27,7 @@ _stale: dict[int, list[mmap.mmap]] = {}
 """Free buffers, by size, that were not used since that call."""
 
 
-def buffer_of(size: int) -> memoryview:
+def allocate_buffer(size: int) -> memoryview:
     """Return an uninitialized writable buffer, page-aligned if ``size`` is at least ``REUSED_BYTES_MIN``."""
     if size < REUSED_BYTES_MIN:
         return memoryview(bytearray(size))
@@ -37,7 +37,7 @@ def buffer_of(size: int) -> memoryview:
     return array.data
 
 
-def let_go() -> None:
+def release_unused() -> None:
     """Return to the operating system every buffer that has not been used since the last call."""
     global _idle, _stale
     _idle, _stale = defaultdict(list), _idle

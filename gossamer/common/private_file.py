@@ -25,7 +25,7 @@ def create_private(path: Path, data: bytes) -> None:
         raise
 
 
-def cure_for_refusal(folder: Path) -> str:
+def permission_fix(folder: Path) -> str:
     """Return the fix to suggest when this user has no permission to open ``folder`` or its contents."""
     owner = _owner_of(folder)
     if owner is None:
@@ -62,7 +62,7 @@ def read_private(path: Path, error_type: type[GossamerError], *, use: str, risk:
         raise error_type(
             f"cannot read {path}: {error.strerror}",
             why=use,
-            fix=cure_for_refusal(path.parent),
+            fix=permission_fix(path.parent),
         ) from error
     if mode & 0o077:
         raise error_type(

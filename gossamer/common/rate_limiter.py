@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 
-class Pacer:
+class RateLimiter:
     """Schedules transfers so that their combined rate stays below ``bytes_per_s_max``.
 
     A transfer may start once all earlier ones would have finished at exactly that rate. A caller that is at
@@ -18,7 +18,7 @@ class Pacer:
         self._late_s_max = late_s_max
         self._free_s = 0.0
 
-    def worth(self, seconds: float) -> int:
+    def bytes_in(self, seconds: float) -> int:
         """Return how many bytes the rate allows in ``seconds``."""
         return int(seconds / self._seconds_per_byte)
 
@@ -26,13 +26,13 @@ class Pacer:
         """Return the seconds until the next transfer may start, or 0 if it may start now."""
         return max(0.0, self._free_s - trio.current_time())
 
-    def spend(self, size: int) -> float:
+    def reserve(self, size: int) -> float:
         """Reserve a slot for ``size`` bytes and return its start time on trio's clock."""
         now_s = trio.current_time()
         begin_s = self._free_s if now_s - self._free_s <= self._late_s_max else now_s
         self._free_s = begin_s + size * self._seconds_per_byte
         return begin_s
 
-    async def wait_to_spend(self, size: int) -> None:
+    async def acquire(self, size: int) -> None:
         """Reserve a slot for ``size`` bytes and wait until it starts."""
-        await trio.sleep_until(self.spend(size))
+        await trio.sleep_until(self.reserve(size))

@@ -45,7 +45,7 @@ class UnreadableText(ValueError):
         self.fix = fix
 
 
-def likeliest_encoding(head: bytes) -> str:
+def detect_encoding(head: bytes) -> str:
     """Guess the encoding of a text file from its first bytes."""
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if head.startswith(mark):
@@ -54,9 +54,9 @@ def likeliest_encoding(head: bytes) -> str:
     return _WIDE.get(zeros, "utf-8")
 
 
-def text_of(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode ``data`` and normalize its line endings. Raises UnreadableText."""
-    encoding = likeliest_encoding(data[:4096])
+    encoding = detect_encoding(data[:4096])
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -69,10 +69,10 @@ def text_of(data: bytes) -> str:
     return _normalize_newlines(text)
 
 
-def lines_of(data: bytes) -> list[str]:
+def decode_lines(data: bytes) -> list[str]:
     """Decode ``data`` into lines, replacing invalid bytes."""
     return (
-        _normalize_newlines(data.decode(likeliest_encoding(data[:4096]), "replace"))
+        _normalize_newlines(data.decode(detect_encoding(data[:4096]), "replace"))
         .removesuffix("\n")
         .split("\n")
     )

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from gossamer.common.buffers import Data
-from gossamer.gossip.blobs.manifests import Source, data_of
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.blobs.manifests import BlobSource, data_of
+from gossamer.gossip.messages import BlobRef
 
 VOLATILE_SHARE = 0.5
 """The default share of the cache that volatile blobs may use. Beyond it, they are written to disk."""
@@ -17,60 +17,60 @@ operating system's page cache usually holds their files.
 """
 
 
-class ShardMemory:
+class BlobCache:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.volatile_bytes_max = int(bytes_max * VOLATILE_SHARE)
-        self._copies: OrderedDict[ShardRef, Data] = OrderedDict()
+        self._copies: OrderedDict[BlobRef, Data] = OrderedDict()
         """Copies of blobs on disk, least recently used first."""
-        self._volatile: dict[ShardRef, Source] = {}
+        self._volatile: dict[BlobRef, BlobSource] = {}
         self._bytes_copied = 0
-        self.bytes_taken = 0
+        self.volatile_bytes = 0
 
     @property
     def bytes_held(self) -> int:
-        return self._bytes_copied + self.bytes_taken
+        return self._bytes_copied + self.volatile_bytes
 
-    def take(self, ref: ShardRef, data: Source) -> bool:
+    def hold_volatile(self, ref: BlobRef, data: BlobSource) -> bool:
         """Hold a blob that is not on disk. Return False if it does not fit."""
-        if self.bytes_taken + ref.size > self.volatile_bytes_max:
+        if self.volatile_bytes + ref.size > self.volatile_bytes_max:
             return False
         self._volatile[ref] = data
-        self.bytes_taken += ref.size
+        self.volatile_bytes += ref.size
         return True
 
-    def is_only_place_of(self, ref: ShardRef) -> bool:
+    def is_volatile(self, ref: BlobRef) -> bool:
         return ref in self._volatile
 
-    def leave_to_disk(self, ref: ShardRef) -> bool:
+    def release_volatile(self, ref: BlobRef) -> bool:
         """Stop holding a volatile blob. Return whether it was held."""
         if self._volatile.pop(ref, None) is None:
             return False
-        self.bytes_taken -= ref.size
+        self.volatile_bytes -= ref.size
         return True
 
-    def keep_copy(self, ref: ShardRef, data: Data) -> None:
+    def cache_copy(self, ref: BlobRef, data: Data) -> None:
         """Cache a blob that is on disk unless it is too large, evicting the least recently used copies."""
         if ref not in self._copies and ref not in self._volatile and ref.size <= self._bytes_max * COPY_SHARE:
             self._copies[ref] = data
             self._bytes_copied += ref.size
-        capacity = max(self._bytes_max - self.bytes_taken, self._bytes_max * COPY_SHARE)
+        capacity = max(self._bytes_max - self.volatile_bytes, self._bytes_max * COPY_SHARE)
         while self._bytes_copied > capacity:
             oldest, _ = self._copies.popitem(last=False)
             self._bytes_copied -= oldest.size
 
-    def get(self, ref: ShardRef) -> Data | None:
+    def get(self, ref: BlobRef) -> Data | None:
         """Return a blob if it is in memory, and mark it as recently used."""
         if ref in self._copies:
             self._copies.move_to_end(ref)
-        return self.at_hand(ref)
+        return self.peek(ref)
 
-    def at_hand(self, ref: ShardRef) -> Data | None:
+    def peek(self, ref: BlobRef) -> Data | None:
         """Return a blob if it is in memory, without marking it as used."""
         return data_of(self._volatile[ref]) if ref in self._volatile else self._copies.get(ref)
 
-    def drop(self, ref: ShardRef) -> bool:
+    def drop(self, ref: BlobRef) -> bool:
         """Remove a blob from memory. Return whether it was volatile."""
         if self._copies.pop(ref, None) is not None:
             self._bytes_copied -= ref.size
-        return self.leave_to_disk(ref)
+        return self.release_volatile(ref)

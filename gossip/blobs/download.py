@@ -12,11 +12,11 @@ from functools import cached_property
 import trio
 from blake3 import blake3
 
-from gossamer.common.buffers import Data, buffer_of
+from gossamer.common.buffers import Data, allocate_buffer
 from gossamer.gossip.blobs.manifests import chunk_count, ref_of
-from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
-from gossamer.gossip.blobs.partial_downloads import Beginning, BegunChunk, KeptChunks
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
+from gossamer.gossip.blobs.partial_downloads import PartialChunk, PartialDownload, PartialDownloadCache
+from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
 
@@ -29,85 +29,85 @@ class HolderFailed(Exception):
         self.detail = detail
 
 
-class Job:
+class BlobDownload:
     """A blob being fetched: its verified chunks, the chunks not yet requested, and the holders not yet tried."""
 
-    def __init__(self, ref: ShardRef, holders: list[PeerId]) -> None:
+    def __init__(self, ref: BlobRef, holders: list[PeerId]) -> None:
         self.ref = ref
         self.holders = holders
-        self.contested = len(holders) > 1
+        self.has_multiple_holders = len(holders) > 1
         self.chunks: list[Data] = [b""] * chunk_count(ref)
         self.hashes: list[bytes] | None = None
-        self.unasked = deque(range(len(self.chunks)))
+        self.unrequested = deque(range(len(self.chunks)))
         self.missing = len(self.chunks)
-        self.givers: set[PeerId] = set()
+        self.senders: set[PeerId] = set()
         self.failures: list[str] = []
-        self.pulls = 0
-        self._partial_chunks: dict[int, BegunChunk] = {}
+        self.active_holders = 0
+        self._partial_chunks: dict[int, PartialChunk] = {}
         self._requeued = trio.Event()
 
     @cached_property
-    def memory(self) -> memoryview:
+    def buffer(self) -> memoryview:
         """The buffer for the whole blob, allocated on first use."""
-        return buffer_of(self.ref.size)
+        return allocate_buffer(self.ref.size)
 
-    def place_of(self, index: int, count: int = 1) -> memoryview:
+    def chunk_buffer(self, index: int, count: int = 1) -> memoryview:
         """Return the buffer for ``count`` chunks from ``index``. Each is valid only after ``accept_chunk``."""
-        return self.memory[index * CHUNK_BYTES : (index + count) * CHUNK_BYTES]
+        return self.buffer[index * CHUNK_BYTES : (index + count) * CHUNK_BYTES]
 
-    def go_on_from(self, saved: Beginning) -> None:
+    def resume_from(self, saved: PartialDownload) -> None:
         """Restore the chunks of an earlier fetch, with the manifest that they were verified against."""
-        self.hashes, self._partial_chunks = saved.hashes, dict(saved.begun)
+        self.hashes, self._partial_chunks = saved.hashes, dict(saved.partial_chunks)
         for index, chunk in enumerate(saved.chunks):
             if chunk:
-                self.chunks[index] = buffer = self.place_of(index)
+                self.chunks[index] = buffer = self.chunk_buffer(index)
                 buffer[:] = chunk
-        self.unasked = deque(index for index, chunk in enumerate(self.chunks) if not chunk)
-        self.missing = len(self.unasked)
+        self.unrequested = deque(index for index, chunk in enumerate(self.chunks) if not chunk)
+        self.missing = len(self.unrequested)
 
-    def leave_to(self, cache: KeptChunks) -> None:
+    def save_to(self, cache: PartialDownloadCache) -> None:
         """Save an unfinished download for the next fetch, if any of it is usable."""
         if self.missing and (self._partial_chunks or (self.hashes is not None and self.received)):
             # Copy the chunks: views would keep the whole buffer alive, which the cache does not count.
-            cache.keep(self.ref, self.hashes, list(map(bytes, self.chunks)), self._partial_chunks)
+            cache.put(self.ref, self.hashes, list(map(bytes, self.chunks)), self._partial_chunks)
 
     @property
     def received(self) -> int:
         """The number of verified bytes received."""
         return sum(map(len, self.chunks))
 
-    def hand_back(self, chunks: Sequence[int]) -> None:
+    def requeue(self, chunks: Sequence[int]) -> None:
         """Requeue the outstanding chunks of a failed holder, so that other holders are asked for them."""
-        self.unasked.extendleft(reversed(chunks))
+        self.unrequested.extendleft(reversed(chunks))
         self._requeued.set()
         self._requeued = trio.Event()
 
-    async def wait_handed_back(self) -> None:
+    async def wait_requeued(self) -> None:
         await self._requeued.wait()
 
-    def begun(self, index: int, sender: PeerId) -> bytearray:
+    def partial_chunk(self, index: int, sender: PeerId) -> bytearray:
         """Return the bytes that ``sender`` has sent of a chunk so far. Bytes from another peer are discarded."""
         partial = self._partial_chunks.get(index)
-        if partial is None or partial.giver != sender:
-            partial = self._partial_chunks[index] = BegunChunk(sender, bytearray())
+        if partial is None or partial.sender != sender:
+            partial = self._partial_chunks[index] = PartialChunk(sender, bytearray())
         return partial.data
 
-    def accept_outline(self, outline: Outline) -> None:
+    def accept_manifest(self, manifest: Manifest) -> None:
         """Accept a manifest if it hashes to the blob's root. Raises HolderFailed otherwise."""
-        if ref_of(outline) != self.ref or len(outline.chunks) != chunk_count(self.ref):
+        if ref_of(manifest) != self.ref or len(manifest.chunks) != chunk_count(self.ref):
             raise HolderFailed("hash", "an outline that does not match the shard's root")
-        self.hashes = outline.chunks
+        self.hashes = manifest.chunks
 
     def accept_chunk(self, index: int, sender: PeerId) -> None:
         """Accept the chunk that ``sender`` has written to its buffer. Raises HolderFailed if the hash differs."""
         self._partial_chunks.pop(index, None)
-        chunk = self.place_of(index)
+        chunk = self.chunk_buffer(index)
         digest = blake3(chunk).digest()
         if self.hashes is None:
             # The manifest of a single-chunk blob is computed from the chunk instead of being fetched.
-            self.accept_outline(Outline(size=self.ref.size, chunks=[digest]))
+            self.accept_manifest(Manifest(size=self.ref.size, chunks=[digest]))
         elif self.hashes[index] != digest:
             raise HolderFailed("hash", f"chunk {index} does not match its hash")
         self.chunks[index] = chunk
         self.missing -= 1
-        self.givers.add(sender)
+        self.senders.add(sender)

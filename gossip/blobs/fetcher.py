@@ -27,41 +27,41 @@ from gossamer.common.errors import (
 )
 from gossamer.common.idle_timeout import renew
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.download import HolderFailed, Job
-from gossamer.gossip.blobs.manifests import Shard, chunk_count, chunk_size
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.download import BlobDownload, HolderFailed
+from gossamer.gossip.blobs.manifests import Blob, chunk_count, chunk_size
 from gossamer.gossip.blobs.messages import (
+    BLOB_PROTOCOL,
     CHUNK_BYTES,
-    OUTLINE_BYTES_MAX,
+    COALESCED_CHUNKS_MAX,
+    MANIFEST_BYTES_MAX,
     REQUEST_BYTES_MAX,
-    RUN_CHUNKS_MAX,
-    SHARD_PROTOCOL,
     ChunkFollows,
     ChunksFollow,
+    Manifest,
     NotHeld,
-    Outline,
     WantChunk,
-    WantOutline,
+    WantManifest,
 )
-from gossamer.gossip.blobs.partial_downloads import KeptChunks
-from gossamer.gossip.blobs.ranges import PartPull, PartSource
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.partial_downloads import PartialDownloadCache
+from gossamer.gossip.blobs.ranges import RangeFetch, RangeSource
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.streams.frames import frame_of, receive_message, send_frame, send_message
+from gossamer.p2p.streams.frames import encode_frame, receive_message, send_frame, send_message
 from gossamer.p2p.transport import PeerId, Transport
 
 HOLDERS_AT_ONCE_MAX = 4
 """The number of holders that one fetch uses in parallel. The others are fallbacks."""
 SPARE_HOLDER_S = 0.5
 """The delay before each additional holder is tried when there are more holders than chunks."""
-GIVEN_KEPT = 64
+RECENT_BLOBS_MAX = 64
 """The number of recent blobs whose senders are remembered. It exceeds the number of partitions in a merge."""
-ASKED_AHEAD_S = 0.25
+REQUEST_AHEAD_S = 0.25
 """Under a rate limit, a chunk is requested this long before it is due, to hide the round trip."""
-PACED_PIECE_BYTES, PACED_PIECE_S = 64 << 10, 0.02
+PACED_WRITE_BYTES, PACED_WRITE_S = 64 << 10, 0.02
 """A rate-limited write has the larger of these two sizes, because timers fire late on a machine that is training."""
-SIGNS_MAX = 256
+KEEP_ALIVE_BYTES_MAX = 256
 """The most keep-alive bytes that a server sends of a queued chunk. More bytes mean that its upload has started."""
 
 
@@ -69,7 +69,7 @@ class FetchFailed(GossamerError):
     """No holder delivered the whole blob in time. ``why`` lists the failure of each holder."""
 
 
-class ShardFetcher:
+class BlobFetcher:
     """Fetches blobs by content address. At most ``limits.fetches_max`` fetches run at once; the rest are queued.
 
     ``reach(peer)`` must connect to the peer if necessary, or raise PeerUnreachable.
@@ -79,43 +79,43 @@ class ShardFetcher:
         self,
         *,
         transport: Transport,
-        ledger: PeerLedger,
+        reputation: PeerReputation,
         limits: Limits,
         rng: random.Random,
         reach: Callable[[PeerId], Awaitable[None]],
     ) -> None:
         self.transport = transport
-        self.ledger = ledger
+        self.reputation = reputation
         self.limits = limits
         self.reach = reach
         self._rng = rng
         self._slots = trio.CapacityLimiter(limits.fetches_max)
-        self.bytes_pulled: Counter[PeerId] = Counter()
+        self.bytes_fetched: Counter[PeerId] = Counter()
         """Verified bytes received since startup, by holder."""
         self._open_streams: Counter[PeerId] = Counter()
-        self._downloads: list[Job] = []
-        self.kept = KeptChunks(limits)
-        self._sources: WeakValueDictionary[PeerId, PartSource] = WeakValueDictionary()
-        self._recent_senders: deque[tuple[ShardRef, set[PeerId]]] = deque(maxlen=GIVEN_KEPT)
+        self._downloads: list[BlobDownload] = []
+        self.partial_downloads = PartialDownloadCache(limits)
+        self._sources: WeakValueDictionary[PeerId, RangeSource] = WeakValueDictionary()
+        self._recent_senders: deque[tuple[BlobRef, set[PeerId]]] = deque(maxlen=RECENT_BLOBS_MAX)
 
-    def progress_of(self, ref: ShardRef) -> tuple[int, set[PeerId]]:
+    def progress_of(self, ref: BlobRef) -> tuple[int, set[PeerId]]:
         """Return the verified bytes of an unfinished blob, and the peers that have recently sent chunks of it."""
         downloads = [download for download in self._downloads if download.ref == ref]
         recent = [senders for done, senders in self._recent_senders if done == ref]
         return max(
-            (download.received for download in downloads), default=self.kept.size_of(ref)
-        ), set().union(*recent, *(download.givers for download in downloads))
+            (download.received for download in downloads), default=self.partial_downloads.size_of(ref)
+        ), set().union(*recent, *(download.senders for download in downloads))
 
     async def fetch(
-        self, ref: ShardRef, holders: Sequence[PeerId], *, timeout_s: float, pacer: Pacer | None = None
+        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, pacer: RateLimiter | None = None
     ) -> bytes:
         """Like ``fetch_blob``, but return a copy of the bytes."""
-        shard = await self.fetch_shard(ref, holders, timeout_s=timeout_s, pacer=pacer)
-        return bytes(shard.data)
+        blob = await self.fetch_blob(ref, holders, timeout_s=timeout_s, pacer=pacer)
+        return bytes(blob.data)
 
-    async def fetch_shard(
-        self, ref: ShardRef, holders: Sequence[PeerId], *, timeout_s: float, pacer: Pacer | None = None
-    ) -> Shard:
+    async def fetch_blob(
+        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, pacer: RateLimiter | None = None
+    ) -> Blob:
         """Fetch and verify a blob from as many of ``holders`` as necessary.
 
         If a holder fails, its verified chunks are kept and the rest are requested from others. If this call
@@ -124,11 +124,11 @@ class ShardFetcher:
         """
         if ref.size > self.limits.shard_bytes_max:
             raise FetchFailed(f"a shard of {ref.size} bytes, the limit is {self.limits.shard_bytes_max}")
-        usable = [peer for peer in holders if not self.ledger.shuns(peer)]
+        usable = [peer for peer in holders if not self.reputation.is_blocked(peer)]
         self._rng.shuffle(usable)
-        download = Job(ref, usable)
-        if (saved := self.kept.take(ref)) is not None:
-            download.go_on_from(saved)
+        download = BlobDownload(ref, usable)
+        if (saved := self.partial_downloads.take(ref)) is not None:
+            download.resume_from(saved)
         self._downloads.append(download)
         try:
             with trio.move_on_after(timeout_s) as deadline:
@@ -138,11 +138,11 @@ class ShardFetcher:
                         nursery.start_soon(self._run_worker, download, pacer, nursery, spare)
         finally:
             self._downloads.remove(download)
-            self._recent_senders.append((ref, download.givers))
-            download.leave_to(self.kept)
+            self._recent_senders.append((ref, download.senders))
+            download.save_to(self.partial_downloads)
         if not download.missing:
             assert download.hashes is not None, "a chunk is only accepted with a manifest"
-            return Shard(download.memory, Outline(size=ref.size, chunks=download.hashes), ref)
+            return Blob(download.buffer, Manifest(size=ref.size, chunks=download.hashes), ref)
         if deadline.cancelled_caught:
             download.failures.append(f"not done after {timeout_s:g} s")
         raise FetchFailed(
@@ -152,7 +152,7 @@ class ShardFetcher:
         )
 
     async def _run_worker(
-        self, download: Job, pacer: Pacer | None, nursery: trio.Nursery, spare: int
+        self, download: BlobDownload, pacer: RateLimiter | None, nursery: trio.Nursery, spare: int
     ) -> None:
         """Fetch from one holder after another until the blob is complete or no holder is left.
 
@@ -161,47 +161,49 @@ class ShardFetcher:
         """
         if spare:
             await trio.sleep(spare * SPARE_HOLDER_S)
-            while not download.unasked:
-                await download.wait_handed_back()
+            while not download.unrequested:
+                await download.wait_requeued()
         while download.holders and download.missing:
             # Choose the least busy holder, so that concurrent fetches are spread over all holders.
             peer = min(download.holders, key=self._open_streams.__getitem__)
             download.holders.remove(peer)
             self._open_streams[peer] += 1
-            download.pulls += 1
+            download.active_holders += 1
             try:
                 await _HolderStream(self, download, peer, pacer).run()
             except HolderFailed as failure:
-                self.ledger.note(peer, failure.reason, failure.detail)
+                self.reputation.penalize(peer, failure.reason, failure.detail)
                 download.failures.append(f"{peer}: {failure}")
             except TransportError as error:
                 download.failures.append(f"{peer}: {error.what}")
             finally:
-                download.pulls -= 1
+                download.active_holders -= 1
                 self._open_streams[peer] -= 1
                 self._open_streams = +self._open_streams  # Drops the zero counts.
         if not download.missing and len(nursery.child_tasks) > 1:
             nursery.cancel_scope.cancel()
 
-    def part_source(self, peer: PeerId) -> PartSource:
+    def range_source(self, peer: PeerId) -> RangeSource:
         """Return the range source for ``peer``, which all fetches from that peer share."""
         source = self._sources.get(peer)
         if source is None:
-            source = self._sources[peer] = PartSource(
-                peer, self.transport, self.limits, reach=self.reach, count=self.count_pulled
+            source = self._sources[peer] = RangeSource(
+                peer, self.transport, self.limits, reach=self.reach, count=self.count_fetched
             )
         return source
 
-    def count_pulled(self, peer: PeerId, size: int) -> None:
-        self.bytes_pulled[peer] += size
-        if len(self.bytes_pulled) > self.limits.address_book_max:
-            del self.bytes_pulled[min(self.bytes_pulled, key=self.bytes_pulled.__getitem__)]
+    def count_fetched(self, peer: PeerId, size: int) -> None:
+        self.bytes_fetched[peer] += size
+        if len(self.bytes_fetched) > self.limits.address_book_max:
+            del self.bytes_fetched[min(self.bytes_fetched, key=self.bytes_fetched.__getitem__)]
 
 
 class _HolderStream:
     """A pipelined stream to one holder. Replies arrive in the order of the requests."""
 
-    def __init__(self, fetcher: ShardFetcher, download: Job, peer: PeerId, pacer: Pacer | None) -> None:
+    def __init__(
+        self, fetcher: BlobFetcher, download: BlobDownload, peer: PeerId, pacer: RateLimiter | None
+    ) -> None:
         self._fetcher = fetcher
         self._limits = fetcher.limits
         self._download = download
@@ -213,13 +215,13 @@ class _HolderStream:
         """Fetch until the blob is complete. On HolderFailed or TransportError, requeue the outstanding chunks."""
         fetcher, download, peer = self._fetcher, self._download, self._peer
         await fetcher.reach(peer)
-        if await fetcher.transport.portion(peer) is not None:
+        if await fetcher.transport.request_size(peer) is not None:
             # If the holder does not support range requests, fall back to whole chunks.
             with contextlib.suppress(ProtocolUnsupported):
-                await PartPull(fetcher.part_source(peer), download, self._pacer).run()
+                await RangeFetch(fetcher.range_source(peer), download, self._pacer).run()
             if not download.missing:
                 return
-        stream = await self._fetcher.transport.open_stream(self._peer, SHARD_PROTOCOL)
+        stream = await self._fetcher.transport.open_stream(self._peer, BLOB_PROTOCOL)
         try:
             with contextlib.closing(stream):
                 await self._pull(stream)
@@ -230,33 +232,33 @@ class _HolderStream:
                 raise StreamBroken(f"no answer: {error}") from error
             raise HolderFailed("broken", str(error)) from error
         finally:
-            self._download.hand_back(self._outstanding)
+            self._download.requeue(self._outstanding)
 
     async def _pull(self, stream: FlowStream) -> None:
         download = self._download
-        if download.contested:
+        if download.has_multiple_holders:
             # Wait for the holder to answer before assigning it chunks, so that a silent one blocks no others.
             await stream.wait_agreed()
         manifest_pending = download.hashes is None and chunk_count(download.ref) > 1
         if manifest_pending:
-            await send_message(stream, WantOutline(shard=download.ref))
+            await send_message(stream, WantManifest(blob=download.ref))
         while download.missing:
             await self._request_chunks(stream)
             await stream.wait_agreed()  # The chunk deadlines start at the holder's first answer.
             if manifest_pending:
-                download.accept_outline(await self._receive_outline(stream))
+                download.accept_manifest(await self._receive_manifest(stream))
                 manifest_pending = False
             elif self._outstanding:
                 await self._receive_outstanding(stream)
-            elif download.unasked and self._pacer is not None:
+            elif download.unrequested and self._pacer is not None:
                 await trio.sleep(max(0.0, self._pacer.delay_s() - _ahead_s(self._pacer)))
             else:
-                await download.wait_handed_back()
+                await download.wait_requeued()
 
     async def _request_chunks(self, stream: FlowStream) -> None:
         """Keep the pipeline full, sending several requests at once if the flow-control window is large enough."""
         download, pacer = self._download, self._pacer
-        stream.expect_much()
+        stream.expect_bulk()
         in_flight_min, window_chunks = (
             self._limits.chunks_in_flight_per_peer,
             stream.window_bytes // CHUNK_BYTES,
@@ -266,20 +268,20 @@ class _HolderStream:
         if pacer is not None and pacer.delay_s() > _ahead_s(pacer):
             return
         requests = []
-        while download.unasked and len(self._outstanding) < max(in_flight_min, window_chunks - 1):
+        while download.unrequested and len(self._outstanding) < max(in_flight_min, window_chunks - 1):
             if pacer is not None:
-                if pacer.delay_s() > ASKED_AHEAD_S:
+                if pacer.delay_s() > REQUEST_AHEAD_S:
                     break
-                pacer.spend(chunk_size(download.ref, download.unasked[0]))
-            self._outstanding.append(download.unasked.popleft())
-            requests.append(frame_of(WantChunk(shard=download.ref, index=self._outstanding[-1])))
+                pacer.reserve(chunk_size(download.ref, download.unrequested[0]))
+            self._outstanding.append(download.unrequested.popleft())
+            requests.append(encode_frame(WantChunk(blob=download.ref, index=self._outstanding[-1])))
         if requests:
             await send_frame(stream, b"".join(requests))
 
-    async def _receive_outline(self, stream: FlowStream) -> Outline:
+    async def _receive_manifest(self, stream: FlowStream) -> Manifest:
         with trio.move_on_after(self._limits.chunk_stall_s):
-            reply = await receive_message(stream, Outline | NotHeld, bytes_max=OUTLINE_BYTES_MAX)
-            if isinstance(reply, Outline):
+            reply = await receive_message(stream, Manifest | NotHeld, bytes_max=MANIFEST_BYTES_MAX)
+            if isinstance(reply, Manifest):
                 return reply
             self._raise_refusal(reply)
         raise HolderFailed("stall", "no outline in time")
@@ -292,7 +294,7 @@ class _HolderStream:
                 for index in range(first, first + await self._receive_next(stream, deadline)):
                     self._download.accept_chunk(index, self._peer)
                     self._outstanding.popleft()
-                    self._fetcher.count_pulled(self._peer, chunk_size(self._download.ref, index))
+                    self._fetcher.count_fetched(self._peer, chunk_size(self._download.ref, index))
                 await self._request_chunks(stream)
         if deadline.cancelled_caught:
             raise HolderFailed("stall", f"chunk {first} came too slowly")
@@ -308,13 +310,13 @@ class _HolderStream:
         waiting = True
         renew(deadline, self._limits.chunk_stall_s, latest_s=latest_s)
         chunks = await self._receive_header(stream)
-        buffer = self._download.place_of(self._outstanding[0], chunks)
+        buffer = self._download.chunk_buffer(self._outstanding[0], chunks)
         while filled < len(buffer):
             renew(deadline, self._limits.chunk_stall_s, latest_s=latest_s)
             if not (count := await stream.receive_into(buffer[filled:])):
                 raise StreamBroken(f"the stream ended {len(buffer) - filled} bytes early")
             filled += count
-            if waiting and filled > SIGNS_MAX:
+            if waiting and filled > KEEP_ALIVE_BYTES_MAX:
                 waiting = False
                 latest_s = trio.current_time() + self._limits.chunk_timeout_s
             elif waiting and trio.current_time() - due_s > self._limits.chunk_timeout_s:
@@ -339,7 +341,7 @@ class _HolderStream:
 
     def _switch_holder_if_possible(self) -> None:
         """Leave a busy holder without penalizing it, unless it is the only holder."""
-        if self._download.holders or self._download.pulls > 1:
+        if self._download.holders or self._download.active_holders > 1:
             raise PeerUnreachable("the holder is busy serving other peers")
 
     def _raise_refusal(self, reply: NotHeld | None) -> NoReturn:
@@ -348,7 +350,7 @@ class _HolderStream:
         raise HolderFailed("not-held", "does not hold the shard")
 
 
-def _ahead_s(pacer: Pacer) -> float:
+def _ahead_s(pacer: RateLimiter) -> float:
     """Return how early to request a chunk. A high rate limit shortens this, so that requests are batched."""
-    is_high = pacer.worth(ASKED_AHEAD_S / 2) >= RUN_CHUNKS_MAX * CHUNK_BYTES
-    return ASKED_AHEAD_S / 2 if is_high else ASKED_AHEAD_S
+    is_high = pacer.bytes_in(REQUEST_AHEAD_S / 2) >= COALESCED_CHUNKS_MAX * CHUNK_BYTES
+    return REQUEST_AHEAD_S / 2 if is_high else REQUEST_AHEAD_S

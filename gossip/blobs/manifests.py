@@ -11,48 +11,48 @@ from blake3 import blake3
 from gossamer.common.buffers import Data
 from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
+from gossamer.gossip.messages import BlobRef
 
 FOLDER = "shards"
 
-Source = Data | Callable[[], Data]
+BlobSource = Data | Callable[[], Data]
 """The bytes of a blob, or a function that computes them on demand."""
 
 
-class ShardMissing(GossamerError):
+class BlobMissing(GossamerError):
     """The blob is not in the store, or its file is damaged."""
 
 
-def data_of(source: Source) -> Data:
+def data_of(source: BlobSource) -> Data:
     return source() if callable(source) else source
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Shard:
+class Blob:
     """Bytes together with their manifest and content address."""
 
-    source: Source
+    source: BlobSource
     """May be a view of a tensor's memory, which must then not be modified."""
-    outline: Outline
-    ref: ShardRef
+    manifest: Manifest
+    ref: BlobRef
 
     @property
     def data(self) -> Data:
         return data_of(self.source)
 
     @classmethod
-    def of(cls, data: Data) -> Shard:
+    def of(cls, data: Data) -> Blob:
         """Hash ``data`` synchronously. This takes about 0.5 ms per chunk, so hash large blobs off the event loop."""
         view = memoryview(data)
         hashes = [
             blake3(view[start : start + CHUNK_BYTES]).digest() for start in range(0, len(view), CHUNK_BYTES)
         ]
-        outline = Outline(size=len(view), chunks=hashes)
-        return cls(data, outline, ref_of(outline))
+        manifest = Manifest(size=len(view), chunks=hashes)
+        return cls(data, manifest, ref_of(manifest))
 
 
-class Outliner:
+class ManifestBuilder:
     """Hashes a blob of ``size`` bytes incrementally from parts that arrive in any order."""
 
     def __init__(self, size: int) -> None:
@@ -80,13 +80,13 @@ class Outliner:
             self._next_offsets[index] += len(part)
             part = self._out_of_order.pop(self._next_offsets[index], b"")
 
-    def shard(self, source: Source) -> Shard:
+    def blob(self, source: BlobSource) -> Blob:
         """Return the blob after all bytes have been added. ``source`` must yield the same bytes."""
-        outline = Outline(size=self._size, chunks=[hasher.digest() for hasher in self._hashers])
-        return Shard(source, outline, ref_of(outline))
+        manifest = Manifest(size=self._size, chunks=[hasher.digest() for hasher in self._hashers])
+        return Blob(source, manifest, ref_of(manifest))
 
 
-async def outline_of(data: bytes) -> tuple[ShardRef, Outline]:
+async def manifest_of(data: bytes) -> tuple[BlobRef, Manifest]:
     """Return the address and manifest of ``data``, yielding to other tasks after each chunk (about 0.5 ms)."""
     hashes = []
     view = memoryview(data)
@@ -94,31 +94,31 @@ async def outline_of(data: bytes) -> tuple[ShardRef, Outline]:
         if start:
             await trio.lowlevel.checkpoint()
         hashes.append(blake3(view[start : start + CHUNK_BYTES]).digest())
-    outline = Outline(size=len(data), chunks=hashes)
-    return ref_of(outline), outline
+    manifest = Manifest(size=len(data), chunks=hashes)
+    return ref_of(manifest), manifest
 
 
-def ref_of(outline: Outline) -> ShardRef:
-    return ShardRef(root=blake3(encode(outline)).digest(), size=outline.size)
+def ref_of(manifest: Manifest) -> BlobRef:
+    return BlobRef(root=blake3(encode(manifest)).digest(), size=manifest.size)
 
 
-def chunk_count(ref: ShardRef) -> int:
+def chunk_count(ref: BlobRef) -> int:
     return -(-ref.size // CHUNK_BYTES)
 
 
-def chunk_size(ref: ShardRef, index: int) -> int:
+def chunk_size(ref: BlobRef, index: int) -> int:
     """Return the size of chunk ``index``, or a value of 0 or less if the blob has no such chunk."""
     return min(CHUNK_BYTES, ref.size - index * CHUNK_BYTES)
 
 
-def path_of(ref: ShardRef) -> str:
+def path_of(ref: BlobRef) -> str:
     return f"{FOLDER}/{ref.root.hex()}-{ref.size}"
 
 
-def ref_in(path: str) -> ShardRef | None:
+def ref_from_path(path: str) -> BlobRef | None:
     """Return the content address encoded in a file name, or None if the name is not that of a blob."""
     root, _, size = path.removeprefix(f"{FOLDER}/").partition("-")
     try:
-        return ShardRef(root=bytes.fromhex(root), size=int(size)) if len(root) == 64 else None
+        return BlobRef(root=bytes.fromhex(root), size=int(size)) if len(root) == 64 else None
     except ValueError:
         return None

@@ -4,68 +4,69 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import msgspec
 from msgspec import Meta
 
-from gossamer.gossip.messages import Count, Hash, Message, ShardRef
+from gossamer.gossip.messages import BlobRef, Count, GossipMessage, Hash
 from gossamer.p2p.transport import ProtocolName
 
-SHARD_PROTOCOL = ProtocolName("/gossamer/shard/1")
+BLOB_PROTOCOL = ProtocolName("/gossamer/shard/1")
 
-PARTS_PROTOCOL = ProtocolName("/gossamer/shard-part/1")
+RANGE_PROTOCOL = ProtocolName("/gossamer/shard-part/1")
 """Range requests, for relayed connections with a data limit. Nodes that do not support it send whole chunks."""
 
 REQUEST_BYTES_MAX = 1024
-OUTLINE_BYTES_MAX = 64 << 10
-PART_BYTES_MAX = 64 << 10
+MANIFEST_BYTES_MAX = 64 << 10
+RANGE_BYTES_MAX = 64 << 10
 
 CHUNK_BYTES = 1 << 20
 """Part of the format, not a tunable limit: another chunk size would change the roots of blobs."""
-RUN_CHUNKS_MAX = 4
+COALESCED_CHUNKS_MAX = 4
 
 
 # --- blobs: fetched by content address, in chunks ------------------------------------------------------------
 
 
-class WantOutline(Message, frozen=True):
+class WantManifest(GossipMessage, frozen=True, tag="WantOutline"):
     """Request the manifest of a blob."""
 
-    shard: ShardRef
+    blob: BlobRef = msgspec.field(name="shard")
 
 
-class Outline(Message, frozen=True):
+class Manifest(GossipMessage, frozen=True, tag="Outline"):
     """A blob's size and the BLAKE3 digest of each chunk. The manifest's own digest is the blob's root."""
 
     size: Annotated[int, Meta(ge=1, le=1 << 30)]
     chunks: Annotated[list[Hash], Meta(max_length=1024)]
 
 
-class WantChunk(Message, frozen=True):
+class WantChunk(GossipMessage, frozen=True):
     """Request one chunk. The reply is a ChunkFollows frame, followed by the raw bytes."""
 
-    shard: ShardRef
+    blob: BlobRef = msgspec.field(name="shard")
     index: Count
 
 
-class WantPart(Message, frozen=True):
+class WantRange(GossipMessage, frozen=True, tag="WantPart"):
     """Request up to ``size`` bytes of a chunk, starting at ``offset``. The reply has the same form as for a chunk."""
 
-    shard: ShardRef
+    blob: BlobRef = msgspec.field(name="shard")
     index: Count
     offset: Annotated[int, Meta(ge=0, le=(1 << 20) - 1)]
     size: Annotated[int, Meta(ge=1, le=1 << 16)]
 
 
-class ChunkFollows(Message, frozen=True):
+class ChunkFollows(GossipMessage, frozen=True):
     """``size`` raw bytes follow on the stream, outside any frame."""
 
     size: Annotated[int, Meta(ge=1, le=1 << 20)]
 
 
-class ChunksFollow(Message, frozen=True):
+class ChunksFollow(GossipMessage, frozen=True):
     """A single reply to ``count`` requests for consecutive chunks. Their raw bytes follow on the stream."""
 
-    count: Annotated[int, Meta(ge=2, le=RUN_CHUNKS_MAX)]
+    count: Annotated[int, Meta(ge=2, le=COALESCED_CHUNKS_MAX)]
 
 
-class NotHeld(Message, frozen=True):
+class NotHeld(GossipMessage, frozen=True):
     """This node does not hold the requested blob."""

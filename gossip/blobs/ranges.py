@@ -17,34 +17,34 @@ import trio
 from gossamer.common.errors import MalformedMessage, ProtocolUnsupported, StreamBroken, TransportError
 from gossamer.common.idle_timeout import renew
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.download import HolderFailed, Job
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.download import BlobDownload, HolderFailed
 from gossamer.gossip.blobs.manifests import chunk_count, chunk_size
 from gossamer.gossip.blobs.messages import (
-    OUTLINE_BYTES_MAX,
-    PART_BYTES_MAX,
-    PARTS_PROTOCOL,
+    MANIFEST_BYTES_MAX,
+    RANGE_BYTES_MAX,
+    RANGE_PROTOCOL,
     REQUEST_BYTES_MAX,
     ChunkFollows,
+    Manifest,
     NotHeld,
-    Outline,
-    WantOutline,
-    WantPart,
+    WantManifest,
+    WantRange,
 )
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerId, Transport
 
 TRIES_MAX = 4
 """The number of consecutive requests without progress after which a holder is abandoned."""
-AGAIN_S = 0.5
+RETRY_STEP_S = 0.5
 """The step of the linear backoff between failed requests."""
 
 T = TypeVar("T")
 
 
-class PartSource:
+class RangeSource:
     """Range requests to one holder. All fetches share one lock, so that together they stay within the relay's limit."""
 
     def __init__(
@@ -64,26 +64,26 @@ class PartSource:
         self._reach = reach
         self._lock = trio.Lock()
 
-    async def narrow(self) -> bool:
+    async def is_limited(self) -> bool:
         """Return whether the connection to the holder has a data limit. Raises PeerUnreachable."""
         await self._reach(self.peer)
-        return await self._transport.portion(self.peer) is not None
+        return await self._transport.request_size(self.peer) is not None
 
-    async def outline(self, want: WantOutline) -> Outline:
+    async def manifest(self, want: WantManifest) -> Manifest:
         """Fetch the manifest. Raises HolderFailed or TransportError."""
         async with self._lock:
             await self._reach(self.peer)
             async with self._request(want) as (stream, _):
-                reply = await receive_message(stream, Outline | NotHeld, bytes_max=OUTLINE_BYTES_MAX)
-                if isinstance(reply, Outline):
+                reply = await receive_message(stream, Manifest | NotHeld, bytes_max=MANIFEST_BYTES_MAX)
+                if isinstance(reply, Manifest):
                     return reply
                 raise _refusal(reply)
 
-    async def add_part(self, want: Callable[[int], WantPart], data: bytearray) -> None:
+    async def fetch_range(self, want: Callable[[int], WantRange], data: bytearray) -> None:
         """Send the request that ``want(bytes_max)`` builds, and append the bytes to ``data`` as they arrive."""
         async with self._lock:
             await self._reach(self.peer)
-            request = want(await self._transport.portion(self.peer) or PART_BYTES_MAX)
+            request = want(await self._transport.request_size(self.peer) or RANGE_BYTES_MAX)
             async with self._request(request) as (stream, deadline):
                 reply = await receive_message(stream, ChunkFollows | NotHeld, bytes_max=REQUEST_BYTES_MAX)
                 if not isinstance(reply, ChunkFollows):
@@ -100,9 +100,9 @@ class PartSource:
                     missing -= len(received)
 
     @contextlib.asynccontextmanager
-    async def _request(self, request: Message) -> AsyncIterator[tuple[FlowStream, trio.CancelScope]]:
+    async def _request(self, request: GossipMessage) -> AsyncIterator[tuple[FlowStream, trio.CancelScope]]:
         """Send ``request`` on a new stream, and yield the stream with the deadline for the reply."""
-        stream = await self._transport.open_stream(self.peer, PARTS_PROTOCOL)
+        stream = await self._transport.open_stream(self.peer, RANGE_PROTOCOL)
         try:
             with contextlib.closing(stream), trio.move_on_after(self._limits.chunk_stall_s) as deadline:
                 await send_message(stream, request)
@@ -115,10 +115,10 @@ class PartSource:
             raise StreamBroken("no answer in time")
 
 
-class PartPull:
+class RangeFetch:
     """One fetch from one holder, using range requests."""
 
-    def __init__(self, source: PartSource, download: Job, pacer: Pacer | None) -> None:
+    def __init__(self, source: RangeSource, download: BlobDownload, pacer: RateLimiter | None) -> None:
         self._source = source
         self._download = download
         self._pacer = pacer
@@ -127,38 +127,41 @@ class PartPull:
         """Fetch until done or until the connection is no longer limited. Any error requeues the current chunk."""
         download, source = self._download, self._source
         if download.hashes is None and chunk_count(download.ref) > 1:
-            download.accept_outline(await _retry(partial(source.outline, WantOutline(shard=download.ref))))
-        while download.missing and await source.narrow():
-            if not download.unasked:
-                await download.wait_handed_back()
+            download.accept_manifest(await _retry(partial(source.manifest, WantManifest(blob=download.ref))))
+        while download.missing and await source.is_limited():
+            if not download.unrequested:
+                await download.wait_requeued()
                 continue
-            outstanding = [download.unasked.popleft()]
+            outstanding = [download.unrequested.popleft()]
             try:
                 chunk = await self._chunk(outstanding[0])
-                download.place_of(outstanding[0])[:] = chunk
+                download.chunk_buffer(outstanding[0])[:] = chunk
                 download.accept_chunk(outstanding[0], source.peer)
                 source.count(source.peer, len(chunk))
                 outstanding.clear()
             finally:
-                download.hand_back(outstanding)
+                download.requeue(outstanding)
 
     async def _chunk(self, index: int) -> bytes:
         """Fetch the missing bytes of a chunk, over as many connections as necessary."""
-        size, data = chunk_size(self._download.ref, index), self._download.begun(index, self._source.peer)
+        size, data = (
+            chunk_size(self._download.ref, index),
+            self._download.partial_chunk(index, self._source.peer),
+        )
 
-        def want(portion: int) -> WantPart:
-            range_size = min(size - len(data), portion, PART_BYTES_MAX)
-            return WantPart(shard=self._download.ref, index=index, offset=len(data), size=range_size)
+        def want(portion: int) -> WantRange:
+            range_size = min(size - len(data), portion, RANGE_BYTES_MAX)
+            return WantRange(blob=self._download.ref, index=index, offset=len(data), size=range_size)
 
         while len(data) < size:
             before = len(data)
             if self._pacer is not None:
                 await trio.sleep(self._pacer.delay_s())
             try:
-                await _retry(partial(self._source.add_part, want, data), partial(len, data))
+                await _retry(partial(self._source.fetch_range, want, data), partial(len, data))
             finally:
                 if self._pacer is not None:
-                    self._pacer.spend(len(data) - before)
+                    self._pacer.reserve(len(data) - before)
         return bytes(data)
 
 
@@ -175,7 +178,7 @@ async def _retry(attempt: Callable[[], Awaitable[T]], arrived: Callable[[], int]
             failures = 0 if arrived() > before else failures + 1
             if failures == TRIES_MAX:
                 raise
-            await trio.sleep(failures * AGAIN_S)
+            await trio.sleep(failures * RETRY_STEP_S)
 
 
 def _refusal(reply: object) -> Exception:

@@ -14,67 +14,67 @@ import trio
 from gossamer.common.buffers import Data
 from gossamer.common.errors import MalformedMessage, StreamBroken
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.address_ranges import is_routed
-from gossamer.gossip.blobs.fetcher import PACED_PIECE_BYTES, PACED_PIECE_S, SIGNS_MAX
-from gossamer.gossip.blobs.manifests import ShardMissing, chunk_count, chunk_size
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.address_ranges import is_public_host
+from gossamer.gossip.blobs.fetcher import KEEP_ALIVE_BYTES_MAX, PACED_WRITE_BYTES, PACED_WRITE_S
+from gossamer.gossip.blobs.manifests import BlobMissing, chunk_count, chunk_size
 from gossamer.gossip.blobs.messages import (
+    BLOB_PROTOCOL,
     CHUNK_BYTES,
-    PARTS_PROTOCOL,
+    COALESCED_CHUNKS_MAX,
+    RANGE_PROTOCOL,
     REQUEST_BYTES_MAX,
-    RUN_CHUNKS_MAX,
-    SHARD_PROTOCOL,
     ChunkFollows,
     ChunksFollow,
     NotHeld,
     WantChunk,
-    WantOutline,
-    WantPart,
+    WantManifest,
+    WantRange,
 )
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.blobs.upload_slots import ServingTurns, Turn
-from gossamer.gossip.progress import Progress
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.blobs.upload_slots import UploadScheduler, UploadSlot
+from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.streams.frames import frame_of, receive_message, send_message, skip_frame
+from gossamer.p2p.streams.frames import encode_frame, receive_message, send_message, skip_frame
 from gossamer.p2p.transport import PeerId, Transport
 
-TURNLESS_BYTES_MAX = 64 << 10
+UNQUEUED_BYTES_MAX = 64 << 10
 """Chunks up to this size are sent without an upload slot, because queueing would cost more than it saves."""
-SIGN_EVERY_S = 3.0
+KEEP_ALIVE_S = 3.0
 """The interval between keep-alive bytes. It must be well below ``chunk_stall_s``."""
 STREAM_IDLE_S = 60.0
 """The server closes a stream after this long without a request."""
 
 
-class ShardServer:
+class BlobServer:
     """Answers requests for manifests and chunks from the store, in the order in which they arrive on a stream."""
 
     def __init__(
         self,
         *,
         transport: Transport,
-        store: ShardStore,
-        ledger: PeerLedger,
-        pacer: Pacer | None = None,
+        store: BlobStore,
+        reputation: PeerReputation,
+        pacer: RateLimiter | None = None,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         self._transport = transport
         self.store = store
-        self.ledger = ledger
+        self.reputation = reputation
         self._serving = False
         self._readers = 0
-        self._reader_done = Progress()
+        self._reader_done = ChangeNotifier()
         self._pacer = pacer
         self._limits = limits
-        self._lan_slots, self._internet_slots = ServingTurns(), ServingTurns()
+        self._lan_slots, self._internet_slots = UploadScheduler(), UploadScheduler()
         """Local and remote readers have separate slots: the speed of the LAN says nothing about that of the uplink."""
 
     def serve(self) -> None:
         """Start answering requests. Further calls have no effect."""
         if not self._serving:
-            self._transport.serve(SHARD_PROTOCOL, self._answer_stream)
-            self._transport.serve(PARTS_PROTOCOL, self._answer_part)
+            self._transport.serve(BLOB_PROTOCOL, self._answer_stream)
+            self._transport.serve(RANGE_PROTOCOL, self._answer_part)
         self._serving = True
 
     async def wait_idle(self) -> None:
@@ -82,42 +82,42 @@ class ShardServer:
             await self._reader_done.wait()
 
     async def _answer_stream(self, peer: PeerId, stream: FlowStream) -> None:
-        if self.ledger.shuns(peer):
+        if self.reputation.is_blocked(peer):
             return
         self._readers += 1
         try:
             await self._answer_requests(peer, stream)
         finally:
             self._readers -= 1
-            self._reader_done.made()
+            self._reader_done.notify()
 
     async def _answer_requests(self, peer: PeerId, stream: FlowStream) -> None:
         host = self._transport.host_of(peer)
-        is_local = host is not None and not is_routed(host)
-        with Turn(self._lan_slots if is_local else self._internet_slots, peer) as slot:
-            while (request := await self._next_request(peer, stream, WantOutline | WantChunk)) is not None:
+        is_local = host is not None and not is_public_host(host)
+        with UploadSlot(self._lan_slots if is_local else self._internet_slots, peer) as slot:
+            while (request := await self._next_request(peer, stream, WantManifest | WantChunk)) is not None:
                 try:
-                    if isinstance(request, WantOutline):
-                        await send_message(stream, await self.store.outline(request.shard))
+                    if isinstance(request, WantManifest):
+                        await send_message(stream, await self.store.manifest(request.blob))
                     else:
                         await self._send_chunk(slot, stream, request)
-                except ShardMissing:
+                except BlobMissing:
                     await send_message(stream, NotHeld())
 
     async def _answer_part(self, peer: PeerId, stream: FlowStream) -> None:
         """Answer one range request. Ranges are small, so they need no upload slot."""
-        if self.ledger.shuns(peer):
+        if self.reputation.is_blocked(peer):
             return
-        request = await self._next_request(peer, stream, WantOutline | WantPart)
+        request = await self._next_request(peer, stream, WantManifest | WantRange)
         try:
-            if isinstance(request, WantOutline):
-                await send_message(stream, await self.store.outline(request.shard))
+            if isinstance(request, WantManifest):
+                await send_message(stream, await self.store.manifest(request.blob))
             elif request is not None:
                 chunk = await self._chunk_for(stream, request)
                 if part := chunk[request.offset : request.offset + request.size]:
                     await send_message(stream, ChunkFollows(size=len(part)))
                     await self._send(stream, part)
-        except ShardMissing:
+        except BlobMissing:
             await send_message(stream, NotHeld())
 
     async def _next_request(self, peer: PeerId, stream: FlowStream, kinds: Any) -> Any:
@@ -126,44 +126,44 @@ class ShardServer:
             try:
                 return await receive_message(stream, kinds, bytes_max=REQUEST_BYTES_MAX)
             except MalformedMessage as error:
-                self.ledger.note(peer, "malformed", error.what)
+                self.reputation.penalize(peer, "malformed", error.what)
                 raise
         return None
 
-    async def _chunk_for(self, stream: FlowStream, request: WantChunk | WantPart) -> Data:
+    async def _chunk_for(self, stream: FlowStream, request: WantChunk | WantRange) -> Data:
         """Read a chunk. If it cannot be sent at once, copy it so that the blob can be freed. Raises BlobMissing."""
-        chunk = await self.store.chunk(request.shard, request.index)
-        return chunk if stream.takes(len(chunk)) else bytes(chunk)
+        chunk = await self.store.chunk(request.blob, request.index)
+        return chunk if stream.can_send_now(len(chunk)) else bytes(chunk)
 
-    async def _send_chunk(self, slot: Turn, stream: FlowStream, request: WantChunk) -> None:
-        await stream.wait_turn(chunk_size(request.shard, request.index))
+    async def _send_chunk(self, slot: UploadSlot, stream: FlowStream, request: WantChunk) -> None:
+        await stream.wait_queue_space(chunk_size(request.blob, request.index))
         chunk = await self._chunk_for(stream, request)
-        if len(chunk) <= TURNLESS_BYTES_MAX and not slot.begun:
+        if len(chunk) <= UNQUEUED_BYTES_MAX and not slot.granted:
             await send_message(stream, ChunkFollows(size=len(chunk)))
             return await self._send(stream, chunk)
         sent = 0
-        if not slot.begun:
-            slot.turns.ask(slot)
-        if slot.begun and (run := self._coalesce_chunks(request, stream)) is not None:
+        if not slot.granted:
+            slot.scheduler.request(slot)
+        if slot.granted and (run := self._coalesce_chunks(request, stream)) is not None:
             chunk = run
         count = -(-len(chunk) // CHUNK_BYTES)
         await send_message(stream, ChunksFollow(count=count) if count > 1 else ChunkFollows(size=len(chunk)))
-        if not slot.begun:
-            keep_alive = bytes(chunk[:SIGNS_MAX])
+        if not slot.granted:
+            keep_alive = bytes(chunk[:KEEP_ALIVE_BYTES_MAX])
             del chunk  # Queued readers must not hold their chunks in memory.
             sent = await self._wait_for_slot(slot, stream, keep_alive)
             try:
                 chunk = await self._chunk_for(stream, request)
-            except ShardMissing as error:
+            except BlobMissing as error:
                 raise StreamBroken(f"an announced chunk is no longer available: {error.what}") from error
         timeout_s = self._limits.chunk_timeout_s
         with trio.move_on_after(timeout_s):
             await self._send(stream, memoryview(chunk)[sent:])
             slot.chunks_sent += count
-            if slot.goes_on and stream.unread:
+            if slot.can_continue and stream.unread:
                 return None  # The next request is already waiting, so keep the slot.
-            if slot.turns.wanted:
-                await stream.wait_taken()  # Bytes in flight may still be saturating the uplink.
+            if slot.scheduler.has_waiters:
+                await stream.wait_consumed()  # Bytes in flight may still be saturating the uplink.
             return slot.end()
         raise StreamBroken(f"the peer did not read a chunk within {timeout_s:g} s")
 
@@ -172,22 +172,22 @@ class ShardServer:
 
         Consumes their requests. The per-chunk overhead, apart from encryption and hashing, is then paid only once.
         """
-        if self._pacer is not None or not stream.takes(2 * CHUNK_BYTES):
+        if self._pacer is not None or not stream.can_send_now(2 * CHUNK_BYTES):
             return None
-        if (blob_data := self.store.at_hand(first.shard)) is None:
+        if (blob_data := self.store.peek(first.blob)) is None:
             return None
-        stop, stop_max = first.index + 1, min(first.index + RUN_CHUNKS_MAX, chunk_count(first.shard))
-        while stop < stop_max and stream.takes((stop + 1 - first.index) * CHUNK_BYTES):
-            if not skip_frame(stream, frame_of(WantChunk(shard=first.shard, index=stop))):
+        stop, stop_max = first.index + 1, min(first.index + COALESCED_CHUNKS_MAX, chunk_count(first.blob))
+        while stop < stop_max and stream.can_send_now((stop + 1 - first.index) * CHUNK_BYTES):
+            if not skip_frame(stream, encode_frame(WantChunk(blob=first.blob, index=stop))):
                 break
             stop += 1
         return memoryview(blob_data)[first.index * CHUNK_BYTES : stop * CHUNK_BYTES]
 
-    async def _wait_for_slot(self, slot: Turn, stream: FlowStream, keep_alive: bytes) -> int:
+    async def _wait_for_slot(self, slot: UploadSlot, stream: FlowStream, keep_alive: bytes) -> int:
         """Send ``keep_alive`` one byte at a time until the slot is granted. Return the number of bytes sent."""
         sent = 0
         latest_s = trio.current_time() + self._limits.chunk_turn_s
-        while not await slot.wait_begun(SIGN_EVERY_S):
+        while not await slot.wait_granted(KEEP_ALIVE_S):
             if sent == len(keep_alive) or trio.current_time() > latest_s:
                 raise StreamBroken("no upload slot became free in time")
             await self._send(stream, keep_alive[sent : sent + 1])
@@ -198,11 +198,11 @@ class ShardServer:
         # Under a rate limit, send small parts so that the reader does not detect a stall.
         step = len(data)
         if self._pacer is not None:
-            step = max(PACED_PIECE_BYTES, self._pacer.worth(PACED_PIECE_S))
+            step = max(PACED_WRITE_BYTES, self._pacer.bytes_in(PACED_WRITE_S))
         for offset in range(0, len(data), step):
             part = data[offset : offset + step]
             if self._pacer is not None:
-                await self._pacer.wait_to_spend(len(part))
+                await self._pacer.acquire(len(part))
             try:
                 if not stream.send_now(part):
                     await stream.send_all(part)

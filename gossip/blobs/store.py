@@ -22,21 +22,21 @@ from blake3 import blake3
 
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.cache import ShardMemory
-from gossamer.gossip.blobs.file_backed import LentShards
+from gossamer.gossip.blobs.cache import BlobCache
+from gossamer.gossip.blobs.file_backed import FileBackedBlobs
 from gossamer.gossip.blobs.manifests import (
     FOLDER,
-    Shard,
-    ShardMissing,
+    Blob,
+    BlobMissing,
     chunk_size,
-    outline_of,
+    manifest_of,
     path_of,
-    ref_in,
+    ref_from_path,
     ref_of,
 )
-from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 
 CACHE_BYTES = 256 << 20
 IN_DEMAND_S = 60.0
@@ -51,7 +51,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class StoreStatistics:
-    shards: int
+    blobs: int
     bytes_held: int
     """The bytes that count against the quota, including those held only in memory."""
     quota_bytes: int
@@ -69,7 +69,7 @@ class StoreFull(GossamerError):
 
 @dataclass(slots=True)
 class _Entry:
-    outline: Outline | None = None
+    manifest: Manifest | None = None
     """Set once the bytes have been verified in this incarnation."""
     synced: bool = False
     """True if this incarnation has synced the file."""
@@ -81,20 +81,20 @@ class _Entry:
     manifest_lock: trio.Lock = field(default_factory=trio.Lock)
 
 
-class ShardStore:
+class BlobStore:
     """Stores at most ``quota_bytes`` of blobs on ``disk``, and caches up to ``cache_bytes`` of them in memory."""
 
     def __init__(self, disk: Disk, *, quota_bytes: int, cache_bytes: int = CACHE_BYTES) -> None:
         self._disk = disk
         self._quota_bytes = quota_bytes
-        self._memory = ShardMemory(cache_bytes)
-        self._entries: OrderedDict[ShardRef, _Entry] = OrderedDict()
-        self._file_backed = LentShards(disk)
+        self._memory = BlobCache(cache_bytes)
+        self._entries: OrderedDict[BlobRef, _Entry] = OrderedDict()
+        self._file_backed = FileBackedBlobs(disk)
         self._bytes_held = 0
         self._damaged = 0
         self._evicted = 0
         self._writing = trio.Lock()
-        self._putting: ShardRef | None = None
+        self._putting: BlobRef | None = None
         """The blob that is being written and is not yet counted against the quota."""
 
     def allow_volatile(self, size: int) -> None:
@@ -104,7 +104,7 @@ class ShardStore:
     async def load(self) -> None:
         """Index the blobs of earlier incarnations. Files are not verified until they are read."""
         for path, size in await self._disk.list(FOLDER):
-            ref = ref_in(path)
+            ref = ref_from_path(path)
             if ref is None or ref.size != size:
                 await self._disk.delete(path)
                 continue
@@ -112,83 +112,83 @@ class ShardStore:
                 continue  # Already added by put() or an earlier load().
             self._add_entry(ref)
 
-    def holds(self, ref: ShardRef) -> bool:
+    def holds(self, ref: BlobRef) -> bool:
         """Return whether the blob is believed to be stored. Its bytes are verified only when they are read."""
         return ref in self._file_backed or (ref in self._entries and not self._entries[ref].unreadable)
 
-    def lend(self, outline: Outline, path: str, start: int) -> None:
+    def add_file_backed(self, manifest: Manifest, path: str, start: int) -> None:
         """Serve a blob from offset ``start`` of a file, outside quota and eviction. It is missing once it changes."""
-        self._file_backed.add(outline, path, start)
+        self._file_backed.add(manifest, path, start)
 
-    def moved(self, path: str, to: str) -> None:
+    def rename_file(self, path: str, to: str) -> None:
         """Record that a file that backs blobs was renamed."""
-        self._file_backed.moved(path, to)
+        self._file_backed.rename_file(path, to)
 
     async def put(
-        self, data: bytes | Shard, *, owner: str | None = None, sync: bool = False, volatile: bool = False
-    ) -> ShardRef:
+        self, data: bytes | Blob, *, owner: str | None = None, sync: bool = False, volatile: bool = False
+    ) -> BlobRef:
         """Store ``data`` (at least one byte) and return its address. If ``owner`` is given, pin the blob for it.
 
         With ``sync``, the bytes survive power loss once this returns. A ``volatile`` blob is not needed after
         a restart, so it is written to disk only if it does not fit in memory. Raises StoreFull.
         """
-        if isinstance(data, Shard):
-            shard = data
+        if isinstance(data, Blob):
+            blob = data
         else:
-            data_ref, outline = await outline_of(data)
-            shard = Shard(data, outline, data_ref)
-        ref = shard.ref
+            data_ref, manifest = await manifest_of(data)
+            blob = Blob(data, manifest, data_ref)
+        ref = blob.ref
         await trio.lowlevel.checkpoint()
         # A large model can keep the disk busy for seconds, so in-memory puts do not wait for the write lock.
-        if not (volatile and not sync and self._hold_in_memory(shard)):
+        if not (volatile and not sync and self._hold_in_memory(blob)):
             async with self._writing:
-                await self._store(shard, sync=sync, volatile=volatile)
+                await self._store(blob, sync=sync, volatile=volatile)
         entry = self._entries[ref]
-        entry.outline = shard.outline
+        entry.manifest = blob.manifest
         entry.unreadable = False
         entry.synced |= sync
         self._entries.move_to_end(ref)
         if owner is not None:
             self.pin(ref, owner)
-        if not callable(shard.source):
-            self._memory.keep_copy(ref, shard.source)
+        if not callable(blob.source):
+            self._memory.cache_copy(ref, blob.source)
         return ref
 
-    def _hold_in_memory(self, shard: Shard) -> bool:
+    def _hold_in_memory(self, blob: Blob) -> bool:
         """Hold a new blob in memory only, if it fits without eviction. Return whether it did."""
-        ref = shard.ref
+        ref = blob.ref
         fits = self._putting is None and self._bytes_held + ref.size <= self._quota_bytes
-        if stored := fits and ref not in self._entries and self._memory.take(ref, shard.source):
+        if stored := fits and ref not in self._entries and self._memory.hold_volatile(ref, blob.source):
             self._add_entry(ref)
         return stored
 
-    async def _store(self, shard: Shard, *, sync: bool, volatile: bool) -> None:
-        ref = shard.ref
+    async def _store(self, blob: Blob, *, sync: bool, volatile: bool) -> None:
+        ref = blob.ref
         if (entry := self._entries.get(ref)) is not None:
-            must_persist = not volatile and self._memory.is_only_place_of(ref)
+            must_persist = not volatile and self._memory.is_volatile(ref)
             if (sync and not entry.synced) or must_persist or entry.unreadable:
-                await self._write_existing(ref, shard.data, sync=sync)
+                await self._write_existing(ref, blob.data, sync=sync)
             return
         self._putting = ref
         try:
             await self._free_quota(ref.size)
-            if not (volatile and not sync and self._memory.take(ref, shard.source)):
-                await self._write(path_of(ref), shard.data, sync=sync)
+            if not (volatile and not sync and self._memory.hold_volatile(ref, blob.source)):
+                await self._write(path_of(ref), blob.data, sync=sync)
         finally:
             self._putting = None
         self._add_entry(ref)
 
-    def _add_entry(self, ref: ShardRef) -> None:
+    def _add_entry(self, ref: BlobRef) -> None:
         self._entries[ref] = _Entry()
         self._bytes_held += ref.size
 
-    async def sync(self, *refs: ShardRef) -> None:
+    async def sync(self, *refs: BlobRef) -> None:
         """Sync stored blobs to disk, concurrently as each sync is slow. Raises BlobMissing, StoreFull or OSError."""
         unsynced = [ref for ref in refs if ref not in self._entries or not self._entries[ref].synced]
         contents = {ref: self._memory.get(ref) or await self.get(ref) for ref in unsynced}
         failures: list[GossamerError | OSError] = []
 
-        async def write(ref: ShardRef, data: Data) -> None:
+        async def write(ref: BlobRef, data: Data) -> None:
             try:
                 await self._write_existing(ref, data, sync=True)
             except (GossamerError, OSError) as error:
@@ -200,7 +200,7 @@ class ShardStore:
         if failures:
             raise failures[0]
 
-    async def _write_existing(self, ref: ShardRef, data: Data, *, sync: bool) -> None:
+    async def _write_existing(self, ref: BlobRef, data: Data, *, sync: bool) -> None:
         entry = self._entry(ref)
         entry.owners.add(_WRITING)  # If the disk is full, the write must not evict this same blob.
         try:
@@ -208,36 +208,36 @@ class ShardStore:
         finally:
             entry.owners.discard(_WRITING)
         entry.synced |= sync
-        if self._memory.leave_to_disk(ref):
-            self._memory.keep_copy(ref, data)
+        if self._memory.release_volatile(ref):
+            self._memory.cache_copy(ref, data)
 
-    async def get(self, ref: ShardRef) -> bytes:
+    async def get(self, ref: BlobRef) -> bytes:
         """Return the verified bytes of a blob. Raises BlobMissing."""
         return bytes(await self.view(ref))
 
-    async def view(self, ref: ShardRef) -> Data:
+    async def view(self, ref: BlobRef) -> Data:
         """Like ``get``, but without a copy. The caller must not modify the result."""
         if (data := self._memory.get(ref)) is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
             return data
         if ref in self._file_backed:
-            return await self._file_backed.whole(ref)
+            return await self._file_backed.read(ref)
         entry = self._entry(ref)
         data = await self._read(ref, entry, 0, ref.size)
-        actual_ref, outline = await outline_of(data)
+        actual_ref, manifest = await manifest_of(data)
         if actual_ref != ref:
             raise await self._damaged_on_disk(ref, entry)
         if self._entries.get(ref) is entry:
-            entry.outline = outline
+            entry.manifest = manifest
             entry.unreadable = False
-            self._memory.keep_copy(ref, data)
+            self._memory.cache_copy(ref, data)
         return data
 
-    async def chunk(self, ref: ShardRef, index: int) -> Data:
+    async def chunk(self, ref: BlobRef, index: int) -> Data:
         """Return one verified chunk. A returned view keeps the whole blob in memory. Raises BlobMissing."""
         size = chunk_size(ref, index)
         if size <= 0:
-            raise ShardMissing(f"there is no chunk {index} in a shard of {ref.size} bytes")
+            raise BlobMissing(f"there is no chunk {index} in a shard of {ref.size} bytes")
         if ref in self._file_backed:
             return await self._file_backed.chunk(ref, index)
         start = index * CHUNK_BYTES
@@ -247,59 +247,59 @@ class ShardStore:
             return memoryview(data)[start : start + size]
         if size == ref.size:
             return await self.get(ref)
-        entry, outline = self._entry(ref), await self.outline(ref)
+        entry, manifest = self._entry(ref), await self.manifest(ref)
         chunk = await self._read(ref, entry, start, size)
-        if blake3(chunk).digest() != outline.chunks[index]:
+        if blake3(chunk).digest() != manifest.chunks[index]:
             raise await self._damaged_on_disk(ref, entry)
         return chunk
 
-    async def outline(self, ref: ShardRef) -> Outline:
+    async def manifest(self, ref: BlobRef) -> Manifest:
         """Return the manifest of a stored blob. Raises BlobMissing."""
         if ref in self._file_backed:
             await trio.lowlevel.checkpoint_if_cancelled()
-            return self._file_backed.outline(ref)
+            return self._file_backed.manifest(ref)
         entry = self._entry(ref)
-        if entry.outline is None:
+        if entry.manifest is None:
             async with entry.manifest_lock:  # Concurrent readers hash a blob from disk only once.
-                if entry.outline is None:
-                    entry.outline = await self._outline_on_disk(ref, entry)
-        return entry.outline
+                if entry.manifest is None:
+                    entry.manifest = await self._manifest_on_disk(ref, entry)
+        return entry.manifest
 
-    async def _outline_on_disk(self, ref: ShardRef, entry: _Entry) -> Outline:
+    async def _manifest_on_disk(self, ref: BlobRef, entry: _Entry) -> Manifest:
         hashes = [
             blake3(await self._read(ref, entry, start, CHUNK_BYTES)).digest()
             for start in range(0, ref.size, CHUNK_BYTES)
         ]
-        outline = Outline(size=ref.size, chunks=hashes)
-        if ref_of(outline) != ref:
+        manifest = Manifest(size=ref.size, chunks=hashes)
+        if ref_of(manifest) != ref:
             raise await self._damaged_on_disk(ref, entry)
-        return outline
+        return manifest
 
-    def _entry(self, ref: ShardRef) -> _Entry:
+    def _entry(self, ref: BlobRef) -> _Entry:
         if ref not in self._entries:
-            raise ShardMissing(f"shard {ref.root.hex()[:12]} is not held here")
+            raise BlobMissing(f"shard {ref.root.hex()[:12]} is not held here")
         return self._entries[ref]
 
-    async def _read(self, ref: ShardRef, entry: _Entry, start: int, size: int) -> bytes:
+    async def _read(self, ref: BlobRef, entry: _Entry, start: int, size: int) -> bytes:
         try:
             return await self._disk.read_part(path_of(ref), start, size)
         except FileNotFoundError as error:
             await self._discard(ref, entry, "its file is gone")
-            raise ShardMissing(f"the file of shard {ref.root.hex()[:12]} is gone") from error
+            raise BlobMissing(f"the file of shard {ref.root.hex()[:12]} is gone") from error
         except OSError as error:
             # The file may be intact: without free file descriptors, for example, every read fails.
             if not entry.unreadable:
                 entry.unreadable = True
-                log.warning("blob could not be read", shard=ref.root.hex(), error=error.strerror)
-            raise ShardMissing(f"shard {ref.root.hex()[:12]} could not be read: {error.strerror}") from error
+                log.warning("blob could not be read", blob=ref.root.hex(), error=error.strerror)
+            raise BlobMissing(f"shard {ref.root.hex()[:12]} could not be read: {error.strerror}") from error
 
-    async def _damaged_on_disk(self, ref: ShardRef, entry: _Entry) -> ShardMissing:
+    async def _damaged_on_disk(self, ref: BlobRef, entry: _Entry) -> BlobMissing:
         await self._discard(ref, entry, "its content does not match its hash")
-        return ShardMissing(f"shard {ref.root.hex()[:12]} was damaged on disk")
+        return BlobMissing(f"shard {ref.root.hex()[:12]} was damaged on disk")
 
     # --- pins and eviction ------------------------------------------------------------------------------------
 
-    def pin(self, ref: ShardRef, owner: str) -> None:
+    def pin(self, ref: BlobRef, owner: str) -> None:
         """Protect a blob from eviction until ``owner`` unpins it. Does nothing if the blob is not stored.
 
         Pins are not persisted. After a restart, owners must pin their blobs again before anything new is put.
@@ -317,7 +317,7 @@ class ShardStore:
         since_s = trio.current_time() - IN_DEMAND_S
         return any(owner in entry.owners and entry.requested_s > since_s for entry in self._entries.values())
 
-    def is_roomy(self) -> bool:
+    def has_spare_capacity(self) -> bool:
         """Return whether pinned blobs use at most half of the quota."""
         return 2 * self.statistics().bytes_pinned <= self._quota_bytes
 
@@ -365,15 +365,15 @@ class ShardStore:
             await self._drop(oldest)
         return oldest is not None
 
-    async def _discard(self, ref: ShardRef, entry: _Entry, why: str) -> None:
+    async def _discard(self, ref: BlobRef, entry: _Entry, why: str) -> None:
         async with self._writing:
             # During the read, another reader may have discarded the entry and a writer may have replaced it.
             if self._entries.get(ref) is entry:
                 self._damaged += 1
-                log.warning("damaged blob deleted", shard=ref.root.hex(), bytes=ref.size, why=why)
+                log.warning("damaged blob deleted", blob=ref.root.hex(), bytes=ref.size, why=why)
                 await self._drop(ref)
 
-    async def _drop(self, *refs: ShardRef) -> None:
+    async def _drop(self, *refs: BlobRef) -> None:
         on_disk = []
         for ref in refs:
             if self._entries.pop(ref, None) is not None:
@@ -389,16 +389,16 @@ class ShardStore:
     def owners(self) -> set[str]:
         return {owner for entry in self._entries.values() for owner in entry.owners}
 
-    def at_hand(self, ref: ShardRef) -> Data | None:
+    def peek(self, ref: BlobRef) -> Data | None:
         """Return a blob if it is in memory, without marking it as used."""
-        return self._memory.at_hand(ref)
+        return self._memory.peek(ref)
 
     def statistics(self) -> StoreStatistics:
         return StoreStatistics(
-            shards=len(self._entries),
+            blobs=len(self._entries),
             bytes_held=self._bytes_held,
             quota_bytes=self._quota_bytes,
-            bytes_on_disk=self._bytes_held - self._memory.bytes_taken,
+            bytes_on_disk=self._bytes_held - self._memory.volatile_bytes,
             bytes_pinned=sum(ref.size for ref, entry in self._entries.items() if entry.owners),
             bytes_in_memory=self._memory.bytes_held,
             damaged=self._damaged,

@@ -18,24 +18,24 @@ import trio
 
 from gossamer.p2p.transport import PeerId
 
-AT_ONCE_FIRST, AT_ONCE_MAX = 2, 32
-QUICK_S, SLOW_S = 2.0, 10.0
+SLOTS_INITIAL, SLOTS_MAX = 2, 32
+FAST_S, SLOW_S = 2.0, 10.0
 """Thresholds for one 1 MiB chunk, measured by the reader's flow-control credit. An eighth may still be in flight."""
-TURN_S = 2.0
+SLOT_REUSE_S = 2.0
 """For this long, a reader may receive further chunks without queueing again."""
-PLACE_S = 25.0
+SLOT_S_MAX = 25.0
 """After this long, a slot is given to the next reader even though its upload continues."""
-AHEAD_S = 30.0
+LAG_S_MAX = 30.0
 """The most upload time by which a peer can lag behind the others, so that a late arrival cannot starve them."""
 
 
-class ServingTurns:
+class UploadScheduler:
     """Assigns the upload slots of one network link."""
 
     def __init__(self) -> None:
-        self._slot_count = AT_ONCE_FIRST
-        self._active: list[Turn] = []
-        self._waiting: list[Turn] = []
+        self._slot_count = SLOTS_INITIAL
+        self._active: list[UploadSlot] = []
+        self._waiting: list[UploadSlot] = []
         self._spent_s: dict[PeerId, float] = {}
         """The upload time that each peer has used, on a virtual clock."""
         self._level_s = 0.0
@@ -43,18 +43,18 @@ class ServingTurns:
         self._last_fast_s = -math.inf
 
     @property
-    def wanted(self) -> bool:
+    def has_waiters(self) -> bool:
         return bool(self._waiting)
 
-    def ask(self, slot: Turn) -> None:
+    def request(self, slot: UploadSlot) -> None:
         """Queue a request for a slot, which may be granted immediately."""
         self._waiting.append(slot)
-        self.let_in()
+        self.grant_slots()
 
-    def let_in(self) -> None:
+    def grant_slots(self) -> None:
         """Reclaim overdue slots and grant the free ones."""
         now_s = trio.current_time()
-        for slot in [slot for slot in self._active if now_s - slot.began_s >= PLACE_S]:
+        for slot in [slot for slot in self._active if now_s - slot.granted_s >= SLOT_S_MAX]:
             self._release(slot)
         while self._waiting and len(self._active) < self._slot_count:
             served = Counter(slot.peer for slot in self._active)
@@ -62,70 +62,70 @@ class ServingTurns:
             self._level_s = max(self._level_s, self._time_of(slot.peer))
             self._waiting.remove(slot)
             self._active.append(slot)
-            slot.begin(now_s)
+            slot.grant(now_s)
 
-    def end(self, slot: Turn) -> None:
+    def end(self, slot: UploadSlot) -> None:
         """Release a slot, or withdraw the request for it."""
         if slot in self._waiting:
             self._waiting.remove(slot)
         elif slot in self._active:
             self._release(slot)
-            self.let_in()
+            self.grant_slots()
 
-    def _release(self, slot: Turn) -> None:
+    def _release(self, slot: UploadSlot) -> None:
         now_s = trio.current_time()
-        taken_s = now_s - slot.began_s
-        if slot.chunks_sent and taken_s < QUICK_S * slot.chunks_sent:
+        taken_s = now_s - slot.granted_s
+        if slot.chunks_sent and taken_s < FAST_S * slot.chunks_sent:
             self._last_fast_s = now_s
             if self._waiting:
-                self._slot_count = min(self._slot_count + 1, AT_ONCE_MAX)
-        elif taken_s >= SLOW_S and self._last_fast_s < slot.began_s:
+                self._slot_count = min(self._slot_count + 1, SLOTS_MAX)
+        elif taken_s >= SLOW_S and self._last_fast_s < slot.granted_s:
             self._slot_count = max(self._slot_count - 1, 1)
         self._active.remove(slot)
         self._spent_s[slot.peer] = self._time_of(slot.peer) + taken_s
-        floor_s = self._level_s - AHEAD_S
+        floor_s = self._level_s - LAG_S_MAX
         self._spent_s = {peer: spent_s for peer, spent_s in self._spent_s.items() if spent_s > floor_s}
 
     def _time_of(self, peer: PeerId) -> float:
-        return max(self._spent_s.get(peer, 0.0), self._level_s - AHEAD_S)
+        return max(self._spent_s.get(peer, 0.0), self._level_s - LAG_S_MAX)
 
 
-class Turn:
+class UploadSlot:
     """One stream's claim on an upload slot. It can be requested repeatedly, and leaving the ``with`` block ends it."""
 
-    def __init__(self, turns: ServingTurns, peer: PeerId) -> None:
+    def __init__(self, scheduler: UploadScheduler, peer: PeerId) -> None:
         self.peer = peer
-        self.began_s = 0.0
+        self.granted_s = 0.0
         self.chunks_sent = 0
-        self.turns = turns
+        self.scheduler = scheduler
         self._granted = trio.Event()
 
     @property
-    def begun(self) -> bool:
+    def granted(self) -> bool:
         return self._granted.is_set()
 
     @property
-    def goes_on(self) -> bool:
+    def can_continue(self) -> bool:
         """True if another chunk may be sent without queueing again."""
-        return trio.current_time() - self.began_s < TURN_S
+        return trio.current_time() - self.granted_s < SLOT_REUSE_S
 
-    def begin(self, now_s: float) -> None:
-        self.began_s = now_s
+    def grant(self, now_s: float) -> None:
+        self.granted_s = now_s
         self.chunks_sent = 0
         self._granted.set()
 
-    async def wait_begun(self, timeout_s: float) -> bool:
+    async def wait_granted(self, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` for the slot, and return whether it was granted."""
         with trio.move_on_after(timeout_s):
             await self._granted.wait()
-        self.turns.let_in()  # Another slot may have become overdue in the meantime.
-        return self.begun
+        self.scheduler.grant_slots()  # Another slot may have become overdue in the meantime.
+        return self.granted
 
     def end(self) -> None:
         self._granted = trio.Event()
-        self.turns.end(self)
+        self.scheduler.end(self)
 
-    def __enter__(self) -> Turn:
+    def __enter__(self) -> UploadSlot:
         return self
 
     def __exit__(self, *_: object) -> None:

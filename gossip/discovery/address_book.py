@@ -35,21 +35,21 @@ from gossamer.gossip.disk import Disk
 from gossamer.p2p.identity.keys import is_peer_id, public_key_of
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 PATH = "peers.json"
-BACK_OFF_FIRST_S = 1.0
-BACK_OFF_MAX_S = 300.0
-BACK_OFF_PERMANENT_MAX_S = 20.0
+BACKOFF_FIRST_S = 1.0
+BACKOFF_MAX_S = 300.0
+BACKOFF_PERMANENT_MAX_S = 20.0
 """The backoff limit for bootstrap and invite peers, which may be the only way into the swarm."""
-FAILURES_MAX, BACK_OFF_GONE_MAX_S = 24, 3600.0
+FAILURES_MAX, BACKOFF_GONE_MAX_S = 24, 3600.0
 """A peer that has failed this many times in a row, while other peers were reachable, is retried only hourly."""
-PARTED_S = 60.0
+REDIAL_DELAY_S = 60.0
 """The longest delay before redialling a peer after a graceful disconnect."""
 
 AddressSource = Literal["bootstrap", "invite", "heartbeat", "hello", "exchange", "lan", "dht"]
 _PERMANENT = ("bootstrap", "invite")
-ANCHORS_MAX = 4
+RECONNECT_PEERS_MAX = 4
 ADDRESSES_REMEMBERED = 1 << 14
 """The size of the validation cache. The same addresses arrive from every neighbour and in every heartbeat."""
 _HOST_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*")
@@ -166,7 +166,7 @@ class _StoredPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     peer: str
     addresses: Annotated[list[str], Meta(max_length=64)]
     successes: Annotated[int, Meta(ge=0)]
-    anchor: Annotated[str, Meta(max_length=256)] = ""
+    reconnect_address: Annotated[str, Meta(max_length=256)] = msgspec.field(name="anchor", default="")
     """The dialled address if this is a reconnect peer, otherwise empty."""
 
 
@@ -266,14 +266,14 @@ class AddressBook:
     def peers(self) -> list[PeerId]:
         return list(self._entries)
 
-    def record(self, peer: PeerId) -> PeerRecord | None:
+    def get(self, peer: PeerId) -> PeerInfo | None:
         """Return the addresses of ``peer``, newest first, or None if it is unknown."""
         entry = self._entries.get(peer)
-        return PeerRecord(peer, tuple(reversed(entry.sources))) if entry is not None else None
+        return PeerInfo(peer, tuple(reversed(entry.sources))) if entry is not None else None
 
     def due(
         self, count: int, *, exclude: Iterable[PeerId], now_s: float, outside: Collection[str] = ()
-    ) -> list[PeerRecord]:
+    ) -> list[PeerInfo]:
         """Return up to ``count`` peers to dial now: permanent peers, then reconnect peers, then the least failed.
 
         Ties are broken at random. ``outside`` leaves out all addresses in the given ranges, so a peer gains
@@ -291,11 +291,11 @@ class AddressBook:
         ]
         self._rng.shuffle(ready)
         ready.sort(key=self._dial_order)
-        records = [record for peer in ready[:count] if (record := self.record(peer)) is not None]
+        records = [record for peer in ready[:count] if (record := self.get(peer)) is not None]
         if not outside:
             return records
         return [
-            PeerRecord(
+            PeerInfo(
                 record.peer,
                 tuple(address for address in record.addresses if range_of(address) not in outside),
             )
@@ -312,7 +312,7 @@ class AddressBook:
         entry = self._entries[peer]
         return not entry.permanent, peer not in self._initial_reconnect_peers, entry.failures
 
-    def greeted(self, peer: PeerId, addresses: Iterable[str], *, reached_at: str | None) -> None:
+    def record_handshake(self, peer: PeerId, addresses: Iterable[str], *, reached_at: str | None) -> None:
         """Record a completed handshake and the addresses that the peer announced in it.
 
         The address ``reached_at`` is kept even if it was not announced, because a peer behind NAT may not know it.
@@ -343,18 +343,18 @@ class AddressBook:
         entry.last_error = error
         may_be_only_way = entry.permanent or peer in self._reconnect_peers
         is_online = any(other.successes and not other.failures for other in self._entries.values())
-        gone_s = BACK_OFF_GONE_MAX_S if is_online and entry.failures > FAILURES_MAX else BACK_OFF_MAX_S
-        longest_s = BACK_OFF_PERMANENT_MAX_S if may_be_only_way else gone_s
+        gone_s = BACKOFF_GONE_MAX_S if is_online and entry.failures > FAILURES_MAX else BACKOFF_MAX_S
+        longest_s = BACKOFF_PERMANENT_MAX_S if may_be_only_way else gone_s
         # Cap the exponent too, or 2.0 ** failures would eventually overflow.
-        delay_s = min(BACK_OFF_FIRST_S * 2.0 ** min(entry.failures - 1, 16), longest_s)
+        delay_s = min(BACKOFF_FIRST_S * 2.0 ** min(entry.failures - 1, 16), longest_s)
         if for_long:
-            delay_s = BACK_OFF_MAX_S
+            delay_s = BACKOFF_MAX_S
         entry.retry_s = now_s + delay_s * self._rng.uniform(0.5, 1.0)
 
-    def parted(self, peer: PeerId, now_s: float) -> None:
+    def record_disconnect(self, peer: PeerId, now_s: float) -> None:
         """Delay redialling ``peer`` after a graceful disconnect, which means that one side has enough connections."""
         if (entry := self._entries.get(peer)) is not None:
-            pause_s = BACK_OFF_PERMANENT_MAX_S if entry.permanent else PARTED_S
+            pause_s = BACKOFF_PERMANENT_MAX_S if entry.permanent else REDIAL_DELAY_S
             entry.retry_s = max(entry.retry_s, now_s + pause_s * self._rng.uniform(0.5, 1.0))
 
     def failing(self) -> list[tuple[PeerId, str]]:
@@ -370,7 +370,7 @@ class AddressBook:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def name_anchors(self, stable_peers: Iterable[tuple[PeerId, str]]) -> None:
+    def update_reconnect_peers(self, stable_peers: Iterable[tuple[PeerId, str]]) -> None:
         """Choose the reconnect peers from long-lived outbound connections, given as (peer, address), oldest first.
 
         Previous reconnect peers fill the remaining places, so that a node that was offline for long can still
@@ -378,7 +378,7 @@ class AddressBook:
         """
         candidates = [*stable_peers, *self._reconnect_peers.items()]
         self._reconnect_peers = most_diverse(
-            ((peer, address) for peer, address in candidates if peer in self._entries), ANCHORS_MAX
+            ((peer, address) for peer, address in candidates if peer in self._entries), RECONNECT_PEERS_MAX
         )
 
     # --- persistence ------------------------------------------------------------------------------------------
@@ -396,8 +396,11 @@ class AddressBook:
             self.add(PeerId(item.peer), item.addresses, "exchange")
             if (entry := self._entries.get(PeerId(item.peer))) is not None:
                 entry.successes = item.successes
-                if item.anchor in entry.sources and len(self._initial_reconnect_peers) < ANCHORS_MAX:
-                    self._initial_reconnect_peers[PeerId(item.peer)] = item.anchor
+                if (
+                    item.reconnect_address in entry.sources
+                    and len(self._initial_reconnect_peers) < RECONNECT_PEERS_MAX
+                ):
+                    self._initial_reconnect_peers[PeerId(item.peer)] = item.reconnect_address
         self._reconnect_peers = dict(self._initial_reconnect_peers)
 
     async def save(self) -> None:
@@ -408,7 +411,7 @@ class AddressBook:
                     peer=peer,
                     addresses=list(entry.sources),
                     successes=entry.successes,
-                    anchor=self._reconnect_peers.get(peer, ""),
+                    reconnect_address=self._reconnect_peers.get(peer, ""),
                 )
                 for peer, entry in sorted(self._entries.items())
             ]
@@ -419,15 +422,17 @@ class AddressBook:
 
 
 SAVE_S = 10.0
-SAVED_AT_ONCE = 100
+SAVE_SCALE_PEERS = 100
 """Books with more peers than this are saved proportionally less often."""
 
 
-async def keep_saved(book: AddressBook, stable_peers: Callable[[], Iterable[tuple[PeerId, str]]]) -> None:
+async def save_periodically(
+    book: AddressBook, stable_peers: Callable[[], Iterable[tuple[PeerId, str]]]
+) -> None:
     """Save ``book`` periodically until cancelled. ``stable_peers()`` yields the candidates for reconnect peers."""
     while True:
-        await trio.sleep(SAVE_S * max(1.0, len(book) / SAVED_AT_ONCE))
-        book.name_anchors(stable_peers())
+        await trio.sleep(SAVE_S * max(1.0, len(book) / SAVE_SCALE_PEERS))
+        book.update_reconnect_peers(stable_peers())
         try:
             await book.save()
         except OSError as error:

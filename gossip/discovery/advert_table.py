@@ -18,9 +18,9 @@ from dataclasses import dataclass
 
 from gossamer.common.errors import AddressError
 from gossamer.common.limits import Limits
-from gossamer.gossip.address_ranges import is_routed, range_of
+from gossamer.gossip.address_ranges import is_public_host, range_of
 from gossamer.gossip.discovery.address_book import parse_peer_address
-from gossamer.gossip.discovery.dht.provider_records import CLOCK_OFF_S
+from gossamer.gossip.discovery.dht.provider_records import CLOCK_SKEW_S
 from gossamer.p2p.identity.advert import Advert, AdvertRefused, read_advert
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
@@ -29,12 +29,12 @@ from gossamer.p2p.transport import PeerId
 ADVERTS_HELD_MAX = 256
 ADVERTS_PER_RUN_MAX = 4
 """Enough to join a run, and few enough that a large swarm does not crowd out others."""
-ADVERTS_PER_GIVER_MAX = 64
-ADVERT_S = 12 * 3600
+ADVERTS_PER_SOURCE_MAX = 64
+ADVERT_LIFETIME_S = 12 * 3600
 """The lifetime of a node's own advert, and thus the longest time for which a stopped swarm is advertised."""
-ADVERT_S_MAX = 2 * 86400
+ADVERT_LIFETIME_S_MAX = 2 * 86400
 """The lifetime that earlier releases use."""
-TOLD_BYTES_MAX = 512 << 10
+REPLY_BYTES_MAX = 512 << 10
 """The size limit of one reply: half a frame."""
 
 
@@ -71,22 +71,22 @@ class AdvertTable:
             return
         self._entries[key] = _Entry(advert, advert.line().encode(), source)
 
-    def told(self, own: Advert | None, count: int, *, now_unix_s: float) -> list[bytes]:
+    def sample(self, own: Advert | None, count: int, *, now_unix_s: float) -> list[bytes]:
         """Return ``own`` and random stored adverts as encoded lines: up to ``count``, within the reply size limit."""
         self._drop_expired(now_unix_s)
         lines = [] if own is None else [own.line().encode()]
         stored = [entry.line for entry in self._entries.values()]
         lines += self._rng.sample(stored, min(count - len(lines), len(stored)))
-        while sum(map(len, lines)) > TOLD_BYTES_MAX:
+        while sum(map(len, lines)) > REPLY_BYTES_MAX:
             lines.pop()
         return lines
 
-    def called(self, name: str) -> set[str]:
+    def runs_named(self, name: str) -> set[str]:
         return {run for (run, _), entry in self._entries.items() if entry.advert.claim.name == name}
 
     def _check(self, advert: Advert, now_unix_s: float) -> None:
         """Apply the checks for forwarded adverts, which are stricter than those for lists. Raises AdvertRefused."""
-        if advert.claim.expires_unix_s > now_unix_s + ADVERT_S_MAX + CLOCK_OFF_S:
+        if advert.claim.expires_unix_s > now_unix_s + ADVERT_LIFETIME_S_MAX + CLOCK_SKEW_S:
             raise AdvertRefused("expired", "its lifetime is too long for a forwarded advert")
         try:
             for address in advert.claim.addresses:
@@ -97,7 +97,7 @@ class AdvertTable:
     def _evict_for(self, run: str, source: str, now_unix_s: float) -> bool:
         """Return whether another advert for ``run`` from ``source`` fits, evicting another source's if justified."""
         self._drop_expired(now_unix_s)
-        if sum(entry.source == source for entry in self._entries.values()) >= ADVERTS_PER_GIVER_MAX:
+        if sum(entry.source == source for entry in self._entries.values()) >= ADVERTS_PER_SOURCE_MAX:
             return False
         rivals = [key for key in self._entries if key[0] == run]
         if len(rivals) < ADVERTS_PER_RUN_MAX:
@@ -119,8 +119,8 @@ class AdvertTable:
                 del self._entries[key]
 
 
-def giver_of(peer: PeerId, host: str | None) -> str:
+def source_of(peer: PeerId, host: str | None) -> str:
     """Return the source that a peer counts as: its public address range, "relayed", or on a LAN the peer itself."""
     if host is None:
         return "relayed"
-    return range_of(multiaddr_of(host, 1)) if is_routed(host) else peer
+    return range_of(multiaddr_of(host, 1)) if is_public_host(host) else peer

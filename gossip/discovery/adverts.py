@@ -13,13 +13,13 @@ import structlog
 import trio
 
 from gossamer.common.errors import MalformedMessage, TransportError
-from gossamer.gossip.discovery.advert_table import ADVERTS_PER_GIVER_MAX, AdvertTable, giver_of
-from gossamer.gossip.discovery.messages import ADVERTS_PROTOCOL, ADVERTS_TOLD_MAX, Adverts, WantAdverts
-from gossamer.gossip.discovery.transient_connections import Visits
+from gossamer.gossip.discovery.advert_table import ADVERTS_PER_SOURCE_MAX, AdvertTable, source_of
+from gossamer.gossip.discovery.messages import ADVERTS_PER_REPLY_MAX, ADVERTS_PROTOCOL, Adverts, WantAdverts
+from gossamer.gossip.discovery.transient_connections import TransientConnections
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.p2p.identity.advert import Advert, AdvertRefused
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 FIRST_ASK_S = 30.0
 """The delay before the first request, and between attempts while no peer is known."""
@@ -44,16 +44,16 @@ class AdvertExchange:
         self,
         swarm: Swarm,
         *,
-        visits: Visits,
+        transient: TransientConnections,
         wall_time_s: Callable[[], float],
         own: Callable[[], Advert | None],
-        known: Callable[[], Sequence[PeerRecord]],
+        known: Callable[[], Sequence[PeerInfo]],
     ) -> None:
         self.table = AdvertTable(signer=swarm.signer, limits=swarm.limits, rng=swarm.rng)
         self._swarm = swarm
         self._transport = swarm.transport
-        self._transient = visits
-        self._reputation = swarm.ledger
+        self._transient = transient
+        self._reputation = swarm.reputation
         self._rng = swarm.rng
         self._wall_time_s = wall_time_s
         self._make_own = own
@@ -68,34 +68,34 @@ class AdvertExchange:
         pause_s = FIRST_ASK_S
         while True:
             await trio.sleep(pause_s * self._rng.uniform(1 - JITTER, 1 + JITTER))
-            known = [record for record in self._known() if not self._reputation.shuns(record.peer)]
+            known = [record for record in self._known() if not self._reputation.is_blocked(record.peer)]
             pause_s = ASK_S if known else FIRST_ASK_S
             if known:
                 await self.ask(self._rng.choice(known))
 
-    def told(self, count: int = ADVERTS_TOLD_MAX) -> list[bytes]:
+    def sample(self, count: int = ADVERTS_PER_REPLY_MAX) -> list[bytes]:
         """Return up to ``count`` encoded adverts, starting with this node's own."""
         now_s, addresses = trio.current_time(), self._transport.local.addresses
         if self._own is None or now_s >= self._renew_at_s or addresses != self._signed_addresses:
             self._signed_addresses = addresses
             self._own, self._renew_at_s = self._make_own(), now_s + RENEW_S
-        return self.table.told(self._own, count, now_unix_s=self._wall_time_s())
+        return self.table.sample(self._own, count, now_unix_s=self._wall_time_s())
 
     async def _answer(self, peer: PeerId, request: WantAdverts) -> Adverts:
-        self._reputation.admit(peer)
-        return Adverts(adverts=self.told(request.count))
+        self._reputation.check_not_blocked(peer)
+        return Adverts(adverts=self.sample(request.count))
 
-    async def ask(self, record: PeerRecord) -> None:
+    async def ask(self, record: PeerInfo) -> None:
         """Request adverts from one peer and store them. A failed request is not retried."""
         peer = record.peer
         with trio.move_on_after(ASK_TIMEOUT_S):
             try:
-                async with self._transient.visit(record):
-                    source = giver_of(peer, self._transport.host_of(peer))
-                    lines = await fetch_adverts(self._transport, peer, ADVERTS_PER_GIVER_MAX)
+                async with self._transient.connect(record):
+                    source = source_of(peer, self._transport.host_of(peer))
+                    lines = await fetch_adverts(self._transport, peer, ADVERTS_PER_SOURCE_MAX)
                 self._store(lines, peer, source)
             except MalformedMessage as error:
-                self._reputation.note(peer, "malformed", error.what)
+                self._reputation.penalize(peer, "malformed", error.what)
             except TransportError as error:
                 log.debug("advert request failed", peer=peer, error=error.what)
 
@@ -106,11 +106,13 @@ class AdvertExchange:
             except AdvertRefused as refused:
                 # Expiry is no offence, since clocks differ. Any other defect means that the peer does not validate.
                 if refused.reason != "expired":
-                    self._reputation.note(peer, refused.reason, f"an advert of a swarm: {refused}")
+                    self._reputation.penalize(peer, refused.reason, f"an advert of a swarm: {refused}")
                     return
 
 
-async def fetch_adverts(transport: Transport, peer: PeerId, count: int = ADVERTS_TOLD_MAX) -> list[bytes]:
+async def fetch_adverts(
+    transport: Transport, peer: PeerId, count: int = ADVERTS_PER_REPLY_MAX
+) -> list[bytes]:
     """Return a connected peer's adverts without validating them. Raises TransportError or MalformedMessage."""
     want = WantAdverts(count=count)
     reply = await call(transport, peer, ADVERTS_PROTOCOL, want, Adverts, timeout_s=ASK_TIMEOUT_S)

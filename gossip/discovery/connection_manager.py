@@ -35,19 +35,24 @@ from gossamer.common.errors import (
     TransportError,
 )
 from gossamer.gossip.address_ranges import most_diverse, range_of
-from gossamer.gossip.discovery.address_book import AddressBook, AddressSource, keep_saved, parse_peer_address
-from gossamer.gossip.discovery.handshake import Greeting, refusal_text
+from gossamer.gossip.discovery.address_book import (
+    AddressBook,
+    AddressSource,
+    parse_peer_address,
+    save_periodically,
+)
+from gossamer.gossip.discovery.handshake import HelloHandshake, refusal_text
 from gossamer.gossip.discovery.messages import Hello
-from gossamer.gossip.discovery.transient_connections import Visits
+from gossamer.gossip.discovery.transient_connections import TransientConnections
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.p2p.peer_events import PeerEvents
-from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerRecord
+from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerInfo
 
-LOOK_S = 1.0
-CALM_LOOK_S = 10.0
+CHECK_S = 1.0
+IDLE_CHECK_S = 10.0
 """The check interval while the set of connections is as wanted. Any change triggers a check immediately."""
 DIALS_MAX = 8
 """The most concurrent dials."""
@@ -55,24 +60,24 @@ EXPLORE_S, EXPLORE_MANY_S = 20.0, 100.0
 """The interval between exploratory dials. The second value applies once half of ``peers_max`` are connected."""
 HELLO_WAIT_S = 15.0
 """A connection without a handshake is closed after this long. Until then, a newcomer may be fetching the spec."""
-RESTING_WAIT_S = 2.0
+PAUSED_HELLO_WAIT_S = 2.0
 """The same timeout while this node is paused: just long enough to receive and refuse a hello."""
-PEERS_ASKED_AFTER_S = 0.5
-CROWDED_SHARE, ROOMY_SHARE = 0.75, 0.5
+PEER_EXCHANGE_DELAY_S = 0.5
+HIGH_WATER_SHARE, LOW_WATER_SHARE = 0.75, 0.5
 """Above the first share of ``peers_max``, idle connections are closed until only the second share remains."""
 UNUSED_S = 5.0
 """Connections used within this time are kept, because a peer that has just connected is about to send a request."""
-MAKE_ROOM_S = 0.1
-ANCHOR_AFTER_S = 600.0
+CAPACITY_POLL_S = 0.1
+RECONNECT_PEER_AFTER_S = 600.0
 """An outbound neighbour becomes a candidate reconnect peer after being connected for this long."""
-IS_IT_THERE = "Check that it is running and has that address; there: gossamer invite"
+UNREACHABLE_ADVICE = "Check that it is running and has that address; there: gossamer invite"
 REFUSALS = ("wrong-run", "version", "banned", "resting")
 """The known handshake refusal codes. Others are counted as "refused", so that peers cannot create counter names."""
 
 log = structlog.get_logger()
 
 
-class Links:
+class ConnectionManager:
     """Keeps this node connected to its swarm.
 
     ``bootstrap`` lists ``ADDRESS/p2p/PEER`` strings; an invalid one raises AddressError. ``spec`` is the
@@ -85,21 +90,23 @@ class Links:
         swarm: Swarm,
         *,
         book: AddressBook,
-        notices: NoticeTable,
+        registers: RegisterTable,
         spec: bytes,
         agent: str,
         bootstrap: Sequence[str],
-        guests_max: int = 0,
+        inbound_transient_max: int = 0,
     ) -> None:
-        self.visits = Visits(swarm.transport, guests_max=guests_max)
+        self.transient = TransientConnections(swarm.transport, inbound_max=inbound_transient_max)
         self.relay_problem: Callable[[], str] = lambda: ""
         """Set by the daemon. Returns a description of any problem with its public relays, or an empty string."""
         self._swarm = swarm
         self._transport = swarm.transport
         self._book = book
-        self._reputation = swarm.ledger
-        self._notices = notices
-        self._handshake = Greeting(swarm, notices=notices, spec=spec, agent=agent, greeted=self._on_handshake)
+        self._reputation = swarm.reputation
+        self._registers = registers
+        self._handshake = HelloHandshake(
+            swarm, registers=registers, spec=spec, agent=agent, on_hello=self._on_handshake
+        )
         self._limits = limits = swarm.limits
         self._rng = swarm.rng
         self._connected_s: dict[PeerId, float] = {}
@@ -113,7 +120,7 @@ class Links:
         for text in bootstrap:
             peer, address = parse_peer_address(text, chars_max=limits.address_chars_max)
             book.add(peer, [address], "bootstrap")
-        swarm.reach, swarm.company = self.reach, self
+        swarm.reach, swarm.peer_set = self.reach, self
 
     @property
     def neighbours(self) -> list[PeerId]:
@@ -131,7 +138,7 @@ class Links:
     @property
     def problem(self) -> str:
         """The reason why this node has no neighbours or only a poor connection to one, or empty if all is well."""
-        return self._reputation.resting or self._isolation_problem() or self.relay_problem()
+        return self._reputation.pause_reason or self._isolation_problem() or self.relay_problem()
 
     def _isolation_problem(self) -> str:
         """Explain why this node has no neighbours. Return an empty string if it has some or expects none."""
@@ -146,56 +153,56 @@ class Links:
         return f"no other node is connected{known}: {errors[0]}"
 
     def _has_left(self, peer: PeerId) -> bool:
-        return bool((beat := self._notices.body_of(peer, "heartbeat", Heartbeat)) and beat.leaving)
+        return bool((beat := self._registers.body_of(peer, "heartbeat", Heartbeat)) and beat.leaving)
 
     async def run(self) -> None:
         """Answer handshakes and maintain the connections until cancelled."""
         self._reputation.on_ban(lambda peer, problem: self._wake.set())
-        self._notices.on_change(self._learn_addresses)
+        self._registers.on_change(self._learn_addresses)
         self._handshake.serve()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_events, self._transport.peer_events())
             nursery.start_soon(self._maintain, nursery)
             nursery.start_soon(self._explore)
-            nursery.start_soon(keep_saved, self._book, self._stable_peers)
+            nursery.start_soon(save_periodically, self._book, self._stable_peers)
 
     async def reach(self, peer: PeerId) -> None:
         """Connect to ``peer`` if necessary, waiting while all connections are in use. Raises PeerUnreachable."""
-        if self._reputation.resting:
+        if self._reputation.pause_reason:
             raise PeerUnreachable("this node has paused its network traffic")
         self._used_s[peer] = trio.current_time()
-        await self.visits.wait_over(peer)
+        await self.transient.wait_closed(peer)
         if peer in self._transport.peers():
             return
-        record = self._book.record(peer)
-        if record is None or self._reputation.banned(peer):
+        record = self._book.get(peer)
+        if record is None or self._reputation.is_banned(peer):
             raise PeerUnreachable(f"{peer} is {'banned' if record else 'at no known address'}")
         while len(self._transport.peers() | self._dialling) >= self._limits.peers_max - 1:
             await self._close_idle(unused_s=0.0)
-            await trio.sleep(MAKE_ROOM_S)
+            await trio.sleep(CAPACITY_POLL_S)
         await self._dial(record)
         if peer not in self._transport.peers():
             raise PeerUnreachable(f"{peer} did not answer at {', '.join(record.addresses)}")
 
-    def try_soon(self, record: PeerRecord, source: AddressSource) -> None:
+    def add_hint(self, record: PeerInfo, source: AddressSource) -> None:
         """Add a possible member from an external source to the address book. A dial and a handshake will verify it."""
         if self._book.add(record.peer, record.addresses, source):
             self._wake.set()
 
     # --- pausing ----------------------------------------------------------------------------------------------
 
-    def rest(self, why: str) -> None:
+    def pause(self, why: str) -> None:
         """Stop dialling and handshaking until ``resume``. ``why`` is shown to the user.
 
         Existing connections stay open until ``disconnect_all``, so that the node can announce its departure.
         """
-        self._reputation.resting = why
+        self._reputation.pause_reason = why
 
     def resume(self) -> None:
-        self._reputation.resting = ""
+        self._reputation.pause_reason = ""
         self._wake.set()
 
-    async def part_with_all(self, reason: str) -> None:
+    async def disconnect_all(self, reason: str) -> None:
         async with trio.open_nursery() as nursery:
             for peer in sorted(self._transport.peers()):
                 nursery.start_soon(self._transport.disconnect, peer, reason)
@@ -209,7 +216,7 @@ class Links:
                     log.info("disconnected", peer=event.peer, reason=event.reason)
                     # If this was the last neighbour, redial without delay: it may only have restarted.
                     if not event.broken and len(self._neighbour_events.connected) > 1:
-                        self._book.parted(event.peer, trio.current_time())
+                        self._book.record_disconnect(event.peer, trio.current_time())
                 self._forget(event.peer, event.reason, broken=event.broken)
             self._wake.set()
 
@@ -217,7 +224,7 @@ class Links:
         self._connected_s.pop(peer, None)
         self._used_s.pop(peer, None)
         self._neighbour_events.down(peer, reason, broken=broken)
-        self.visits.left(peer)
+        self.transient.forget(peer)
 
     async def _maintain(self, nursery: trio.Nursery) -> None:
         while True:
@@ -228,7 +235,7 @@ class Links:
             await self._close_idle(unused_s=UNUSED_S)
             for peer in sorted(self._transport.peers() - self._connected_s.keys()):
                 self._connected_s[peer] = trio.current_time()
-                if not self.visits.is_host(peer) and not self._reputation.resting:
+                if not self.transient.is_outbound(peer) and not self._reputation.pause_reason:
                     nursery.start_soon(self._run_handshake, peer)
             peers = self._persistent_peers()
             missing = self._limits.links_target - len(peers | self._dialling)
@@ -241,7 +248,7 @@ class Links:
                     and peers <= self._neighbour_events.connected
                     and not self._is_crowded()
                 )
-            with trio.move_on_after(CALM_LOOK_S if settled else LOOK_S):
+            with trio.move_on_after(IDLE_CHECK_S if settled else CHECK_S):
                 await self._wake.wait()
 
     async def _explore(self) -> None:
@@ -272,7 +279,7 @@ class Links:
         """
         yield from self._transport.peers()
         yield from self._dialling
-        yield from (peer for peer in self._book.peers() if self._reputation.shuns(peer))
+        yield from (peer for peer in self._book.peers() if self._reputation.is_blocked(peer))
 
     def _diversify_outbound(self, nursery: trio.Nursery) -> bool:
         """Dial one more peer if the outbound connections are too few or cover too few address ranges.
@@ -293,19 +300,19 @@ class Links:
 
     def _persistent_peers(self) -> set[PeerId]:
         """Return the connected peers, excluding transient connections and peers that are only relays."""
-        return self.visits.leave_out_strangers(self._neighbour_events.connected)
+        return self.transient.persistent_peers(self._neighbour_events.connected)
 
     def _age_order(self, peer: PeerId) -> tuple[float, PeerId]:
         return self._connected_s.get(peer, trio.current_time()), peer
 
-    async def _dial(self, record: PeerRecord) -> None:
+    async def _dial(self, record: PeerInfo) -> None:
         self._dialling.add(record.peer)
         try:
             await self._transport.connect(record)
         except TransportError as error:
             self._used_s.pop(record.peer, None)
             # More specific errors already say what to do.
-            advice = f". {IS_IT_THERE}" if type(error) is PeerUnreachable else ""
+            advice = f". {UNREACHABLE_ADVICE}" if type(error) is PeerUnreachable else ""
             self._book.failed(record.peer, f"{error.what}{advice}", trio.current_time())
             if isinstance(error, SwarmKeyMismatch):
                 self._last_refusal = error.what
@@ -314,26 +321,26 @@ class Links:
 
     async def _disconnect_unwanted(self) -> None:
         now_s = trio.current_time()
-        wait_s = RESTING_WAIT_S if self._reputation.resting else HELLO_WAIT_S
+        wait_s = PAUSED_HELLO_WAIT_S if self._reputation.pause_reason else HELLO_WAIT_S
         known = self._neighbour_events.connected | self._transport.relays()
         for peer in sorted(self._transport.peers()):
-            if self._reputation.banned(peer):
+            if self._reputation.is_banned(peer):
                 await self._transport.disconnect(peer, f"banned: {self._reputation.last_problem(peer)}")
             elif peer not in known and now_s - self._connected_s.get(peer, now_s) > wait_s:
                 self._record_missing_handshake(peer, now_s)
                 await self._transport.disconnect(peer, "no greeting")
 
     def _record_missing_handshake(self, peer: PeerId, now_s: float) -> None:
-        if (address := self._transport.dialled(peer)) is not None and not self.visits.is_host(peer):
+        if (address := self._transport.dialled(peer)) is not None and not self.transient.is_outbound(peer):
             text = f"{peer} answers at {address}, but did not complete the Gossamer handshake"
-            self._book.failed(peer, f"{text}. {IS_IT_THERE}", now_s)
+            self._book.failed(peer, f"{text}. {UNREACHABLE_ADVICE}", now_s)
 
     async def _close_idle(self, *, unused_s: float) -> None:
         """If there are too many connections, close the least recently used idle ones."""
         if not self._is_crowded():
             return
         connected = len(self._transport.peers())
-        keep = max(int(ROOMY_SHARE * self._limits.peers_max), self._limits.links_target)
+        keep = max(int(LOW_WATER_SHARE * self._limits.peers_max), self._limits.links_target)
         latest_s = trio.current_time() - unused_s
         needed = most_diverse(self._outbound_peers().items(), self._outbound_target)
         used_s = {peer: self._last_use_s(peer) for peer in self._transport.idle_peers() if peer not in needed}
@@ -342,7 +349,7 @@ class Links:
             await self._transport.disconnect(peer, "not needed for now")
 
     def _is_crowded(self) -> bool:
-        return len(self._transport.peers()) > CROWDED_SHARE * self._limits.peers_max
+        return len(self._transport.peers()) > HIGH_WATER_SHARE * self._limits.peers_max
 
     def _last_use_s(self, peer: PeerId) -> float:
         return max(self._used_s.get(peer, 0.0), self._connected_s.get(peer, trio.current_time()))
@@ -351,9 +358,9 @@ class Links:
 
     async def _run_handshake(self, peer: PeerId) -> None:
         try:
-            theirs = await self._handshake.greet(peer)
+            theirs = await self._handshake.send_hello(peer)
         except CallRefused as refused:
-            if refused.code == "wrong-run" and self.visits.admit(peer):
+            if refused.code == "wrong-run" and self.transient.admit(peer):
                 return
             self._last_refusal = refusal_text(peer, refused)
             await self._reject(peer, refused.code if refused.code in REFUSALS else "refused", refused.what)
@@ -368,19 +375,19 @@ class Links:
         else:
             self._on_handshake(peer, theirs)
             # Give the peer time to learn of other nodes that joined at the same time as this one.
-            await trio.sleep(PEERS_ASKED_AFTER_S)
+            await trio.sleep(PEER_EXCHANGE_DELAY_S)
             if len(self._transport.peers()) < self._limits.links_target:
                 await self._handshake.ask_for_peers(peer)
 
     async def _reject(self, peer: PeerId, reason: str, detail: str) -> None:
-        self._reputation.note(peer, reason, detail)
+        self._reputation.penalize(peer, reason, detail)
         self._book.failed(peer, detail, trio.current_time(), for_long=reason in ("wrong-run", "resting"))
         await self._transport.disconnect(peer, detail)
 
     def _on_handshake(self, peer: PeerId, hello: Hello) -> None:
-        self._book.greeted(peer, hello.addresses, reached_at=self._transport.dialled(peer))
+        self._book.record_handshake(peer, hello.addresses, reached_at=self._transport.dialled(peer))
         self._last_refusal = ""
-        if self.visits.is_host(peer) or peer not in self._transport.peers():
+        if self.transient.is_outbound(peer) or peer not in self._transport.peers():
             return  # A peer that has already disconnected would otherwise be listed as connected forever.
         if peer not in self._neighbour_events.connected:
             self._neighbour_events.up(peer, outbound=self._transport.dialled(peer) is not None)
@@ -388,12 +395,12 @@ class Links:
 
     # --- addresses --------------------------------------------------------------------------------------------
 
-    def _learn_addresses(self, author: PeerId, kind: str, body: Message | None) -> None:
+    def _learn_addresses(self, author: PeerId, kind: str, body: GossipMessage | None) -> None:
         if isinstance(body, Heartbeat) and self._book.add(author, body.addresses, "heartbeat"):
             self._wake.set()
 
     def _stable_peers(self) -> Iterator[tuple[PeerId, str]]:
-        latest_s = trio.current_time() - ANCHOR_AFTER_S
+        latest_s = trio.current_time() - RECONNECT_PEER_AFTER_S
         for peer, address in self._outbound_peers().items():
             if peer in self._neighbour_events.connected and self._connected_s.get(peer, math.inf) <= latest_s:
                 yield peer, address

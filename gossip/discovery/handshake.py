@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
-from gossamer.gossip.discovery.join_queries import PEERS_ASKED
+from gossamer.gossip.discovery.join_queries import PEER_EXCHANGE_COUNT
 from gossamer.gossip.discovery.messages import (
     HELLO_PROTOCOL,
     PROTOCOL_VERSION,
@@ -19,34 +19,34 @@ from gossamer.gossip.discovery.messages import (
     WantSpec,
 )
 from gossamer.gossip.membership.anti_entropy import offer_all
-from gossamer.gossip.membership.messages import Notices
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.messages import Registers
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.p2p.transport import PeerId
 
 
-class Greeting:
+class HelloHandshake:
     """Sends and answers hellos. ``on_hello(peer, hello)`` is called for each valid hello that a peer sends us."""
 
     def __init__(
         self,
         swarm: Swarm,
         *,
-        notices: NoticeTable,
+        registers: RegisterTable,
         spec: bytes,
         agent: str,
-        greeted: Callable[[PeerId, Hello], None],
+        on_hello: Callable[[PeerId, Hello], None],
     ) -> None:
         self._swarm = swarm
-        self._notices = notices
+        self._registers = registers
         self._spec = spec
         self._agent = agent
-        self._on_hello = greeted
+        self._on_hello = on_hello
 
     def serve(self) -> None:
         self._swarm.serve(HELLO_PROTOCOL, Hello | WantSpec | WantPeers, self._answer)
 
-    async def greet(self, peer: PeerId) -> Hello:
+    async def send_hello(self, peer: PeerId) -> Hello:
         """Exchange hellos and return the peer's. Raises CallRefused if the runs or versions do not match."""
         theirs = await self._swarm.call(peer, HELLO_PROTOCOL, self.hello(), Hello)
         self._check(theirs)
@@ -72,15 +72,17 @@ class Greeting:
     async def ask_for_peers(self, peer: PeerId) -> None:
         """Request heartbeats from ``peer``. They carry signed addresses, and the register table validates them."""
         try:
-            reply = await self._swarm.call(peer, HELLO_PROTOCOL, WantPeers(count=PEERS_ASKED), Notices)
+            reply = await self._swarm.call(
+                peer, HELLO_PROTOCOL, WantPeers(count=PEER_EXCHANGE_COUNT), Registers
+            )
         except (TransportError, MalformedMessage):
             return
-        offer_all(reply.notices, peer, self._notices, self._swarm.ledger)
+        offer_all(reply.registers, peer, self._registers, self._swarm.reputation)
 
     async def _answer(
         self, peer: PeerId, request: Hello | WantSpec | WantPeers
-    ) -> Hello | SpecBytes | Notices:
-        self._swarm.ledger.admit(peer)
+    ) -> Hello | SpecBytes | Registers:
+        self._swarm.reputation.check_not_blocked(peer)
         match request:
             case Hello():
                 self._check(request)
@@ -91,10 +93,10 @@ class Greeting:
                     raise CallRefused("wrong-run", f"this peer is in run {self._swarm.run.hex()[:12]}")
                 return SpecBytes(spec=self._spec)
             case WantPeers(count=count):
-                authors = self._notices.authors()
+                authors = self._registers.authors()
                 chosen = self._swarm.rng.sample(authors, min(count, len(authors)))
-                beats = (self._notices.packed(author, "heartbeat") for author in chosen)
-                return Notices(notices=[beat for beat in beats if beat is not None])
+                beats = (self._registers.packed(author, "heartbeat") for author in chosen)
+                return Registers(registers=[beat for beat in beats if beat is not None])
 
 
 def refusal_text(peer: PeerId, refused: CallRefused) -> str:

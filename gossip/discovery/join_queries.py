@@ -16,11 +16,11 @@ from gossamer.gossip.discovery.messages import (
     WantPeers,
     WantSpec,
 )
-from gossamer.gossip.membership.messages import Heartbeat, Notice, Notices
+from gossamer.gossip.membership.messages import Heartbeat, Registers, SignedRegister
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
-PEERS_ASKED = 32
+PEER_EXCHANGE_COUNT = 32
 
 
 async def fetch_spec(transport: Transport, peer: PeerId, run: bytes, *, timeout_s: float) -> bytes:
@@ -35,31 +35,31 @@ async def fetch_spec(transport: Transport, peer: PeerId, run: bytes, *, timeout_
     return reply.spec
 
 
-async def greet(transport: Transport, peer: PeerId, run: bytes, agent: str, *, limits: Limits) -> None:
+async def send_hello(transport: Transport, peer: PeerId, run: bytes, agent: str, *, limits: Limits) -> None:
     """Send a hello so that ``peer`` keeps the connection open. Raises TransportError or MalformedMessage."""
     addresses = list(transport.local.addresses)[: limits.addresses_per_peer_max]
     hello = Hello(run=run, version=PROTOCOL_VERSION, agent=agent, addresses=addresses)
     await call(transport, peer, HELLO_PROTOCOL, hello, Hello, timeout_s=limits.call_timeout_s)
 
 
-async def members_known_to(transport: Transport, peer: PeerId, *, limits: Limits) -> list[PeerRecord]:
+async def members_known_to(transport: Transport, peer: PeerId, *, limits: Limits) -> list[PeerInfo]:
     """Ask ``peer`` for members' addresses, as unverified hints. Raises TransportError or MalformedMessage."""
     reply = await call(
         transport,
         peer,
         HELLO_PROTOCOL,
-        WantPeers(count=PEERS_ASKED),
-        Notices,
+        WantPeers(count=PEER_EXCHANGE_COUNT),
+        Registers,
         timeout_s=limits.call_timeout_s,
     )
     members = []
-    for packed in reply.notices:
-        notice = decode(packed, Notice, bytes_max=limits.notice_bytes_max)
-        beat = decode(notice.body, Heartbeat, bytes_max=limits.notice_bytes_max)
+    for packed in reply.registers:
+        register = decode(packed, SignedRegister, bytes_max=limits.notice_bytes_max)
+        beat = decode(register.body, Heartbeat, bytes_max=limits.notice_bytes_max)
         addresses = [
             address
             for address in beat.addresses[: limits.addresses_per_peer_max]
             if can_be_dialled(address, chars_max=limits.address_chars_max)
         ]
-        members.append(PeerRecord(PeerId(notice.author), tuple(addresses)))
+        members.append(PeerInfo(PeerId(register.author), tuple(addresses)))
     return members

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gossamer.gossip.messages import Address, Count, Hash, Label, Message, PeerText, Signature
+from gossamer.gossip.messages import Address, Count, GossipMessage, Hash, Label, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
 
 PROTOCOL_VERSION = 1
@@ -22,7 +22,7 @@ ADVERTS_PROTOCOL = ProtocolName("/gossamer/adverts/1")
 # --- hello: the first exchange on every connection ------------------------------------------------------------
 
 
-class Hello(Message, frozen=True):
+class Hello(GossipMessage, frozen=True):
     """Sent by each side of a new connection. The reply is the other side's Hello, or a refusal.
 
     Peers of different runs disconnect.
@@ -34,19 +34,19 @@ class Hello(Message, frozen=True):
     addresses: Annotated[list[Address], Meta(max_length=8)]
 
 
-class WantSpec(Message, frozen=True):
+class WantSpec(GossipMessage, frozen=True):
     """Request the run spec whose canonical encoding hashes to ``run``."""
 
     run: Hash
 
 
-class SpecBytes(Message, frozen=True):
+class SpecBytes(GossipMessage, frozen=True):
     """A canonically encoded run spec. The receiver verifies its hash."""
 
     spec: Annotated[bytes, Meta(max_length=64 << 10)]
 
 
-class WantPeers(Message, frozen=True):
+class WantPeers(GossipMessage, frozen=True):
     """Peer exchange: request the heartbeats of up to ``count`` members, which carry signed addresses.
 
     The reply is a Registers message.
@@ -58,13 +58,13 @@ class WantPeers(Message, frozen=True):
 # --- reachability: whether others can dial a peer ---------------------------------------------------------------
 
 
-class WantDialBack(Message, frozen=True):
+class WantDialBack(GossipMessage, frozen=True):
     """Ask a connected peer to dial the sender's observed IP address at the ports of these addresses."""
 
     addresses: Annotated[list[Address], Meta(min_length=1, max_length=8)]
 
 
-class DialBack(Message, frozen=True):
+class DialBack(GossipMessage, frozen=True):
     """The requester's observed IP address, and the addresses on that host at which it answered."""
 
     host: Annotated[str, Meta(min_length=2, max_length=64)]
@@ -76,19 +76,19 @@ class DialBack(Message, frozen=True):
 
 DHT_BUCKET_MAX = 8
 """Kademlia's k: the size of a bucket, the number of contacts in a reply, and the number of replicas of a record."""
-DHT_RECORDS_TOLD_MAX = 16
+DHT_RECORDS_PER_REPLY_MAX = 16
 
 DhtAddresses = Annotated[list[Address], Meta(min_length=1, max_length=8)]
 
 
-class DhtContact(Message, frozen=True):
+class DhtContact(GossipMessage, frozen=True):
     """A DHT node and its addresses."""
 
     peer: PeerText
     addresses: DhtAddresses
 
 
-class ProviderRecord(Message, frozen=True):
+class ProviderRecord(GossipMessage, frozen=True):
     """States that ``peer`` is in the run behind ``key`` and can be dialled at ``addresses`` until the record
     expires.
 
@@ -102,7 +102,7 @@ class ProviderRecord(Message, frozen=True):
     signature: Signature
 
 
-class ProviderClaim(Message, frozen=True):
+class ProviderClaim(GossipMessage, frozen=True):
     """The payload of a provider record's signature: all of its other fields."""
 
     key: Hash
@@ -111,7 +111,7 @@ class ProviderClaim(Message, frozen=True):
     expires_unix_s: Count
 
 
-class Find(Message, frozen=True):
+class Find(GossipMessage, frozen=True):
     """Request the provider records for ``key`` and the contacts closest to it. The reply is a FindReply."""
 
     key: Hash
@@ -119,14 +119,14 @@ class Find(Message, frozen=True):
     """The addresses at which the sender serves the DHT. Empty if it is only a client."""
 
 
-class Found(Message, frozen=True):
+class FindReply(GossipMessage, frozen=True, tag="Found"):
     """A sample of the stored provider records for the key, and the closest known contacts."""
 
-    records: Annotated[list[ProviderRecord], Meta(max_length=DHT_RECORDS_TOLD_MAX)]
+    records: Annotated[list[ProviderRecord], Meta(max_length=DHT_RECORDS_PER_REPLY_MAX)]
     closer: Annotated[list[DhtContact], Meta(max_length=DHT_BUCKET_MAX)]
 
 
-class Provide(Message, frozen=True):
+class Provide(GossipMessage, frozen=True):
     """Ask a node to store the sender's own provider record. The reply is an Ack."""
 
     record: ProviderRecord
@@ -135,20 +135,20 @@ class Provide(Message, frozen=True):
 # --- adverts: finding swarms through nodes of any run ---------------------------------------------------------
 
 
-ADVERTS_TOLD_MAX = 256
+ADVERTS_PER_REPLY_MAX = 256
 ADVERT_BYTES_MAX = 4608
 """Exceeds the size of any advert with valid fields and dialable addresses."""
 PackedAdvert = Annotated[bytes, Meta(min_length=1, max_length=ADVERT_BYTES_MAX)]
 """One line of a swarm list, encoded as UTF-8."""
 
 
-class WantAdverts(Message, frozen=True):
+class WantAdverts(GossipMessage, frozen=True):
     """Request the adverts of open swarms that a peer knows. The reply is an Adverts message."""
 
-    count: Annotated[int, Meta(ge=1, le=ADVERTS_TOLD_MAX)]
+    count: Annotated[int, Meta(ge=1, le=ADVERTS_PER_REPLY_MAX)]
 
 
-class Adverts(Message, frozen=True):
+class Adverts(GossipMessage, frozen=True):
     """The peer's own advert, if it has one, followed by a random sample of its stored adverts."""
 
-    adverts: Annotated[list[PackedAdvert], Meta(max_length=ADVERTS_TOLD_MAX)]
+    adverts: Annotated[list[PackedAdvert], Meta(max_length=ADVERTS_PER_REPLY_MAX)]

@@ -12,7 +12,7 @@ import ipaddress
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
-from gossamer.gossip.address_ranges import SCOPES, is_routed, scope_of
+from gossamer.gossip.address_ranges import SCOPES, is_public_host, scope_of
 from gossamer.gossip.discovery.address_book import without_foreign_relays
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.tcp.listening import host_and_port, multiaddr_of
@@ -81,7 +81,7 @@ class OwnAddresses:
     def observe(self, reporter: str, host: str) -> None:
         """Record that ``reporter`` sees this node at ``host``. A non-public ``host`` withdraws its report."""
         self._reports.pop(reporter, None)
-        if is_routed(host):
+        if is_public_host(host):
             self._reports[reporter] = str(ipaddress.ip_address(host))
         if len(self._reports) > REPORTS_MAX:
             del self._reports[next(iter(self._reports))]
@@ -128,7 +128,7 @@ class OwnAddresses:
             return False
         seen = [host for reporter, host in self._reports.items() if reporter != ROUTER and ":" not in host]
         disputed = len(seen) >= DISSENTERS_MIN and self.router_host not in seen
-        return disputed or not is_routed(self.router_host)
+        return disputed or not is_public_host(self.router_host)
 
     def is_doubtful(self, address: str) -> bool:
         """Return whether an address of this node, or of a member behind the same router, looks public but may fail."""

@@ -22,22 +22,22 @@ import structlog
 import trio
 
 from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
-from gossamer.gossip.address_ranges import is_routed, most_diverse
+from gossamer.gossip.address_ranges import is_public_host, most_diverse
 from gossamer.gossip.discovery.address_book import AddressBook, can_be_dialled
-from gossamer.gossip.discovery.connection_manager import Links
+from gossamer.gossip.discovery.connection_manager import ConnectionManager
 from gossamer.gossip.discovery.messages import REACH_PROTOCOL, DialBack, WantDialBack
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
-ASKED_MAX = 4
-LOOK_S = 2.0
+DIAL_BACK_PEERS_MAX = 4
+POLL_S = 2.0
 """The polling interval while this node needs relays or has relayed connections."""
-CALM_LOOK_S = 10.0
-ASKED_AGAIN_S = 600.0
+IDLE_POLL_S = 10.0
+RECHECK_S = 600.0
 """The interval between conclusive checks. Routers restart and laptops change networks."""
 RELAYS_WANTED = 2
 """More than one, because a relay can disappear at any time."""
@@ -55,40 +55,43 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ReachabilityResult:
     reach: Reach
     addresses: tuple[str, ...]
     """The addresses that at least half of the neighbours reached."""
 
 
-def judge(replies: Sequence[DialBack], claimed: Sequence[str]) -> Verdict:
+def combine_dial_backs(replies: Sequence[DialBack], claimed: Sequence[str]) -> ReachabilityResult:
     """Combine dial-back replies: the node is public if at least half of those that see a public address reached it.
 
     ``claimed`` lists the addresses in the request. A reported address counts only if it combines the observed
     host with one of their ports, so a neighbour cannot make us announce an arbitrary address.
     """
     answers = [
-        set(reply.answered) & set(where_to_dial(reply.host, claimed))
+        set(reply.answered) & set(dial_back_targets(reply.host, claimed))
         for reply in replies
-        if is_routed(reply.host)
+        if is_public_host(reply.host)
     ]
     if not answers:
-        return Verdict("unknown", ())
+        return ReachabilityResult("unknown", ())
     counted = Counter(address for answered in answers for address in answered)
     agreed = tuple(sorted(address for address, votes in counted.items() if 2 * votes >= len(answers)))
     reached = sum(bool(answered) for answered in answers)
-    return Verdict("public" if 2 * reached >= len(answers) else "private", agreed)
+    return ReachabilityResult("public" if 2 * reached >= len(answers) else "private", agreed)
 
 
 def unanswered(replies: Sequence[DialBack], claimed: Sequence[str]) -> set[str]:
     """Return the addresses that at least one neighbour dialled and none reached."""
     dialled = {
-        each for reply in replies if is_routed(reply.host) for each in where_to_dial(reply.host, claimed)
+        each
+        for reply in replies
+        if is_public_host(reply.host)
+        for each in dial_back_targets(reply.host, claimed)
     }
     return dialled - {each for reply in replies for each in reply.answered}
 
 
-def where_to_dial(host: str, claimed: Sequence[str]) -> list[str]:
+def dial_back_targets(host: str, claimed: Sequence[str]) -> list[str]:
     """Return the dial-back targets: the requester's observed ``host`` with the ports in ``claimed``.
 
     No other host is dialled, so a request cannot target a third party. DNS names and circuits are skipped.
@@ -103,7 +106,7 @@ def where_to_dial(host: str, claimed: Sequence[str]) -> list[str]:
     return [multiaddr_of(host, int(port)) for port in list(ports)[:PORTS_MAX]]
 
 
-def to_ask_about(address: str) -> str:
+def dial_back_address(address: str) -> str:
     """Return ``address`` for a dial-back request. A DNS name would be skipped, so only its port is sent."""
     _, family, _, _, port = address.split("/")
     return address if family in ("ip4", "ip6") else multiaddr_of("127.0.0.1", int(port))
@@ -112,15 +115,15 @@ def to_ask_about(address: str) -> str:
 class Reachability:
     """Tracks this node's reachability, and manages its relay reservations."""
 
-    def __init__(self, swarm: Swarm, *, links: Links, book: AddressBook) -> None:
+    def __init__(self, swarm: Swarm, *, connections: ConnectionManager, book: AddressBook) -> None:
         self.reach: Reach = "unknown"
         self.addresses = OwnAddresses(swarm.transport)
         """The addresses that this node announces. Report observed hosts and public relay circuits to it."""
         self._swarm = swarm
         self._transport = swarm.transport
-        self._connections = links
+        self._connections = connections
         self._book = book
-        self._reputation = swarm.ledger
+        self._reputation = swarm.reputation
         self._limits = swarm.limits
         self._checked_addresses: set[str] = set()
         """The mapped, named and guessed addresses at the time of the last check."""
@@ -161,13 +164,13 @@ class Reachability:
     async def run(self) -> None:
         """Answer dial-back requests, check reachability and maintain relays until cancelled."""
         self._swarm.serve(REACH_PROTOCOL, WantDialBack, self._dial_back)
-        await trio.sleep(LOOK_S)
+        await trio.sleep(POLL_S)
         async with trio.open_nursery() as nursery:
             while True:
                 await self._check_if_due()
                 self._maintain_reservations(nursery)
                 busy = self._replace_circuits(nursery) or self.reach == "private"
-                await trio.sleep(LOOK_S if busy else CALM_LOOK_S)
+                await trio.sleep(POLL_S if busy else IDLE_POLL_S)
 
     # --- checking our reachability ------------------------------------------------------------------------------
 
@@ -178,10 +181,10 @@ class Reachability:
         if not self._connections.neighbours:
             # The node may be on another network when it reconnects, so check again then.
             self._check_at_s = 0.0
-            self._apply_result(Verdict("unknown", ()), set())
+            self._apply_result(ReachabilityResult("unknown", ()), set())
         elif (now_s := trio.current_time()) >= self._check_at_s:
             # Set this before the check, so that a port mapping made during it triggers another one.
-            self._check_at_s = now_s + ASKED_AGAIN_S
+            self._check_at_s = now_s + RECHECK_S
             result, refuted, hosts = await self._request_dial_backs()
             if result.reach != "unknown":
                 self._apply_result(result, refuted)
@@ -190,7 +193,7 @@ class Reachability:
             else:
                 self._check_at_s = 0.0
 
-    async def _request_dial_backs(self) -> tuple[Verdict, set[str], dict[PeerId, str]]:
+    async def _request_dial_backs(self) -> tuple[ReachabilityResult, set[str], dict[PeerId, str]]:
         """Ask a few neighbours in different address ranges to dial back.
 
         Return the combined result, the addresses that they could not reach, and the host that each one observed.
@@ -199,10 +202,10 @@ class Reachability:
         own = list(dict.fromkeys((*self.addresses.named, *self.mapped, *local)))[
             : self._limits.addresses_per_peer_max
         ]
-        requested = list(dict.fromkeys(map(to_ask_about, own)))
+        requested = list(dict.fromkeys(map(dial_back_address, own)))
         seen = {peer: self._transport.host_of(peer) for peer in self._connections.neighbours}
         public_peers = [
-            (peer, multiaddr_of(host, 1)) for peer, host in seen.items() if host and is_routed(host)
+            (peer, multiaddr_of(host, 1)) for peer, host in seen.items() if host and is_public_host(host)
         ]
         replies: list[DialBack] = []
         hosts: dict[PeerId, str] = {}
@@ -225,14 +228,16 @@ class Reachability:
 
         if own and public_peers:
             async with trio.open_nursery() as nursery:
-                for peer in most_diverse(public_peers, ASKED_MAX):
+                for peer in most_diverse(public_peers, DIAL_BACK_PEERS_MAX):
                     nursery.start_soon(ask, peer)
         # A node that announces a DNS name wants to be dialled by that name, so do not announce its IP address.
-        ip_addresses = [each for each in own if to_ask_about(each) == each]
-        result = Verdict(judge(replies, requested).reach, judge(replies, ip_addresses).addresses)
+        ip_addresses = [each for each in own if dial_back_address(each) == each]
+        result = ReachabilityResult(
+            combine_dial_backs(replies, requested).reach, combine_dial_backs(replies, ip_addresses).addresses
+        )
         return result, unanswered(replies, requested), hosts
 
-    def _apply_result(self, result: Verdict, refuted: set[str]) -> None:
+    def _apply_result(self, result: ReachabilityResult, refuted: set[str]) -> None:
         if result.reach != self.reach:
             log.info("reachability", reach=result.reach, addresses=result.addresses)
         self.reach = result.reach
@@ -249,7 +254,7 @@ class Reachability:
     # --- answering dial-back requests ---------------------------------------------------------------------------
 
     async def _dial_back(self, peer: PeerId, request: WantDialBack) -> DialBack:
-        if self._reputation.shuns(peer):
+        if self._reputation.is_blocked(peer):
             raise CallRefused("banned", "this peer dials nobody back for you now")
         host = self._transport.host_of(peer)
         if host is None:
@@ -271,7 +276,7 @@ class Reachability:
         self._dialled_back.add(peer)
         try:
             async with trio.open_nursery() as nursery:
-                for address in where_to_dial(host, usable):
+                for address in dial_back_targets(host, usable):
                     nursery.start_soon(dial, address)
         finally:
             self._dialled_back.discard(peer)
@@ -300,7 +305,7 @@ class Reachability:
             if address is not None
             and split_circuit(address) is None
             and can_be_dialled(circuit_address(address, peer), chars_max=chars_max)
-            and is_routed(self._transport.host_of(peer) or "")
+            and is_public_host(self._transport.host_of(peer) or "")
             and peer not in self._reservations
             and peer not in self._not_before_s
         ]
@@ -314,7 +319,7 @@ class Reachability:
             log.debug("relay reservation failed", peer=relay, error=error.what)
             self._not_before_s[relay] = trio.current_time() + DECLINED_S
         except MalformedMessage as error:
-            self._reputation.note(relay, "malformed", error.what)
+            self._reputation.penalize(relay, "malformed", error.what)
             self._not_before_s[relay] = trio.current_time() + DECLINED_S
         finally:
             del self._reservations[relay]
@@ -341,9 +346,9 @@ class Reachability:
         return bool(circuits)
 
     async def _dial_directly(self, peer: PeerId) -> None:
-        record = self._book.record(peer)
+        record = self._book.get(peer)
         try:
-            await self._transport.connect(record or PeerRecord(peer, ()), direct=True)
+            await self._transport.connect(record or PeerInfo(peer, ()), direct=True)
         except TransportError as error:
             log.debug("direct dial failed, still relayed", peer=peer, error=error.what)
         else:

@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 
 import trio
 
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
-GUESTS_MAX = 16
+INBOUND_TRANSIENT_MAX = 16
 """The part of ``Limits.peers_inbound_max`` for transient connections. Further ones are closed immediately."""
-PARTING_S = 1.0
+DISCONNECT_TIMEOUT_S = 1.0
 
 
 @dataclass(slots=True)
@@ -31,28 +31,28 @@ class _Outbound:
     closed: trio.Event = field(default_factory=trio.Event)
 
 
-class Visits:
+class TransientConnections:
     """The transient connections of one node. With ``inbound_max`` 0, peers of other runs are not admitted."""
 
-    def __init__(self, transport: Transport, *, guests_max: int) -> None:
+    def __init__(self, transport: Transport, *, inbound_max: int) -> None:
         self._transport = transport
-        self._inbound_max = guests_max
+        self._inbound_max = inbound_max
         self._outbound: dict[PeerId, _Outbound] = {}
         self._inbound: set[PeerId] = set()
 
-    def is_stranger(self, peer: PeerId) -> bool:
+    def is_transient(self, peer: PeerId) -> bool:
         return peer in self._outbound or peer in self._inbound
 
-    def leave_out_strangers(self, greeted: Collection[PeerId]) -> set[PeerId]:
+    def persistent_peers(self, neighbours: Collection[PeerId]) -> set[PeerId]:
         """Return the connected peers that are not transient. A relay counts only if it is in ``neighbours``."""
-        only_relays = self._transport.relays().difference(greeted)
-        return {peer for peer in self._transport.peers() - only_relays if not self.is_stranger(peer)}
+        only_relays = self._transport.relays().difference(neighbours)
+        return {peer for peer in self._transport.peers() - only_relays if not self.is_transient(peer)}
 
-    def is_host(self, peer: PeerId) -> bool:
+    def is_outbound(self, peer: PeerId) -> bool:
         return peer in self._outbound
 
     @contextlib.asynccontextmanager
-    async def visit(self, record: PeerRecord) -> AsyncIterator[None]:
+    async def connect(self, record: PeerInfo) -> AsyncIterator[None]:
         """Stay connected for the duration of the block. A persistent connection stays open. Raises PeerUnreachable."""
         peer = record.peer
         while (closing := self._outbound.get(peer)) is not None and not closing.requests:
@@ -68,14 +68,14 @@ class Visits:
         finally:
             connection.requests -= 1
             if not connection.requests:
-                with trio.move_on_after(PARTING_S) as deadline:
+                with trio.move_on_after(DISCONNECT_TIMEOUT_S) as deadline:
                     deadline.shield = True
                     await self._transport.disconnect(peer, "that was all")
                 # The peer stays transient until it has disconnected, and new requests wait until then.
                 del self._outbound[peer]
                 connection.closed.set()
 
-    async def wait_over(self, peer: PeerId) -> None:
+    async def wait_closed(self, peer: PeerId) -> None:
         if (connection := self._outbound.get(peer)) is not None:
             await connection.closed.wait()
 
@@ -89,5 +89,5 @@ class Visits:
         self._inbound.add(peer)
         return True
 
-    def left(self, peer: PeerId) -> None:
+    def forget(self, peer: PeerId) -> None:
         self._inbound.discard(peer)

@@ -22,13 +22,13 @@ import structlog
 import trio
 
 from gossamer.common.errors import MalformedMessage, StreamBroken, TransportError
-from gossamer.gossip.membership.envelopes import Verdict, parse_keys
+from gossamer.gossip.membership.envelopes import OfferResult, parse_keys
 from gossamer.gossip.membership.members import heartbeat_interval_s
-from gossamer.gossip.membership.messages import SYNC_PROTOCOL, Heartbeat, Notices, Swap, Versions
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.messages import SYNC_PROTOCOL, Heartbeat, Registers, Swap, Versions
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import Message
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.messages import GossipMessage
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerId, PeerUp
@@ -39,8 +39,8 @@ JITTER = 0.2
 EARLY_INTERVAL_S = 0.2
 INTERVAL_PER_REGISTER_S = 0.002
 """Added to both intervals per register, because every sync carries and compares the whole table's versions."""
-OWN_NEWS_FANOUT = 3
-RELAYED_NEWS_FANOUT = 1
+OWN_CHANGE_FANOUT = 3
+FORWARDED_CHANGE_FANOUT = 1
 SWAP_RESERVE_BYTES = 64 << 10
 """The space that a frame reserves for everything other than registers."""
 
@@ -48,28 +48,30 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-def offer_all(notices: Iterable[bytes], sender: PeerId, table: NoticeTable, ledger: PeerLedger) -> None:
+def offer_all(
+    registers: Iterable[bytes], sender: PeerId, table: RegisterTable, reputation: PeerReputation
+) -> None:
     """Offer registers to ``table``, penalizing ``sender`` for any that an honest peer would not forward."""
     now_s = trio.current_time()
-    for packed in notices:
+    for packed in registers:
         result = table.offer(packed, now_s)
-        if result is Verdict.ACCEPTED or result is Verdict.KNOWN:
+        if result is OfferResult.ACCEPTED or result is OfferResult.KNOWN:
             continue
         if result.blames_sender:
-            ledger.note(sender, result, "a notice that no honest peer passes on")
+            reputation.penalize(sender, result, "a notice that no honest peer passes on")
         else:
-            ledger.refusals[result] += 1
+            reputation.refusals[result] += 1
 
 
 class AntiEntropy:
     """Keeps a register table in sync with those of the connected peers."""
 
-    def __init__(self, swarm: Swarm, notices: NoticeTable, *, pace: float = 1.0) -> None:
+    def __init__(self, swarm: Swarm, registers: RegisterTable, *, pace: float = 1.0) -> None:
         """``pace`` multiplies the interval between periodic syncs."""
-        self._peer_set = swarm.company
+        self._peer_set = swarm.peer_set
         self._transport = swarm.transport
-        self._notices = notices
-        self._reputation = swarm.ledger
+        self._registers = registers
+        self._reputation = swarm.reputation
         self._limits = swarm.limits
         self._rng = swarm.rng
         self._pace = pace
@@ -78,23 +80,23 @@ class AntiEntropy:
         self._change_fanout = 0
         self._changed = trio.Event()
         self._last_summary: dict[PeerId, tuple[object, ...]] = {}
-        self.rounds = 0
+        self.syncs = 0
         """The number of completed syncs that this node initiated."""
-        self.rounds_failed = 0
+        self.syncs_failed = 0
 
     async def run(self) -> None:
         self._transport.serve(SYNC_PROTOCOL, self._answer)
-        self._notices.on_change(self._on_register_change)
+        self._registers.on_change(self._on_register_change)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sync_periodically, nursery)
             nursery.start_soon(self._sync_with_new_peers, nursery)
             nursery.start_soon(self._sync_on_change, nursery)
 
     @property
-    def rounds_under_way(self) -> int:
+    def syncs_in_progress(self) -> int:
         return len(self._syncing)
 
-    async def reconcile_with_all(self) -> None:
+    async def sync_with_all(self) -> None:
         """Sync with all neighbours concurrently, to announce a departure or to catch up immediately.
 
         A sync that is already in progress does not count, because it may have started before the latest change.
@@ -106,14 +108,14 @@ class AntiEntropy:
     # --- scheduling -------------------------------------------------------------------------------------------
 
     def _neighbours(self) -> list[PeerId]:
-        return sorted(peer for peer in self._peer_set.peers() if not self._reputation.banned(peer))
+        return sorted(peer for peer in self._peer_set.peers() if not self._reputation.is_banned(peer))
 
     async def _sync_periodically(self, nursery: trio.Nursery) -> None:
         while True:
-            beat_s = heartbeat_interval_s(self._notices.count_authors())
+            beat_s = heartbeat_interval_s(self._registers.count_authors())
             interval_s = self._interval_s(min(beat_s, INTERVAL_S_MAX) * self._pace)
             await trio.sleep(interval_s * self._rng.uniform(1 - JITTER, 1 + JITTER))
-            self._notices.drop_gone(trio.current_time())
+            self._registers.drop_gone(trio.current_time())
             self._sync_with_random_peers(nursery, 1)
 
     async def _sync_with_new_peers(self, nursery: trio.Nursery) -> None:
@@ -122,13 +124,15 @@ class AntiEntropy:
             if isinstance(event, PeerUp) and event.outbound:
                 nursery.start_soon(self._sync, event.peer)
 
-    def _on_register_change(self, author: PeerId, kind: str, body: Message | None) -> None:
+    def _on_register_change(self, author: PeerId, kind: str, body: GossipMessage | None) -> None:
         if self._is_urgent(author, body):
             own = author == self._transport.local.peer
-            self._change_fanout = max(self._change_fanout, OWN_NEWS_FANOUT if own else RELAYED_NEWS_FANOUT)
+            self._change_fanout = max(
+                self._change_fanout, OWN_CHANGE_FANOUT if own else FORWARDED_CHANGE_FANOUT
+            )
             self._changed.set()
 
-    def _is_urgent(self, author: PeerId, body: Message | None) -> bool:
+    def _is_urgent(self, author: PeerId, body: GossipMessage | None) -> bool:
         """Return whether a change justifies an early sync. A heartbeat that only advances its counters does not."""
         match body:
             case None:
@@ -152,7 +156,7 @@ class AntiEntropy:
             await trio.sleep(self._interval_s(EARLY_INTERVAL_S))
 
     def _interval_s(self, base_s: float) -> float:
-        return base_s + INTERVAL_PER_REGISTER_S * len(self._notices)
+        return base_s + INTERVAL_PER_REGISTER_S * len(self._registers)
 
     def _sync_with_random_peers(self, nursery: trio.Nursery, count: int) -> None:
         neighbours = self._neighbours()
@@ -181,43 +185,43 @@ class AntiEntropy:
                 with closing(stream):
                     await self._initiate(peer, stream)
             self._raise_if_timed_out(deadline)
-            self.rounds += 1
+            self.syncs += 1
         except MalformedMessage as error:
-            self.rounds_failed += 1
-            self._reputation.note(peer, "malformed", error.what)
+            self.syncs_failed += 1
+            self._reputation.penalize(peer, "malformed", error.what)
         except (TransportError, trio.BrokenResourceError) as error:
             # No retry is needed: the next sync covers the same differences.
-            self.rounds_failed += 1
+            self.syncs_failed += 1
             log.debug("sync failed", peer=peer, error=str(error))
 
     async def _initiate(self, peer: PeerId, stream: FlowStream) -> None:
-        await send_message(stream, Versions(registers=self._notices.versions()))
+        await send_message(stream, Versions(registers=self._registers.versions()))
         swap = await self._receive(stream, Swap)
-        offer_all(swap.notices, peer, self._notices, self._reputation)
+        offer_all(swap.registers, peer, self._registers, self._reputation)
         if swap.want:
-            wanted = self._notices.held(parse_keys(swap.want))
-            await send_message(stream, Notices(notices=self._fit_in_frame(wanted)))
+            wanted = self._registers.packed_for(parse_keys(swap.want))
+            await send_message(stream, Registers(registers=self._fit_in_frame(wanted)))
             # A departing node exits next, so wait for the end of the stream to confirm delivery.
             await stream.receive_some(1)
 
     async def _answer(self, peer: PeerId, stream: FlowStream) -> None:
-        if self._reputation.banned(peer) or peer not in self._peer_set.peers():
+        if self._reputation.is_banned(peer) or peer not in self._peer_set.peers():
             return
         try:
             with trio.move_on_after(self._limits.call_timeout_s) as deadline:
                 theirs = await self._receive(stream, Versions)
-                difference = self._notices.compare(theirs.registers)
+                difference = self._registers.compare(theirs.registers)
                 wanted = difference.wanted
                 if len(wanted) > self._limits.notices_per_swap_max:
                     wanted = self._rng.sample(wanted, self._limits.notices_per_swap_max)
-                swap = Swap(notices=self._fit_in_frame(difference.missing), want=b"".join(wanted))
+                swap = Swap(registers=self._fit_in_frame(difference.missing), want=b"".join(wanted))
                 await send_message(stream, swap)
                 if wanted:
-                    answer = await self._receive(stream, Notices)
-                    offer_all(answer.notices, peer, self._notices, self._reputation)
+                    answer = await self._receive(stream, Registers)
+                    offer_all(answer.registers, peer, self._registers, self._reputation)
             self._raise_if_timed_out(deadline)
         except MalformedMessage as error:
-            self._reputation.note(peer, "malformed", error.what)
+            self._reputation.penalize(peer, "malformed", error.what)
             raise
 
     def _raise_if_timed_out(self, deadline: trio.CancelScope) -> None:
@@ -230,14 +234,14 @@ class AntiEntropy:
             raise StreamBroken("the peer ended the sync early")
         return message
 
-    def _fit_in_frame(self, notices: list[bytes]) -> list[bytes]:
+    def _fit_in_frame(self, registers: list[bytes]) -> list[bytes]:
         """Return as many registers as fit in one frame, chosen at random so that none is starved."""
         free_bytes = self._limits.frame_bytes_max - SWAP_RESERVE_BYTES
-        if sum(map(len, notices)) <= free_bytes and len(notices) <= self._limits.notices_per_swap_max:
-            return notices
-        self._rng.shuffle(notices)
+        if sum(map(len, registers)) <= free_bytes and len(registers) <= self._limits.notices_per_swap_max:
+            return registers
+        self._rng.shuffle(registers)
         chosen = []
-        for packed in notices[: self._limits.notices_per_swap_max]:
+        for packed in registers[: self._limits.notices_per_swap_max]:
             free_bytes -= len(packed)
             if free_bytes < 0:
                 break

@@ -23,33 +23,33 @@ import trio
 from gossamer.common.errors import TransportError
 from gossamer.p2p.transport import Transport
 
-ANSWERS_MIN = 4
-ANSWERS_APART_S = 2.0
+CONFLICTS_MIN = 4
+CONFLICTS_APART_S = 2.0
 """Conflicts closer together count as one, since several neighbours may hold leftovers of an earlier incarnation."""
-ANSWERS_WITHIN_S = 300.0
-OVER_AFTER_S = 150.0
+CONFLICTS_WITHIN_S = 300.0
+CLEAR_AFTER_S = 150.0
 """The warning clears after this long without new evidence. It exceeds the heartbeat interval of the largest swarm."""
-VISIT_AGAIN_S = 60.0
+PROBE_INTERVAL_S = 60.0
 OWN_KEY = "own-key"
 """The transport's refusal reason for a connection on which another process authenticates with our key."""
 
 log = structlog.get_logger()
 
 
-class KeyUse:
+class DuplicateKeyDetector:
     """Collects evidence that another node uses our key."""
 
     def __init__(self, transport: Transport, named: Sequence[str] = ()) -> None:
         """``named`` lists addresses that are attributed to our key. They may be this node's own."""
         self.named = named
         self._transport = transport
-        self._conflicts_s: deque[float] = deque(maxlen=ANSWERS_MIN)
+        self._conflicts_s: deque[float] = deque(maxlen=CONFLICTS_MIN)
         self._duplicate_reached_s = -math.inf
         self._logged = False
 
-    def answered(self, now_s: float) -> None:
+    def record_conflict(self, now_s: float) -> None:
         """Record the arrival of a register with our key that we did not write and that is newer than ours."""
-        if not self._conflicts_s or now_s - self._conflicts_s[-1] >= ANSWERS_APART_S:
+        if not self._conflicts_s or now_s - self._conflicts_s[-1] >= CONFLICTS_APART_S:
             self._conflicts_s.append(now_s)
             self._log_once()
 
@@ -58,9 +58,9 @@ class KeyUse:
         """The warning for the user, or empty if there is no evidence of a duplicate."""
         conflicts, now_s = self._conflicts_s, trio.current_time()
         proofs_s = [self._duplicate_reached_s, self._transport.traffic().refused_s.get(OWN_KEY, -math.inf)]
-        if len(conflicts) == ANSWERS_MIN and conflicts[-1] - conflicts[0] <= ANSWERS_WITHIN_S:
+        if len(conflicts) == CONFLICTS_MIN and conflicts[-1] - conflicts[0] <= CONFLICTS_WITHIN_S:
             proofs_s.append(conflicts[-1])
-        if now_s - max(proofs_s) > OVER_AFTER_S:
+        if now_s - max(proofs_s) > CLEAR_AFTER_S:
             return ""
         return (
             "this node's key is in use twice: another node runs with a copy of this home, and the two count as one"
@@ -73,7 +73,7 @@ class KeyUse:
             self._logged = True
             log.warning("problem", text=self.problem)
 
-    async def visit_named(self) -> None:
+    async def probe_addresses(self) -> None:
         """Periodically dial the addresses attributed to our key, until cancelled."""
         while True:
             for address in self.named:
@@ -83,4 +83,4 @@ class KeyUse:
                     continue  # The address is unreachable, or it leads to this process.
                 self._duplicate_reached_s = trio.current_time()
                 self._log_once()
-            await trio.sleep(VISIT_AGAIN_S)
+            await trio.sleep(PROBE_INTERVAL_S)

@@ -15,21 +15,21 @@ from blake3 import blake3
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.membership.messages import (
-    NOTICE_BODIES,
-    NOTICE_BODY_BYTES_MAX,
-    PACKED_NOTICE_BYTES_MAX,
+    PACKED_REGISTER_BYTES_MAX,
+    REGISTER_BODIES,
+    REGISTER_BODY_BYTES_MAX,
     REGISTER_KEY_BYTES,
-    Notice,
-    NoticeClaim,
+    RegisterClaim,
+    SignedRegister,
 )
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.p2p.transport import PeerId
 
 KEYS_REMEMBERED = 1 << 14
 """The size of the key cache. It exceeds the number of registers in a full table."""
 
 
-class Verdict(StrEnum):
+class OfferResult(StrEnum):
     ACCEPTED = "accepted"
     KNOWN = "known"
     """Not newer than the stored version. Duplicates and replays are normal between honest peers."""
@@ -42,7 +42,7 @@ class Verdict(StrEnum):
     @property
     def blames_sender(self) -> bool:
         """True if an honest peer would not have forwarded the register, since each peer validates before storing."""
-        return self in (Verdict.OVERSIZED, Verdict.SIGNATURE, Verdict.MALFORMED)
+        return self in (OfferResult.OVERSIZED, OfferResult.SIGNATURE, OfferResult.MALFORMED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,25 +50,25 @@ class Envelope:
     """A signed register with its encoded bytes and its table key."""
 
     packed: bytes
-    notice: Notice
+    register: SignedRegister
     key: bytes
     row: bytes
     """The key followed by the stamp, as in a Versions message."""
 
 
 @dataclass(frozen=True, slots=True)
-class Register:
+class RegisterEntry:
     envelope: Envelope
-    body: Message
+    body: GossipMessage
 
 
 def parse_keys(want: bytes) -> list[bytes]:
     """Split ``Swap.want`` into keys. Raises MalformedMessage if the last key is incomplete."""
-    whole(want, REGISTER_KEY_BYTES)
+    check_length(want, REGISTER_KEY_BYTES)
     return [want[at : at + REGISTER_KEY_BYTES] for at in range(0, len(want), REGISTER_KEY_BYTES)]
 
 
-def whole(data: bytes, unit_bytes: int) -> bytes:
+def check_length(data: bytes, unit_bytes: int) -> bytes:
     if len(data) % unit_bytes:
         raise MalformedMessage(f"{len(data)} bytes of what takes {unit_bytes} each")
     return data
@@ -79,30 +79,30 @@ def register_key(author: PeerId, kind: str) -> bytes:
     return blake3(f"{author}\0{kind}".encode()).digest(length=REGISTER_KEY_BYTES)
 
 
-def open_notice(packed: bytes) -> Envelope:
+def decode_envelope(packed: bytes) -> Envelope:
     """Decode a register without its body. Raises MalformedMessage."""
-    notice = decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX)
-    key = register_key(PeerId(notice.author), notice.kind)
-    numbers = notice.incarnation.to_bytes(8, "big") + notice.sequence.to_bytes(8, "big")
-    return Envelope(packed, notice, key, key + numbers + notice.signature[:8])
+    register = decode(packed, SignedRegister, bytes_max=PACKED_REGISTER_BYTES_MAX)
+    key = register_key(PeerId(register.author), register.kind)
+    numbers = register.incarnation.to_bytes(8, "big") + register.sequence.to_bytes(8, "big")
+    return Envelope(packed, register, key, key + numbers + register.signature[:8])
 
 
-def claim_of(run: bytes, notice: Notice) -> bytes:
+def claim_of(run: bytes, register: SignedRegister) -> bytes:
     """Return the bytes that a register's signature covers."""
     return encode(
-        NoticeClaim(
+        RegisterClaim(
             run=run,
-            author=notice.author,
-            kind=notice.kind,
-            incarnation=notice.incarnation,
-            sequence=notice.sequence,
-            body=notice.body,
+            author=register.author,
+            kind=register.kind,
+            incarnation=register.incarnation,
+            sequence=register.sequence,
+            body=register.body,
         )
     )
 
 
-def read_notice(envelope: Envelope) -> Register:
+def decode_entry(envelope: Envelope) -> RegisterEntry:
     """Decode a register's body. Raises MalformedMessage if it does not match the register's kind."""
-    notice = envelope.notice
-    body_type = NOTICE_BODIES[notice.kind]
-    return Register(envelope, decode(notice.body, body_type, bytes_max=NOTICE_BODY_BYTES_MAX))
+    register = envelope.register
+    body_type = REGISTER_BODIES[register.kind]
+    return RegisterEntry(envelope, decode(register.body, body_type, bytes_max=REGISTER_BODY_BYTES_MAX))

@@ -37,7 +37,7 @@ SUSPECT_S_MIN = 8.0
 SUSPECT_INTERVALS_MIN = 3.0
 """A member never becomes suspect in fewer than this many nominal heartbeat intervals."""
 SUSPECT_S_MAX = 120.0
-LAGS_KEPT = 16
+LAG_SAMPLES = 16
 """The number of recent heartbeats from which a member's clock offset is estimated."""
 GONE_FACTOR = 3.0
 """A member is gone after this multiple of the silence that makes it suspect."""
@@ -84,7 +84,7 @@ class _Entry:
     def record_lag(self, lag_s: float) -> None:
         """Update the estimated delay of the newest heartbeat."""
         # Not a deque: even an empty one is larger than the rest of the entry, and a simulation has millions.
-        del self.lags_s[: 1 - LAGS_KEPT]
+        del self.lags_s[: 1 - LAG_SAMPLES]
         self.lags_s.append(lag_s)
         self.late_s = lag_s - min(self.lags_s)
         if self.late_s > self.suspect_after_s:
@@ -106,7 +106,7 @@ class MemberTable:
         """The cached number of members that are gone or have left. Counting them scans the whole table."""
         self._recount_at_s = -math.inf
 
-    def heard(self, peer: PeerId, heartbeat: Heartbeat, now_s: float, *, said_s: float) -> None:
+    def record_heartbeat(self, peer: PeerId, heartbeat: Heartbeat, now_s: float, *, sent_s: float) -> None:
         """Record a member's newest heartbeat. ``sent_s`` is its creation time on that member's clock."""
         if peer == self._local:
             return
@@ -115,7 +115,7 @@ class MemberTable:
         if entry is None:
             entry = self._entries[peer] = _Entry(heartbeat, now_s, interval_mean_s=nominal_s)
             entry.update_deadline(nominal_s)
-            entry.record_lag(now_s - said_s)
+            entry.record_lag(now_s - sent_s)
             return
         # A gap beyond the deadline was an outage, so cap its effect on the estimate.
         interval_s = min(now_s - entry.heard_s, entry.suspect_after_s)
@@ -123,7 +123,7 @@ class MemberTable:
         entry.interval_deviation_s += DEVIATION_WEIGHT * (deviation_s - entry.interval_deviation_s)
         entry.interval_mean_s += MEAN_WEIGHT * (interval_s - entry.interval_mean_s)
         entry.update_deadline(nominal_s)
-        entry.record_lag(now_s - said_s)
+        entry.record_lag(now_s - sent_s)
         entry.heartbeat, entry.heard_s = heartbeat, now_s
         entry.confirmed, entry.disconnected = True, False
 

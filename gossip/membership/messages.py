@@ -4,58 +4,59 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import msgspec
 from msgspec import Meta
 
 from gossamer.gossip.messages import (
     Address,
+    BlobRef,
     Count,
     Digest,
+    GossipMessage,
     Hash,
     Label,
-    Message,
     PeerText,
-    ShardRef,
     Signature,
 )
 from gossamer.p2p.transport import ProtocolName
 
 SYNC_PROTOCOL = ProtocolName("/gossamer/sync/1")
-Kind = Annotated[str, Meta(min_length=1, max_length=16)]
+RegisterKind = Annotated[str, Meta(min_length=1, max_length=16)]
 """The name of a register. REGISTER_BODIES lists the kinds in use."""
 
-NOTICE_BODY_BYTES_MAX = 12 << 10
-NoticeBody = Annotated[bytes, Meta(max_length=NOTICE_BODY_BYTES_MAX)]
+REGISTER_BODY_BYTES_MAX = 12 << 10
+RegisterBody = Annotated[bytes, Meta(max_length=REGISTER_BODY_BYTES_MAX)]
 
 
 # --- signed last-writer-wins registers ------------------------------------------------------------------------
 
 
-class Notice(Message, frozen=True):
+class SignedRegister(GossipMessage, frozen=True, tag="Notice"):
     """One version of the register ``kind`` of ``author``. Versions are ordered by (incarnation, sequence).
 
     The signature's purpose is ``gossamer/notice/1``, and its payload is a canonically encoded RegisterClaim.
     """
 
     author: PeerText
-    kind: Kind
+    kind: RegisterKind
     incarnation: Count
     sequence: Count
-    body: NoticeBody
+    body: RegisterBody
     signature: Signature
 
 
-class NoticeClaim(Message, frozen=True):
+class RegisterClaim(GossipMessage, frozen=True, tag="NoticeClaim"):
     """The payload of a register's signature: all other fields of the register, and the run id."""
 
     run: Hash
     author: PeerText
-    kind: Kind
+    kind: RegisterKind
     incarnation: Count
     sequence: Count
-    body: NoticeBody
+    body: RegisterBody
 
 
-class Heartbeat(Message, frozen=True):
+class Heartbeat(GossipMessage, frozen=True):
     """Body of kind ``heartbeat``: a member's liveness, addresses and training progress."""
 
     addresses: Annotated[list[Address], Meta(max_length=8)]
@@ -83,36 +84,36 @@ class Heartbeat(Message, frozen=True):
     """The state hash at that version vector. Empty if it was not computed."""
 
 
-class RecordSnapshot(Message, frozen=True):
+class ProbeSnapshot(GossipMessage, frozen=True, tag="RecordSnapshot"):
     """The state that results from applying a set of probes."""
 
-    records: Count
-    settlement: ShardRef
+    probes: Count = msgspec.field(name="records")
+    settlement: BlobRef
     """A canonically encoded Settlement, which identifies the probes."""
-    state: ShardRef
+    state: BlobRef
     """All states, sorted by tensor name, int32 little-endian."""
 
 
-class SnapshotVote(Message, frozen=True):
+class SnapshotVote(GossipMessage, frozen=True):
     """Body of kind ``snapshot``: the member has computed this snapshot independently."""
 
-    snapshot: RecordSnapshot
-    certificate: ShardRef | None
+    snapshot: ProbeSnapshot
+    certificate: BlobRef | None
     """The canonically encoded certificate of the latest snapshot that the member relies on."""
 
 
-PACKED_NOTICE_BYTES_MAX = 16 << 10
-PackedNotice = Annotated[bytes, Meta(max_length=PACKED_NOTICE_BYTES_MAX)]
+PACKED_REGISTER_BYTES_MAX = 16 << 10
+PackedRegister = Annotated[bytes, Meta(max_length=PACKED_REGISTER_BYTES_MAX)]
 """A canonically encoded register. Peers forward these bytes unchanged."""
 
 
-class Certificate(Message, frozen=True):
+class Certificate(GossipMessage, frozen=True):
     """Votes for one snapshot from as many distinct members as the run requires."""
 
-    votes: Annotated[list[PackedNotice], Meta(max_length=1024)]
+    votes: Annotated[list[PackedRegister], Meta(max_length=1024)]
 
 
-NOTICE_BODIES: dict[str, type[Message]] = {"heartbeat": Heartbeat, "snapshot": SnapshotVote}
+REGISTER_BODIES: dict[str, type[GossipMessage]] = {"heartbeat": Heartbeat, "snapshot": SnapshotVote}
 """The body type of each register kind. Other kinds are rejected."""
 
 
@@ -120,7 +121,7 @@ REGISTER_KEY_BYTES = 16
 REGISTER_STAMP_BYTES = 24
 
 
-class Versions(Message, frozen=True):
+class Versions(GossipMessage, frozen=True):
     """Opens a sync by listing the key and stamp of every register in the sender's table, in ascending key order.
 
     A key is the first 16 bytes of the BLAKE3 digest of ``author || 0x00 || kind``. A stamp is the incarnation
@@ -131,14 +132,14 @@ class Versions(Message, frozen=True):
     registers: Annotated[bytes, Meta(max_length=8192 * (REGISTER_KEY_BYTES + REGISTER_STAMP_BYTES))]
 
 
-class Swap(Message, frozen=True):
+class Swap(GossipMessage, frozen=True):
     """The reply to Versions: the registers that the initiator lacks, and the keys of those wanted in return."""
 
-    notices: Annotated[list[PackedNotice], Meta(max_length=256)]
+    registers: Annotated[list[PackedRegister], Meta(max_length=256)] = msgspec.field(name="notices")
     want: Annotated[bytes, Meta(max_length=256 * REGISTER_KEY_BYTES)]
 
 
-class Notices(Message, frozen=True):
+class Registers(GossipMessage, frozen=True, tag="Notices"):
     """The requested registers, limited to those that the sender holds and that fit in the frame."""
 
-    notices: Annotated[list[PackedNotice], Meta(max_length=256)]
+    registers: Annotated[list[PackedRegister], Meta(max_length=256)] = msgspec.field(name="notices")

@@ -24,22 +24,22 @@ from gossamer.common.cbor import encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import Limits
 from gossamer.gossip.membership.envelopes import (
-    Register,
-    Verdict,
+    OfferResult,
+    RegisterEntry,
+    check_length,
     claim_of,
-    open_notice,
-    read_notice,
+    decode_entry,
+    decode_envelope,
     register_key,
-    whole,
 )
 from gossamer.gossip.membership.messages import (
-    NOTICE_BODIES,
-    NOTICE_BODY_BYTES_MAX,
+    REGISTER_BODIES,
+    REGISTER_BODY_BYTES_MAX,
     REGISTER_KEY_BYTES,
     REGISTER_STAMP_BYTES,
-    Notice,
+    SignedRegister,
 )
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
@@ -56,47 +56,47 @@ every few seconds, whereas the last heartbeats of departed members would pass fr
 indefinitely.
 """
 GONE_KEPT = 64
-DROPPED_S = 3600.0
+TOMBSTONE_S = 3600.0
 """For this long, a tombstone rejects old versions from a dropped author, which other peers may still forward.
 Tombstones expire so that a node restored from an old backup can rejoin.
 """
-DROPPED_KEYS_KEPT = 1 << 14
+TOMBSTONES_MAX = 1 << 14
 
-ANSWERED_AT_ONCE = 8
+IMMEDIATE_REPUBLISHES_MAX = 8
 """How many conflicts with our own registers trigger an immediate republish. Earlier incarnations cause fewer
 than this. A running copy of this node causes them without end, so later ones wait for the next heartbeat.
 """
 
-REFUSED_KEYS_KEPT = 1024
+REFUSED_KEYS_MAX = 1024
 """The number of registers of unknown kinds that are remembered, so that they are not requested in every sync."""
 
 ROW_BYTES = REGISTER_KEY_BYTES + REGISTER_STAMP_BYTES
 """The size of one register's key and stamp in a Versions message."""
 _ROW = struct.Struct(f"{ROW_BYTES}s")
 
-Body = TypeVar("Body", bound=Message)
-Listener = Callable[[PeerId, str, Message | None], None]
+Body = TypeVar("Body", bound=GossipMessage)
+RegisterListener = Callable[[PeerId, str, GossipMessage | None], None]
 """Called as ``listener(author, kind, body)``. ``body`` is None if the register was dropped."""
 
 
 @dataclass(frozen=True, slots=True)
-class TableStatistics:
+class RegisterStatistics:
     authors: int
-    notices: int
+    registers: int
     bytes_held: int
     incarnation_jumps: int
     """How often a newer register with our key arrived, which indicates a restored backup or a duplicate key."""
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class TableDifference:
     missing: list[bytes]
     """The encoded registers that the peer lacks or holds in an older version."""
     wanted: list[bytes]
     """The keys for which the peer has a newer version that we have neither rejected nor dropped."""
 
 
-class NoticeTable:
+class RegisterTable:
     """The registers that one node holds for one run.
 
     ``incarnation`` must exceed that of every earlier process with this identity; the node keeps a counter on
@@ -111,11 +111,11 @@ class NoticeTable:
         self._incarnation_jumps = 0
         self._sequence = 0
         self._limits = limits
-        self._entries: dict[bytes, Register] = {}
+        self._entries: dict[bytes, RegisterEntry] = {}
         self._heard_s: dict[PeerId, float] = {}
         self._heard_again: set[PeerId] = set()
-        self._published: dict[str, Message] = {}
-        self._listeners: list[Listener] = []
+        self._published: dict[str, GossipMessage] = {}
+        self._listeners: list[RegisterListener] = []
         self._on_conflict: list[Callable[[float], None]] = []
         self._versions = _Versions()
         self._refused: dict[bytes, bytes] = {}
@@ -130,15 +130,15 @@ class NoticeTable:
         """The current incarnation. The caller should persist it, because it may have been raised."""
         return self._incarnation
 
-    def publish(self, kind: str, body: Message, now_s: float) -> Notice:
+    def publish(self, kind: str, body: GossipMessage, now_s: float) -> SignedRegister:
         """Sign and store ``body`` as the new version of our register ``kind``. Raises ValueError if it is too
         large.
 
         The sequence number is the time in milliseconds, so that receivers can estimate the transit delay.
         """
-        assert type(body) is NOTICE_BODIES[kind]
+        assert type(body) is REGISTER_BODIES[kind]
         self._sequence = max(self._sequence + 1, int(now_s * 1000))
-        unsigned = Notice(
+        unsigned = SignedRegister(
             author=self._signer.peer,
             kind=kind,
             incarnation=self._incarnation,
@@ -146,56 +146,56 @@ class NoticeTable:
             body=encode(body),
             signature=bytes(64),
         )
-        notice = replace(unsigned, signature=self._signer.sign(PURPOSE, claim_of(self._run, unsigned)))
-        packed = encode(notice)
-        if len(packed) > self._limits.notice_bytes_max or len(notice.body) > NOTICE_BODY_BYTES_MAX:
+        register = replace(unsigned, signature=self._signer.sign(PURPOSE, claim_of(self._run, unsigned)))
+        packed = encode(register)
+        if len(packed) > self._limits.notice_bytes_max or len(register.body) > REGISTER_BODY_BYTES_MAX:
             raise ValueError(f"a {kind} register of {len(packed)} bytes is larger than peers accept")
         self._published[kind] = body
-        self._store(read_notice(open_notice(packed)))
-        return notice
+        self._store(decode_entry(decode_envelope(packed)))
+        return register
 
     # --- registers from peers ---------------------------------------------------------------------------------
 
-    def offer(self, packed: bytes, now_s: float) -> Verdict:
+    def offer(self, packed: bytes, now_s: float) -> OfferResult:
         """Validate an encoded register from any source, and store it if it is newer than the stored version."""
         if len(packed) > self._limits.notice_bytes_max:
-            return Verdict.OVERSIZED
+            return OfferResult.OVERSIZED
         try:
-            envelope = open_notice(packed)
+            envelope = decode_envelope(packed)
         except MalformedMessage:
-            return Verdict.MALFORMED
-        notice, key = envelope.notice, envelope.key
-        if notice.kind not in NOTICE_BODIES:
-            if len(self._refused) == REFUSED_KEYS_KEPT:
+            return OfferResult.MALFORMED
+        register, key = envelope.register, envelope.key
+        if register.kind not in REGISTER_BODIES:
+            if len(self._refused) == REFUSED_KEYS_MAX:
                 del self._refused[next(iter(self._refused))]
             self._refused[key] = envelope.row
-            return Verdict.UNKNOWN_KIND
+            return OfferResult.UNKNOWN_KIND
         current = self._entries.get(key)
         if current is not None and envelope.row <= current.envelope.row:
-            return Verdict.KNOWN
+            return OfferResult.KNOWN
         self._expire_tombstones(now_s)
         if envelope.row <= self._tombstone_row(key):
-            return Verdict.KNOWN
-        author = PeerId(notice.author)
-        if not self._signer.verify(author, PURPOSE, claim_of(self._run, notice), notice.signature):
-            return Verdict.SIGNATURE
+            return OfferResult.KNOWN
+        author = PeerId(register.author)
+        if not self._signer.verify(author, PURPOSE, claim_of(self._run, register), register.signature):
+            return OfferResult.SIGNATURE
         try:
-            entry = read_notice(envelope)
+            entry = decode_entry(envelope)
         except MalformedMessage:
-            return Verdict.MALFORMED
+            return OfferResult.MALFORMED
         if not self._admit_author(author, now_s):
-            return Verdict.TABLE_FULL
+            return OfferResult.TABLE_FULL
         self._store(entry)
         if author != self._signer.peer:
             self._heard_s[author] = now_s
             if current is not None:
                 self._heard_again.add(author)
         else:
-            if notice.incarnation >= self._incarnation:
-                self._supersede(notice.incarnation, now_s)
+            if register.incarnation >= self._incarnation:
+                self._supersede(register.incarnation, now_s)
             for callback in self._on_conflict:
                 callback(now_s)
-        return Verdict.ACCEPTED
+        return OfferResult.ACCEPTED
 
     def _admit_author(self, author: PeerId, now_s: float) -> bool:
         # This node itself takes one of the members_max places.
@@ -206,7 +206,7 @@ class NoticeTable:
             if not silent:
                 return False
             self._drop_all(silent, now_s)
-        for kind in NOTICE_BODIES:  # The author is back, so its older registers are accepted again.
+        for kind in REGISTER_BODIES:  # The author is back, so its older registers are accepted again.
             self._tombstones.pop(register_key(author, kind), None)
         return True
 
@@ -232,11 +232,11 @@ class NoticeTable:
     def _drop(self, author: PeerId, now_s: float) -> None:
         del self._heard_s[author]
         self._heard_again.discard(author)
-        keys = {kind: register_key(author, kind) for kind in NOTICE_BODIES}
+        keys = {kind: register_key(author, kind) for kind in REGISTER_BODIES}
         rows = [self._entries[key].envelope.row for key in keys.values() if key in self._entries]
         last_stamp = max(row[REGISTER_KEY_BYTES:] for row in rows)
         for kind, key in keys.items():
-            self._tombstones[key] = key + last_stamp, now_s + DROPPED_S
+            self._tombstones[key] = key + last_stamp, now_s + TOMBSTONE_S
             if self._entries.pop(key, None) is not None:
                 self._versions.drop(key)
                 self._notify(author, kind, None)
@@ -247,46 +247,46 @@ class NoticeTable:
     def _expire_tombstones(self, now_s: float) -> None:
         while self._tombstones:
             oldest = next(iter(self._tombstones))
-            if len(self._tombstones) <= DROPPED_KEYS_KEPT and now_s < self._tombstones[oldest][1]:
+            if len(self._tombstones) <= TOMBSTONES_MAX and now_s < self._tombstones[oldest][1]:
                 return
             del self._tombstones[oldest]
 
     def _supersede(self, incarnation: int, now_s: float) -> None:
         self._incarnation = incarnation + 1
         self._incarnation_jumps += 1
-        if self._incarnation_jumps > ANSWERED_AT_ONCE:
+        if self._incarnation_jumps > IMMEDIATE_REPUBLISHES_MAX:
             return
         for kind, body in list(self._published.items()):
             self.publish(kind, body, now_s)
 
-    def _store(self, entry: Register) -> None:
+    def _store(self, entry: RegisterEntry) -> None:
         envelope = entry.envelope
         self._entries[envelope.key] = entry
         self._versions.put(envelope.row)
-        self._notify(PeerId(envelope.notice.author), envelope.notice.kind, entry.body)
+        self._notify(PeerId(envelope.register.author), envelope.register.kind, entry.body)
 
-    def _notify(self, author: PeerId, kind: str, body: Message | None) -> None:
+    def _notify(self, author: PeerId, kind: str, body: GossipMessage | None) -> None:
         for listener in self._listeners:
             listener(author, kind, body)
 
     # --- queries ----------------------------------------------------------------------------------------------
 
-    def get(self, author: PeerId, kind: str) -> Notice | None:
+    def get(self, author: PeerId, kind: str) -> SignedRegister | None:
         entry = self._entries.get(register_key(author, kind))
-        return entry.envelope.notice if entry is not None else None
+        return entry.envelope.register if entry is not None else None
 
     def verified(self, packed: bytes, body_type: type[Body]) -> tuple[PeerId, Body] | None:
         """Verify a register without storing it or checking its age. Return its author and body, or None if invalid."""
         try:
-            envelope = open_notice(packed)
-            body = read_notice(envelope).body if envelope.notice.kind in NOTICE_BODIES else None
+            envelope = decode_envelope(packed)
+            body = decode_entry(envelope).body if envelope.register.kind in REGISTER_BODIES else None
         except MalformedMessage:
             return None
-        notice = envelope.notice
-        author = PeerId(notice.author)
+        register = envelope.register
+        author = PeerId(register.author)
         if not isinstance(body, body_type):
             return None
-        if not self._signer.verify(author, PURPOSE, claim_of(self._run, notice), notice.signature):
+        if not self._signer.verify(author, PURPOSE, claim_of(self._run, register), register.signature):
             return None
         return author, body
 
@@ -307,26 +307,26 @@ class NoticeTable:
 
     def authors(self) -> list[PeerId]:
         """Return the authors of all registers, sorted. This node is included once it has published one."""
-        return sorted({PeerId(entry.envelope.notice.author) for entry in self._entries.values()})
+        return sorted({PeerId(entry.envelope.register.author) for entry in self._entries.values()})
 
     def count_authors(self) -> int:
-        ours = (register_key(self._signer.peer, kind) for kind in NOTICE_BODIES)
+        ours = (register_key(self._signer.peer, kind) for kind in REGISTER_BODIES)
         return len(self._heard_s) + any(key in self._entries for key in ours)
 
-    def on_change(self, listener: Listener) -> None:
+    def on_change(self, listener: RegisterListener) -> None:
         """Call ``listener`` for each stored register now and on every change. It must not block or publish."""
         self._listeners.append(listener)
         for entry in list(self._entries.values()):
-            listener(PeerId(entry.envelope.notice.author), entry.envelope.notice.kind, entry.body)
+            listener(PeerId(entry.envelope.register.author), entry.envelope.register.kind, entry.body)
 
-    def on_answer(self, callback: Callable[[float], None]) -> None:
+    def on_conflict(self, callback: Callable[[float], None]) -> None:
         """Call ``callback(now_s)`` whenever a newer register arrives that has our key but that we did not write."""
         self._on_conflict.append(callback)
 
-    def statistics(self) -> TableStatistics:
-        return TableStatistics(
+    def statistics(self) -> RegisterStatistics:
+        return RegisterStatistics(
             authors=self.count_authors(),
-            notices=len(self._entries),
+            registers=len(self._entries),
             bytes_held=sum(len(entry.envelope.packed) for entry in self._entries.values()),
             incarnation_jumps=self._incarnation_jumps,
         )
@@ -337,9 +337,9 @@ class NoticeTable:
         """Return the payload of a Versions message: the key and stamp of every register, in key order."""
         return self._versions.to_bytes()
 
-    def compare(self, registers: bytes) -> Difference:
+    def compare(self, registers: bytes) -> TableDifference:
         """Compare with a peer's ``versions()``. Raises MalformedMessage if its rows are truncated or unsorted."""
-        rows = [row for (row,) in _ROW.iter_unpack(whole(registers, ROW_BYTES))]
+        rows = [row for (row,) in _ROW.iter_unpack(check_length(registers, ROW_BYTES))]
         theirs = set(rows)
         if len(theirs) < len(rows) or rows != sorted(rows):
             raise MalformedMessage("versions not sorted, or named twice")
@@ -347,8 +347,8 @@ class NoticeTable:
         # Most rows are equal, so the set differences leave only a few to compare individually.
         only_ours = {row[:REGISTER_KEY_BYTES]: row for row in sorted(ours - theirs)}
         only_theirs = {row[:REGISTER_KEY_BYTES]: row for row in sorted(theirs - ours)}
-        return Difference(
-            missing=self.held(key for key, row in only_ours.items() if only_theirs.get(key, b"") < row),
+        return TableDifference(
+            missing=self.packed_for(key for key, row in only_ours.items() if only_theirs.get(key, b"") < row),
             wanted=[
                 key
                 for key, row in only_theirs.items()
@@ -356,7 +356,7 @@ class NoticeTable:
             ],
         )
 
-    def held(self, keys: Iterable[bytes]) -> list[bytes]:
+    def packed_for(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return the encoded registers for ``keys``, skipping those that are not stored."""
         entries = (self._entries.get(key) for key in keys)
         return [entry.envelope.packed for entry in entries if entry is not None]

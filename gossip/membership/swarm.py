@@ -17,10 +17,10 @@ import trio
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
 from gossamer.gossip.membership.members import MemberTable
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.streams.rpc import call, serve_calls
-from gossamer.p2p.transport import Company, PeerId, ProtocolName, Transport
+from gossamer.p2p.transport import PeerId, PeerSet, ProtocolName, Transport
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ class Swarm:
         transport: Transport,
         signer: Signer,
         run: bytes,
-        ledger: PeerLedger,
+        reputation: PeerReputation,
         members: MemberTable,
         limits: Limits,
         rng: random.Random,
@@ -43,13 +43,13 @@ class Swarm:
         self.signer = signer
         self.local = signer.peer
         self.run = run
-        self.ledger = ledger
+        self.reputation = reputation
         self.members = members
         self.limits = limits
         self.rng = rng
         self.reach: Callable[[PeerId], Awaitable[None]] = self._require_connected
         """Connects to a peer if necessary, or raises PeerUnreachable. The connection manager replaces it."""
-        self.company: Company = transport
+        self.peer_set: PeerSet = transport
         """The connected peers. The connection manager narrows this to those that completed the handshake."""
 
     # --- membership -----------------------------------------------------------------------------------------------
@@ -72,7 +72,7 @@ class Swarm:
         return {
             member.peer: member.heartbeat.head
             for member in self.members.members(trio.current_time())
-            if not member.overdue and member.state != "left" and not self.ledger.shuns(member.peer)
+            if not member.overdue and member.state != "left" and not self.reputation.is_blocked(member.peer)
         }
 
     # --- calls ----------------------------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ class Swarm:
         )
 
     def report(self, peer: PeerId, reason: str, detail: str = "") -> None:
-        self.ledger.note(peer, reason, detail)
+        self.reputation.penalize(peer, reason, detail)
 
     async def _require_connected(self, peer: PeerId) -> None:
         if peer not in self.transport.peers():

@@ -10,14 +10,14 @@ Each function returns a new state and a reply. The state must be on disk *before
 from __future__ import annotations
 
 from gossamer.common.errors import CallRefused
-from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, Outbid
-from gossamer.gossip.messages import Hash, Message
+from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, Nack
+from gossamer.gossip.messages import GossipMessage, Hash
 
 ATTEMPT_JUMP_MAX = 1 << 20
 """How far a ballot may be ahead of the last promised one. This stops a peer from exhausting the attempt numbers."""
 
 
-class AcceptorState(Message, frozen=True):
+class AcceptorState(GossipMessage, frozen=True):
     """The acceptor's durable state for the round after ``parent``. Every round starts with no promise."""
 
     parent: Hash
@@ -25,13 +25,13 @@ class AcceptorState(Message, frozen=True):
     accepted: AcceptedRecord | None = None
 
 
-def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Outbid | None]:
+def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
     """Promise ``ballot`` and reply with the record accepted so far, or nack it if a higher ballot is promised.
 
     The same ballot may be promised again, because a proposer repeats its call. Raises CallRefused.
     """
     if state.promised is not None and ballot < state.promised:
-        return state, Outbid(ballot=state.promised)
+        return state, Nack(ballot=state.promised)
     check_attempt(state, ballot)
     return AcceptorState(parent=state.parent, promised=ballot, accepted=state.accepted), state.accepted
 
@@ -43,13 +43,13 @@ def check_attempt(state: AcceptorState, ballot: Ballot) -> None:
         raise CallRefused("ballot", f"attempt {ballot.attempt} is too far ahead of {attempts}")
 
 
-def accept(state: AcceptorState, proposal: AcceptedRecord) -> tuple[AcceptorState, Outbid | None]:
+def accept(state: AcceptorState, proposal: AcceptedRecord) -> tuple[AcceptorState, Nack | None]:
     """Accept ``proposal`` and reply with None, or nack it if a higher ballot is promised.
 
     Raises CallRefused for a second record under the same ballot, which no honest proposer sends.
     """
     if state.promised is not None and proposal.ballot < state.promised:
-        return state, Outbid(ballot=state.promised)
+        return state, Nack(ballot=state.promised)
     accepted = state.accepted
     if accepted is not None and accepted.ballot == proposal.ballot and accepted.record != proposal.record:
         raise CallRefused("equivocation", "a second record under one ballot")

@@ -6,20 +6,20 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.merge.all_reduce import MergeWork
+from gossamer.gossip.merge.all_reduce import AllReduce
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.host import MergeHost
 from gossamer.gossip.merge.member import MergeMember
 from gossamer.gossip.merge.messages import CommittedRecord
-from gossamer.gossip.merge.proposer_rotation import MergeTurns
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.progress import Progress
+from gossamer.gossip.merge.proposer_rotation import ProposerRotation
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
 ADOPT_RETRY_S = 2.0
 BYTES_PER_S_MIN = 1 << 16
 """The slowest download rate that the timeout allows for."""
-UPDATES_KEPT = 8
+UPDATES_RETAINED = 8
 """Number of merges whose updates members retain. A node at most this far behind need not download the full state."""
 
 
@@ -35,11 +35,11 @@ class Adopter:
         *,
         host: MergeHost,
         chain: MergeChain,
-        all_reduce: MergeWork,
+        all_reduce: AllReduce,
         member: MergeMember,
-        rotation: MergeTurns,
+        rotation: ProposerRotation,
         uses_updates: bool,
-        changed: Progress,
+        changed: ChangeNotifier,
     ) -> None:
         self._swarm = swarm
         self._host = host
@@ -52,7 +52,7 @@ class Adopter:
         self.adopted = chain.head
         """Hash of the record that the host adopted last."""
         self.height = 0
-        self.obtaining: list[ShardRef] = []
+        self.downloading: list[BlobRef] = []
         self.problem = ""
         """User-facing reason why the head cannot be adopted."""
         self._skip_to_head = False
@@ -62,11 +62,11 @@ class Adopter:
     def is_behind(self) -> bool:
         """True if the node cannot validate the next merge because it has not adopted the last one."""
         has_merged = self._chain.head_record is not None
-        return has_merged and self._uses_updates and not self._host.holds_anchor(self._chain.head)
+        return has_merged and self._uses_updates and not self._host.holds_global_weights(self._chain.head)
 
-    def begin(self) -> None:
+    def resume(self) -> None:
         """Treat the head that was loaded from disk as adopted, which an earlier incarnation did."""
-        self.adopted, self.height = self._chain.head, self._chain.link.height - 1
+        self.adopted, self.height = self._chain.head, self._chain.current_round.height - 1
 
     async def run(self) -> None:
         while True:
@@ -90,10 +90,10 @@ class Adopter:
         one full state after another.
         """
         committed, digest = self._chain.head_record, self._chain.head
-        if not self._uses_updates or self._skip_to_head or not self._host.holds_anchor(self.adopted):
+        if not self._uses_updates or self._skip_to_head or not self._host.holds_global_weights(self.adopted):
             return committed, digest
         candidate, candidate_digest = committed, digest
-        for _ in range(UPDATES_KEPT):
+        for _ in range(UPDATES_RETAINED):
             if candidate is None:
                 break
             if candidate.record.parent == self.adopted:
@@ -107,17 +107,17 @@ class Adopter:
         holders = [PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements]
         # The timeout is generous: no peer waits for this download, which may be a whole model over a slow
         # link, and the fetcher detects stalled holders by itself.
-        self.obtaining = self._all_reduce.to_obtain(record)
+        self.downloading = self._all_reduce.blobs_to_fetch(record)
         timeout_s = self._swarm.limits.merge_transfer_timeout_s
-        timeout_s += sum(ref.size for ref in self.obtaining) / BYTES_PER_S_MIN
+        timeout_s += sum(ref.size for ref in self.downloading) / BYTES_PER_S_MIN
         try:
             await self._all_reduce.obtain(record, [*holders, *self._swarm.alive()], timeout_s)
         finally:
-            self.obtaining = []
+            self.downloading = []
         contributed = any(own in record.contributors for own in self._member.contributions(record.parent))
         await self._host.adopt(committed, digest, contributed, due_s=self._rotation.began_s)
         self.adopted, self.height = digest, record.height
         self._member.adopted(digest)
         self._rotation.adopted()
         self.problem = ""
-        self._changed.made()
+        self._changed.notify()

@@ -20,15 +20,15 @@ from gossamer.gossip.merge.messages import (
     MergePlan,
     MergeRecord,
     MergeResults,
-    PieceResult,
+    PartitionResult,
     SignedContribution,
 )
 from gossamer.gossip.merge.record import RecordRefused, capped_weights, owners
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
 
-class MergeWork:
+class AllReduce:
     """One node's share of the all-reduce.
 
     ``members(parent)`` returns the established members in the round after ``parent``. If it returns any, all
@@ -49,68 +49,74 @@ class MergeWork:
         self._replicas = replicas
         self._members = members
         self._fetches = trio.CapacityLimiter(limits.fetches_max)
-        self._sums: dict[tuple[int, tuple[bytes, ...]], PieceResult] = {}
+        self._sums: dict[tuple[int, tuple[bytes, ...]], PartitionResult] = {}
         """Sums computed in the current round, keyed by partition and the signatures of the contributions."""
         self._sum_scope = trio.CancelScope()
         self._prefetch_scope = trio.CancelScope()
-        self._result_locks: WeakValueDictionary[ShardRef, trio.Lock] = WeakValueDictionary()
+        self._result_locks: WeakValueDictionary[BlobRef, trio.Lock] = WeakValueDictionary()
         """One lock per result being fetched, so that it is not fetched twice."""
 
-    def forget(self) -> None:
+    def clear_sums(self) -> None:
         self._sums.clear()
 
     async def sum_owned(self, plan: MergePlan) -> MergeResults:
         """Sum the partitions that this node owns under ``plan``. The caller has validated the plan."""
         self._sum_scope.cancel()  # A new plan supersedes the previous one.
         owners_of = self._owners(plan.parent, plan.contributors)
-        owned = [piece for piece, peers in owners_of.items() if self._local in peers]
-        results: list[PieceResult] = []
+        owned = [partition for partition, peers in owners_of.items() if self._local in peers]
+        results: list[PartitionResult] = []
         missing: set[PeerId] = set()
 
-        async def sum_one(piece: int) -> None:
-            result = await self._sum(plan.parent, piece, plan.contributors, plan.timeout_s, missing)
+        async def sum_one(partition: int) -> None:
+            result = await self._sum(plan.parent, partition, plan.contributors, plan.timeout_s, missing)
             if result is not None:
                 results.append(result)
 
         with trio.CancelScope() as self._sum_scope:
             async with trio.open_nursery() as nursery:
-                for piece in owned:
-                    nursery.start_soon(sum_one, piece)
-        return MergeResults(results=sorted(results, key=lambda result: result.piece), missing=sorted(missing))
+                for partition in owned:
+                    nursery.start_soon(sum_one, partition)
+        return MergeResults(
+            results=sorted(results, key=lambda result: result.partition), missing=sorted(missing)
+        )
 
     async def recompute(
-        self, parent: bytes, piece: int, contributors: Sequence[SignedContribution], timeout_s: float
-    ) -> PieceResult | None:
+        self, parent: bytes, partition: int, contributors: Sequence[SignedContribution], timeout_s: float
+    ) -> PartitionResult | None:
         """Sum ``partition`` locally, whichever member owns it. Return None if an input is unavailable."""
-        return await self._sum(parent, piece, contributors, timeout_s, set())
+        return await self._sum(parent, partition, contributors, timeout_s, set())
 
     async def obtain(self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float) -> None:
         """Bring every result of ``record`` into the store, from its owners or ``holders``. Raises GossamerError."""
         owners_of = self._owners(record.parent, record.contributors)
         failures: list[GossamerError] = []
 
-        async def obtain_one(piece: int) -> None:
+        async def obtain_one(partition: int) -> None:
             candidates = [
-                peer for peer in dict.fromkeys([*owners_of.get(piece, []), *holders]) if peer != self._local
+                peer
+                for peer in dict.fromkeys([*owners_of.get(partition, []), *holders])
+                if peer != self._local
             ]
             try:
-                await self._obtain(record, piece, candidates, timeout_s)
+                await self._obtain(record, partition, candidates, timeout_s)
             except GossamerError as error:
                 failures.append(error)
 
         async with trio.open_nursery() as nursery:
-            for piece in range(len(record.results)):
-                nursery.start_soon(obtain_one, piece)
+            for partition in range(len(record.results)):
+                nursery.start_soon(obtain_one, partition)
         if failures:
             raise failures[0]
 
-    def to_obtain(self, record: MergeRecord) -> list[ShardRef]:
+    def blobs_to_fetch(self, record: MergeRecord) -> list[BlobRef]:
         """Return the blobs that ``obtain`` fetches: updates if they can be applied here, otherwise full results."""
-        by_update = self._host.holds_anchor(record.parent)
-        updates = [_update(record, piece) if by_update else None for piece in range(len(record.results))]
+        by_update = self._host.holds_global_weights(record.parent)
+        updates = [
+            _update(record, partition) if by_update else None for partition in range(len(record.results))
+        ]
         return [update or result for update, result in zip(updates, record.results, strict=True)]
 
-    async def foresee(self, record: MergeRecord, timeout_s: float) -> None:
+    async def prefetch(self, record: MergeRecord, timeout_s: float) -> None:
         """Fetch the results from their owners in case ``record`` is proposed. Cancels any previous prefetch."""
         self._prefetch_scope.cancel()
         with trio.CancelScope() as self._prefetch_scope, contextlib.suppress(GossamerError):
@@ -123,19 +129,22 @@ class MergeWork:
 
         Raises RecordRefused for a wrong result and GossamerError for an unavailable one.
         """
-        for piece in disputed:
-            await self._sum(record.parent, piece, record.contributors, timeout_s, set())
-        for piece in record.moved:
-            own = self._sums.get(_sum_key(piece, record.contributors))
-            if piece in disputed and own is None:
-                raise GossamerError(f"the inputs of disputed piece {piece} cannot be had")
-            if own is not None and (own.shard, own.update) != (record.results[piece], _update(record, piece)):
+        for partition in disputed:
+            await self._sum(record.parent, partition, record.contributors, timeout_s, set())
+        for partition in record.moved:
+            own = self._sums.get(_sum_key(partition, record.contributors))
+            if partition in disputed and own is None:
+                raise GossamerError(f"the inputs of disputed piece {partition} cannot be had")
+            if own is not None and (own.blob, own.update) != (
+                record.results[partition],
+                _update(record, partition),
+            ):
                 raise RecordRefused(
-                    "equivocation", f"the record's piece {piece} is not the sum of its inputs"
+                    "equivocation", f"the record's piece {partition} is not the sum of its inputs"
                 )
         await self.obtain(record, holders, timeout_s)
-        for piece in record.moved:
-            await self._host.check_result(record.parent, piece, record.results[piece])
+        for partition in record.moved:
+            await self._host.check_result(record.parent, partition, record.results[partition])
 
     async def inspect(self, record: MergeRecord, timeout_s: float) -> dict[int, GossamerError]:
         """Fetch and validate the results of ``record``, and return the error of each partition that fails.
@@ -145,18 +154,18 @@ class MergeWork:
         owners_of = self._owners(record.parent, record.contributors)
         faults: dict[int, GossamerError] = {}
 
-        async def inspect_one(piece: int) -> None:
-            result = record.results[piece]
+        async def inspect_one(partition: int) -> None:
+            result = record.results[partition]
             try:
-                owned_by = [peer for peer in owners_of[piece] if peer != self._local]
-                await self._obtain(record, piece, owned_by, timeout_s)
-                await self._host.check_result(record.parent, piece, result)
+                owned_by = [peer for peer in owners_of[partition] if peer != self._local]
+                await self._obtain(record, partition, owned_by, timeout_s)
+                await self._host.check_result(record.parent, partition, result)
             except GossamerError as error:
-                faults[piece] = error
+                faults[partition] = error
 
         async with trio.open_nursery() as nursery:
-            for piece in record.moved:
-                nursery.start_soon(inspect_one, piece)
+            for partition in record.moved:
+                nursery.start_soon(inspect_one, partition)
         return faults
 
     def _owners(self, parent: bytes, contributors: Sequence[SignedContribution]) -> dict[int, list[PeerId]]:
@@ -165,24 +174,24 @@ class MergeWork:
         return dict(zip(moved, owners(parent, names, len(moved), self._replicas), strict=True))
 
     async def _obtain(
-        self, record: MergeRecord, piece: int, holders: Sequence[PeerId], timeout_s: float
+        self, record: MergeRecord, partition: int, holders: Sequence[PeerId], timeout_s: float
     ) -> None:
         """Bring one result into the store, by applying its update if possible and otherwise by fetching it in full.
 
         Raises ResultRefused if the update yields a different result, and GossamerError if both ways fail.
         """
-        lock = self._result_locks.setdefault(record.results[piece], trio.Lock())
+        lock = self._result_locks.setdefault(record.results[partition], trio.Lock())
         async with lock:
-            await self._apply_or_fetch(record, piece, holders, timeout_s)
+            await self._apply_or_fetch(record, partition, holders, timeout_s)
 
     async def _apply_or_fetch(
-        self, record: MergeRecord, piece: int, holders: Sequence[PeerId], timeout_s: float
+        self, record: MergeRecord, partition: int, holders: Sequence[PeerId], timeout_s: float
     ) -> None:
-        result, update = record.results[piece], _update(record, piece)
-        if update is not None and self._host.holds_anchor(record.parent):
+        result, update = record.results[partition], _update(record, partition)
+        if update is not None and self._host.holds_global_weights(record.parent):
             try:
                 await self._fetch(update, holders, timeout_s, volatile=True)
-                applied = await self._host.apply_update(record.parent, piece, update)
+                applied = await self._host.apply_update(record.parent, partition, update)
             except ResultRefused:
                 raise
             except (GossamerError, OSError):
@@ -190,7 +199,7 @@ class MergeWork:
             if applied is not None:
                 if applied != result:
                     raise ResultRefused(
-                        "equivocation", f"the update of piece {piece} leads to something else"
+                        "equivocation", f"the update of piece {partition} leads to something else"
                     )
                 return
         await self._fetch(result, holders, timeout_s, volatile=False)
@@ -198,17 +207,17 @@ class MergeWork:
     async def _sum(
         self,
         parent: bytes,
-        piece: int,
+        partition: int,
         contributors: Sequence[SignedContribution],
         timeout_s: float,
         missing: set[PeerId],
-    ) -> PieceResult | None:
+    ) -> PartitionResult | None:
         """Return the sum of ``partition``. On failure, return None and add the peers at fault to ``missing``."""
-        key = _sum_key(piece, contributors)
+        key = _sum_key(partition, contributors)
         if key in self._sums:
             return self._sums[key]
         unusable: set[PeerId] = set()
-        index = contributors[0].moved.index(piece)
+        index = contributors[0].moved.index(partition)
 
         async def pull(contribution: SignedContribution) -> None:
             peer = PeerId(contribution.peer)
@@ -228,7 +237,7 @@ class MergeWork:
                 for contribution, weight in zip(contributors, weights, strict=True)
             ]
             try:
-                self._sums[key] = await self._host.sum_piece(parent, piece, inputs)
+                self._sums[key] = await self._host.sum_partition(parent, partition, inputs)
             except InputRefused as refused:
                 unusable.add(refused.peer)
             except (GossamerError, OSError):
@@ -244,7 +253,7 @@ class MergeWork:
         return capped_weights([contribution.weight for contribution in contributors], newcomers)
 
     async def _fetch(
-        self, ref: ShardRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
+        self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
         """Fetch ``ref``. Raises GossamerError after ``timeout_s``, which includes the wait for a fetch slot."""
         with trio.move_on_after(timeout_s) as deadline:
@@ -257,9 +266,13 @@ class MergeWork:
             raise GossamerError(f"shard {ref.root.hex()[:8]} did not arrive within {timeout_s:.1f} s")
 
 
-def _update(record: MergeRecord, piece: int) -> ShardRef | None:
-    return record.updates[record.moved.index(piece)] if record.updates and piece in record.moved else None
+def _update(record: MergeRecord, partition: int) -> BlobRef | None:
+    return (
+        record.updates[record.moved.index(partition)]
+        if record.updates and partition in record.moved
+        else None
+    )
 
 
-def _sum_key(piece: int, contributors: Sequence[SignedContribution]) -> tuple[int, tuple[bytes, ...]]:
-    return piece, tuple(contribution.signature for contribution in contributors)
+def _sum_key(partition: int, contributors: Sequence[SignedContribution]) -> tuple[int, tuple[bytes, ...]]:
+    return partition, tuple(contribution.signature for contribution in contributors)

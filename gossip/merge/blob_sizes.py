@@ -26,7 +26,7 @@ class MergeRules:
     """Number of members that sum each partition."""
     period_s: float
     """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
-    newcomers_light: bool = False
+    downweight_newcomers: bool = False
     """True if members that contributed to no recent merge get a reduced weight."""
 
 
@@ -42,35 +42,35 @@ class MergeShape:
     weights: tuple[int, ...]
     updates: tuple[int, ...] = ()
     states: tuple[int, ...] = ()
-    alike: bool = False
+    shared_init: bool = False
     turns: tuple[tuple[int, ...], ...] = ()
     points: int = 0
 
     @property
-    def pieces(self) -> int:
+    def partitions(self) -> int:
         return len(self.weights)
 
-    def moved(self, before: int, point: int, *, height: int) -> tuple[int, ...]:
+    def partitions_to_merge(self, before: int, point: int, *, height: int) -> tuple[int, ...]:
         """Return the partitions, ascending, that a record at ``point`` averages if its parent is at ``before``.
 
         Turns rotate by height, not by point: late merges pass several points at once and could keep skipping
         the same turns.
         """
         if height == 1 or not self.turns or point == before or point >= self.points:
-            return tuple(range(self.pieces))
+            return tuple(range(self.partitions))
         return self.turns[height % len(self.turns)]
 
-    def by_update(self, *, first: bool) -> bool:
+    def uses_updates(self, *, first: bool) -> bool:
         """Return whether a merge exchanges updates. ``first`` selects the first merge of the run."""
-        return bool(self.updates) and (self.alike or not first)
+        return bool(self.updates) and (self.shared_init or not first)
 
     def input_sizes(self, moved: Sequence[int], *, first: bool) -> list[int]:
-        sizes = self.updates if self.by_update(first=first) else self.weights
-        return [sizes[piece] for piece in moved]
+        sizes = self.updates if self.uses_updates(first=first) else self.weights
+        return [sizes[partition] for partition in moved]
 
-    def update_size(self, piece: int, *, first: bool) -> int | None:
+    def update_size(self, partition: int, *, first: bool) -> int | None:
         """Return the size of a partition's update, or None if the merge exchanges weights."""
-        return self.updates[piece] if self.by_update(first=first) else None
+        return self.updates[partition] if self.uses_updates(first=first) else None
 
-    def result_size(self, piece: int, *, first: bool) -> int:
-        return self.states[piece] if self.by_update(first=first) else self.weights[piece]
+    def result_size(self, partition: int, *, first: bool) -> int:
+        return self.states[partition] if self.uses_updates(first=first) else self.weights[partition]

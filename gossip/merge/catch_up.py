@@ -22,10 +22,10 @@ from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord, MergeReply, WantRecord
 from gossamer.gossip.merge.record import (
-    Link,
+    MergeRound,
     RecordRefused,
     check_committed,
-    check_rootless,
+    check_without_parent,
     has_majority,
     outranks,
     record_hash,
@@ -72,7 +72,7 @@ class MergeCatchUp:
         self._refused: deque[tuple[PeerId, bytes]] = deque(maxlen=REFUSED_HEADS_MAX)
 
     @property
-    def heads_hinted(self) -> int:
+    def pending_hints(self) -> int:
         return len(self._hints)
 
     def hint(self, peer: PeerId, head: bytes, participants: float = math.inf) -> None:
@@ -80,7 +80,7 @@ class MergeCatchUp:
 
         ``participants`` is the total that the peer advertises for it. It is unknown for a merge in progress.
         """
-        if (peer, head) in self._refused or self._chain.link_after(head) is not None:
+        if (peer, head) in self._refused or self._chain.round_after(head) is not None:
             return
         if peer in self._hints or len(self._hints) < self._limits.members_max:
             self._hints[peer] = participants, head
@@ -122,7 +122,9 @@ class MergeCatchUp:
         if not branch:
             return
         round_ = await self._verify(branch, heads)
-        if outranks(round_.participants_total, head, self._chain.link.participants_total, self._chain.head):
+        if outranks(
+            round_.participants_total, head, self._chain.current_round.participants_total, self._chain.head
+        ):
             await self._extend(branch)
         else:
             self._refused.append((peer, head))  # Worse than advertised, and this node's head only improves.
@@ -132,10 +134,10 @@ class MergeCatchUp:
         branch: list[CommittedRecord] = []
         wanted, blob_refs = head, 0
         # A newcomer holds no record that a longer branch could connect to.
-        is_new, limits = self._chain.link.is_genesis, self._limits
+        is_new, limits = self._chain.current_round.is_genesis, self._limits
         length_max = limits.merge_records_kept if is_new else limits.merge_records_kept_max
         while (
-            self._chain.link_after(wanted) is None and len(branch) < length_max and blob_refs < BLOB_REFS_MAX
+            self._chain.round_after(wanted) is None and len(branch) < length_max and blob_refs < BLOB_REFS_MAX
         ):
             reply = await self._ask(peer, WantRecord(record=wanted))
             if not isinstance(reply, CommittedRecord):
@@ -147,26 +149,26 @@ class MergeCatchUp:
             wanted = reply.record.parent
         return branch
 
-    async def _verify(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> Link:
+    async def _verify(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> MergeRound:
         """Verify ``branch`` and return the round after it.
 
         Raises RecordRefused if it is invalid, and GossamerError if it can be neither proven nor trusted.
         """
-        round_, followed = self._chain.link_after(branch[0].record.parent), self._is_followed(branch, heads)
+        round_, followed = self._chain.round_after(branch[0].record.parent), self._is_followed(branch, heads)
         if round_ is None:
             retained = self._limits.merge_records_kept
-            behind = branch[-1].record.height - (self._chain.link.height - 1)
-            if not self._chain.link.is_genesis and max(behind, len(branch)) < retained:
+            behind = branch[-1].record.height - (self._chain.current_round.height - 1)
+            if not self._chain.current_round.is_genesis and max(behind, len(branch)) < retained:
                 raise GossamerError("the peer does not hold the branch back to the fork")
             if not followed:
                 raise GossamerError("the branch has no known root, and too few members follow it")
-            check_rootless(branch[0], self._swarm.run, self._shape, self._signer)
+            check_without_parent(branch[0], self._swarm.run, self._shape, self._signer)
         for committed in branch:
             if round_ is not None:
                 check_committed(committed, round_, self._shape, self._signer)
                 if not followed and not has_majority(committed, round_):
                     raise GossamerError("a minority decided the branch, and too few members follow it")
-            round_ = Link.after(committed.record)
+            round_ = MergeRound.after(committed.record)
             await trio.lowlevel.checkpoint()  # Checking signatures takes a while.
         assert round_ is not None
         return round_
@@ -175,6 +177,6 @@ class MergeCatchUp:
         """Return whether more ``heads`` are on ``branch`` than on this node's chain (for a newcomer: on any other)."""
         digests = {record_hash(committed.record) for committed in branch}
         followers = sum(head in digests for head in heads)
-        if self._chain.link.is_genesis:
+        if self._chain.current_round.is_genesis:
             return 2 * followers > sum(head != self._chain.head for head in heads)
         return followers > sum(self._chain.get(head) is not None for head in heads)

@@ -15,7 +15,7 @@ from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.messages import CommittedRecord
-from gossamer.gossip.merge.record import Link, genesis_hash, outranks, record_hash
+from gossamer.gossip.merge.record import MergeRound, genesis_hash, outranks, record_hash
 
 RECORDS = "merges/records"
 DIGEST_BYTES = 32
@@ -32,10 +32,10 @@ class MergeChain:
         """File sizes in bytes."""
         self._writing = trio.Lock()
         """Serializes changes, because a commit and a heartbeat may deliver the same record at once."""
-        self._genesis = Link.genesis(run)
+        self._genesis = MergeRound.genesis(run)
         self.head = genesis_hash(run)
         """Hash of the newest record, or of genesis."""
-        self.link = self._genesis
+        self.current_round = self._genesis
         """The undecided round after the head."""
         self.lost: set[bytes] = set()
         """Hashes of records whose files are damaged. The files stay until the records are fetched again, so
@@ -49,12 +49,12 @@ class MergeChain:
     def get(self, digest: bytes) -> CommittedRecord | None:
         return self._records.get(digest)
 
-    def link_after(self, digest: bytes) -> Link | None:
+    def round_after(self, digest: bytes) -> MergeRound | None:
         """Return the round after the given record or genesis hash, or None if the record is not held."""
         if digest == self._genesis.parent:
             return self._genesis
         committed = self._records.get(digest)
-        return Link.after(committed.record) if committed is not None else None
+        return MergeRound.after(committed.record) if committed is not None else None
 
     async def load(self) -> None:
         """Load the records from disk. Damaged or unreadable ones are added to ``lost``."""
@@ -68,7 +68,7 @@ class MergeChain:
             except (MalformedMessage, OSError):
                 self.lost.add(digest)
                 continue
-            if record_hash(committed.record) == digest and committed.record.run == self.link.run:
+            if record_hash(committed.record) == digest and committed.record.run == self.current_round.run:
                 self._records[digest], self._sizes[digest] = committed, len(data)
                 self.follow(digest)
         await self._prune()
@@ -98,9 +98,9 @@ class MergeChain:
 
     def follow(self, digest: bytes) -> None:
         """Make a stored record the head if it outranks the current one."""
-        round_ = Link.after(self._records[digest].record)
-        if outranks(round_.participants_total, digest, self.link.participants_total, self.head):
-            self.head, self.link = digest, round_
+        round_ = MergeRound.after(self._records[digest].record)
+        if outranks(round_.participants_total, digest, self.current_round.participants_total, self.head):
+            self.head, self.current_round = digest, round_
 
     async def _prune(self) -> None:
         limits = self._limits

@@ -21,7 +21,7 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.chain import sealed, unsealed
 from gossamer.gossip.merge.messages import VotingStatus
-from gossamer.gossip.merge.record import Link
+from gossamer.gossip.merge.record import MergeRound
 from gossamer.p2p.transport import PeerId
 
 DEPARTURES = "merges/departures"
@@ -57,7 +57,7 @@ class Departures:
         """The newest status of each member that has ever departed, least recently updated first."""
         self._saving = trio.Lock()
 
-    async def load(self, round_: Link) -> None:
+    async def load(self, round_: MergeRound) -> None:
         """Read the state back. After damage to the file, assume a departure: the node may have announced one."""
         try:
             data = unsealed(await self._disk.read(DEPARTURES))
@@ -85,7 +85,7 @@ class Departures:
             return False
         return self._keep_if_newer(peer, status)
 
-    def returns(self, peer: PeerId, status: VotingStatus) -> None:
+    def note_rejoin(self, peer: PeerId, status: VotingStatus) -> None:
         """Apply the status in a rejoin message of ``peer``. It is stored so that an older departure cannot win."""
         self._keep_if_newer(peer, status)
         if self.own is not None:
@@ -106,7 +106,7 @@ class Departures:
         """Return the other members whose newest status is a departure, at any height."""
         return {peer for peer, status in self._statuses.items() if status.departure}
 
-    def departed(self, round_: Link) -> set[PeerId]:
+    def departed(self, round_: MergeRound) -> set[PeerId]:
         """Return the other members that will not vote in ``round_`` and have accepted nothing in it.
 
         A contribution above the height of a departure shows that its author has rejoined since.
@@ -119,7 +119,7 @@ class Departures:
 
     # --- this node --------------------------------------------------------------------------------------------
 
-    async def depart(self, round_: Link, *, height: int, alive: Collection[PeerId]) -> None:
+    async def depart(self, round_: MergeRound, *, height: int, alive: Collection[PeerId]) -> None:
         """Stop voting now, and announce it once that is durable. If this raises OSError, nothing is announced."""
         if self.own is None:
             departed = self.departed(round_)
@@ -133,7 +133,7 @@ class Departures:
         await self.save()
         self.announced = self.own.height
 
-    def must_confirm(self, round_: Link) -> frozenset[PeerId]:
+    def must_confirm(self, round_: MergeRound) -> frozenset[PeerId]:
         """Return the members that may have relied on this node's departure and must confirm its return."""
         if self.own is None:
             return frozenset()

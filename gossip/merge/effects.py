@@ -19,7 +19,7 @@ from gossamer.p2p.transport import PeerId
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class SendRequest:
     """Send ``request`` to ``peer``. The reply or failure is reported back with ``stage``."""
 
     peer: PeerId
@@ -28,7 +28,7 @@ class Ask:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class StartTimer:
     """Report the deadline of ``stage`` after ``seconds``."""
 
     stage: int
@@ -36,22 +36,22 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
-class Recompute:
+class RecomputeSum:
     """Sum ``partition`` locally, because its owners disagree."""
 
-    piece: int
+    partition: int
     contributors: tuple[SignedContribution, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Inspect:
+class InspectResults:
     """Fetch and validate the results of ``record`` before it is proposed."""
 
     record: MergeRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class ReportPeer:
     """Lower the reputation of a peer that broke a rule."""
 
     peer: PeerId
@@ -60,25 +60,27 @@ class Suspect:
 
 
 @dataclass(frozen=True, slots=True)
-class Concluded:
+class RoundDecided:
     """The round is decided."""
 
     committed: CommittedRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class AttemptFailed:
     """The attempt failed. ``nack_ballot`` is the highest ballot that it lost to, if any."""
 
     why: str
-    outbid: Ballot | None
+    nack_ballot: Ballot | None
 
 
-Effect = Ask | Wait | Recompute | Inspect | Suspect | Concluded | Failed
+ProposerEffect = (
+    SendRequest | StartTimer | RecomputeSum | InspectResults | ReportPeer | RoundDecided | AttemptFailed
+)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Presence:
+class Liveness:
     """The proposer's view of which members are alive."""
 
     alive: Collection[PeerId]

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, PieceResult
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, PartitionResult
+from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
 
@@ -36,38 +36,38 @@ class MergeHost(Protocol):
         Returns None if there is nothing to contribute. Raises GossamerError or OSError if storing fails.
         """
 
-    async def sum_piece(
-        self, parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]
-    ) -> PieceResult:
+    async def sum_partition(
+        self, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+    ) -> PartitionResult:
         """Average the stored (peer, blob, weight) inputs in the given order, and store the result.
 
         Raises InputRefused naming a peer that must be left out, and GossamerError or OSError for other failures.
         """
 
-    def holds_anchor(self, record: bytes) -> bool:
+    def holds_global_weights(self, record: bytes) -> bool:
         """Return whether the results of ``record`` are held here, so that updates can be applied to them."""
 
-    async def apply_update(self, parent: bytes, piece: int, update: ShardRef) -> ShardRef:
+    async def apply_update(self, parent: bytes, partition: int, update: BlobRef) -> BlobRef:
         """Apply a stored ``update`` to one partition of the results of ``parent``, and store the new result.
 
         Raises ResultRefused for a malformed update, and GossamerError or OSError for other failures.
         """
 
-    async def check_result(self, parent: bytes, piece: int, ref: ShardRef) -> None:
+    async def check_result(self, parent: bytes, partition: int, ref: BlobRef) -> None:
         """Raise ResultRefused unless this stored result of the round after ``parent`` is safe to adopt."""
 
     async def fetch(
-        self, ref: ShardRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
+        self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
         """Fetch a blob into the store from any of ``holders``. Raises GossamerError or OSError.
 
         A ``volatile`` blob need not survive a restart.
         """
 
-    def hold(self, record: MergeRecord) -> None:
+    def pin_results(self, record: MergeRecord) -> None:
         """Pin the stored results of ``record`` until its round is decided."""
 
-    async def secure(self, record: MergeRecord) -> None:
+    async def persist_results(self, record: MergeRecord) -> None:
         """Pin all results of ``record``, which are in the store, and make them durable.
 
         Raises GossamerError or OSError on failure.
@@ -83,7 +83,7 @@ class MergeHost(Protocol):
         """
 
 
-class MergerSide(Protocol):
+class MemberCallbacks(Protocol):
     """The operations that ``MergeMember`` needs from the ``Merger`` that contains it."""
 
     def heard(self, ballot: Ballot) -> None:

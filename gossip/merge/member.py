@@ -21,11 +21,11 @@ from gossamer.common.errors import CallRefused, GossamerError, MalformedMessage
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, check_attempt, promise
-from gossamer.gossip.merge.all_reduce import MergeWork
+from gossamer.gossip.merge.all_reduce import AllReduce
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.chain import MergeChain, sealed, unsealed
 from gossamer.gossip.merge.departures import Departures
-from gossamer.gossip.merge.host import MergeHost, MergerSide
+from gossamer.gossip.merge.host import MemberCallbacks, MergeHost
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
     Acknowledgement,
@@ -39,7 +39,7 @@ from gossamer.gossip.merge.messages import (
     MergeRecord,
     MergeReply,
     MergeResults,
-    Outbid,
+    Nack,
     PrefetchResults,
     RecordNotHeld,
     Rejoin,
@@ -48,7 +48,7 @@ from gossamer.gossip.merge.messages import (
     WrongParent,
 )
 from gossamer.gossip.merge.record import (
-    Link,
+    MergeRound,
     RecordRefused,
     can_decide,
     check_contributions,
@@ -61,8 +61,8 @@ from gossamer.gossip.merge.record import (
     sign_acknowledgement,
     sign_contribution,
 )
-from gossamer.gossip.messages import Message, Noted
-from gossamer.gossip.progress import Progress
+from gossamer.gossip.messages import Ack, GossipMessage
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
 PROMISE = "merges/promise"
@@ -87,12 +87,12 @@ class MergeMember:
         swarm: Swarm,
         *,
         chain: MergeChain,
-        all_reduce: MergeWork,
+        all_reduce: AllReduce,
         host: MergeHost,
         disk: Disk,
         departures: Departures,
         rules: MergeRules,
-        merger: MergerSide,
+        merger: MemberCallbacks,
     ) -> None:
         self._swarm = swarm
         self._chain = chain
@@ -108,7 +108,7 @@ class MergeMember:
         self._merger = merger
 
         self._state = AcceptorState(parent=chain.head)
-        self._validated: tuple[Link, MergeRecord] | None = None
+        self._validated: tuple[MergeRound, MergeRecord] | None = None
         """The last record that passed validation, and its round."""
         self._promising = trio.Lock()
         self._cannot_vote_on: set[bytes] = set()
@@ -117,7 +117,7 @@ class MergeMember:
         self._contributions: dict[bytes, dict[tuple[int, ...], SignedContribution]] = {}
         """This node's contributions since its last adoption, keyed by parent and by the partitions they cover."""
         self._adopted = chain.head
-        self._adoption = Progress()
+        self._adoption = ChangeNotifier()
         self._started_s = math.inf
         self.problem = ""
         """User-facing reason why this node cannot vote or contribute. Cleared when the chain is extended."""
@@ -138,15 +138,15 @@ class MergeMember:
         if self._state.parent in self._chain.lost:
             # The promise is for a round after the surviving records, and it overwrote those for earlier rounds.
             self._cannot_vote_on = ({self._chain.head} | self._chain.lost) - {self._state.parent}
-        if (accepted := self._acceptor(self._chain.link).accepted) is not None:
-            self._host.hold(accepted.record)
+        if (accepted := self._acceptor(self._chain.current_round).accepted) is not None:
+            self._host.pin_results(accepted.record)
 
     @property
     def promised(self) -> Ballot | None:
-        return self._acceptor(self._chain.link).promised
+        return self._acceptor(self._chain.current_round).promised
 
     @property
-    def links_offered(self) -> int:
+    def rounds_offered(self) -> int:
         return len(self._contributions)
 
     def contributions(self, parent: bytes) -> list[SignedContribution]:
@@ -156,12 +156,12 @@ class MergeMember:
         """Note that the live weights are now based on the global weights of ``head``."""
         self._adopted = head
         self._contributions.clear()
-        self._adoption.made()
+        self._adoption.notify()
 
     @property
     def is_involved(self) -> bool:
         """True if this node has contributed to the current round or accepted a record in it."""
-        round_ = self._chain.link
+        round_ = self._chain.current_round
         return round_.parent in self._contributions or self._acceptor(round_).accepted is not None
 
     def silent_s(self, peer: PeerId) -> float:
@@ -175,13 +175,13 @@ class MergeMember:
 
     def absent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
         """Return the ``members`` that may be left out of the electorate: departed or silent ones."""
-        departed = self._departures.departed(self._chain.link)
+        departed = self._departures.departed(self._chain.current_round)
         return self.silent(members, periods) | departed.intersection(members)
 
     async def depart(self) -> None:
         """Stop voting, durably. Raises OSError."""
         async with self._promising:
-            round_ = self._chain.link
+            round_ = self._chain.current_round
             # An accepted record may be decided by this vote, so its round still has to count this member.
             may_have_accepted = (
                 self._acceptor(round_).accepted is not None or round_.parent in self._cannot_vote_on
@@ -192,20 +192,20 @@ class MergeMember:
     async def confirm_return(self, peer: PeerId, request: Rejoin) -> WrongParent | None:
         """Stop relying on the departure of ``peer``, durably. Raises CallRefused if a vote here already does."""
         async with self._promising:
-            round_ = self._chain.link
+            round_ = self._chain.current_round
             if request.parent != round_.parent:
                 return self._wrong_parent(peer, request.parent)
             accepted = self._acceptor(round_).accepted
             if round_.parent in self._cannot_vote_on or (accepted and peer in accepted.record.absent):
                 raise CallRefused("left-out", "a record without this member may be decided on this link")
-            self._departures.returns(peer, request.status)
+            self._departures.note_rejoin(peer, request.status)
             try:
                 await self._departures.save()
             except OSError as error:
                 raise CallRefused("disk", f"the return was not written to disk ({error.strerror})") from error
             return None
 
-    async def answer(self, peer: PeerId, request: Message) -> MergeReply:
+    async def answer(self, peer: PeerId, request: GossipMessage) -> MergeReply:
         """Handle ``request`` and return the reply. Raises CallRefused."""
         try:
             match request:
@@ -219,7 +219,7 @@ class MergeMember:
                     return await self._on_accept(peer, request)
                 case MergeCommit():
                     await self._on_commit(peer, request.committed)
-                    return Noted()
+                    return Ack()
                 case WantRecord():
                     return self._chain.get(request.record) or RecordNotHeld()
         except RecordRefused as refused:
@@ -239,8 +239,8 @@ class MergeMember:
 
     # --- requests ---------------------------------------------------------------------------------------------
 
-    async def _on_call(self, peer: PeerId, request: MergeCall) -> MergeOffer | Outbid | WrongParent:
-        round_ = self._chain.link
+    async def _on_call(self, peer: PeerId, request: MergeCall) -> MergeOffer | Nack | WrongParent:
+        round_ = self._chain.current_round
         if request.parent != round_.parent:
             return self._wrong_parent(peer, request.parent)
         require(peer == request.ballot.proposer, "malformed", "a call under another peer's ballot")
@@ -256,17 +256,17 @@ class MergeMember:
             state, answer = promise(self._acceptor(round_), request.ballot)
             await self.write(round_, state)
         self._merger.heard(request.ballot)
-        if isinstance(answer, Outbid):
+        if isinstance(answer, Nack):
             return answer
         return MergeOffer(contribution=await self._contribute(round_, request.point), accepted=answer)
 
-    async def _on_plan(self, peer: PeerId, request: MergePlan) -> MergeResults | Outbid | WrongParent:
-        round_ = self._chain.link
+    async def _on_plan(self, peer: PeerId, request: MergePlan) -> MergeResults | Nack | WrongParent:
+        round_ = self._chain.current_round
         if request.parent != round_.parent:
             return self._wrong_parent(peer, request.parent)
         promised = self._acceptor(round_).promised
         if promised is not None and request.ballot < promised:
-            return Outbid(ballot=promised)
+            return Nack(ballot=promised)
         require(
             peer == request.ballot.proposer and request.ballot == promised,
             "malformed",
@@ -281,13 +281,13 @@ class MergeMember:
         self._merger.heard(request.ballot)
         return await self._all_reduce.sum_owned(request)
 
-    async def _on_prefetch(self, peer: PeerId, request: PrefetchResults) -> Noted | Outbid | WrongParent:
-        round_, record = self._chain.link, request.record
+    async def _on_prefetch(self, peer: PeerId, request: PrefetchResults) -> Ack | Nack | WrongParent:
+        round_, record = self._chain.current_round, request.record
         if record.parent != round_.parent:
             return self._wrong_parent(peer, record.parent)
         promised = self._acceptor(round_).promised
         if promised is not None and request.ballot < promised:
-            return Outbid(ballot=promised)
+            return Nack(ballot=promised)
         require(
             peer == request.ballot.proposer and request.ballot == record.ballot,
             "malformed",
@@ -297,18 +297,18 @@ class MergeMember:
             # This is not misbehavior: a proposer cannot know whose promise failed to reach the disk.
             raise CallRefused("not-promised", "nothing was promised to this ballot here")
         self._check_record(record, round_)
-        await self._all_reduce.foresee(record, request.timeout_s)
-        return Noted()
+        await self._all_reduce.prefetch(record, request.timeout_s)
+        return Ack()
 
-    async def _on_accept(self, peer: PeerId, request: MergeAccept) -> Acknowledgement | Outbid | WrongParent:
-        round_, record = self._chain.link, request.record
+    async def _on_accept(self, peer: PeerId, request: MergeAccept) -> Acknowledgement | Nack | WrongParent:
+        round_, record = self._chain.current_round, request.record
         if record.parent != round_.parent:
             return self._wrong_parent(peer, record.parent)
         require(peer == request.ballot.proposer, "malformed", "a record under another peer's ballot")
         require(record.ballot <= request.ballot, "malformed", "a record from a later ballot")
         promised = self._acceptor(round_).promised
         if promised is not None and request.ballot < promised:
-            return Outbid(ballot=promised)
+            return Nack(ballot=promised)
         check_attempt(self._acceptor(round_), request.ballot)
         self._check_turn(request.ballot)
         self._check_point(round_, record.point, peer)
@@ -322,7 +322,7 @@ class MergeMember:
         holders = [peer, *map(PeerId, request.holders)]
         await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
         # An acceptor may be the last holder of the results when the record has to be proposed again.
-        await self._host.secure(record)
+        await self._host.persist_results(record)
         async with self._promising:
             if record.ballot == request.ballot:
                 self._check_absent(record.absent)  # A departed member may have rejoined during the transfer.
@@ -332,7 +332,7 @@ class MergeMember:
         return nack or sign_acknowledgement(self._signer, record, request.ballot)
 
     async def _on_commit(self, peer: PeerId, committed: CommittedRecord) -> None:
-        round_, record = self._chain.link, committed.record
+        round_, record = self._chain.current_round, committed.record
         if record.parent == round_.parent:
             self._check_record(record, round_)
             check_decided(committed, round_, self._signer)
@@ -343,7 +343,7 @@ class MergeMember:
         self._merger.hint(peer, record_hash(record))
         return None
 
-    def _check_record(self, record: MergeRecord, round_: Link) -> None:
+    def _check_record(self, record: MergeRecord, round_: MergeRound) -> None:
         """Raise RecordRefused if ``record`` is invalid. Success is cached, as a record arrives up to three times."""
         if self._validated != (round_, record):
             check_record(record, round_, self._shape, self._signer)
@@ -351,7 +351,7 @@ class MergeMember:
 
     def _wrong_parent(self, peer: PeerId, parent: bytes) -> WrongParent:
         self._merger.hint(peer, parent)
-        round_ = self._chain.link
+        round_ = self._chain.current_round
         return WrongParent(
             head=round_.parent, height=round_.height - 1, participants=round_.participants_total
         )
@@ -361,7 +361,7 @@ class MergeMember:
         if not self._merger.may_call(ballot):
             raise CallRefused("turn", "another member has its turn, or this one has called only just now")
 
-    def _check_point(self, round_: Link, point: int, proposer: PeerId) -> None:
+    def _check_point(self, round_: MergeRound, point: int, proposer: PeerId) -> None:
         """Raise CallRefused if only the proposer is near ``point``. It could otherwise use up the schedule alone."""
         if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
             raise CallRefused("early", f"nobody else is near point {point} of the schedule")
@@ -374,14 +374,14 @@ class MergeMember:
         if present:
             raise CallRefused("present", f"{min(present)} has been heard of lately")
 
-    def _check_founders(self, round_: Link, record: MergeRecord) -> None:
+    def _check_founders(self, round_: MergeRound, record: MergeRecord) -> None:
         alive = set(self._swarm.alive())
         if not round_.voters(record.absent) and 2 * len(alive & electorate(record, round_)) <= len(alive):
             raise CallRefused(
                 "minority", "most members alive here would have no voice in a record that names who has"
             )
 
-    def _check_abandoned(self, round_: Link, record: MergeRecord) -> None:
+    def _check_abandoned(self, round_: MergeRound, record: MergeRecord) -> None:
         """Raise CallRefused if ``record`` would replace an accepted record that can still be decided.
 
         An honest proposer also sends a new record if it has not heard of the accepted one. Refusing costs at
@@ -398,10 +398,10 @@ class MergeMember:
 
     # --- acceptor state ---------------------------------------------------------------------------------------
 
-    def _acceptor(self, round_: Link) -> AcceptorState:
+    def _acceptor(self, round_: MergeRound) -> AcceptorState:
         return self._state if self._state.parent == round_.parent else AcceptorState(parent=round_.parent)
 
-    async def write(self, round_: Link, state: AcceptorState) -> None:
+    async def write(self, round_: MergeRound, state: AcceptorState) -> None:
         """Make ``state`` durable. The caller holds ``_promising``."""
         if round_.parent != self._chain.head:
             raise CallRefused("decided", "this link has been decided")
@@ -417,14 +417,14 @@ class MergeMember:
             self._state = state
         self.problem = ""
 
-    async def _contribute(self, round_: Link, point: int) -> SignedContribution | None:
+    async def _contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
         async with self._contributing:
             # A contribution must be based on the latest global weights.
             with trio.move_on_after(ADOPTED_WAIT_S):
                 while self._adopted != self._chain.head:
                     await self._adoption.wait()
             offered = self._contributions.get(round_.parent, {})
-            moved = self._shape.moved(round_.point, point, height=round_.height)
+            moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
             is_ready = self._adopted == round_.parent == self._chain.head and self._departures.own is None
             if moved not in offered and is_ready:
                 try:

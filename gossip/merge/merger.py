@@ -22,21 +22,21 @@ from gossamer.common.errors import CallRefused, GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.adopter import Adopter
-from gossamer.gossip.merge.all_reduce import MergeWork
+from gossamer.gossip.merge.all_reduce import AllReduce
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.effects import (
-    Ask,
-    Concluded,
-    Effect,
-    Failed,
-    Inspect,
-    Presence,
-    Recompute,
-    Suspect,
-    Wait,
+    AttemptFailed,
+    InspectResults,
+    Liveness,
+    ProposerEffect,
+    RecomputeSum,
+    ReportPeer,
+    RoundDecided,
+    SendRequest,
+    StartTimer,
 )
 from gossamer.gossip.merge.host import MergeHost, ResultRefused
 from gossamer.gossip.merge.member import ABSENT_PERIODS, MergeMember
@@ -54,13 +54,13 @@ from gossamer.gossip.merge.messages import (
     WrongParent,
 )
 from gossamer.gossip.merge.proposer import Proposal
-from gossamer.gossip.merge.proposer_rotation import MergeTurns
+from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.record import can_decide, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
-from gossamer.gossip.merge.timeouts import MergePace
+from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
-from gossamer.gossip.messages import Message, ShardRef
-from gossamer.gossip.progress import Progress
+from gossamer.gossip.messages import BlobRef, GossipMessage
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerDown, PeerId
 
 TICK_S = 0.5
@@ -70,7 +70,7 @@ DEPARTURE_TIMEOUT_S = 2.0
 NOT_READY = frozenset({"early", "turn", "departed", "present"})
 """Refusal codes of healthy members that are behind, or see a departure differently for a moment."""
 
-EventSender = trio.MemorySendChannel[Callable[[], list[Effect]]]
+EventSender = trio.MemorySendChannel[Callable[[], list[ProposerEffect]]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,8 +85,8 @@ class MergeStatistics:
     commits: int
     """Rounds that this node decided as proposer."""
     records: int
-    links_offered: int
-    heads_hinted: int
+    rounds_offered: int
+    pending_hints: int
     problem: str
 
 
@@ -119,8 +119,10 @@ class Merger:
         self._announce = announce
         self._absent_after_s = ABSENT_PERIODS * rules.period_s
 
-        self._timeouts = MergePace(limits, slowest_step_s)
-        self._turns = MergeTurns(local=self._local, timeouts=self._timeouts, limits=limits, rng=swarm.rng)
+        self._timeouts = MergeTimeouts(limits, slowest_step_s)
+        self._rotation = ProposerRotation(
+            local=self._local, timeouts=self._timeouts, limits=limits, rng=swarm.rng
+        )
         self.chain = MergeChain(disk, run=swarm.run, limits=limits)
         self.departures = Departures(disk, local=self._local, limits=limits)
         self._departures_changed = trio.Event()
@@ -139,7 +141,7 @@ class Merger:
             extend=self.extend,
             abstaining=self.departures.abstaining,
         )
-        self._all_reduce = MergeWork(
+        self._all_reduce = AllReduce(
             local=self._local,
             host=host,
             replicas=rules.replicas,
@@ -156,7 +158,7 @@ class Merger:
             rules=rules,
             merger=self,
         )
-        self._changed = Progress()
+        self._changed = ChangeNotifier()
         self._attempt = trio.CancelScope()
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
         self._adopter = Adopter(
@@ -165,7 +167,7 @@ class Merger:
             chain=self.chain,
             all_reduce=self._all_reduce,
             member=self.member,
-            rotation=self._turns,
+            rotation=self._rotation,
             uses_updates=bool(rules.shape.updates),
             changed=self._changed,
         )
@@ -186,23 +188,23 @@ class Merger:
 
     @property
     def head_height(self) -> int:
-        return self.chain.link.height - 1
+        return self.chain.current_round.height - 1
 
     @property
     def head_participants(self) -> int:
         """Total number of contributions on the branch that ends in the head."""
-        return self.chain.link.participants_total
+        return self.chain.current_round.participants_total
 
     @property
     def head_record(self) -> CommittedRecord | None:
         return self.chain.head_record
 
     @property
-    def obtaining(self) -> list[ShardRef]:
-        return self._adopter.obtaining
+    def downloading(self) -> list[BlobRef]:
+        return self._adopter.downloading
 
     @property
-    def under_way(self) -> bool:
+    def in_progress(self) -> bool:
         """True if this node has contributed to an undecided round, or has not yet adopted the head."""
         return bool(self.member.contributions(self.head)) or self._adopter.adopted != self.head
 
@@ -214,7 +216,7 @@ class Merger:
     @property
     def waiting(self) -> str:
         """User-facing text on which members the next merge waits for and for how long; empty if none."""
-        round_, now_s = self.chain.link, trio.current_time()
+        round_, now_s = self.chain.current_round, trio.current_time()
         if self.departures.own is not None:
             left_s = self.rejoiner.deadline_s - now_s
             awaited = self.departures.must_confirm(round_)
@@ -226,8 +228,8 @@ class Merger:
     @property
     def others_have_left(self) -> bool:
         """True if members have departed and this node is the only voter left."""
-        departed = self.departures.departed(self.chain.link)
-        return bool(departed) and self.chain.link.voters(departed) <= {self._local}
+        departed = self.departures.departed(self.chain.current_round)
+        return bool(departed) and self.chain.current_round.voters(departed) <= {self._local}
 
     def statistics(self) -> MergeStatistics:
         return MergeStatistics(
@@ -238,14 +240,14 @@ class Merger:
             attempts=self._attempts,
             commits=self._commits,
             records=len(self.chain),
-            links_offered=self.member.links_offered,
-            heads_hinted=self._catch_up.heads_hinted,
+            rounds_offered=self.member.rounds_offered,
+            pending_hints=self._catch_up.pending_hints,
             problem=self.problem,
         )
 
     def _established_members(self, parent: bytes) -> frozenset[str]:
         """Return the established members in the round after ``parent``; empty if newcomers get full weight."""
-        round_ = self.chain.link_after(parent) if self._rules.newcomers_light else None
+        round_ = self.chain.round_after(parent) if self._rules.downweight_newcomers else None
         return round_.voters(absent=()) if round_ is not None else frozenset()
 
     async def wait_committed(self, height: int) -> None:
@@ -254,12 +256,12 @@ class Merger:
 
     def due(self, point: int) -> None:
         """Request the scheduled merge for ``point``. Idempotent."""
-        if self._turns.due(point, self.chain.link, trio.current_time()):
-            self._changed.made()
+        if self._rotation.due(point, self.chain.current_round, trio.current_time()):
+            self._changed.notify()
 
     def merge_now(self) -> None:
-        self._turns.want_unscheduled(trio.current_time())
-        self._changed.made()
+        self._rotation.want_unscheduled(trio.current_time())
+        self._changed.notify()
 
     def heads_changed(self, peer: PeerId, head: bytes, height: int, participants: int) -> None:
         if height > 0 and outranks(participants, head, self.head_participants, self.head):
@@ -268,7 +270,7 @@ class Merger:
     def status_changed(self, peer: PeerId, status: VotingStatus) -> None:
         if self.departures.update(peer, status):
             self._departures_changed.set()
-            self._changed.made()
+            self._changed.notify()
 
     async def leave(self, deadline_s: float) -> None:
         """Depart, after waiting until at most ``deadline_s`` for a merge that this node takes part in."""
@@ -285,8 +287,8 @@ class Merger:
         """Load the chain, the acceptor state and the departures from disk. Call this before ``run``."""
         await self.chain.load()
         await self.member.load()
-        await self.departures.load(self.chain.link)
-        self._adopter.begin()
+        await self.departures.load(self.chain.current_round)
+        self._adopter.resume()
 
     async def run(self) -> None:
         limits = dataclasses.replace(
@@ -304,17 +306,17 @@ class Merger:
             self._nursery.start_soon(self._catch_up.run)
             self._nursery.start_soon(self._watch_proposer)
 
-    async def _answer(self, peer: PeerId, request: Message) -> MergeReply:
+    async def _answer(self, peer: PeerId, request: GossipMessage) -> MergeReply:
         began_s = trio.current_time()
         reply = await self.member.answer(peer, request)
-        self._timeouts.answered(request, trio.current_time() - began_s)
+        self._timeouts.observe(request, trio.current_time() - began_s)
         return reply
 
     # --- departures -------------------------------------------------------------------------------------------
 
     async def _rejoin(self) -> None:
         await self.rejoiner.run()
-        self._changed.made()
+        self._changed.notify()
 
     async def _answer_rejoin(self, peer: PeerId, request: Rejoin) -> VotingStatus | WrongParent:
         return await self.member.confirm_return(peer, request) or self._announce()
@@ -333,12 +335,12 @@ class Merger:
     async def _take_turns(self) -> None:
         while True:
             own = self.member.contributions(self.head)
-            self._turns.model_bytes = sum(ref.size for ref in own[-1].inputs) if own else 0
+            self._rotation.model_bytes = sum(ref.size for ref in own[-1].inputs) if own else 0
             now_s = trio.current_time()
             if self._failed_with is not None and self._failed_with != self._attendance():
                 self._failed_with = None
-                self._turns.retry_soon(now_s)
-            at_s = self._turns.turn_s(self.head, self._alive(), now_s, behind=self._adopter.is_behind)
+                self._rotation.retry_soon(now_s)
+            at_s = self._rotation.turn_s(self.head, self._alive(), now_s, behind=self._adopter.is_behind)
             wait_s = at_s - now_s if self.departures.own is None else math.inf
             if wait_s <= 0:
                 await self._propose()
@@ -348,31 +350,31 @@ class Merger:
 
     async def _propose(self) -> None:
         """Run one attempt at the current round, with a ballot above every ballot seen."""
-        round_ = self.chain.link
-        ballot = self._turns.next_ballot(self.member.promised)
+        round_ = self.chain.current_round
+        ballot = self._rotation.next_ballot(self.member.promised)
         alive, absent = self._attendance()
         proposal = Proposal(
             round_=round_,
             ballot=ballot,
-            point=self._turns.point(round_),
-            presence=Presence(alive=alive, absent=absent, select_absent=self.member.absent),
+            point=self._rotation.point(round_),
+            liveness=Liveness(alive=alive, absent=absent, select_absent=self.member.absent),
             rules=self._rules,
             timeouts=self._timeouts,
             signer=self._swarm.signer,
         )
         self._attempts += 1
         self._refusals.clear()
-        outcome: Concluded | Failed | None = None
+        outcome: RoundDecided | AttemptFailed | None = None
         with trio.CancelScope() as self._attempt:
             outcome = await self._run_attempt(proposal)
         match outcome:
-            case Concluded():
+            case RoundDecided():
                 await self._conclude(outcome.committed, proposal.called)
-            case Failed():
-                self._turns.failed(ballot, outcome.outbid, trio.current_time())
+            case AttemptFailed():
+                self._rotation.failed(ballot, outcome.nack_ballot, trio.current_time())
                 self._failed_with = alive, absent
                 problem = f"merge {round_.height}: {outcome.why}; list the members: gossamer peers"
-                self._problem = "" if outcome.outbid or self._refusals & NOT_READY else problem
+                self._problem = "" if outcome.nack_ballot or self._refusals & NOT_READY else problem
 
     async def _conclude(self, committed: CommittedRecord, called: frozenset[PeerId]) -> None:
         """Broadcast the commit and add the record to the chain."""
@@ -385,7 +387,7 @@ class Merger:
             await self.extend([committed])
         except OSError as error:
             # The other members have the record. This node fetches it again until the write succeeds.
-            self._turns.failed(committed.ballot, None, trio.current_time())
+            self._rotation.failed(committed.ballot, None, trio.current_time())
             self._problem = f"merge {committed.record.height} cannot be written to disk: {error.strerror}"
 
     def _alive(self) -> frozenset[PeerId]:
@@ -398,37 +400,37 @@ class Merger:
         Departed members are left out only if there is no quorum otherwise, because a member that has missed
         the departure, or runs an older version, refuses a proposal that relies on it.
         """
-        round_, alive = self.chain.link, self._alive()
+        round_, alive = self.chain.current_round, self._alive()
         missing = round_.voters(absent=()) - alive
         absent = self.member.silent(missing)
         if not can_decide(round_.voters(absent), missing):
             absent = self.member.absent(missing)
         return alive, frozenset(absent)
 
-    async def _run_attempt(self, proposal: Proposal) -> Concluded | Failed:
+    async def _run_attempt(self, proposal: Proposal) -> RoundDecided | AttemptFailed:
         """Execute the effects of ``proposal`` and feed their outcomes back to it until it ends."""
-        events_in, events = trio.open_memory_channel[Callable[[], list[Effect]]](0)
+        events_in, events = trio.open_memory_channel[Callable[[], list[ProposerEffect]]](0)
         async with trio.open_nursery() as nursery:
             effects = proposal.start()
             while True:
                 for effect in effects:
                     match effect:
-                        case Ask():
+                        case SendRequest():
                             nursery.start_soon(self._ask, proposal, effect, events_in)
-                        case Wait():
+                        case StartTimer():
                             nursery.start_soon(self._wait, proposal, effect, events_in)
-                        case Recompute():
+                        case RecomputeSum():
                             nursery.start_soon(self._recompute, proposal, effect, events_in)
-                        case Inspect():
+                        case InspectResults():
                             nursery.start_soon(self._inspect, proposal, effect, events_in)
-                        case Suspect():
+                        case ReportPeer():
                             self._swarm.report(effect.peer, effect.code, effect.what)
-                        case Concluded() | Failed():
+                        case RoundDecided() | AttemptFailed():
                             nursery.cancel_scope.cancel()
                             return effect
                 effects = (await events.receive())()
 
-    async def _ask(self, proposal: Proposal, ask: Ask, events: EventSender) -> None:
+    async def _ask(self, proposal: Proposal, ask: SendRequest, events: EventSender) -> None:
         began_s = trio.current_time()
         calling = isinstance(ask.request, MergeCall)
         timeout_s = self._timeouts.call_s_max() if calling else self._limits.merge_transfer_timeout_s
@@ -437,33 +439,34 @@ class Merger:
         except GossamerError as error:
             if isinstance(error, CallRefused):
                 self._refusals.add(error.code)
-            await events.send(partial(proposal.unanswered, ask.peer, ask.stage))
+            await events.send(partial(proposal.on_no_reply, ask.peer, ask.stage))
             return
-        self._timeouts.answered(ask.request, trio.current_time() - began_s)
+        self._timeouts.observe(ask.request, trio.current_time() - began_s)
         if isinstance(reply, WrongParent):
             self.heads_changed(ask.peer, reply.head, reply.height, reply.participants)
-        await events.send(partial(proposal.answered, ask.peer, ask.stage, reply))
+        await events.send(partial(proposal.on_reply, ask.peer, ask.stage, reply))
 
-    async def _wait(self, proposal: Proposal, wait: Wait, events: EventSender) -> None:
+    async def _wait(self, proposal: Proposal, wait: StartTimer, events: EventSender) -> None:
         await trio.sleep(wait.seconds)
-        await events.send(partial(proposal.deadline, wait.stage))
+        await events.send(partial(proposal.on_deadline, wait.stage))
 
-    async def _recompute(self, proposal: Proposal, effect: Recompute, events: EventSender) -> None:
+    async def _recompute(self, proposal: Proposal, effect: RecomputeSum, events: EventSender) -> None:
         size = sum(ref.size for ref in effect.contributors[0].inputs)
-        parent = proposal.link.parent
+        parent = proposal.round.parent
         timeout_s = self._timeouts.transfer_s(size)
-        result = await self._all_reduce.recompute(parent, effect.piece, effect.contributors, timeout_s)
-        await events.send(partial(proposal.recomputed, effect.piece, result))
+        result = await self._all_reduce.recompute(parent, effect.partition, effect.contributors, timeout_s)
+        await events.send(partial(proposal.on_recomputed, effect.partition, result))
 
-    async def _inspect(self, proposal: Proposal, effect: Inspect, events: EventSender) -> None:
+    async def _inspect(self, proposal: Proposal, effect: InspectResults, events: EventSender) -> None:
         size = sum(ref.size for ref in effect.record.updates or effect.record.results)
         faults = await self._all_reduce.inspect(effect.record, self._timeouts.transfer_s(size))
         codes = {
-            piece: error.code if isinstance(error, ResultRefused) else None for piece, error in faults.items()
+            partition: error.code if isinstance(error, ResultRefused) else None
+            for partition, error in faults.items()
         }
-        await events.send(partial(proposal.inspected, effect.record, codes))
+        await events.send(partial(proposal.on_inspected, effect.record, codes))
 
-    async def _request(self, peer: PeerId, request: Message, timeout_s: float) -> MergeReply:
+    async def _request(self, peer: PeerId, request: GossipMessage, timeout_s: float) -> MergeReply:
         """Send ``request`` to ``peer``, which may be this node, and return the reply. Raises GossamerError."""
         if peer == self._local:
             return await self.member.answer(peer, request)
@@ -488,12 +491,12 @@ class Merger:
 
     def heard(self, ballot: Ballot) -> None:
         now_s = trio.current_time()
-        self._turns.heard(ballot, now_s)
-        self._turns.called(now_s)
-        self._changed.made()
+        self._rotation.heard(ballot, now_s)
+        self._rotation.called(now_s)
+        self._changed.notify()
 
     def may_call(self, ballot: Ballot) -> bool:
-        return self._turns.may_call(ballot, trio.current_time())
+        return self._rotation.may_call(ballot, trio.current_time())
 
     def hint(self, peer: PeerId, head: bytes) -> None:
         self._catch_up.hint(peer, head)
@@ -502,8 +505,8 @@ class Merger:
         """Treat a proposer whose connection breaks as dead. At worst, two members then propose at once."""
         async for event in self._swarm.transport.peer_events():
             broke = isinstance(event, PeerDown) and event.broken
-            if broke and self._turns.lost(event.peer, trio.current_time()):
-                self._changed.made()
+            if broke and self._rotation.lost(event.peer, trio.current_time()):
+                self._changed.notify()
 
     # --- the chain --------------------------------------------------------------------------------------------
 
@@ -511,9 +514,9 @@ class Merger:
         """Add verified records, oldest first. If the head changes, discard the state of the old round."""
         if not await self.chain.add_branch(branch):
             return
-        self._all_reduce.forget()
+        self._all_reduce.clear_sums()
         self._failed_with = None
-        self._turns.decided(self.chain.link, branch[-1].ballot.proposer, trio.current_time())
+        self._rotation.decided(self.chain.current_round, branch[-1].ballot.proposer, trio.current_time())
         self._problem = self.member.problem = self._adopter.problem = ""
         self._attempt.cancel()
-        self._changed.made()
+        self._changed.notify()

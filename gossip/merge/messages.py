@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import msgspec
 from msgspec import Meta
 
 from gossamer.common.cbor import Broadcast
-from gossamer.gossip.messages import Count, Hash, Message, Noted, PeerText, ShardRef, Signature
+from gossamer.gossip.messages import Ack, BlobRef, Count, GossipMessage, Hash, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
 
 MERGE_PROTOCOL = ProtocolName("/gossamer/merge/1")
@@ -21,21 +22,21 @@ REJOIN_PROTOCOL = ProtocolName("/gossamer/rejoin/1")
 # --- merges ---------------------------------------------------------------------------------------------------
 
 
-class Ballot(Message, frozen=True, order=True):
+class Ballot(GossipMessage, frozen=True, order=True):
     """One attempt to decide a round. Ballots are ordered by attempt, then by proposer."""
 
     attempt: Annotated[int, Meta(ge=0, le=2**40)]
     proposer: PeerText
 
 
-class Contribution(Message, frozen=True):
+class Contribution(GossipMessage, frozen=True):
     """One member's input to a merge: an integer averaging weight and one blob per partition."""
 
     peer: PeerText
     weight: Annotated[int, Meta(ge=1, le=2**40)]
     moved: Annotated[list[Count], Meta(min_length=1, max_length=1024)]
     """The partitions covered, ascending."""
-    inputs: Annotated[list[ShardRef], Meta(min_length=1, max_length=1024)]
+    inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=1024)]
     """One blob for each entry of ``moved``."""
 
 
@@ -45,7 +46,7 @@ class SignedContribution(Contribution, frozen=True):
     signature: Signature
 
 
-class ContributionClaim(Message, frozen=True):
+class ContributionClaim(GossipMessage, frozen=True):
     """The signed payload of a contribution. It binds the contribution to one round of one run."""
 
     run: Hash
@@ -53,14 +54,14 @@ class ContributionClaim(Message, frozen=True):
     contribution: Contribution
 
 
-class RosterEntry(Message, frozen=True):
+class RosterEntry(GossipMessage, frozen=True):
     """A member that may vote in the next round, and the height of its last contribution (0 for none)."""
 
     peer: PeerText
     last_height: Count
 
 
-class MergeRecord(Message, frozen=True, dict=True):
+class MergeRecord(GossipMessage, frozen=True, dict=True):
     """The value that a round decides: the contributors and results. Its hash is BLAKE3 over its canonical bytes."""
 
     run: Hash
@@ -73,11 +74,11 @@ class MergeRecord(Message, frozen=True, dict=True):
     """The ballot under which the record was first proposed."""
     contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=1024)]
     """Sorted by peer, which is the order of summation."""
-    results: Annotated[list[ShardRef], Meta(min_length=1, max_length=1024)]
+    results: Annotated[list[BlobRef], Meta(min_length=1, max_length=1024)]
     """One blob per partition for all members to adopt: averaged weights, or the state after the update."""
     moved: Annotated[list[Count], Meta(min_length=1, max_length=1024)]
     """The partitions that this merge averaged, ascending. All others keep the parent's results."""
-    updates: Annotated[list[ShardRef], Meta(max_length=1024)]
+    updates: Annotated[list[BlobRef], Meta(max_length=1024)]
     """For each averaged partition, the update from the parent's result. Empty if the merge exchanges weights."""
     roster: Annotated[list[RosterEntry], Meta(min_length=1, max_length=1024)]
     """The members that may vote in the next round, sorted by peer."""
@@ -87,7 +88,7 @@ class MergeRecord(Message, frozen=True, dict=True):
     """Total number of contributions in this record and its ancestors."""
 
 
-class Acknowledgement(Message, frozen=True):
+class Acknowledgement(GossipMessage, frozen=True):
     """A statement that ``peer`` has durably accepted a record and holds all of its results.
 
     Signed for the purpose ``gossamer/merge-acknowledgement/1``, over an AcknowledgementClaim.
@@ -97,7 +98,7 @@ class Acknowledgement(Message, frozen=True):
     signature: Signature
 
 
-class AcknowledgementClaim(Message, frozen=True):
+class AcknowledgementClaim(GossipMessage, frozen=True):
     """The signed payload of an acknowledgement."""
 
     run: Hash
@@ -105,7 +106,7 @@ class AcknowledgementClaim(Message, frozen=True):
     ballot: Ballot
 
 
-class CommittedRecord(Message, frozen=True):
+class CommittedRecord(GossipMessage, frozen=True):
     """A record with a quorum's acknowledgements under one ballot, which prove that the round is decided."""
 
     record: MergeRecord
@@ -114,7 +115,7 @@ class CommittedRecord(Message, frozen=True):
     """Sorted by peer."""
 
 
-class MergeCall(Message, frozen=True):
+class MergeCall(GossipMessage, frozen=True):
     """Paxos prepare: a request for a promise and a contribution. Answered by MergeOffer, Nack or WrongParent."""
 
     parent: Hash
@@ -124,27 +125,27 @@ class MergeCall(Message, frozen=True):
     absent: Annotated[list[PeerText], Meta(max_length=1024)]
 
 
-class AcceptedRecord(Message, frozen=True):
+class AcceptedRecord(GossipMessage, frozen=True):
     """The record that a member has accepted in a round, and the ballot under which it did."""
 
     ballot: Ballot
     record: MergeRecord
 
 
-class MergeOffer(Message, frozen=True):
+class MergeOffer(GossipMessage, frozen=True):
     """Paxos promise: the member will accept no lower ballot. Carries its contribution and any accepted record."""
 
     contribution: SignedContribution | None
     accepted: AcceptedRecord | None
 
 
-class Outbid(Message, frozen=True):
+class Nack(GossipMessage, frozen=True, tag="Outbid"):
     """Refusal: the member has promised a higher ballot in this round."""
 
     ballot: Ballot
 
 
-class WrongParent(Message, frozen=True, tag="Elsewhere"):
+class WrongParent(GossipMessage, frozen=True, tag="Elsewhere"):
     """Refusal: the member's chain has a different head than the proposer's."""
 
     head: Hash
@@ -152,7 +153,7 @@ class WrongParent(Message, frozen=True, tag="Elsewhere"):
     participants: Count
 
 
-class MergePlan(Message, Broadcast, frozen=True):
+class MergePlan(GossipMessage, Broadcast, frozen=True):
     """The contributions to average. Each owner sums its partitions and answers MergeResults within ``timeout_s``."""
 
     parent: Hash
@@ -161,23 +162,23 @@ class MergePlan(Message, Broadcast, frozen=True):
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
 
 
-class PieceResult(Message, frozen=True):
+class PartitionResult(GossipMessage, frozen=True, tag="PieceResult"):
     """The average of one partition, as its owner computed it."""
 
-    piece: Count
-    shard: ShardRef
-    update: ShardRef | None
+    partition: Count = msgspec.field(name="piece")
+    blob: BlobRef = msgspec.field(name="shard")
+    update: BlobRef | None
     """The update from the parent's result to this one; None if the merge exchanges weights."""
 
 
-class MergeResults(Message, frozen=True):
+class MergeResults(GossipMessage, frozen=True):
     """An owner's sums, and the contributors whose inputs it could not fetch or had to refuse."""
 
-    results: Annotated[list[PieceResult], Meta(max_length=1024)]
+    results: Annotated[list[PartitionResult], Meta(max_length=1024)]
     missing: Annotated[list[PeerText], Meta(max_length=1024)]
 
 
-class MergeAccept(Message, Broadcast, frozen=True):
+class MergeAccept(GossipMessage, Broadcast, frozen=True):
     """Paxos accept: a request to accept a record. Answered by Acknowledgement, Nack or WrongParent."""
 
     ballot: Ballot
@@ -189,7 +190,7 @@ class MergeAccept(Message, Broadcast, frozen=True):
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
 
 
-class PrefetchResults(Message, Broadcast, frozen=True, tag="MergeOutlook"):
+class PrefetchResults(GossipMessage, Broadcast, frozen=True, tag="MergeOutlook"):
     """A non-binding hint to fetch the results of a record while the proposer validates them.
 
     Answered by Noted, Nack or WrongParent.
@@ -200,40 +201,33 @@ class PrefetchResults(Message, Broadcast, frozen=True, tag="MergeOutlook"):
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
 
 
-class MergeCommit(Message, Broadcast, frozen=True):
+class MergeCommit(GossipMessage, Broadcast, frozen=True):
     """Announces that a round is decided. Answered by Noted."""
 
     committed: CommittedRecord
 
 
-class WantRecord(Message, frozen=True):
+class WantRecord(GossipMessage, frozen=True):
     """A request for a committed record by hash. Answered by CommittedRecord or RecordNotHeld."""
 
     record: Hash
 
 
-class RecordNotHeld(Message, frozen=True):
+class RecordNotHeld(GossipMessage, frozen=True):
     """The member does not hold the requested record."""
 
 
 MergeRequest = MergeCall | MergePlan | PrefetchResults | MergeAccept | MergeCommit | WantRecord
 
 MergeReply = (
-    MergeOffer
-    | Outbid
-    | WrongParent
-    | MergeResults
-    | Acknowledgement
-    | Noted
-    | CommittedRecord
-    | RecordNotHeld
+    MergeOffer | Nack | WrongParent | MergeResults | Acknowledgement | Ack | CommittedRecord | RecordNotHeld
 )
 
 
 # --- rejoining: a member that stopped cleanly gets its vote back -----------------------------------------------
 
 
-class VotingStatus(Message, frozen=True):
+class VotingStatus(GossipMessage, frozen=True):
     """The version of a member's newest heartbeat, and the height of the departure in it; 0 for none."""
 
     incarnation: Count
@@ -241,7 +235,7 @@ class VotingStatus(Message, frozen=True):
     departure: Count
 
 
-class Rejoin(Message, frozen=True):
+class Rejoin(GossipMessage, frozen=True):
     """A member with the chain head ``parent`` withdraws its departure. Answered by VotingStatus or WrongParent."""
 
     parent: Hash

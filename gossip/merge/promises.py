@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from gossamer.gossip.merge.messages import AcceptedRecord, MergeRecord
-from gossamer.gossip.merge.record import Link, can_decide, electorate, quorum
+from gossamer.gossip.merge.record import MergeRound, can_decide, electorate, quorum
 from gossamer.p2p.transport import PeerId
 
 
@@ -17,11 +17,11 @@ class Promises:
 
     def __init__(
         self,
-        round_: Link,
+        round_: MergeRound,
         voters: frozenset[PeerId],
         select_absent: Callable[[Collection[PeerId]], Collection[PeerId]],
     ) -> None:
-        self.given_by: set[PeerId] = set()
+        self.promised_by: set[PeerId] = set()
         self.accepted: dict[PeerId, AcceptedRecord] = {}
         """Previously accepted records, by the member that reported them."""
         self._link = round_
@@ -48,7 +48,7 @@ class Promises:
     def _is_quorum_without(self, acceptors: Collection[PeerId], record: MergeRecord) -> bool:
         """Return whether the members that promised, excluding ``acceptors``, are a quorum for ``record``."""
         members = electorate(record, self._link)
-        return len((self.given_by & members).difference(acceptors)) >= quorum(members)
+        return len((self.promised_by & members).difference(acceptors)) >= quorum(members)
 
     def acceptors(self, record: MergeRecord) -> list[PeerId]:
         return [peer for peer, accepted in self.accepted.items() if accepted.record == record]

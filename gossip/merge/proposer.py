@@ -19,15 +19,15 @@ from typing import Literal
 
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.effects import (
-    Ask,
-    Concluded,
-    Effect,
-    Failed,
-    Inspect,
-    Presence,
-    Recompute,
-    Suspect,
-    Wait,
+    AttemptFailed,
+    InspectResults,
+    Liveness,
+    ProposerEffect,
+    RecomputeSum,
+    ReportPeer,
+    RoundDecided,
+    SendRequest,
+    StartTimer,
 )
 from gossamer.gossip.merge.messages import (
     Acknowledgement,
@@ -39,14 +39,14 @@ from gossamer.gossip.merge.messages import (
     MergePlan,
     MergeRecord,
     MergeResults,
-    Outbid,
-    PieceResult,
+    Nack,
+    PartitionResult,
     PrefetchResults,
     SignedContribution,
 )
 from gossamer.gossip.merge.promises import Promises
 from gossamer.gossip.merge.record import (
-    Link,
+    MergeRound,
     RecordRefused,
     check_acknowledgement,
     check_contributions,
@@ -57,8 +57,8 @@ from gossamer.gossip.merge.record import (
     record_hash,
     require,
 )
-from gossamer.gossip.merge.sums import Sums
-from gossamer.gossip.merge.timeouts import MergePace
+from gossamer.gossip.merge.sums import PlanSums
+from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
@@ -73,7 +73,7 @@ A member that is still adopting the previous merge answers after a second, witho
 follow each other closely and it were called only once, a slow member would miss all of them.
 """
 
-Phase = Literal["calling", "planning", "accepting", "over"]
+ProposalPhase = Literal["calling", "planning", "accepting", "over"]
 
 
 class Proposal:
@@ -82,26 +82,26 @@ class Proposal:
     def __init__(
         self,
         *,
-        round_: Link,
+        round_: MergeRound,
         ballot: Ballot,
         point: int,
-        presence: Presence,
+        liveness: Liveness,
         rules: MergeRules,
-        timeouts: MergePace,
+        timeouts: MergeTimeouts,
         signer: Signer,
     ) -> None:
-        self.link = round_
+        self.round = round_
         self._ballot = ballot
         self._point = point
-        self._alive = frozenset(presence.alive)
-        self._absent = sorted(presence.absent)
+        self._alive = frozenset(liveness.alive)
+        self._absent = sorted(liveness.absent)
         self._shape = rules.shape
-        self._moved = rules.shape.moved(round_.point, point, height=round_.height)
+        self._moved = rules.shape.partitions_to_merge(round_.point, point, height=round_.height)
         self._replicas = rules.replicas
         self._timeouts = timeouts
         self._signer = signer
 
-        self._phase: Phase = "calling"
+        self._phase: ProposalPhase = "calling"
         self._stage = 0
         self._awaited: set[PeerId] = set()
         """The members whose replies the current phase waits for."""
@@ -111,17 +111,17 @@ class Proposal:
         self._nack_ballot: Ballot | None = None
 
         self._call = MergeCall(
-            parent=self.link.parent,
-            height=self.link.height,
+            parent=self.round.parent,
+            height=self.round.height,
             point=self._point,
             ballot=self._ballot,
             absent=list(self._absent),
         )
         self._calls_answered: Counter[PeerId] = Counter()
-        self._promises = Promises(round_, self._voters, presence.select_absent)
+        self._promises = Promises(round_, self._voters, liveness.select_absent)
         self._offers: dict[PeerId, SignedContribution] = {}
 
-        self._sums: Sums | None = None
+        self._sums: PlanSums | None = None
         self._inspected: MergeRecord | None = None
         """The record whose results are being validated."""
         self._record: MergeRecord | None = None
@@ -130,12 +130,12 @@ class Proposal:
 
     # --- events -----------------------------------------------------------------------------------------------
 
-    def start(self) -> list[Effect]:
+    def start(self) -> list[ProposerEffect]:
         # Members believed dead may still vote, but are not waited for once there is a quorum without them.
         self._awaited = set(self.called)
-        return [*self._ask(sorted(self.called), self._call), Wait(self._stage, self._timeouts.call_s())]
+        return [*self._ask(sorted(self.called), self._call), StartTimer(self._stage, self._timeouts.call_s())]
 
-    def answered(self, peer: PeerId, stage: int, reply: object) -> list[Effect]:
+    def on_reply(self, peer: PeerId, stage: int, reply: object) -> list[ProposerEffect]:
         if stage != self._stage or peer not in self._awaited:
             return []
         self._awaited.discard(peer)
@@ -147,47 +147,47 @@ class Proposal:
                         self._awaited.add(peer)
                         return self._ask([peer], self._call)
                 case "planning", MergeResults() if self._sums is not None:
-                    self._sums.take(peer, reply)
+                    self._sums.add_report(peer, reply)
                 case "accepting", Acknowledgement():
                     self._take_acknowledgement(peer, reply)
-                case _, Outbid():
+                case _, Nack():
                     self._nack_ballot = max(reply.ballot, self._nack_ballot or reply.ballot)
         except RecordRefused as refused:
-            return [Suspect(peer, refused.code, refused.what), *self._advance()]
+            return [ReportPeer(peer, refused.code, refused.what), *self._advance()]
         return self._advance()
 
-    def unanswered(self, peer: PeerId, stage: int) -> list[Effect]:
+    def on_no_reply(self, peer: PeerId, stage: int) -> list[ProposerEffect]:
         """Handle a request of ``stage`` that ``peer`` refused or that failed."""
         if stage != self._stage or peer not in self._awaited:
             return []
         self._awaited.discard(peer)
         return self._advance()
 
-    def deadline(self, stage: int) -> list[Effect]:
+    def on_deadline(self, stage: int) -> list[ProposerEffect]:
         """Handle the deadline of ``stage``: stop waiting for outstanding replies."""
         if stage != self._stage:
             return []
         if self._awaited & self._alive:
-            self._timeouts.missed()
+            self._timeouts.reset()
         self._awaited.clear()
         return self._advance()
 
-    def recomputed(self, piece: int, result: PieceResult | None) -> list[Effect]:
+    def on_recomputed(self, partition: int, result: PartitionResult | None) -> list[ProposerEffect]:
         """Handle the local sum of a disputed partition. ``result`` is None if it could not be computed."""
         sums = self._sums
-        if self._phase != "planning" or sums is None or piece not in sums.disputed():
+        if self._phase != "planning" or sums is None or partition not in sums.disputed():
             return []
         if result is None:
-            return self._fail(f"members disagree about partition {piece}, and recomputing it here failed")
-        if not sums.settle(piece, result):
+            return self._fail(f"members disagree about partition {partition}, and recomputing it here failed")
+        if not sums.resolve(partition, result):
             return []
-        wrong: list[Effect] = [
-            Suspect(owner, "equivocation", f"a wrong sum for partition {piece}")
-            for owner, piece in sums.wrong()
+        wrong: list[ProposerEffect] = [
+            ReportPeer(owner, "equivocation", f"a wrong sum for partition {partition}")
+            for owner, partition in sums.wrong_sums()
         ]
         return [*wrong, *self._propose_sums(sums)]
 
-    def inspected(self, record: MergeRecord, faults: Mapping[int, str | None]) -> list[Effect]:
+    def on_inspected(self, record: MergeRecord, faults: Mapping[int, str | None]) -> list[ProposerEffect]:
         """Handle the validation of the results of ``record``.
 
         ``faults`` maps each bad partition to a refusal code, or to None if its result was unavailable. The owners of
@@ -200,12 +200,14 @@ class Proposal:
         if not faults:
             return self._propose(record, holders=[])
         dropped: set[PeerId] = set()
-        blamed: list[Effect] = []
-        for piece, code in sorted(faults.items()):
-            givers = sums.givers(piece)
+        blamed: list[ProposerEffect] = []
+        for partition, code in sorted(faults.items()):
+            givers = sums.authors(partition)
             dropped.update(givers)
             if code is not None:
-                blamed += [Suspect(peer, code, f"an invalid sum for partition {piece}") for peer in givers]
+                blamed += [
+                    ReportPeer(peer, code, f"an invalid sum for partition {partition}") for peer in givers
+                ]
         return [*blamed, *self._plan(sums.without(dropped))]
 
     # --- calling ----------------------------------------------------------------------------------------------
@@ -214,29 +216,34 @@ class Proposal:
         if offer.contribution is not None:
             require(offer.contribution.peer == peer, "malformed", "a contribution in another peer's name")
             check_contributions(
-                self.link.run, self.link.parent, [offer.contribution], self._moved, self._shape, self._signer
+                self.round.run,
+                self.round.parent,
+                [offer.contribution],
+                self._moved,
+                self._shape,
+                self._signer,
             )
         if offer.accepted is not None:
             proposed, accepted = offer.accepted.record.ballot, offer.accepted.ballot
             # Proposing a record with such a ballot again would get this proposer reported.
             require(proposed <= accepted < self._ballot, "malformed", "a record accepted in the future")
-            check_record(offer.accepted.record, self.link, self._shape, self._signer)
+            check_record(offer.accepted.record, self.round, self._shape, self._signer)
             self._promises.accepted[peer] = offer.accepted
         if offer.contribution is not None and peer not in self._absent:
             self._offers[peer] = offer.contribution
-        self._promises.given_by.add(peer)
+        self._promises.promised_by.add(peer)
         self._calls_answered[peer] += 1
 
     def _should_call_again(self, peer: PeerId) -> bool:
         """Return whether to call ``peer`` again for its contribution. A re-proposed record needs none."""
         return peer in self._alive and self._calls_answered[peer] < CALLS_MAX and not self._promises.accepted
 
-    def _end_call(self) -> list[Effect]:
+    def _end_call(self) -> list[ProposerEffect]:
         if (newest := self._promises.to_propose_again()) is not None:
             # That record's electorate may differ from this attempt's. Unless a quorum of it has promised too,
             # it may have decided another record under a ballot in between.
-            members = electorate(newest.record, self.link)
-            promised, needed = len(self._promises.given_by & members), quorum(members)
+            members = electorate(newest.record, self.round)
+            promised, needed = len(self._promises.promised_by & members), quorum(members)
             if promised < needed:
                 return self._fail(
                     f"{needed} members must take part to finish an interrupted merge, and {promised} answered"
@@ -248,14 +255,14 @@ class Proposal:
 
     # --- planning ---------------------------------------------------------------------------------------------
 
-    def _plan(self, contributors: list[SignedContribution]) -> list[Effect]:
+    def _plan(self, contributors: list[SignedContribution]) -> list[ProposerEffect]:
         if not contributors:
             return self._fail("no member's weights were available")
         self._phase = "planning"
         self._stage += 1
-        self._sums = Sums(
+        self._sums = PlanSums(
             contributors,
-            round_=self.link,
+            round_=self.round,
             moved=self._moved,
             shape=self._shape,
             replicas=self._replicas,
@@ -265,39 +272,41 @@ class Proposal:
             max(sum(ref.size for ref in contribution.inputs) for contribution in contributors)
         )
         plan = MergePlan(
-            parent=self.link.parent,
+            parent=self.round.parent,
             ballot=self._ballot,
             contributors=contributors,
             timeout_s=OWNER_MARGIN * wait_s,
         )
-        return [*self._ask(sorted(self._awaited), plan), Wait(self._stage, wait_s)]
+        return [*self._ask(sorted(self._awaited), plan), StartTimer(self._stage, wait_s)]
 
-    def _end_plan(self, sums: Sums) -> list[Effect]:
-        if not sums.complete():
-            return self._plan(sums.reliable())
+    def _end_plan(self, sums: PlanSums) -> list[ProposerEffect]:
+        if not sums.is_complete():
+            return self._plan(sums.next_contributors())
         disputed = sums.disputed()
         if disputed:
             self._stage += 1
-            return [Recompute(piece, tuple(sums.contributors)) for piece in disputed]
+            return [RecomputeSum(partition, tuple(sums.contributors)) for partition in disputed]
         return self._propose_sums(sums)
 
-    def _propose_sums(self, sums: Sums) -> list[Effect]:
+    def _propose_sums(self, sums: PlanSums) -> list[ProposerEffect]:
         peers = [contribution.peer for contribution in sums.contributors]
         new_results = sums.results()
-        results = dict(enumerate(self.link.results)) | {result.piece: result.shard for result in new_results}
+        results = dict(enumerate(self.round.results)) | {
+            result.partition: result.blob for result in new_results
+        }
         record = MergeRecord(
-            run=self.link.run,
-            parent=self.link.parent,
-            height=self.link.height,
+            run=self.round.run,
+            parent=self.round.parent,
+            height=self.round.height,
             point=self._point,
             ballot=self._ballot,
             contributors=sums.contributors,
-            results=[results[piece] for piece in sorted(results)],
+            results=[results[partition] for partition in sorted(results)],
             moved=list(self._moved),
             updates=[result.update for result in new_results if result.update is not None],
-            roster=next_roster(self.link, peers, self._alive, self._absent),
+            roster=next_roster(self.round, peers, self._alive, self._absent),
             absent=list(self._absent),
-            participants_total=self.link.participants_total + len(peers),
+            participants_total=self.round.participants_total + len(peers),
         )
         self._stage += 1
         self._inspected = record
@@ -307,15 +316,15 @@ class Proposal:
             ballot=self._ballot, record=record, timeout_s=OWNER_MARGIN * self._results_timeout_s(record)
         )
         others = self._accept_recipients(record) - {self._signer.peer}
-        return [*self._ask(sorted(others), prefetch), Inspect(record)]
+        return [*self._ask(sorted(others), prefetch), InspectResults(record)]
 
     # --- accepting --------------------------------------------------------------------------------------------
 
-    def _propose(self, record: MergeRecord, holders: Sequence[PeerId]) -> list[Effect]:
+    def _propose(self, record: MergeRecord, holders: Sequence[PeerId]) -> list[ProposerEffect]:
         self._phase = "accepting"
         self._stage += 1
         self._record, self._record_hash = record, record_hash(record)
-        self._voters = electorate(record, self.link)
+        self._voters = electorate(record, self.round)
         self._awaited = set(self._voters)
         wait_s = self._results_timeout_s(record)
         accept = MergeAccept(
@@ -325,25 +334,25 @@ class Proposal:
             disputed=self._sums.disputed() if self._sums is not None else [],
             timeout_s=OWNER_MARGIN * wait_s,
         )
-        return [*self._ask(sorted(self._accept_recipients(record)), accept), Wait(self._stage, wait_s)]
+        return [*self._ask(sorted(self._accept_recipients(record)), accept), StartTimer(self._stage, wait_s)]
 
     def _accept_recipients(self, record: MergeRecord) -> frozenset[PeerId]:
-        return electorate(record, self.link) | {PeerId(c.peer) for c in record.contributors}
+        return electorate(record, self.round) | {PeerId(c.peer) for c in record.contributors}
 
     def _results_timeout_s(self, record: MergeRecord) -> float:
         return self._timeouts.transfer_s(sum(ref.size for ref in record.updates or record.results))
 
     def _take_acknowledgement(self, peer: PeerId, acknowledgement: Acknowledgement) -> None:
         require(acknowledgement.peer == peer, "malformed", "an acknowledgement in another peer's name")
-        check_acknowledgement(acknowledgement, self.link.run, self._record_hash, self._ballot, self._signer)
+        check_acknowledgement(acknowledgement, self.round.run, self._record_hash, self._ballot, self._signer)
         self._acknowledgements[peer] = acknowledgement
 
-    def _conclude(self) -> list[Effect]:
+    def _conclude(self) -> list[ProposerEffect]:
         assert self._record is not None
         self._phase = "over"
         acknowledgements = [self._acknowledgements[peer] for peer in sorted(self._acknowledgements)]
         return [
-            Concluded(
+            RoundDecided(
                 CommittedRecord(record=self._record, ballot=self._ballot, acknowledgements=acknowledgements)
             )
         ]
@@ -352,10 +361,10 @@ class Proposal:
 
     def _ask(
         self, peers: Iterable[PeerId], request: MergeCall | MergePlan | PrefetchResults | MergeAccept
-    ) -> list[Effect]:
-        return [Ask(peer, request, self._stage) for peer in peers]
+    ) -> list[ProposerEffect]:
+        return [SendRequest(peer, request, self._stage) for peer in peers]
 
-    def _advance(self) -> list[Effect]:
+    def _advance(self) -> list[ProposerEffect]:
         match self._phase:
             case "calling":
                 return self._call_progress()
@@ -366,17 +375,17 @@ class Proposal:
             case _:
                 return []
 
-    def _call_progress(self) -> list[Effect]:
-        promised, needed = len(self._promises.given_by & self._voters), quorum(self._voters)
+    def _call_progress(self) -> list[ProposerEffect]:
+        promised, needed = len(self._promises.promised_by & self._voters), quorum(self._voters)
         if promised >= needed and not self._awaited & self._alive:
             return self._end_call()
-        if len((self._promises.given_by | self._awaited) & self._voters) < needed:
+        if len((self._promises.promised_by | self._awaited) & self._voters) < needed:
             return self._fail(
                 f"{needed} of {len(self._voters)} members must take part, and {promised} answered"
             )
         return []
 
-    def _accept_progress(self) -> list[Effect]:
+    def _accept_progress(self) -> list[ProposerEffect]:
         acknowledged, needed = len(self._acknowledgements), quorum(self._voters)
         if acknowledged >= needed:
             return self._conclude()
@@ -384,7 +393,7 @@ class Proposal:
             return self._fail(f"{needed} members must accept the result, and {acknowledged} did")
         return []
 
-    def _fail(self, why: str) -> list[Effect]:
+    def _fail(self, why: str) -> list[ProposerEffect]:
         self._phase = "over"
         self._stage += 1
-        return [Failed(why, self._nack_ballot)]
+        return [AttemptFailed(why, self._nack_ballot)]

@@ -18,8 +18,8 @@ from collections.abc import Collection, Sequence
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import ATTEMPT_JUMP_MAX
 from gossamer.gossip.merge.messages import Ballot
-from gossamer.gossip.merge.record import Link, ranking
-from gossamer.gossip.merge.timeouts import MergePace
+from gossamer.gossip.merge.record import MergeRound, ranking
+from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.p2p.transport import PeerId
 
 TURN_LIMIT_FACTOR = 4.0
@@ -30,10 +30,10 @@ CALL_GAP_SHARE = 0.25
 """Minimum time between a proposer's ballots, as a share of a turn. After a failure it waits at least twice this."""
 
 
-class MergeTurns:
+class ProposerRotation:
     """Tracks the merge that this node wants and the ballots that it has seen in the current round."""
 
-    def __init__(self, *, local: PeerId, timeouts: MergePace, limits: Limits, rng: random.Random) -> None:
+    def __init__(self, *, local: PeerId, timeouts: MergeTimeouts, limits: Limits, rng: random.Random) -> None:
         self._local = local
         self._timeouts = timeouts
         self._limits = limits
@@ -61,7 +61,7 @@ class MergeTurns:
 
     # --- merge requests ---------------------------------------------------------------------------------------
 
-    def due(self, point: int, round_: Link, now_s: float) -> bool:
+    def due(self, point: int, round_: MergeRound, now_s: float) -> bool:
         """Note that the scheduled merge for ``point`` is due. Return False if that was already known."""
         if point <= max(round_.point, self._due_point or 0):
             return False
@@ -73,7 +73,7 @@ class MergeTurns:
         self._unscheduled = True
         self._want(now_s)
 
-    def point(self, round_: Link) -> int:
+    def point(self, round_: MergeRound) -> int:
         return max(self._due_point or 0, round_.point)
 
     def called(self, now_s: float) -> None:
@@ -81,7 +81,7 @@ class MergeTurns:
         if self.began_s is None:
             self.began_s = now_s
 
-    def decided(self, round_: Link, proposer: str, now_s: float) -> None:
+    def decided(self, round_: MergeRound, proposer: str, now_s: float) -> None:
         """Reset for ``round_`` after a ballot of ``proposer`` decided the previous round."""
         self._expired_turns.pop(proposer, None)
         self._highest = self._lost_s = None
@@ -133,7 +133,7 @@ class MergeTurns:
         """Return when the current proposer's turn ends if it is not heard from again."""
         if self._lost_s is not None:
             return self._lost_s
-        silence_s = self._timeouts.patience_s(self.model_bytes)
+        silence_s = self._timeouts.silence_s(self.model_bytes)
         return min(self._heard_s + silence_s, self._began_s + TURN_LIMIT_FACTOR * silence_s)
 
     def lost(self, peer: PeerId, now_s: float) -> bool:

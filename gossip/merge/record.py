@@ -41,13 +41,13 @@ from gossamer.gossip.merge.messages import (
     RosterEntry,
     SignedContribution,
 )
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
-ROSTER_MEMORY = 3
+ROSTER_ROUNDS = 3
 """A member leaves the roster when its last contribution is more than this many rounds old."""
-NEWCOMERS_SHARE = 8
+NEWCOMER_WEIGHT_DIVISOR = 8
 """Divisor of a newcomer's averaging weight. Identities are free, so this limits the influence of Sybils."""
 CONTRIBUTION_PURPOSE = "gossamer/contribution/1"
 ACKNOWLEDGEMENT_PURPOSE = "gossamer/merge-acknowledgement/1"
@@ -75,7 +75,7 @@ def record_hash(record: MergeRecord) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class MergeRound:
     """One slot of consensus: the facts from the parent record that the next record must build on."""
 
     run: bytes
@@ -87,15 +87,15 @@ class Link:
     roster: tuple[RosterEntry, ...]
     """Empty at genesis."""
     participants_total: int
-    results: tuple[ShardRef, ...] = ()
+    results: tuple[BlobRef, ...] = ()
     """The parent's results; empty at genesis."""
 
     @classmethod
-    def genesis(cls, run: bytes) -> Link:
+    def genesis(cls, run: bytes) -> MergeRound:
         return cls(run, genesis_hash(run), 1, 0, (), 0)
 
     @classmethod
-    def after(cls, record: MergeRecord) -> Link:
+    def after(cls, record: MergeRecord) -> MergeRound:
         return cls(
             record.run,
             record_hash(record),
@@ -115,7 +115,7 @@ class Link:
         return frozenset(PeerId(entry.peer) for entry in self.roster if entry.peer not in absent)
 
 
-def electorate(record: MergeRecord, round_: Link) -> frozenset[PeerId]:
+def electorate(record: MergeRecord, round_: MergeRound) -> frozenset[PeerId]:
     """Return the members whose acknowledgements decide ``record``."""
     named = (PeerId(entry.peer) for entry in record.roster)
     return round_.voters(record.absent) or frozenset(named).difference(map(PeerId, record.absent))
@@ -132,7 +132,10 @@ def can_decide(members: frozenset[PeerId], gone: Collection[PeerId]) -> bool:
 
 
 def next_roster(
-    round_: Link, contributors: Collection[str], founders: Collection[str] = (), absent: Collection[str] = ()
+    round_: MergeRound,
+    contributors: Collection[str],
+    founders: Collection[str] = (),
+    absent: Collection[str] = (),
 ) -> list[RosterEntry]:
     """Return the roster for the round after ``round_``: the members that contributed recently.
 
@@ -145,7 +148,7 @@ def next_roster(
     return [
         RosterEntry(peer=peer, last_height=height)
         for peer, height in sorted(last_height.items())
-        if round_.height - height <= ROSTER_MEMORY
+        if round_.height - height <= ROSTER_ROUNDS
     ]
 
 
@@ -154,7 +157,7 @@ def ranking(parent: bytes, members: Collection[PeerId]) -> list[PeerId]:
     return sorted(members, key=lambda peer: blake3(parent + peer.encode()).digest())
 
 
-def owners(parent: bytes, contributors: Sequence[str], pieces: int, replicas: int) -> list[list[PeerId]]:
+def owners(parent: bytes, contributors: Sequence[str], partitions: int, replicas: int) -> list[list[PeerId]]:
     """Return the contributors that sum each partition.
 
     Each partition goes to the least loaded contributors, with ties broken by the highest BLAKE3(parent ||
@@ -164,8 +167,8 @@ def owners(parent: bytes, contributors: Sequence[str], pieces: int, replicas: in
     copies = min(replicas, len(contributors))
     load: Counter[str] = Counter()
     chosen = []
-    for piece in range(pieces):
-        salt = parent + piece.to_bytes(4, "big")
+    for partition in range(partitions):
+        salt = parent + partition.to_bytes(4, "big")
         ranked = sorted(contributors, key=lambda peer: blake3(salt + peer.encode()).digest(), reverse=True)
         ranked.sort(key=lambda peer: load[peer])
         chosen.append([PeerId(peer) for peer in ranked[:copies]])
@@ -184,7 +187,7 @@ def capped_weights(weights: Sequence[int], newcomers: Collection[int] = ()) -> l
         return capped_weights(weights)
     # The sum of the two middle elements (the same one for an odd count) is exactly twice the median.
     cap = ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]
-    newcomer_cap = max(1, cap // (2 * NEWCOMERS_SHARE))
+    newcomer_cap = max(1, cap // (2 * NEWCOMER_WEIGHT_DIVISOR))
     return [min(weight, newcomer_cap if index in newcomers else cap) for index, weight in enumerate(weights)]
 
 
@@ -198,7 +201,7 @@ def outranks(participants: int, head: bytes, over_participants: int, over_head: 
     return head < over_head
 
 
-def sign_contribution(signer: Signer, round_: Link, contribution: Contribution) -> SignedContribution:
+def sign_contribution(signer: Signer, round_: MergeRound, contribution: Contribution) -> SignedContribution:
     """Sign ``contribution``. The signature is valid only for ``round_``."""
     return SignedContribution(
         peer=contribution.peer,
@@ -240,13 +243,13 @@ def check_contributions(
         require(is_valid, "signature", f"a contribution that {contribution.peer} did not sign")
 
 
-def check_record(record: MergeRecord, round_: Link, shape: MergeShape, signer: Signer) -> None:
+def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, signer: Signer) -> None:
     """Raise RecordRefused unless ``record`` follows every rule that can be checked from ``round_`` alone."""
     require(record.run == round_.run, "wrong-run", "a record of another run")
     require(record.parent == round_.parent, "malformed", "a record with another parent")
     require(record.height == round_.height, "malformed", "a record at the wrong height")
     require(record.point >= round_.point, "malformed", "a record that goes back to an earlier merge point")
-    moved = shape.moved(round_.point, record.point, height=round_.height)
+    moved = shape.partitions_to_merge(round_.point, record.point, height=round_.height)
     require(
         record.moved == list(moved),
         "malformed",
@@ -254,7 +257,7 @@ def check_record(record: MergeRecord, round_: Link, shape: MergeShape, signer: S
     )
     _check_results(record, shape)
     skipped = set(range(len(round_.results))).difference(moved)
-    unchanged = all(record.results[piece] == round_.results[piece] for piece in skipped)
+    unchanged = all(record.results[partition] == round_.results[partition] for partition in skipped)
     require(unchanged, "malformed", "a record that changes pieces which it does not average")
     contributors = [contribution.peer for contribution in record.contributors]
     total = round_.participants_total + len(contributors)
@@ -272,13 +275,15 @@ def check_record(record: MergeRecord, round_: Link, shape: MergeShape, signer: S
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)
 
 
-def check_committed(committed: CommittedRecord, round_: Link, shape: MergeShape, signer: Signer) -> None:
+def check_committed(
+    committed: CommittedRecord, round_: MergeRound, shape: MergeShape, signer: Signer
+) -> None:
     """Raise RecordRefused unless ``committed`` is a valid record that a quorum decided in ``round_``."""
     check_record(committed.record, round_, shape, signer)
     check_decided(committed, round_, signer)
 
 
-def check_decided(committed: CommittedRecord, round_: Link, signer: Signer) -> None:
+def check_decided(committed: CommittedRecord, round_: MergeRound, signer: Signer) -> None:
     """Raise RecordRefused unless a quorum acknowledged the record, which has passed ``check_record``."""
     members = electorate(committed.record, round_)
     acknowledged = {PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements}
@@ -287,7 +292,7 @@ def check_decided(committed: CommittedRecord, round_: Link, signer: Signer) -> N
     _check_acknowledgements(committed, signer)
 
 
-def has_majority(committed: CommittedRecord, round_: Link) -> bool:
+def has_majority(committed: CommittedRecord, round_: MergeRound) -> bool:
     """Return whether a majority of the parent's full roster acknowledged a record that passed ``check_committed``.
 
     If not, the quorum depends on the record's own list of absent members (at genesis, of voters). A single
@@ -297,7 +302,7 @@ def has_majority(committed: CommittedRecord, round_: Link) -> bool:
     return bool(voters) and sum(ack.peer in voters for ack in committed.acknowledgements) >= quorum(voters)
 
 
-def check_rootless(committed: CommittedRecord, run: bytes, shape: MergeShape, signer: Signer) -> None:
+def check_without_parent(committed: CommittedRecord, run: bytes, shape: MergeShape, signer: Signer) -> None:
     """Raise RecordRefused unless ``committed``, whose parent is unavailable, is internally consistent.
 
     For the oldest retained record, a newcomer can check only signatures, order and sizes. It has to trust the
@@ -351,9 +356,9 @@ def _acknowledgement_claim(run: bytes, record: bytes, ballot: Ballot) -> bytes:
 def _check_results(record: MergeRecord, shape: MergeShape) -> None:
     """Check the results of the averaged partitions. The others can be checked only against the parent."""
     first, moved = record.height == 1, record.moved
-    in_order = moved == sorted(set(moved)) and moved[-1] < shape.pieces == len(record.results)
+    in_order = moved == sorted(set(moved)) and moved[-1] < shape.partitions == len(record.results)
     require(in_order, "malformed", "pieces that the model has not, or out of order")
-    updates = [size for piece in moved if (size := shape.update_size(piece, first=first)) is not None]
+    updates = [size for partition in moved if (size := shape.update_size(partition, first=first)) is not None]
     fits = [record.results[p].size for p in moved] == [shape.result_size(p, first=first) for p in moved]
     fits &= [ref.size for ref in record.updates] == updates
     require(fits, "shape", "a record of another shape than the model's")

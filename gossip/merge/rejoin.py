@@ -74,8 +74,8 @@ class Rejoiner:
         """Return whether the wait is over, or all members that must confirm are alive and none is ahead."""
         heads, alive = self._swarm.heads(), set(self._swarm.alive())
         return self._is_overdue() or all(
-            peer in alive and peer in heads and self._chain.link_after(heads[peer]) is not None
-            for peer in self._departures.must_confirm(self._chain.link)
+            peer in alive and peer in heads and self._chain.round_after(heads[peer]) is not None
+            for peer in self._departures.must_confirm(self._chain.current_round)
         )
 
     async def _attempt(self) -> None:
@@ -85,9 +85,11 @@ class Rejoiner:
         confirmed: set[PeerId] = set()
         with trio.move_on_after(ATTEMPT_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for peer in sorted(departures.must_confirm(self._chain.link) & set(self._swarm.alive())):
+                for peer in sorted(
+                    departures.must_confirm(self._chain.current_round) & set(self._swarm.alive())
+                ):
                     nursery.start_soon(self._ask, peer, request, confirmed)
-        if self._is_overdue() or departures.must_confirm(self._chain.link) <= confirmed:
+        if self._is_overdue() or departures.must_confirm(self._chain.current_round) <= confirmed:
             with contextlib.suppress(OSError):  # A node that cannot write this could not vote anyway.
                 return await departures.end_departure()
         departures.announced = announced
@@ -106,5 +108,5 @@ class Rejoiner:
             return
         else:
             if isinstance(reply, VotingStatus):
-                self._departures.returns(peer, reply)
+                self._departures.note_rejoin(peer, reply)
                 confirmed.add(peer)

@@ -10,19 +10,19 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from gossamer.gossip.merge.blob_sizes import MergeShape
-from gossamer.gossip.merge.messages import MergeResults, PieceResult, SignedContribution
-from gossamer.gossip.merge.record import Link, owners, require
+from gossamer.gossip.merge.messages import MergeResults, PartitionResult, SignedContribution
+from gossamer.gossip.merge.record import MergeRound, owners, require
 from gossamer.p2p.transport import PeerId
 
 
-class Sums:
+class PlanSums:
     """The reported sums of the ``moved`` partitions over ``contributors``, which are sorted by peer."""
 
     def __init__(
         self,
         contributors: Sequence[SignedContribution],
         *,
-        round_: Link,
+        round_: MergeRound,
         moved: Sequence[int],
         shape: MergeShape,
         replicas: int,
@@ -32,35 +32,37 @@ class Sums:
         self._first = round_.is_genesis
         peers = [PeerId(contribution.peer) for contribution in contributors]
         self._owners = dict(zip(moved, owners(round_.parent, peers, len(moved), replicas), strict=True))
-        self._sums: dict[int, dict[PeerId, PieceResult]] = {piece: {} for piece in moved}
+        self._sums: dict[int, dict[PeerId, PartitionResult]] = {partition: {} for partition in moved}
         self._missing: set[tuple[PeerId, PeerId]] = set()
         """Pairs (owner, contributor) in which the owner could not fetch or use the contributor's inputs."""
-        self._settled: dict[int, PieceResult] = {}
+        self._settled: dict[int, PartitionResult] = {}
 
     def owners(self) -> set[PeerId]:
-        return {owner for per_piece in self._owners.values() for owner in per_piece}
+        return {owner for per_partition in self._owners.values() for owner in per_partition}
 
-    def take(self, owner: PeerId, results: MergeResults) -> None:
+    def add_report(self, owner: PeerId, results: MergeResults) -> None:
         """Add the report of ``owner``. Raises RecordRefused if it does not match the plan."""
         contributors = {contribution.peer for contribution in self.contributors}
         require(contributors.issuperset(results.missing), "malformed", "a non-contributor reported missing")
         for result in results.results:
-            owned = owner in self._owners.get(result.piece, [])
+            owned = owner in self._owners.get(result.partition, [])
             require(owned, "malformed", "a result for another owner's partition")
-            fits = result.shard.size == self._shape.result_size(result.piece, first=self._first)
+            fits = result.blob.size == self._shape.result_size(result.partition, first=self._first)
             update_bytes = result.update.size if result.update is not None else None
-            fits &= update_bytes == self._shape.update_size(result.piece, first=self._first)
-            require(fits, "shape", f"a sum of the wrong size for partition {result.piece}")
+            fits &= update_bytes == self._shape.update_size(result.partition, first=self._first)
+            require(fits, "shape", f"a sum of the wrong size for partition {result.partition}")
         self._missing |= {(owner, PeerId(peer)) for peer in results.missing if peer != owner}
         for result in results.results:
-            self._sums[result.piece][owner] = result
+            self._sums[result.partition][owner] = result
 
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether every partition has a usable sum.
 
         A sum is unusable if another owner of the partition lacks its author's inputs, and so could not cross-check it.
         """
-        return all(self._has_usable_sum(self._owners[piece], sums) for piece, sums in self._sums.items())
+        return all(
+            self._has_usable_sum(self._owners[partition], sums) for partition, sums in self._sums.items()
+        )
 
     def _has_usable_sum(self, chosen: Sequence[PeerId], sums: Collection[PeerId]) -> bool:
         lacked = {peer for owner, peer in self._missing if owner in chosen}
@@ -68,46 +70,52 @@ class Sums:
 
     def disputed(self) -> list[int]:
         """Return the partitions whose owners disagree, ascending."""
-        return [piece for piece, sums in self._sums.items() if len(set(sums.values())) > 1]
+        return [partition for partition, sums in self._sums.items() if len(set(sums.values())) > 1]
 
-    def settle(self, piece: int, result: PieceResult) -> bool:
+    def resolve(self, partition: int, result: PartitionResult) -> bool:
         """Set the correct sum of a disputed partition, and return whether all disputes are resolved."""
-        self._settled[piece] = result
+        self._settled[partition] = result
         return len(self._settled) == len(self.disputed())
 
-    def wrong(self) -> list[tuple[PeerId, int]]:
+    def wrong_sums(self) -> list[tuple[PeerId, int]]:
         """Return (owner, partition) for each sum that proved wrong, sorted by partition and then by owner."""
         return [
-            (owner, piece)
-            for piece, correct in sorted(self._settled.items())
-            for owner, result in sorted(self._sums[piece].items())
+            (owner, partition)
+            for partition, correct in sorted(self._settled.items())
+            for owner, result in sorted(self._sums[partition].items())
             if result != correct
         ]
 
-    def results(self) -> list[PieceResult]:
-        return [self._settled.get(piece) or next(iter(sums.values())) for piece, sums in self._sums.items()]
+    def results(self) -> list[PartitionResult]:
+        return [
+            self._settled.get(partition) or next(iter(sums.values()))
+            for partition, sums in self._sums.items()
+        ]
 
-    def givers(self, piece: int) -> list[PeerId]:
+    def authors(self, partition: int) -> list[PeerId]:
         """Return the owners that reported the chosen sum of ``partition``, sorted."""
-        result = next(result for result in self.results() if result.piece == piece)
-        return sorted(peer for peer, reported in self._sums[piece].items() if reported == result)
+        result = next(result for result in self.results() if result.partition == partition)
+        return sorted(peer for peer, reported in self._sums[partition].items() if reported == result)
 
-    def reliable(self) -> list[SignedContribution]:
+    def next_contributors(self) -> list[SignedContribution]:
         """Return the contributors for the next plan after an incomplete one. There are always strictly fewer."""
         dropped = {
             owner
-            for piece, per_piece in self._owners.items()
-            for owner in per_piece
+            for partition, per_partition in self._owners.items()
+            for owner in per_partition
             # No sum and no complaint about an input: the owner itself did not answer.
-            if owner not in self._sums[piece] and not any(owner == reporter for reporter, _ in self._missing)
+            if owner not in self._sums[partition]
+            and not any(owner == reporter for reporter, _ in self._missing)
         }
-        return self.without(dropped | cover(edge for edge in self._missing if not dropped.intersection(edge)))
+        return self.without(
+            dropped | vertex_cover(edge for edge in self._missing if not dropped.intersection(edge))
+        )
 
     def without(self, dropped: set[PeerId]) -> list[SignedContribution]:
         return [contribution for contribution in self.contributors if contribution.peer not in dropped]
 
 
-def cover(edges: Iterable[tuple[PeerId, PeerId]]) -> set[PeerId]:
+def vertex_cover(edges: Iterable[tuple[PeerId, PeerId]]) -> set[PeerId]:
     """Return a greedy vertex cover of the (reporter, missing) edges, taking the peer with most edges first.
 
     One peer that reports many is dropped itself, as is one that many report. A single report counts against

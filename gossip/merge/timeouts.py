@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.messages import MergeAccept, MergeCall, MergePlan
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 
 SLACK = 4.0
 """A timeout is this multiple of the longest recent observation."""
-OBSERVATIONS_KEPT = 16
+OBSERVATIONS_MAX = 16
 CALL_FLOOR_S = 3.0
 """A straggler is worth waiting a few seconds for, because its progress misses the merge otherwise."""
 STEPS_WAITED = 2.0
@@ -25,7 +25,7 @@ STEP_S_MAX = 60.0
 TRANSFER_FLOOR_S = 3.0
 
 
-class MergePace:
+class MergeTimeouts:
     """Observed durations of calls and transfers, and the timeouts derived from them.
 
     ``slowest_step_s()`` returns the step time of the slowest member, or 0 if no member is training.
@@ -34,24 +34,24 @@ class MergePace:
     def __init__(self, limits: Limits, slowest_step_s: Callable[[], float] = lambda: 0.0) -> None:
         self._limits = limits
         self._slowest_step_s = slowest_step_s
-        self._calls_s: deque[float] = deque(maxlen=OBSERVATIONS_KEPT)
-        self._transfers_s: deque[float] = deque(maxlen=OBSERVATIONS_KEPT)
+        self._calls_s: deque[float] = deque(maxlen=OBSERVATIONS_MAX)
+        self._transfers_s: deque[float] = deque(maxlen=OBSERVATIONS_MAX)
 
-    def answered(self, request: Message, duration_s: float) -> None:
+    def observe(self, request: GossipMessage, duration_s: float) -> None:
         """Observe how long a request took. A member that never proposes learns from the requests it answers."""
         match request:
             case MergeCall():
-                self.called(duration_s)
+                self.observe_call(duration_s)
             case MergePlan() | MergeAccept():
-                self.transferred(duration_s)
+                self.observe_transfer(duration_s)
 
-    def called(self, duration_s: float) -> None:
+    def observe_call(self, duration_s: float) -> None:
         self._calls_s.append(duration_s)
 
-    def transferred(self, duration_s: float) -> None:
+    def observe_transfer(self, duration_s: float) -> None:
         self._transfers_s.append(duration_s)
 
-    def missed(self) -> None:
+    def reset(self) -> None:
         """Forget the observations after a timeout, since they were too optimistic."""
         self._calls_s.clear()
         self._transfers_s.clear()
@@ -78,7 +78,7 @@ class MergePace:
             min(cap_s, max(TRANSFER_FLOOR_S, SLACK * max(self._transfers_s))) if self._transfers_s else cap_s
         )
 
-    def patience_s(self, model_bytes: int) -> float:
+    def silence_s(self, model_bytes: int) -> float:
         """Return how long a live proposer may stay silent between its call and its record."""
         return self.call_s() + 2 * self.transfer_s(model_bytes)
 

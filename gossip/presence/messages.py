@@ -6,11 +6,11 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gossamer.gossip.messages import Hash, Label, Message
+from gossamer.gossip.messages import GossipMessage, Hash, Label
 from gossamer.gossip.presence.names import NAME_CHARS_MAX
 from gossamer.p2p.transport import ProtocolName
 
-ROSTER_PROTOCOL = ProtocolName("/gossamer/roster/1")
+PRESENCE_PROTOCOL = ProtocolName("/gossamer/roster/1")
 
 DOWNLOADING, LOADING, READY = "downloading", "loading", "ready"
 
@@ -18,13 +18,13 @@ DOWNLOADING, LOADING, READY = "downloading", "loading", "ready"
 # --- presence: display names and the start of training --------------------------------------------------------
 
 
-class WantPresence(Message, frozen=True):
+class WantPresence(GossipMessage, frozen=True):
     """Ask a connected peer for its Presence. ``proof`` shows that the asker knows the run id, without revealing it."""
 
     proof: Hash
 
 
-class Presence(Message, frozen=True, kw_only=True):
+class Presence(GossipMessage, frozen=True, kw_only=True):
     """A peer's display name, its startup stage, and whether it waits for more members before it trains."""
 
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)]

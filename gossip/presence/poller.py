@@ -21,8 +21,8 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.presence.messages import (
     DOWNLOADING,
     LOADING,
+    PRESENCE_PROTOCOL,
     READY,
-    ROSTER_PROTOCOL,
     Presence,
     WantPresence,
 )
@@ -50,7 +50,7 @@ class _Entry:
     """When to poll next; infinite while a call is in flight."""
 
 
-class Roster:
+class PresencePoller:
     """Tracks the presence of the connected peers of ``run``.
 
     ``own()`` returns this node's presence. ``on_presence(peer, presence)`` is called with every validated reply.
@@ -63,13 +63,13 @@ class Roster:
         run: bytes,
         limits: Limits,
         own: Callable[[], Presence],
-        heard: Callable[[PeerId, Presence], None],
+        on_presence: Callable[[PeerId, Presence], None],
     ) -> None:
         self._transport = transport
         self._run = run
         self._limits = limits
         self._own = own
-        self._on_presence = heard
+        self._on_presence = on_presence
         self._entries: dict[PeerId, _Entry] = {}
         """One entry per connected peer."""
         self._names: dict[PeerId, str] = {}
@@ -90,7 +90,7 @@ class Roster:
         """Until cancelled, answer polls and poll both the connected ``candidates()`` and any peer that polls us."""
         serve_calls(
             self._transport,
-            ROSTER_PROTOCOL,
+            PRESENCE_PROTOCOL,
             WantPresence,
             self._answer,
             limits=self._limits,
@@ -125,7 +125,7 @@ class Roster:
             presence = await call(
                 self._transport,
                 peer,
-                ROSTER_PROTOCOL,
+                PRESENCE_PROTOCOL,
                 WantPresence(proof=self._proof(self._transport.local.peer, peer)),
                 Presence,
                 timeout_s=self._limits.call_timeout_s,
@@ -157,4 +157,4 @@ class Roster:
             del self._names[next(iter(self._names))]
 
     def _proof(self, asker: PeerId, asked: PeerId) -> bytes:
-        return blake3(f"{ROSTER_PROTOCOL} {asker} {asked}".encode(), key=self._run).digest()
+        return blake3(f"{PRESENCE_PROTOCOL} {asker} {asked}".encode(), key=self._run).digest()

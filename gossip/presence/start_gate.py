@@ -40,7 +40,7 @@ class StartGate:
         """True if training is known to be on hold for more members."""
         return bool(self.state.wait_for) and not self.state.started
 
-    def heard(self, presence: Presence) -> None:
+    def record_presence(self, presence: Presence) -> None:
         if presence.started:
             self.open()
         elif presence.wait_for is not None:
@@ -50,7 +50,7 @@ class StartGate:
             if presence.wait_for and not self.state.started and (replaces or not self.state.wait_for):
                 self.state = GateState(wait_for=presence.wait_for, inherited=True)
 
-    def heard_old_member(self) -> None:
+    def record_old_member(self) -> None:
         """Record that a member runs a release without the presence protocol, so no reply will come."""
         self._informed = True
 

@@ -17,9 +17,9 @@ import trio
 
 from gossamer.common.errors import CallRefused, CallTimeout, MalformedMessage, TransportError
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import Message
-from gossamer.gossip.probes.log import Head, parse_rows
-from gossamer.gossip.probes.logs import RecordLogs
+from gossamer.gossip.messages import GossipMessage
+from gossamer.gossip.probes.log import LogHead, parse_rows
+from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import LOG_SYNC_PROTOCOL, Batches, Heads, WantBatches, WantHeads
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId
@@ -34,30 +34,30 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-class LogExchange:
+class LogSync:
     """Pulls missing batches from peers, and serves their requests.
 
     ``take(batches, sender)`` adds received batches to the logs and returns whether any was new.
     """
 
     def __init__(
-        self, swarm: Swarm, logs: RecordLogs, *, take: Callable[[Sequence[bytes], PeerId], bool]
+        self, swarm: Swarm, logs: ProbeLogs, *, take: Callable[[Sequence[bytes], PeerId], bool]
     ) -> None:
         self._swarm = swarm
-        self._peers = swarm.company
+        self._peers = swarm.peer_set
         self._transport = swarm.transport
         self._logs = logs
-        self._reputation = swarm.ledger
+        self._reputation = swarm.reputation
         self._limits = swarm.limits
         self._take = take
         self._syncing: dict[PeerId, bool] = {}
         """Peers with a sync in progress, and whether another sync must follow it."""
-        self.compared = trio.Event()
-        self._peer_heads: list[Head] = []
+        self.synced = trio.Event()
+        self._peer_heads: list[LogHead] = []
         """The version vector of the peer that was asked last."""
-        self.rounds = 0
+        self.syncs = 0
         """Syncs that this node started and completed."""
-        self.rounds_failed = 0
+        self.syncs_failed = 0
 
     @property
     def behind(self) -> bool:
@@ -67,8 +67,8 @@ class LogExchange:
     def serve(self) -> None:
         self._swarm.serve(LOG_SYNC_PROTOCOL, WantHeads | WantBatches, self._answer)
 
-    async def _answer(self, peer: PeerId, request: WantHeads | WantBatches) -> Message:
-        if self._reputation.banned(peer):
+    async def _answer(self, peer: PeerId, request: WantHeads | WantBatches) -> GossipMessage:
+        if self._reputation.is_banned(peer):
             raise CallRefused("banned", "not now")
         if peer not in self._peers.peers():
             raise CallRefused("not-greeted", "whose run that is, the greeting says")
@@ -79,7 +79,7 @@ class LogExchange:
                 capacity_bytes = self._limits.frame_bytes_max - REPLY_RESERVE_BYTES
                 return Batches(batches=self._logs.after(name, names, capacity_bytes))
 
-    async def ask(self, peer: PeerId) -> bool:
+    async def sync_with(self, peer: PeerId) -> bool:
         """Sync with ``peer`` and return whether anything new arrived. If a sync is running, queue another."""
         if peer in self._syncing:
             self._syncing[peer] = True
@@ -91,11 +91,11 @@ class LogExchange:
                 self._syncing[peer] = False
                 received |= await self._sync_once(peer)
         except (MalformedMessage, TransportError) as error:
-            self.rounds_failed += 1
+            self.syncs_failed += 1
             if isinstance(error, MalformedMessage):
-                self._reputation.note(peer, "malformed", error.what)
+                self._reputation.penalize(peer, "malformed", error.what)
             elif isinstance(error, CallTimeout):
-                self._reputation.note(peer, "stall", error.what)
+                self._reputation.penalize(peer, "stall", error.what)
             log.debug("logs not compared", peer=peer, error=str(error))
         finally:
             del self._syncing[peer]
@@ -106,18 +106,18 @@ class LogExchange:
         received, unserved = False, 0
         self._peer_heads = parse_rows(heads.rows)
         for head in self._peer_heads:
-            if self._reputation.banned(peer) or unserved > UNSERVED_MAX:
+            if self._reputation.is_banned(peer) or unserved > UNSERVED_MAX:
                 break
             news = await self._catch_up(peer, head)
             received |= bool(news)
             unserved += news is None
         if unserved:
-            self._reputation.note(peer, "not-served", "batches that it advertises")
-        self.rounds += 1
-        self.compared.set()
+            self._reputation.penalize(peer, "not-served", "batches that it advertises")
+        self.syncs += 1
+        self.synced.set()
         return received
 
-    async def _catch_up(self, peer: PeerId, head: Head) -> bool | None:
+    async def _catch_up(self, peer: PeerId, head: LogHead) -> bool | None:
         """Pull one log until it is complete or replies add nothing. Return whether it grew, or None if nothing came."""
         received = False
         while self._logs.lacks(head):
@@ -130,7 +130,7 @@ class LogExchange:
             received = True
         return received
 
-    async def _call(self, peer: PeerId, request: Message, reply_type: type[T]) -> T:
+    async def _call(self, peer: PeerId, request: GossipMessage, reply_type: type[T]) -> T:
         return await call(
             self._transport,
             peer,

@@ -23,20 +23,20 @@ from msgspec import Meta
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.membership.messages import Certificate, RecordSnapshot
+from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot
 from gossamer.gossip.probes.messages import PackedBatch, Settlement
 
 FOLDER = "records"
 OWN = f"{FOLDER}/own.cbor"
 BASE = f"{FOLDER}/base.cbor"
-BASE_AGAIN = f"{FOLDER}/base-again.cbor"
+BASE_COPY = f"{FOLDER}/base-again.cbor"
 """A second copy of ``BASE``, because the batches are useless without it."""
 SEGMENT = re.compile(r"([0-9]{12,})-([0-9a-f]{64})\.cbor")
 SEGMENT_BYTES_MAX = 64 << 20
 SEGMENTS_SMALL_MAX = 16
 """Segments smaller than a quarter of SEGMENT_BYTES_MAX are compacted once there are more than this many."""
 
-K = TypeVar("K", "_Own", "Base")
+K = TypeVar("K", "_Own", "ArchiveBase")
 
 log = structlog.get_logger()
 
@@ -57,16 +57,16 @@ class _Own(msgspec.Struct, frozen=True, tag=True, tag_field="t", forbid_unknown_
     batches: list[PackedBatch]
 
 
-class Base(msgspec.Struct, frozen=True, tag=True, tag_field="t", forbid_unknown_fields=True):
+class ArchiveBase(msgspec.Struct, frozen=True, tag="Base", tag_field="t", forbid_unknown_fields=True):
     """The certified snapshot below which batches are pruned. ``hash`` is BLAKE3 over the other fields."""
 
     hash: bytes
-    snapshot: RecordSnapshot
+    snapshot: ProbeSnapshot
     certificate: Certificate
     settlement: Settlement
 
 
-class RecordArchive:
+class ProbeArchive:
     """This node's stored batches of one run."""
 
     def __init__(self, disk: Disk) -> None:
@@ -74,7 +74,7 @@ class RecordArchive:
         self._serial = 0
         self._own: list[bytes] = []
         self._writing = trio.Lock()
-        self.base: Base | None = None
+        self.base: ArchiveBase | None = None
         """The snapshot that the stored batches continue from; None if nothing was pruned."""
         self.incarnation: int | None = None
         """The incarnation of this node's log; None if there is no log to continue."""
@@ -84,9 +84,9 @@ class RecordArchive:
     async def load(self) -> list[bytes]:
         """Return every intact batch after ``base``. Compaction may have put some out of order."""
         batches: list[bytes] = []
-        for path in (BASE_AGAIN, BASE):
+        for path in (BASE_COPY, BASE):
             try:
-                self.base = _unsealed(await self._disk.read(path), Base)
+                self.base = _unsealed(await self._disk.read(path), ArchiveBase)
             except FileNotFoundError:
                 pass
             except (MalformedMessage, OSError) as error:
@@ -111,11 +111,11 @@ class RecordArchive:
         """This node's batches that are in no segment yet."""
         return frozenset(self._own)
 
-    def disown(self) -> None:
+    def reset(self) -> None:
         """Forget the base and this node's log, because neither can be continued."""
         self.base, self.incarnation, self.written, self._own = None, None, 0, []
 
-    async def keep_own(self, incarnation: int, batch: bytes) -> None:
+    async def store_own(self, incarnation: int, batch: bytes) -> None:
         """Make one of this node's batches durable. If this raises OSError, the batch must not be pushed.
 
         The caller must add the batch to the logs before its next await, because the next segment is written from them.
@@ -124,7 +124,7 @@ class RecordArchive:
             written = self.written + 1 if incarnation == self.incarnation else 1
             await self._write_own(incarnation, written, [*self._own, batch])
 
-    async def keep(self, batches: Sequence[bytes]) -> None:
+    async def store(self, batches: Sequence[bytes]) -> None:
         """Archive ``batches``, including this node's own. If this raises OSError, nothing stored earlier is lost."""
         async with self._writing:
             if batches:
@@ -132,9 +132,9 @@ class RecordArchive:
             await self._prune_own(frozenset(batches))
             await self._compact()
 
-    async def keep_above(
+    async def store_above(
         self,
-        snapshot: RecordSnapshot,
+        snapshot: ProbeSnapshot,
         certificate: Certificate,
         settlement: Settlement,
         batches: Sequence[bytes],
@@ -146,8 +146,8 @@ class RecordArchive:
         own = self.own  # Each of these is in ``batches`` or covered by the snapshot.
         async with self._writing:
             old = await self._segments()
-            base = Base(hash=b"", snapshot=snapshot, certificate=certificate, settlement=settlement)
-            for path in (BASE, BASE_AGAIN):
+            base = ArchiveBase(hash=b"", snapshot=snapshot, certificate=certificate, settlement=settlement)
+            for path in (BASE, BASE_COPY):
                 await self._disk.write_atomic(path, _sealed(base))
             self.base = base
             if batches:
@@ -163,14 +163,16 @@ class RecordArchive:
             if self.incarnation is not None:
                 paths += await self._damage(OWN, _Own)
             if self.base is not None:
-                paths += [path for copy in (BASE, BASE_AGAIN) for path in await self._damage(copy, Base)]
+                paths += [
+                    path for copy in (BASE, BASE_COPY) for path in await self._damage(copy, ArchiveBase)
+                ]
         return paths
 
     async def _damage(self, path: str, kind: type[K]) -> list[str]:
         try:
             _unsealed(await self._disk.read(path), kind)
         except FileNotFoundError:
-            return [] if path == BASE_AGAIN else [path]  # Earlier versions wrote no second copy.
+            return [] if path == BASE_COPY else [path]  # Earlier versions wrote no second copy.
         except (MalformedMessage, OSError):
             return [path]
         return []
@@ -243,7 +245,7 @@ def _parse_path(path: str) -> tuple[int, str]:
     return int(name[1]), name[2]
 
 
-def _sealed(stored: _Own | Base) -> bytes:
+def _sealed(stored: _Own | ArchiveBase) -> bytes:
     digest = blake3(encode(stored)).digest()
     return encode(msgspec.structs.replace(stored, hash=digest))
 

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import random
 
-from gossamer.gossip.probes.archive import RecordArchive
-from gossamer.gossip.probes.batches import LogRules, log_name, make
-from gossamer.gossip.probes.logs import RecordLogs
+from gossamer.gossip.probes.archive import ProbeArchive
+from gossamer.gossip.probes.batches import LogRules, log_name, make_batch
+from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.p2p.identity.keys import Signer
 
 
-class RecordAuthor:
+class ProbeAuthor:
     """Collects probes into batches and appends them to this node's log.
 
     ``logs`` must already hold the batches that ``archive`` has loaded.
@@ -24,8 +24,8 @@ class RecordAuthor:
         *,
         run: bytes,
         signer: Signer,
-        logs: RecordLogs,
-        archive: RecordArchive,
+        logs: ProbeLogs,
+        archive: ProbeArchive,
         rules: LogRules,
         rng: random.Random,
     ) -> None:
@@ -49,7 +49,7 @@ class RecordAuthor:
 
     def _draw_incarnation(self) -> int:
         """Return a fresh incarnation number. Its high bits are the probe count, so that older logs sort first."""
-        return min(self._logs.records, 2**31 - 1) << 32 | self._rng.getrandbits(32)
+        return min(self._logs.probes, 2**31 - 1) << 32 | self._rng.getrandbits(32)
 
     def _end(self) -> tuple[int, bool]:
         """Return the length of this node's log in ``logs``, and whether it is forked."""
@@ -57,7 +57,7 @@ class RecordAuthor:
         return (0, False) if head is None else (head.number, head.forked)
 
     @property
-    def disowned(self) -> bool:
+    def has_conflict(self) -> bool:
         """True if the log does not end where this author left it: its key is used elsewhere, or data was lost."""
         return self._end() != self._expected_end
 
@@ -66,7 +66,7 @@ class RecordAuthor:
         """True if new batches would not count, because the log's clock includes probes that a fork has removed."""
         return self._logs.stranded(self.log)
 
-    def begin_anew(self) -> None:
+    def start_new_log(self) -> None:
         """Start a new log, and discard the unsealed probes."""
         self._unsealed.clear()
         self._begin(None)
@@ -83,20 +83,18 @@ class RecordAuthor:
         if self._unsealed:
             return self._clock
         last = self._logs.last(self.log)
-        return max(self._logs.records, last.clock if last is not None else 0)
+        return max(self._logs.probes, last.clock if last is not None else 0)
 
     @property
-    def open(self) -> int:
+    def unsealed(self) -> int:
         return len(self._unsealed)
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """How many probes may be added before the batch must be sealed, or the log must wait for other authors."""
         if not self._logs.takes_more(self.log, self._signer.peer):
             return 0
-        return min(
-            self._rules.records_max - len(self._unsealed), self._rules.capacity(self.clock) - self.next
-        )
+        return min(self._rules.probes_max - len(self._unsealed), self._rules.capacity(self.clock) - self.next)
 
     def add(self, probes: bytes, clock: int) -> None:
         """Add probes to the unsealed batch. They must fit the ``capacity`` that it had at ``clock``.
@@ -104,13 +102,13 @@ class RecordAuthor:
         The number of counted probes may have changed since then, but the batch keeps its clock.
         """
         assert not self._unsealed or clock == self._clock
-        assert len(self._unsealed) + len(probes) <= self._rules.records_max
+        assert len(self._unsealed) + len(probes) <= self._rules.probes_max
         self._clock = clock
         self._unsealed += probes
 
     async def seal(self) -> bytes:
         """Sign the batch, make it durable and return it for pushing. If this raises OSError, it stays unsealed."""
-        packed = make(
+        packed = make_batch(
             self._run,
             self._signer,
             self._logs.last(self.log),
@@ -118,7 +116,7 @@ class RecordAuthor:
             self._clock,
             bytes(self._unsealed),
         )
-        await self._archive.keep_own(self._incarnation, packed)
+        await self._archive.store_own(self._incarnation, packed)
         self._unsealed.clear()
         self._expected_end = (self._expected_end[0] + 1, False)
         return packed

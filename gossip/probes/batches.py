@@ -32,7 +32,7 @@ PURPOSE = "gossamer/batch/1"
 class LogRules:
     """The limits on a log. They come from the run spec, so all members share them."""
 
-    records_max: int = 512
+    probes_max: int = 512
     allowance: int = 4096
     """Probes that a log may hold regardless of its clock."""
     share_percent: int = 100
@@ -50,7 +50,7 @@ class LogRules:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class ProbeBatch:
     """A validated batch and its position in its log."""
 
     name: bytes
@@ -64,7 +64,7 @@ class Batch:
     first: int
     """Sequence number of its first probe."""
     clock: int
-    records: bytes
+    probes: bytes
     previous: bytes | None
     packed: bytes = field(repr=False)
     """The wire encoding."""
@@ -72,10 +72,10 @@ class Batch:
     @property
     def end(self) -> int:
         """Number of probes in the log up to and including this batch."""
-        return self.first + len(self.records)
+        return self.first + len(self.probes)
 
 
-class Fault(StrEnum):
+class BatchFault(StrEnum):
     """The reason why a batch is invalid."""
 
     MALFORMED = "malformed"
@@ -85,7 +85,7 @@ class Fault(StrEnum):
     FLOOD = "flood"
 
 
-class Offer(StrEnum):
+class OfferOutcome(StrEnum):
     """The outcome of offering a batch to the logs. An invalid batch raises InvalidBatch instead."""
 
     ACCEPTED = "accepted"
@@ -105,7 +105,7 @@ class Offer(StrEnum):
 class InvalidBatch(Exception):
     """The batch is invalid at every honest node, so no honest peer forwards it."""
 
-    def __init__(self, fault: Fault) -> None:
+    def __init__(self, fault: BatchFault) -> None:
         super().__init__(fault.value)
         self.fault = fault
 
@@ -116,26 +116,26 @@ def log_name(run: bytes, author: PeerId, incarnation: int) -> bytes:
     return blake3(payload, derive_key_context="gossamer one-byte logs 1").digest(length=LOG_NAME_BYTES)
 
 
-def parse(packed: bytes) -> FirstBatch | NextBatch:
+def parse_batch(packed: bytes) -> FirstBatch | NextBatch:
     """Decode ``packed``, checking only its format. Raises InvalidBatch."""
     try:
         return decode(packed, FirstBatch | NextBatch, bytes_max=PACKED_BATCH_BYTES_MAX)  # type: ignore[arg-type]
     except MalformedMessage as error:
-        raise InvalidBatch(Fault.MALFORMED) from error
+        raise InvalidBatch(BatchFault.MALFORMED) from error
 
 
-def name_of(run: bytes, message: FirstBatch | NextBatch) -> bytes:
+def batch_hash(run: bytes, message: FirstBatch | NextBatch) -> bytes:
     return blake3(_claim(run, message)).digest()
 
 
-def check(
+def check_batch(
     run: bytes,
     packed: bytes,
     message: FirstBatch | NextBatch,
-    before: Batch | None,
+    before: ProbeBatch | None,
     rules: LogRules,
     signer: Signer,
-) -> Batch:
+) -> ProbeBatch:
     """Validate ``message`` as the successor of ``before`` (None for a FirstBatch). Raises InvalidBatch."""
     if isinstance(message, FirstBatch):
         author, incarnation, number, first = PeerId(message.author), message.incarnation, 0, 0
@@ -145,16 +145,16 @@ def check(
         assert before.name == message.previous
         author, incarnation, number, first = before.author, before.incarnation, before.number + 1, before.end
         previous, clock_before = before.name, before.clock
-    if len(message.records) > rules.records_max:
-        raise InvalidBatch(Fault.OVERSIZED)
+    if len(message.probes) > rules.probes_max:
+        raise InvalidBatch(BatchFault.OVERSIZED)
     if message.clock < clock_before:
-        raise InvalidBatch(Fault.CLOCK_FELL)
-    if first + len(message.records) > rules.capacity(message.clock):
-        raise InvalidBatch(Fault.FLOOD)
+        raise InvalidBatch(BatchFault.CLOCK_FELL)
+    if first + len(message.probes) > rules.capacity(message.clock):
+        raise InvalidBatch(BatchFault.FLOOD)
     claim = _claim(run, message)
     if not signer.verify(author, PURPOSE, claim, message.signature):
-        raise InvalidBatch(Fault.SIGNATURE)
-    return Batch(
+        raise InvalidBatch(BatchFault.SIGNATURE)
+    return ProbeBatch(
         name=blake3(claim).digest(),
         log=before.log if before else log_name(run, author, incarnation),
         author=author,
@@ -162,23 +162,23 @@ def check(
         number=number,
         first=first,
         clock=message.clock,
-        records=message.records,
+        probes=message.probes,
         previous=previous,
         packed=packed,
     )
 
 
-def make(
-    run: bytes, signer: Signer, before: Batch | None, incarnation: int, clock: int, probes: bytes
+def make_batch(
+    run: bytes, signer: Signer, before: ProbeBatch | None, incarnation: int, clock: int, probes: bytes
 ) -> bytes:
     """Sign and encode the batch that follows ``before``, or the first batch of ``incarnation``."""
     unsigned: FirstBatch | NextBatch
     if before is None:
         unsigned = FirstBatch(
-            author=signer.peer, incarnation=incarnation, clock=clock, records=probes, signature=bytes(64)
+            author=signer.peer, incarnation=incarnation, clock=clock, probes=probes, signature=bytes(64)
         )
     else:
-        unsigned = NextBatch(previous=before.name, clock=clock, records=probes, signature=bytes(64))
+        unsigned = NextBatch(previous=before.name, clock=clock, probes=probes, signature=bytes(64))
     signature = signer.sign(PURPOSE, _claim(run, unsigned))
     return encode(replace(unsigned, signature=signature))
 
@@ -191,9 +191,9 @@ def _claim(run: bytes, message: FirstBatch | NextBatch) -> bytes:
                 author=message.author,
                 incarnation=message.incarnation,
                 clock=message.clock,
-                records=message.records,
+                probes=message.probes,
             )
         )
     return encode(
-        NextBatchClaim(run=run, previous=message.previous, clock=message.clock, records=message.records)
+        NextBatchClaim(run=run, previous=message.previous, clock=message.clock, probes=message.probes)
     )

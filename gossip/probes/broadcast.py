@@ -19,10 +19,10 @@ import trio
 
 from gossamer.common.errors import MalformedMessage, ProtocolUnsupported, TransportError
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import Message
-from gossamer.gossip.probes.anti_entropy import LogExchange
-from gossamer.gossip.probes.batches import InvalidBatch, Offer
-from gossamer.gossip.probes.logs import RecordLogs
+from gossamer.gossip.messages import GossipMessage
+from gossamer.gossip.probes.anti_entropy import LogSync
+from gossamer.gossip.probes.batches import InvalidBatch, OfferOutcome
+from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import (
     BATCHES_PER_MESSAGE_MAX,
     LOG_NAME_BYTES,
@@ -54,7 +54,7 @@ UNKNOWN_MAX = 3
 QUIET_S = 2.0
 """After this long without a new batch none is in flight, so a single unknown digest triggers a sync."""
 
-NEW_OUTCOMES = frozenset((Offer.ACCEPTED, Offer.DISPLACED, Offer.FORK))
+NEW_OUTCOMES = frozenset((OfferOutcome.ACCEPTED, OfferOutcome.DISPLACED, OfferOutcome.FORK))
 """Outcomes that changed the logs."""
 
 log = structlog.get_logger()
@@ -64,7 +64,7 @@ log = structlog.get_logger()
 class _Neighbor:
     """The send queue and tree state of one neighbor."""
 
-    queue: deque[bytes | Message] = field(default_factory=deque)
+    queue: deque[bytes | GossipMessage] = field(default_factory=deque)
     """Packed batches and control messages."""
     filled: trio.Event = field(default_factory=trio.Event)
     pruned: set[bytes] = field(default_factory=set)
@@ -74,17 +74,17 @@ class _Neighbor:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
-class LogSpread:
+class LogBroadcast:
     """Pushes batches to this node's neighbors, and handles theirs.
 
     ``changed()`` is called whenever the logs gain something new. It must not block.
     """
 
-    def __init__(self, swarm: Swarm, logs: RecordLogs, *, changed: Callable[[], None]) -> None:
-        self._peers = swarm.company
+    def __init__(self, swarm: Swarm, logs: ProbeLogs, *, changed: Callable[[], None]) -> None:
+        self._peers = swarm.peer_set
         self._transport = swarm.transport
         self._logs = logs
-        self._reputation = swarm.ledger
+        self._reputation = swarm.reputation
         self._limits = swarm.limits
         self._rng = swarm.rng
         self._changed = changed
@@ -97,12 +97,12 @@ class LogSpread:
         self._last_new_s = trio.current_time()
         self._awaiting_quiet = False
         self._nursery: trio.Nursery | None = None
-        self.exchange = LogExchange(swarm, logs, take=self._take_pulled)
+        self.sync = LogSync(swarm, logs, take=self._take_pulled)
         self.duplicates = 0
 
     async def run(self) -> None:
         self._transport.serve(LOG_PROTOCOL, self._receive_loop)
-        self.exchange.serve()
+        self.sync.serve()
         events = self._peers.peer_events()
         async with trio.open_nursery() as self._nursery:
             for peer in sorted(self._peers.peers()):
@@ -157,18 +157,18 @@ class LogSpread:
             return
         outcome, name = offered
         match outcome:
-            case Offer.ACCEPTED | Offer.DISPLACED:
+            case OfferOutcome.ACCEPTED | OfferOutcome.DISPLACED:
                 self._sources[name] = sender
                 self._push(packed, name, sender)
-            case Offer.KNOWN:
+            case OfferOutcome.KNOWN:
                 self._count_duplicate(name, sender)
                 # A log that was pulled has no source yet. The first peer to push it becomes its source.
                 if self._sources.setdefault(name, sender) != sender:
                     self._enqueue(sender, Prune(logs=name))
-            case Offer.ORPHAN:
+            case OfferOutcome.ORPHAN:
                 self._nursery.start_soon(self._sync_with, sender)
-            case Offer.FULL:
-                self._reputation.note(sender, "table-full", "a log beyond the limit on logs")
+            case OfferOutcome.FULL:
+                self._reputation.penalize(sender, "table-full", "a log beyond the limit on logs")
             case _:
                 pass
 
@@ -178,26 +178,28 @@ class LogSpread:
         if (neighbor := self._neighbors.get(sender)) is not None:
             neighbor.stale[name] += 1
             if neighbor.stale[name] > QUEUE_MAX:
-                self._reputation.note(sender, "replay", "too many duplicate batches")
+                self._reputation.penalize(sender, "replay", "too many duplicate batches")
 
     def _take_pulled(self, batches: Sequence[bytes], sender: PeerId) -> bool:
-        offered = [self._offer(packed, sender) for packed in batches if not self._reputation.banned(sender)]
+        offered = [
+            self._offer(packed, sender) for packed in batches if not self._reputation.is_banned(sender)
+        ]
         self._remember_digest()
         return any(result is not None and result[0] in NEW_OUTCOMES for result in offered)
 
-    def _offer(self, packed: bytes, sender: PeerId) -> tuple[Offer, bytes] | None:
+    def _offer(self, packed: bytes, sender: PeerId) -> tuple[OfferOutcome, bytes] | None:
         try:
             outcome, name = self._logs.offer(packed)
         except InvalidBatch as error:
-            self._reputation.note(sender, error.fault, "an invalid batch")
+            self._reputation.penalize(sender, error.fault, "an invalid batch")
             return None
         if outcome in NEW_OUTCOMES:
             self._last_new_s = trio.current_time()
             self._changed()
-        if outcome is Offer.FORK:
+        if outcome is OfferOutcome.FORK:
             self._broadcast_fork(name)
-        elif outcome is Offer.DISPLACED:
-            self._reputation.note(
+        elif outcome is OfferOutcome.DISPLACED:
+            self._reputation.penalize(
                 self._logs.proof(name)[0], "openings", "too many logs that cannot count yet"
             )
         return outcome, name
@@ -205,14 +207,14 @@ class LogSpread:
     def _broadcast_fork(self, name: bytes) -> None:
         """Send the proof of a fork to all neighbors, which may each hold only one side of it."""
         author, proof = self._logs.proof(name)
-        self._reputation.note(author, "equivocation", "two batches with the same predecessor")
+        self._reputation.penalize(author, "equivocation", "two batches with the same predecessor")
         for peer in self._neighbors:
             for packed in proof:
                 self._enqueue(peer, packed)
 
     def _push(self, packed: bytes, name: bytes, source: PeerId | None) -> None:
         for peer, neighbor in self._neighbors.items():
-            if peer != source and name not in neighbor.pruned and not self._reputation.banned(peer):
+            if peer != source and name not in neighbor.pruned and not self._reputation.is_banned(peer):
                 self._enqueue(peer, packed)
 
     def _remember_digest(self) -> None:
@@ -263,19 +265,19 @@ class LogSpread:
             self._nursery.start_soon(self._sync_with, target)
 
     async def _sync_with(self, peer: PeerId) -> None:
-        if not self._reputation.banned(peer) and await self.exchange.ask(peer):
+        if not self._reputation.is_banned(peer) and await self.sync.sync_with(peer):
             # Pulled batches are not pushed on. Neighbors may have them already, and can pull them if not.
             self._enqueue_for_all([Compare(digest=self._logs.digest())], exclude=peer)
 
     # --- on the wire ------------------------------------------------------------------------------------------------
 
-    def _enqueue_for_all(self, messages: list[Message], *, exclude: PeerId | None = None) -> None:
+    def _enqueue_for_all(self, messages: list[GossipMessage], *, exclude: PeerId | None = None) -> None:
         for peer in self._neighbors:
             if peer != exclude:
                 for message in messages:
                     self._enqueue(peer, message)
 
-    def _enqueue(self, peer: PeerId, item: bytes | Message) -> None:
+    def _enqueue(self, peer: PeerId, item: bytes | GossipMessage) -> None:
         neighbor = self._neighbors.get(peer)
         if neighbor is None:
             return
@@ -315,7 +317,7 @@ class LogSpread:
                         # The peer is either still starting or a rendezvous, which never holds probes.
                         retry_s = min(2 * retry_s, RETRY_S_MAX)
 
-    def _next(self, neighbor: _Neighbor) -> Message:
+    def _next(self, neighbor: _Neighbor) -> GossipMessage:
         item = neighbor.queue.popleft()
         if not isinstance(item, bytes):
             return item
@@ -330,7 +332,7 @@ class LogSpread:
 
     async def _receive_loop(self, peer: PeerId, stream: FlowStream) -> None:
         try:
-            while not self._reputation.banned(peer) and peer in self._peers.peers():
+            while not self._reputation.is_banned(peer) and peer in self._peers.peers():
                 message = await receive_message(
                     stream, Push | Prune | Graft | Compare, bytes_max=self._limits.frame_bytes_max
                 )
@@ -338,7 +340,7 @@ class LogSpread:
                     return
                 self._handle(peer, message)
         except MalformedMessage as error:
-            self._reputation.note(peer, "malformed", error.what)
+            self._reputation.penalize(peer, "malformed", error.what)
             raise
 
     def _handle(self, peer: PeerId, message: Push | Prune | Graft | Compare) -> None:
@@ -346,7 +348,7 @@ class LogSpread:
         match message:
             case Push(batches=batches):
                 for packed in batches:
-                    if not self._reputation.banned(peer):
+                    if not self._reputation.is_banned(peer):
                         self._take_pushed(packed, peer)
                 self._remember_digest()
             case Prune(logs=names) if neighbor is not None:

@@ -11,61 +11,61 @@ from __future__ import annotations
 import heapq
 from collections.abc import Mapping, Sequence
 
-from gossamer.gossip.probes.batches import Batch, LogRules
-from gossamer.gossip.probes.log import Log
+from gossamer.gossip.probes.batches import LogRules, ProbeBatch
+from gossamer.gossip.probes.log import ProbeLog
 from gossamer.p2p.transport import PeerId
 
 
-class Counting:
+class BatchCounter:
     """Tracks the batches that count. The caller owns and updates ``logs`` (by name) and ``opened`` (by author)."""
 
     def __init__(
-        self, logs: Mapping[bytes, Log], opened: Mapping[PeerId, Sequence[Log]], rules: LogRules
+        self, logs: Mapping[bytes, ProbeLog], opened: Mapping[PeerId, Sequence[ProbeLog]], rules: LogRules
     ) -> None:
         self._logs = logs
         self._opened = opened
         self._rules = rules
-        self.records = 0
+        self.probes = 0
         """Number of probes that count."""
         self._waiting: list[tuple[int, bytes]] = []
         """A heap of (probes needed, log name) for the first uncounted batch of each log."""
-        self._added: dict[bytes, Batch] = {}
-        self._removed: dict[bytes, Batch] = {}
+        self._added: dict[bytes, ProbeBatch] = {}
+        self._removed: dict[bytes, ProbeBatch] = {}
 
-    def _rank(self, log: Log) -> int:
+    def _rank(self, log: ProbeLog) -> int:
         """Return how many logs the same author opened before ``log``."""
         return sum(other.incarnation < log.incarnation for other in self._opened[log.author])
 
-    def _need(self, log: Log, rank: int, number: int) -> int:
+    def _need(self, log: ProbeLog, rank: int, number: int) -> int:
         """Return how many probes must count before batch ``number`` of ``log`` does."""
         return max(log.batch(number).clock, rank * self._rules.opening_cost) - self._rules.reach
 
-    def wait(self, log: Log, rank: int | None = None) -> None:
+    def wait(self, log: ProbeLog, rank: int | None = None) -> None:
         """Queue the next uncounted batch of ``log``. ``rank`` is the number of earlier logs by its author, if known."""
         rank = self._rank(log) if rank is None else rank
         heapq.heappush(self._waiting, (self._need(log, rank, log.counting), log.name))
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Count every queued batch whose threshold is reached."""
-        while self._waiting and self._waiting[0][0] <= self.records:
+        while self._waiting and self._waiting[0][0] <= self.probes:
             log = self._logs[heapq.heappop(self._waiting)[1]]
             self.count(log, log.counting + 1)
             if log.counting < log.length:
                 self.wait(log)
 
-    def count(self, log: Log, number: int) -> None:
+    def count(self, log: ProbeLog, number: int) -> None:
         """Make exactly the first ``number`` batches of ``log`` count."""
         for batch in log.between(number, log.counting):
-            self.records -= len(batch.records)
+            self.probes -= len(batch.probes)
             if self._added.pop(batch.name, None) is None:
                 self._removed[batch.name] = batch
         for batch in log.between(log.counting, number):
-            self.records += len(batch.records)
+            self.probes += len(batch.probes)
             if self._removed.pop(batch.name, None) is None:
                 self._added[batch.name] = batch
         log.counting = number
 
-    def again(self) -> None:
+    def recount(self) -> None:
         """Recompute what counts beyond the final batches, after something was removed."""
         counting = {log.name: log.final for log in self._logs.values()}
         ranks = {
@@ -82,7 +82,7 @@ class Counting:
         heapq.heapify(waiting)
         while waiting and waiting[0][0] <= probes:
             log = self._logs[heapq.heappop(waiting)[1]]
-            probes += len(log.batch(counting[log.name]).records)
+            probes += len(log.batch(counting[log.name]).probes)
             counting[log.name] += 1
             if counting[log.name] < log.length:
                 heapq.heappush(waiting, (self._need(log, ranks[log.name], counting[log.name]), log.name))
@@ -94,7 +94,7 @@ class Counting:
         self._waiting = [(need, name) for need, name in self._waiting if name in self._logs]
         heapq.heapify(self._waiting)
 
-    def take_changes(self) -> tuple[list[Batch], list[Batch]]:
+    def take_changes(self) -> tuple[list[ProbeBatch], list[ProbeBatch]]:
         """Return the batches that began to count since the last call, and those that stopped counting."""
         added, removed = list(self._added.values()), list(self._removed.values())
         self._added.clear()

@@ -10,7 +10,7 @@ import struct
 from dataclasses import dataclass, field
 
 from gossamer.common.errors import MalformedMessage
-from gossamer.gossip.probes.batches import Batch
+from gossamer.gossip.probes.batches import ProbeBatch
 from gossamer.gossip.probes.messages import HEAD_ROW_BYTES, LOG_NAME_BYTES, SettledLog
 from gossamer.p2p.transport import PeerId
 
@@ -18,7 +18,7 @@ _ROW = struct.Struct(f">{LOG_NAME_BYTES}sQ32sB")
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class LogHead:
     """The end of a log: one entry of a version vector."""
 
     log: bytes
@@ -35,15 +35,15 @@ class Head:
 
 
 @dataclass(slots=True, eq=False)
-class Log:
+class ProbeLog:
     """The held part of one log. Batch numbers start at the log's first batch, even if that was pruned."""
 
     name: bytes
     author: PeerId
     incarnation: int
-    base: Batch | None = None
+    base: ProbeBatch | None = None
     """The last pruned batch, without its probes; None if nothing was pruned."""
-    chain: list[Batch] = field(default_factory=list)
+    chain: list[ProbeBatch] = field(default_factory=list)
     counting: int = 0
     """Number of batches that count, including pruned ones."""
     final: int = 0
@@ -63,7 +63,7 @@ class Log:
         """Number of batches, including pruned ones."""
         return self.start + len(self.chain)
 
-    def batch(self, number: int) -> Batch:
+    def batch(self, number: int) -> ProbeBatch:
         """Return batch ``number``, which must be held or be the base."""
         if number < self.start:
             assert self.base is not None
@@ -74,14 +74,14 @@ class Log:
         """Return the number of probes in the first ``number`` batches."""
         return self.batch(number - 1).end if number else 0
 
-    def between(self, first: int, number: int) -> list[Batch]:
+    def between(self, first: int, number: int) -> list[ProbeBatch]:
         """Return the batches from ``first`` up to, but excluding, ``number``."""
         return self.chain[first - self.start : number - self.start]
 
     @property
-    def head(self) -> Head:
+    def head(self) -> LogHead:
         name = self.batch(self.length - 1).name if self.length else bytes(32)
-        return Head(self.name, self.length, name, self.rivals is not None)
+        return LogHead(self.name, self.length, name, self.rivals is not None)
 
     def skeleton(self) -> list[bytes]:
         """Return batch hashes from the newest backwards at doubling distances, followed by the base's."""
@@ -110,13 +110,13 @@ class Log:
             return False
         return self.batch(entry.number - 1).name == entry.name
 
-    def begin_after(self, entry: SettledLog) -> list[Batch]:
+    def begin_after(self, entry: SettledLog) -> list[ProbeBatch]:
         """Prune the batches that ``entry`` covers. Return them and the previous base."""
         pruned = self.between(self.start, entry.number)
         if self.base is not None:
             pruned.append(self.base)
         del self.chain[: entry.number - self.start]
-        self.base = Batch(
+        self.base = ProbeBatch(
             name=entry.name,
             log=self.name,
             author=self.author,
@@ -124,21 +124,21 @@ class Log:
             number=entry.number - 1,
             first=entry.end,
             clock=entry.clock,
-            records=b"",
+            probes=b"",
             previous=None,
             packed=b"",
         )
         return pruned
 
 
-def parse_rows(rows: bytes) -> list[Head]:
+def parse_rows(rows: bytes) -> list[LogHead]:
     """Decode a version vector. Raises MalformedMessage unless its rows are complete, valid and sorted."""
     if len(rows) % HEAD_ROW_BYTES:
         raise MalformedMessage(f"{len(rows)} bytes of rows that take {HEAD_ROW_BYTES} each")
-    heads: list[Head] = []
+    heads: list[LogHead] = []
     for at in range(0, len(rows), HEAD_ROW_BYTES):
         log, number, name, flag = _ROW.unpack_from(rows, at)
         if flag > 1 or (number == 0 and not flag) or (heads and heads[-1].log >= log):
             raise MalformedMessage("an invalid version vector")
-        heads.append(Head(log, number, name, bool(flag)))
+        heads.append(LogHead(log, number, name, bool(flag)))
     return heads

@@ -18,18 +18,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from blake3 import blake3
 
 from gossamer.gossip.probes.batches import (
-    Batch,
-    Fault,
+    BatchFault,
     InvalidBatch,
     LogRules,
-    Offer,
-    check,
+    OfferOutcome,
+    ProbeBatch,
+    batch_hash,
+    check_batch,
     log_name,
-    name_of,
-    parse,
+    parse_batch,
 )
-from gossamer.gossip.probes.counting import Counting
-from gossamer.gossip.probes.log import Head, Log
+from gossamer.gossip.probes.counting import BatchCounter
+from gossamer.gossip.probes.log import LogHead, ProbeLog
 from gossamer.gossip.probes.messages import (
     BATCHES_PER_MESSAGE_MAX,
     LOGS_MAX,
@@ -47,7 +47,7 @@ OPENINGS_WAITING_MAX = 16
 """Limit on an author's logs without a counted batch. The earliest are retained, because they count first."""
 
 
-class RecordLogs:
+class ProbeLogs:
     def __init__(self, *, run: bytes, signer: Signer, rules: LogRules) -> None:
         self._run = run
         self._signer = signer
@@ -55,11 +55,11 @@ class RecordLogs:
         self._clear()
 
     def _clear(self) -> None:
-        self._logs: dict[bytes, Log] = {}
-        self._batches: dict[bytes, Batch] = {}
+        self._logs: dict[bytes, ProbeLog] = {}
+        self._batches: dict[bytes, ProbeBatch] = {}
         """Every held batch and every base, by hash."""
-        self._opened: dict[PeerId, list[Log]] = {}
-        self._counting = Counting(self._logs, self._opened, self._rules)
+        self._opened: dict[PeerId, list[ProbeLog]] = {}
+        self._counting = BatchCounter(self._logs, self._opened, self._rules)
         self._stale = False
         """True if the counted set must be recomputed. That is done lazily, once for any number of forks."""
         self._restoring = False
@@ -67,15 +67,15 @@ class RecordLogs:
 
     # --- adding batches -------------------------------------------------------------------------------------------
 
-    def offer(self, packed: bytes) -> tuple[Offer, bytes]:
+    def offer(self, packed: bytes) -> tuple[OfferOutcome, bytes]:
         """Try to add a batch. Return the outcome and the name of its log, which is empty if unknown.
 
         Raises InvalidBatch for an invalid one.
         """
-        message = parse(packed)
-        held = self._batches.get(name_of(self._run, message))
+        message = parse_batch(packed)
+        held = self._batches.get(batch_hash(self._run, message))
         if held is not None:
-            return Offer.KNOWN, held.log
+            return OfferOutcome.KNOWN, held.log
         before = None
         if isinstance(message, FirstBatch):
             author = PeerId(message.author)
@@ -83,35 +83,35 @@ class RecordLogs:
             if log is None:
                 last = self._last_waiting(author)
                 if last is not None and last.incarnation < message.incarnation:
-                    return Offer.WAITING, b""
+                    return OfferOutcome.WAITING, b""
                 if last is None and len(self._logs) >= LOGS_MAX:
-                    return Offer.FULL, b""
+                    return OfferOutcome.FULL, b""
         else:
             before = self._batches.get(message.previous)
             if before is None:
-                return Offer.ORPHAN, b""
+                return OfferOutcome.ORPHAN, b""
             log = self._logs[before.log]
         index = 0 if before is None else before.number + 1
         if log is not None and (index < log.start or (index < log.final and log.exposed)):
-            return Offer.KNOWN, log.name
+            return OfferOutcome.KNOWN, log.name
         if log is not None and index == log.length:
             if log.rivals is not None:
-                return Offer.KNOWN, log.name
+                return OfferOutcome.KNOWN, log.name
             if log.length - log.counting >= WAITING_PER_LOG_MAX and not self._restoring:
-                return Offer.WAITING, log.name
-        batch = check(self._run, packed, message, before, self._rules, self._signer)
+                return OfferOutcome.WAITING, log.name
+        batch = check_batch(self._run, packed, message, before, self._rules, self._signer)
         if log is None:
-            return Offer.DISPLACED if self._open(batch) else Offer.ACCEPTED, batch.log
+            return OfferOutcome.DISPLACED if self._open(batch) else OfferOutcome.ACCEPTED, batch.log
         if index < log.length:
             if index >= log.final:
                 self._cut(log, index, batch)
             else:
                 log.exposed = True
-            return Offer.FORK, log.name
+            return OfferOutcome.FORK, log.name
         self._extend(log, batch)
-        return Offer.ACCEPTED, batch.log
+        return OfferOutcome.ACCEPTED, batch.log
 
-    def restore(self, packed: Iterable[bytes]) -> list[Fault]:
+    def restore(self, packed: Iterable[bytes]) -> list[BatchFault]:
         """Add previously held batches in any order, and return the faults of the invalid ones.
 
         Batches that are read log by log wait for those of other logs, in greater numbers than ``offer``
@@ -123,7 +123,7 @@ class RecordLogs:
             before, orphans = len(remaining), []
             for item in remaining:
                 try:
-                    if self.offer(item)[0] is Offer.ORPHAN:
+                    if self.offer(item)[0] is OfferOutcome.ORPHAN:
                         orphans.append(item)
                 except InvalidBatch as error:
                     faults.append(error.fault)
@@ -132,14 +132,14 @@ class RecordLogs:
         self._refresh()
         return faults
 
-    def _last_waiting(self, author: PeerId, count: int = OPENINGS_WAITING_MAX) -> Log | None:
+    def _last_waiting(self, author: PeerId, count: int = OPENINGS_WAITING_MAX) -> ProbeLog | None:
         """Return the author's latest log without a counted batch, or None if it has fewer than ``count`` such logs."""
         waiting = [log for log in self._opened.get(author, ()) if not log.counting]
         if len(waiting) < count or self._restoring:
             return None
         return max(waiting, key=lambda log: log.incarnation)
 
-    def _open(self, batch: Batch) -> bool:
+    def _open(self, batch: ProbeBatch) -> bool:
         """Start a log with ``batch``, and return whether that evicted another log."""
         if (last := self._last_waiting(batch.author)) is not None:
             self._drop(last)
@@ -151,10 +151,10 @@ class RecordLogs:
             self._stale = True
         elif not self._stale:
             self._counting.wait(log, len(opened) - 1)
-            self._counting.go_on()
+            self._counting.advance()
         return last is not None
 
-    def _drop(self, log: Log) -> None:
+    def _drop(self, log: ProbeLog) -> None:
         """Remove a log that has no counted batch."""
         for batch in log.chain:
             del self._batches[batch.name]
@@ -162,19 +162,19 @@ class RecordLogs:
         del self._logs[log.name]
         self._stale = True
 
-    def _add_log(self, name: bytes, author: PeerId, incarnation: int) -> Log:
-        log = self._logs[name] = Log(name, author, incarnation)
+    def _add_log(self, name: bytes, author: PeerId, incarnation: int) -> ProbeLog:
+        log = self._logs[name] = ProbeLog(name, author, incarnation)
         self._opened.setdefault(author, []).append(log)
         return log
 
-    def _extend(self, log: Log, batch: Batch) -> None:
+    def _extend(self, log: ProbeLog, batch: ProbeBatch) -> None:
         log.chain.append(batch)
         self._batches[batch.name] = batch
         if not self._stale and log.counting == log.length - 1:
             self._counting.wait(log)
-            self._counting.go_on()
+            self._counting.advance()
 
-    def _cut(self, log: Log, index: int, rival: Batch) -> None:
+    def _cut(self, log: ProbeLog, index: int, rival: ProbeBatch) -> None:
         """End ``log`` before ``index``, where ``rival`` conflicts with the held batch."""
         log.rivals = log.batch(index).packed, rival.packed
         self._counting.count(log, min(log.counting, index))
@@ -186,24 +186,24 @@ class RecordLogs:
     # --- which batches count --------------------------------------------------------------------------------------
 
     @property
-    def records(self) -> int:
+    def probes(self) -> int:
         """Number of probes that count, which is the clock of this node's next batch."""
         self._refresh()
-        return self._counting.records
+        return self._counting.probes
 
     def _refresh(self) -> None:
         if self._stale:
             self._count_again()
 
     def _count_again(self) -> None:
-        self._counting.again()
+        self._counting.recount()
         for author in self._opened:
             while (last := self._last_waiting(author, OPENINGS_WAITING_MAX + 1)) is not None:
                 self._drop(last)
         self._counting.forget_dropped()
         self._stale = False
 
-    def take_changes(self) -> tuple[list[Batch], list[Batch]]:
+    def take_changes(self) -> tuple[list[ProbeBatch], list[ProbeBatch]]:
         """Return the batches that began to count since the last call, and those that stopped counting."""
         self._refresh()
         return self._counting.take_changes()
@@ -216,7 +216,7 @@ class RecordLogs:
         logs = sorted(self._logs.values(), key=lambda log: (log.author, log.incarnation))
         return Settlement(logs=[log.settled for log in logs if log.counting])
 
-    def above(self, settlement: Settlement) -> list[Batch] | None:
+    def above(self, settlement: Settlement) -> list[ProbeBatch] | None:
         """Return the counted batches beyond ``settlement``, or None if it covers any that do not count here."""
         self._refresh()
         held = self.named(settlement)
@@ -260,10 +260,10 @@ class RecordLogs:
             log = self._add_log(name, PeerId(entry.author), entry.incarnation)
             log.counting = log.final = entry.number
             self._begin_after(log, entry)
-            self._counting.records += entry.end
+            self._counting.probes += entry.end
         self.restore(held)
 
-    def forget(self, settlement: Settlement) -> bool:
+    def prune(self, settlement: Settlement) -> bool:
         """Prune the batches that ``settlement`` covers. Return False and change nothing unless all are final."""
         entries = self.named(settlement)
         if not all(
@@ -275,7 +275,7 @@ class RecordLogs:
                 self._begin_after(self._logs[name], entry)
         return True
 
-    def _begin_after(self, log: Log, entry: SettledLog) -> None:
+    def _begin_after(self, log: ProbeLog, entry: SettledLog) -> None:
         for batch in log.begin_after(entry):
             del self._batches[batch.name]
         assert log.base is not None
@@ -289,12 +289,12 @@ class RecordLogs:
 
     # --- queries --------------------------------------------------------------------------------------------------
 
-    def heads(self) -> list[Head]:
+    def heads(self) -> list[LogHead]:
         """Return the version vector, sorted by log name. Nodes with equal vectors hold and count the same batches."""
         self._refresh()
         return [log.head for _, log in sorted(self._logs.items())]
 
-    def lacks(self, head: Head) -> bool:
+    def lacks(self, head: LogHead) -> bool:
         """Return whether a peer with this ``head`` holds something that this node does not."""
         held = self._logs.get(head.log)
         if held is None:
@@ -308,7 +308,7 @@ class RecordLogs:
             return False
         return head.number > 0 and head.name not in self._batches
 
-    def head(self, log: bytes) -> Head | None:
+    def head(self, log: bytes) -> LogHead | None:
         held = self._logs.get(log)
         return None if held is None else held.head
 
@@ -317,7 +317,7 @@ class RecordLogs:
         held = self._logs[log]
         return held.author, held.rivals or ()
 
-    def last(self, log: bytes) -> Batch | None:
+    def last(self, log: bytes) -> ProbeBatch | None:
         held = self._logs.get(log)
         return held.batch(held.length - 1) if held is not None and held.length else None
 
@@ -338,7 +338,7 @@ class RecordLogs:
 
     def stranded(self, log: bytes) -> bool:
         """Return whether ``log`` waits for probes that a fork removed, and a new log would not have to wait."""
-        held, probes = self._logs.get(log), self.records
+        held, probes = self._logs.get(log), self.probes
         if held is None or held.counting == held.length:
             return False
         new_log_cost = len(self._opened[held.author]) * self._rules.opening_cost
@@ -350,13 +350,13 @@ class RecordLogs:
         self._refresh()
         return sum(log.end(log.length) - log.end(log.counting) for log in self._logs.values())
 
-    def counting(self) -> Iterator[Batch]:
+    def counting(self) -> Iterator[ProbeBatch]:
         """Yield every held batch that counts."""
         self._refresh()
         for log in self._logs.values():
             yield from log.between(log.start, log.counting)
 
-    def batches(self) -> Iterator[Batch]:
+    def batches(self) -> Iterator[ProbeBatch]:
         """Yield every held batch, in order within each log."""
         for log in self._logs.values():
             yield from log.chain

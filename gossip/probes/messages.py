@@ -4,22 +4,26 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import msgspec
 from msgspec import Meta
 
-from gossamer.gossip.messages import Count, Hash, Message, PeerText, Signature
+from gossamer.gossip.messages import Count, GossipMessage, Hash, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
 
 LOG_PROTOCOL = ProtocolName("/gossamer/log/1")
 LOG_SYNC_PROTOCOL = ProtocolName("/gossamer/log-sync/1")
 
-RECORDS_PER_BATCH_MAX = 4096
-Records = Annotated[bytes, Meta(min_length=1, max_length=RECORDS_PER_BATCH_MAX)]
+PROBES_PER_BATCH_MAX = 4096
+Probes = Annotated[bytes, Meta(min_length=1, max_length=PROBES_PER_BATCH_MAX)]
 """One byte per probe (``training.one_byte.byte_code``), in sequence order."""
 
-PACKED_BATCH_BYTES_MAX = RECORDS_PER_BATCH_MAX + 512
+PACKED_BATCH_BYTES_MAX = PROBES_PER_BATCH_MAX + 512
 
 
-class FirstBatch(Message, frozen=True):
+# --- one-byte mode: probe logs ---------------------------------------------------------------------------
+
+
+class FirstBatch(GossipMessage, frozen=True):
     """The first batch of a log, which is identified by author and incarnation. Probes are numbered from 0.
 
     Signed for the purpose ``gossamer/batch/1``, over the canonical bytes of a FirstBatchClaim. The BLAKE3
@@ -31,36 +35,36 @@ class FirstBatch(Message, frozen=True):
     """Random. An author that has no durable head opens a new log instead of forking its old one."""
     clock: Count
     """Number of probes that the author had applied when it made these."""
-    records: Records
+    probes: Probes = msgspec.field(name="records")
     signature: Signature
 
 
-class NextBatch(Message, frozen=True):
+class NextBatch(GossipMessage, frozen=True):
     """The batch after ``previous``, by the same author. Signed over a NextBatchClaim."""
 
     previous: Hash
     clock: Count
-    records: Records
+    probes: Probes = msgspec.field(name="records")
     signature: Signature
 
 
-class FirstBatchClaim(Message, frozen=True):
+class FirstBatchClaim(GossipMessage, frozen=True):
     """The signed and hashed payload of a FirstBatch."""
 
     run: Hash
     author: PeerText
     incarnation: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     clock: Count
-    records: Records
+    probes: Probes = msgspec.field(name="records")
 
 
-class NextBatchClaim(Message, frozen=True):
+class NextBatchClaim(GossipMessage, frozen=True):
     """The signed and hashed payload of a NextBatch."""
 
     run: Hash
     previous: Hash
     clock: Count
-    records: Records
+    probes: Probes = msgspec.field(name="records")
 
 
 PackedBatch = Annotated[bytes, Meta(min_length=1, max_length=PACKED_BATCH_BYTES_MAX)]
@@ -76,31 +80,31 @@ LogNames = Annotated[bytes, Meta(min_length=LOG_NAME_BYTES, max_length=64 * LOG_
 """One or more log names, concatenated."""
 
 
-class Push(Message, frozen=True):
+class Push(GossipMessage, frozen=True):
     """Batches that were new to the sender, in order within each log. Sent on a long-lived stream."""
 
     batches: Annotated[list[PackedBatch], Meta(min_length=1, max_length=BATCHES_PER_MESSAGE_MAX)]
 
 
-class Prune(Message, frozen=True, tag="Quiet"):
+class Prune(GossipMessage, frozen=True, tag="Quiet"):
     """A request to stop pushing these logs, because the sender receives them sooner from another peer."""
 
     logs: LogNames
 
 
-class Graft(Message, frozen=True, tag="Loud"):
+class Graft(GossipMessage, frozen=True, tag="Loud"):
     """A request to resume pushing these logs."""
 
     logs: LogNames
 
 
-class Compare(Message, frozen=True):
+class Compare(GossipMessage, frozen=True):
     """The sender holds more than it has pushed. The receiver should sync unless it knows this vector digest."""
 
     digest: Hash
 
 
-class WantHeads(Message, frozen=True):
+class WantHeads(GossipMessage, frozen=True):
     """A request for the version vector. ``digest`` is that of the requester's own vector."""
 
     digest: Hash
@@ -109,7 +113,7 @@ class WantHeads(Message, frozen=True):
 HEAD_ROW_BYTES = LOG_NAME_BYTES + 8 + 32 + 1
 
 
-class Heads(Message, frozen=True):
+class Heads(GossipMessage, frozen=True):
     """A version vector, or empty if its BLAKE3 digest equals the one in the request.
 
     There is one row per log, in ascending order. A row holds the log's name, its batch count (8 bytes, big-endian), the
@@ -119,20 +123,20 @@ class Heads(Message, frozen=True):
     rows: Annotated[bytes, Meta(max_length=LOGS_MAX * HEAD_ROW_BYTES)]
 
 
-class WantBatches(Message, frozen=True):
+class WantBatches(GossipMessage, frozen=True):
     """A request for the batches of a log after the newest one in ``names``, or for all if none of those is held."""
 
     log: LogName
     names: Annotated[list[Hash], Meta(max_length=64)]
 
 
-class Batches(Message, frozen=True):
+class Batches(GossipMessage, frozen=True):
     """The requested batches in order, as many as fit. For a forked log, the last two are the proof."""
 
     batches: Annotated[list[PackedBatch], Meta(max_length=BATCHES_PER_MESSAGE_MAX)]
 
 
-class SettledLog(Message, frozen=True):
+class SettledLog(GossipMessage, frozen=True):
     """The part of one log that a snapshot covers: ``number`` batches with ``end`` probes in total.
 
     ``clock`` and ``name`` are those of the last batch, and are needed to validate the next one.
@@ -146,7 +150,7 @@ class SettledLog(Message, frozen=True):
     name: Hash
 
 
-class Settlement(Message, frozen=True):
+class Settlement(GossipMessage, frozen=True):
     """The probes that a snapshot covers: one entry per included log, sorted by author and incarnation."""
 
     logs: Annotated[list[SettledLog], Meta(max_length=LOGS_MAX)]

@@ -18,10 +18,10 @@ from collections.abc import Callable, Collection, Iterator
 
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import MalformedMessage
-from gossamer.gossip.membership.messages import Certificate, RecordSnapshot, SnapshotVote
-from gossamer.gossip.membership.register_table import NoticeTable
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot, SnapshotVote
+from gossamer.gossip.membership.register_table import RegisterTable
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.transport import PeerId
 
 OUTVOTED_S = 60.0
@@ -46,71 +46,71 @@ class SnapshotVotes:
         self,
         *,
         local: PeerId,
-        notices: NoticeTable,
-        ledger: PeerLedger,
+        registers: RegisterTable,
+        ledger: PeerReputation,
         alive: Callable[[], Collection[PeerId]],
-        learned: Callable[[], Collection[PeerId]],
+        probe_holders: Callable[[], Collection[PeerId]],
         votes_needed: int,
     ) -> None:
         self._local = local
-        self._notices = notices
+        self._registers = registers
         self._reputation = ledger
         self._alive = alive
-        self._probe_holders = learned
+        self._probe_holders = probe_holders
         self._needed = votes_needed
-        self._refused: set[RecordSnapshot] = set()
+        self._refused: set[ProbeSnapshot] = set()
         """Snapshots that are malformed or could not be reproduced here."""
-        self._candidates: dict[RecordSnapshot, dict[PeerId, bytes]] = {}
+        self._candidates: dict[ProbeSnapshot, dict[PeerId, bytes]] = {}
         """Certified snapshots that this node does not rely on yet, with their votes."""
-        self._relied_on: dict[ShardRef, RecordSnapshot] = {}
+        self._relied_on: dict[BlobRef, ProbeSnapshot] = {}
         """The snapshot of each certificate that was read."""
-        self._outvoted: dict[RecordSnapshot, float] = {}
+        self._outvoted: dict[ProbeSnapshot, float] = {}
         """Snapshots that two thirds of the members rely on and this node does not, with the time that began."""
-        self._read: dict[ShardRef, float] = {}
+        self._read: dict[BlobRef, float] = {}
         """When each certificate may be read again."""
-        self.ours: RecordSnapshot | None = None
+        self.ours: ProbeSnapshot | None = None
         """The snapshot that this node relies on."""
 
     # --- votes ----------------------------------------------------------------------------------------------------
 
-    def told(self) -> list[tuple[SnapshotVote, PeerId]]:
+    def latest_votes(self) -> list[tuple[SnapshotVote, PeerId]]:
         """Return the latest vote of every peer that is not banned, including this node."""
         votes = []
-        for peer in self._notices.authors():
-            vote = self._notices.body_of(peer, "snapshot", SnapshotVote)
-            if vote is not None and not self._reputation.banned(peer):
+        for peer in self._registers.authors():
+            vote = self._registers.body_of(peer, "snapshot", SnapshotVote)
+            if vote is not None and not self._reputation.is_banned(peer):
                 votes.append((vote, peer))
         return votes
 
     @property
     def offered(self) -> bool:
         """True if a member advertises a certified snapshot, or enough members vote for one."""
-        certified = any(vote.certificate is not None for vote, _ in self.told())
+        certified = any(vote.certificate is not None for vote, _ in self.latest_votes())
         return certified or any(len(voters) >= self._needed for voters in self._voters().values())
 
-    def _voters(self) -> dict[RecordSnapshot, list[PeerId]]:
-        voters: dict[RecordSnapshot, list[PeerId]] = {}
-        for vote, peer in self.told():
+    def _voters(self) -> dict[ProbeSnapshot, list[PeerId]]:
+        voters: dict[ProbeSnapshot, list[PeerId]] = {}
+        for vote, peer in self.latest_votes():
             voters.setdefault(vote.snapshot, []).append(peer)
         return voters
 
-    def to_consider(self) -> Iterator[tuple[RecordSnapshot, PeerId]]:
+    def to_consider(self) -> Iterator[tuple[ProbeSnapshot, PeerId]]:
         """Lazily yield the snapshots that other members voted for and this node has not refused, with their voters."""
         members = set(self._probe_holders()) - {self._local}
-        for vote, peer in self.told():
+        for vote, peer in self.latest_votes():
             if peer in members and vote.snapshot not in self._refused:
                 yield vote.snapshot, peer
 
-    def proposed(self) -> set[RecordSnapshot]:
+    def proposed(self) -> set[ProbeSnapshot]:
         """Return every snapshot that has a vote and was not refused."""
-        return {vote.snapshot for vote, _ in self.told()} - self._refused
+        return {vote.snapshot for vote, _ in self.latest_votes()} - self._refused
 
-    def holders(self, snapshot: RecordSnapshot) -> list[PeerId]:
+    def holders(self, snapshot: ProbeSnapshot) -> list[PeerId]:
         """Return the live peers that may hold ``snapshot``: its voters, and those that rely on any snapshot."""
         alive = self._alive()
         return [
             peer
-            for vote, peer in self.told()
+            for vote, peer in self.latest_votes()
             if peer in alive and (vote.snapshot == snapshot or vote.certificate is not None)
         ]
 
@@ -119,11 +119,11 @@ class SnapshotVotes:
     def count(self) -> None:
         relying = self._relying()
         for snapshot, voters in self._voters().items():
-            packed = ((peer, self._notices.packed(peer, "snapshot")) for peer in voters)
-            votes = {peer: notice for peer, notice in packed if notice is not None}
+            packed = ((peer, self._registers.packed(peer, "snapshot")) for peer in voters)
+            votes = {peer: register for peer, register in packed if register is not None}
             self._add(snapshot, votes, relying.get(snapshot, set()))
 
-    def _add(self, snapshot: RecordSnapshot, votes: dict[PeerId, bytes], relying: set[PeerId]) -> bool:
+    def _add(self, snapshot: ProbeSnapshot, votes: dict[PeerId, bytes], relying: set[PeerId]) -> bool:
         """Combine ``votes`` with the known ones, and return whether they certify ``snapshot``."""
         votes = {**self._candidates.get(snapshot, {}), **votes}
         if not self._enough(votes, relying):
@@ -135,16 +135,16 @@ class SnapshotVotes:
 
     def _enough(self, voters: Collection[PeerId], relying: set[PeerId]) -> bool:
         """Return whether ``voters``, with the members ``relying`` on the snapshot, are enough to certify it."""
-        voters = {peer for peer in voters if not self._reputation.banned(peer)}
+        voters = {peer for peer in voters if not self._reputation.is_banned(peer)}
         members = set(self._probe_holders())
         is_alone = members <= {self._local}
         supporters = members & (voters | relying)
         return len(voters) >= self._needed and (is_alone or 3 * len(supporters) >= len(members))
 
-    def _relying(self) -> dict[RecordSnapshot, set[PeerId]]:
+    def _relying(self) -> dict[ProbeSnapshot, set[PeerId]]:
         """Return, for each snapshot, the members that report relying on it."""
-        relying: dict[RecordSnapshot, set[PeerId]] = {}
-        for vote, peer in self.told():
+        relying: dict[ProbeSnapshot, set[PeerId]] = {}
+        for vote, peer in self.latest_votes():
             if vote.certificate in self._relied_on:
                 relying.setdefault(self._relied_on[vote.certificate], set()).add(peer)
         return relying
@@ -161,20 +161,20 @@ class SnapshotVotes:
 
     # --- other members' certificates ------------------------------------------------------------------------------
 
-    def unread(self, now_s: float) -> Iterator[tuple[ShardRef, PeerId]]:
+    def unread(self, now_s: float) -> Iterator[tuple[BlobRef, PeerId]]:
         """Yield each certificate that should be fetched, and the peer that advertises it.
 
         Certificates preserve the votes of members that have since voted for a later snapshot or left.
         """
         alive = self._alive()
-        for vote, peer in self.told():
+        for vote, peer in self.latest_votes():
             ref = vote.certificate
             if ref is None or ref.size > CERTIFICATE_BYTES_MAX or now_s < self._read.get(ref, 0.0):
                 continue
             if peer in alive:
                 yield ref, peer
 
-    def read(self, ref: ShardRef, peer: PeerId, data: bytes, now_s: float) -> None:
+    def read(self, ref: BlobRef, peer: PeerId, data: bytes, now_s: float) -> None:
         """Count the votes in ``data``, the certificate ``ref``. If it is invalid, ``peer`` is reported."""
         if len(self._read) >= REMEMBERED_MAX:
             self._read.clear()
@@ -183,25 +183,25 @@ class SnapshotVotes:
         try:
             certificate = decode(data, Certificate, bytes_max=CERTIFICATE_BYTES_MAX)
         except MalformedMessage as error:
-            self._reputation.note(peer, "malformed", error.what)
+            self._reputation.penalize(peer, "malformed", error.what)
             return
         certified = self._certified_by(certificate)
         if certified is None:
-            self._reputation.note(peer, "false-snapshot", "an invalid certificate")
+            self._reputation.penalize(peer, "false-snapshot", "an invalid certificate")
             return
         self._relied_on[ref] = certified[0]
-        if not self.is_news(certified[0], now_s):
+        if not self.is_better(certified[0], now_s):
             self._read[ref] = now_s + READ_AGAIN_S
         elif not self._add(*certified, self._relying().get(certified[0], set())):
             self._read[ref] = now_s + READ_AGAIN_S
-            self._reputation.note(peer, "unvouched", "a snapshot with too few votes from known members")
+            self._reputation.penalize(peer, "unvouched", "a snapshot with too few votes from known members")
 
-    def _certified_by(self, certificate: Certificate) -> tuple[RecordSnapshot, dict[PeerId, bytes]] | None:
+    def _certified_by(self, certificate: Certificate) -> tuple[ProbeSnapshot, dict[PeerId, bytes]] | None:
         """Return the snapshot and its votes if enough distinct members validly voted for it, and otherwise None."""
         votes: dict[PeerId, bytes] = {}
         snapshots = set()
         for packed in certificate.votes:
-            vote = self._notices.verified(packed, SnapshotVote)
+            vote = self._registers.verified(packed, SnapshotVote)
             if vote is None:
                 return None
             votes[vote[0]] = packed
@@ -212,7 +212,7 @@ class SnapshotVotes:
 
     # --- choosing a snapshot --------------------------------------------------------------------------------------
 
-    def is_news(self, snapshot: RecordSnapshot, now_s: float) -> bool:
+    def is_better(self, snapshot: ProbeSnapshot, now_s: float) -> bool:
         """Return whether this node should switch to ``snapshot`` once it is certified."""
         if snapshot in self._refused:
             return False
@@ -220,22 +220,22 @@ class SnapshotVotes:
             return True
         return now_s - self._outvoted.get(snapshot, math.inf) > OUTVOTED_S
 
-    def best(self, now_s: float) -> tuple[RecordSnapshot, dict[PeerId, bytes]] | None:
+    def best(self, now_s: float) -> tuple[ProbeSnapshot, dict[PeerId, bytes]] | None:
         """Return the certified snapshot to switch to and its votes, if any. Obsolete candidates are dropped."""
         self._candidates = {
-            snapshot: votes for snapshot, votes in self._candidates.items() if self.is_news(snapshot, now_s)
+            snapshot: votes for snapshot, votes in self._candidates.items() if self.is_better(snapshot, now_s)
         }
         if not self._candidates:
             return None
         return max(self._candidates.items(), key=lambda item: _order(item[0]))
 
-    def refuse(self, snapshot: RecordSnapshot) -> None:
+    def refuse(self, snapshot: ProbeSnapshot) -> None:
         """Exclude a snapshot that is malformed or cannot be reproduced here."""
         if len(self._refused) >= REMEMBERED_MAX:
             self._refused.clear()
         self._refused.add(snapshot)
 
 
-def _order(snapshot: RecordSnapshot) -> tuple[int, bytes]:
+def _order(snapshot: ProbeSnapshot) -> tuple[int, bytes]:
     """Return the sort key of a snapshot. All members prefer the greater of two certified snapshots."""
-    return snapshot.records, encode(snapshot)
+    return snapshot.probes, encode(snapshot)

@@ -5,24 +5,24 @@ Each checker is a small class that states one property and implements ``base.Che
 
 from __future__ import annotations
 
-from gossamer.netsim.checkers.base import Checker, Machine, Report, World
+from gossamer.netsim.checkers.base import Checker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.bounds import Bounded, Leaks, task_census
 from gossamer.netsim.checkers.contributions import ContributionLog
 from gossamer.netsim.checkers.departures import Departures
-from gossamer.netsim.checkers.disks import CheckpointsHold
+from gossamer.netsim.checkers.disks import CheckpointDurability
 from gossamer.netsim.checkers.equal_bits import EqualBits
 from gossamer.netsim.checkers.exact_average import ExactAverage
 from gossamer.netsim.checkers.order import Agreement, Monotonic
 from gossamer.netsim.checkers.rebase import Rebase
 from gossamer.netsim.checkers.reputation import HonestNotBanned
-from gossamer.netsim.checkers.swarm import AgreementAtTheEnd, Membership, Progress
+from gossamer.netsim.checkers.swarm import FinalAgreement, MembershipConvergence, MergeProgress
 from gossamer.netsim.checkers.updates import ExactUpdates
 from gossamer.netsim.checkers.weights import Finite, Hashes
 
-__all__ = ["Checker", "Machine", "Report", "World", "build", "task_census"]
+__all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "task_census"]
 
 
-def build(world: World, report: Report) -> list[Checker]:
+def build(world: WorldView, report: ReportFailure) -> list[Checker]:
     """Create all checkers for one world."""
     contributions = ContributionLog()
     return [
@@ -38,8 +38,8 @@ def build(world: World, report: Report) -> list[Checker]:
         Bounded(world, report),
         Leaks(world, report),
         HonestNotBanned(world, report),
-        CheckpointsHold(world, report),
-        Membership(world, report),
-        Progress(world, report),
-        AgreementAtTheEnd(world, report),
+        CheckpointDurability(world, report),
+        MembershipConvergence(world, report),
+        MergeProgress(world, report),
+        FinalAgreement(world, report),
     ]

@@ -34,7 +34,7 @@ Done: TypeAlias = Callable[[R], None]
 """Called with a call's return value. Not called if the call raised or was cancelled."""
 
 
-class Machine(Protocol):
+class MachineView(Protocol):
     """A checker's view of a machine."""
 
     @property
@@ -58,11 +58,11 @@ class Machine(Protocol):
         """Whether the machine runs unmodified code."""
 
 
-class World(Protocol):
+class WorldView(Protocol):
     """A checker's view of the world."""
 
     @property
-    def machines(self) -> Sequence[Machine]:
+    def machines(self) -> Sequence[MachineView]:
         """All machines, indexed by number. The list may grow."""
 
     @property
@@ -74,7 +74,7 @@ class World(Protocol):
         """The spec of the run."""
 
     @property
-    def calm_since_s(self) -> float | None:
+    def fault_free_since_s(self) -> float | None:
         """When the last fault ended, or None while a fault is active."""
 
     @property
@@ -82,7 +82,7 @@ class World(Protocol):
         """The machines that must converge in the liveness phase. Empty before that phase."""
 
 
-class Report(Protocol):
+class ReportFailure(Protocol):
     """The callback through which checkers report failures."""
 
     def __call__(self, checker: str, what: str, machine: int | None) -> None:
@@ -94,10 +94,10 @@ class Checker(Protocol):
 
     name: ClassVar[str]
 
-    def started(self, machine: Machine) -> None:
+    def started(self, machine: MachineView) -> None:
         """Called after ``machine.node`` is built and before it runs."""
 
-    def stopped(self, machine: Machine, how: str) -> None:
+    def stopped(self, machine: MachineView, how: str) -> None:
         """Called when a process ends (killed, power-cut, left or failed), while ``machine.node`` is still set."""
 
     def sample(self, now_s: float) -> None:
@@ -163,14 +163,14 @@ class Hook(Generic[P, R]):
         replace_method(method, functools.wraps(method)(wrapper))
 
 
-class Watcher:
+class BaseChecker:
     """Base class of all checkers. It forwards only the events of honest machines in gossip mode."""
 
     name: ClassVar[str]
     every_s: ClassVar[float] = 0.0
     """The minimum interval between periodic checks, so that expensive ones can skip samples."""
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         self.world = world
         self._report = report
         self._next_check_s = 0.0
@@ -179,31 +179,31 @@ class Watcher:
 
     # --- Checker interface ------------------------------------------------------------------------------------
 
-    def started(self, machine: Machine) -> None:
+    def started(self, machine: MachineView) -> None:
         if machine.honest and isinstance(machine.node, GossipNode):
             self.attach(machine, machine.node)
 
-    def stopped(self, machine: Machine, how: str) -> None:
+    def stopped(self, machine: MachineView, how: str) -> None:
         if machine.honest and isinstance(machine.node, GossipNode):
             self.ended(machine, machine.node, how)
 
     def sample(self, now_s: float) -> None:
         if now_s >= self._next_check_s:
             self._next_check_s = now_s + self.every_s
-            self.look(now_s)
+            self.check(now_s)
 
     def finished(self, now_s: float) -> None:
-        self.look(now_s)
+        self.check(now_s)
 
     # --- hooks for subclasses ---------------------------------------------------------------------------------
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         """Check the current state of the swarm. Called periodically and at the end."""
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         """Install observers on a new honest node."""
 
-    def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
         """Handle the end of an honest process."""
 
     # --- helpers for subclasses -------------------------------------------------------------------------------
@@ -214,11 +214,11 @@ class Watcher:
             self._failures.add((what, machine))
             self._report(self.name, what[:WHAT_CHARS_MAX], machine)
 
-    def honest(self) -> list[Machine]:
+    def honest(self) -> list[MachineView]:
         """Return the honest machines, whether on or off."""
         return [machine for machine in self.world.machines if machine.honest]
 
-    def running(self) -> Iterator[tuple[Machine, GossipNode]]:
+    def running(self) -> Iterator[tuple[MachineView, GossipNode]]:
         """Yield each honest machine that is running, with its node."""
         for machine in self.honest():
             if isinstance(machine.node, GossipNode):
@@ -245,9 +245,9 @@ class Watcher:
         self.fail(f"the checker failed at {method}: {error!r} ({where})")
 
 
-def is_calm(world: World, now_s: float, for_s: float) -> bool:
+def is_fault_free(world: WorldView, now_s: float, for_s: float) -> bool:
     """Return whether no fault has been active for the last ``for_s`` seconds."""
-    return world.calm_since_s is not None and now_s - world.calm_since_s >= for_s
+    return world.fault_free_since_s is not None and now_s - world.fault_free_since_s >= for_s
 
 
 def tasks_under(task: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
@@ -259,6 +259,6 @@ def tasks_under(task: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
     return tasks
 
 
-def short(name: bytes) -> str:
+def short_hash(name: bytes) -> str:
     """Abbreviate a hash for messages."""
     return name.hex()[:12]

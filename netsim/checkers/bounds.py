@@ -11,11 +11,11 @@ from dataclasses import dataclass
 import trio
 
 from gossamer.gossip.blobs.manifests import FOLDER
-from gossamer.gossip.membership.messages import NOTICE_BODIES
+from gossamer.gossip.membership.messages import REGISTER_BODIES
 from gossamer.gossip.reputation import PEERS_MAX
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, tasks_under
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, tasks_under
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.node.weights.retention import ACCEPTED_KEPT, MERGES_KEPT_MAX
+from gossamer.node.weights.retention import ACCEPTED_RETAINED, MERGES_RETAINED_MAX
 
 TASKS_BASE, TASKS_PER_PEER, TASKS_PER_MEMBER = 60, 20, 2
 """The task budget of a process: a fixed part, a part per connected peer, and a part per member for merges."""
@@ -29,17 +29,17 @@ EXIT_GRACE_S = 5.0
 """All tasks of a stopped process must exit within this time."""
 
 
-class Bounded(Watcher):
+class Bounded(BaseChecker):
     """S6: every resource of a process stays bounded, whatever peers send and however long the run lasts."""
 
     name = "bounded"
     every_s = 10.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._roots: dict[int, trio.lowlevel.Task] = {}
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         self._roots.pop(machine.number, None)
 
         def on_start() -> None:
@@ -47,27 +47,27 @@ class Bounded(Watcher):
 
         self.hook(node.run).before(on_start)
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         for machine, node in self.running():
             for what, count, bound in self._measures(machine, node):
                 if count > bound:
                     self.fail(f"{what}: more than {bound}", machine.number)
 
-    def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
         self._check_store(machine, node)
 
     def finished(self, now_s: float) -> None:
-        self.look(now_s)
+        self.check(now_s)
         for machine, node in self.running():
             self._check_store(machine, node)
 
-    def _check_store(self, machine: Machine, node: GossipNode) -> None:
+    def _check_store(self, machine: MachineView, node: GossipNode) -> None:
         stored = sum(map(len, machine.disk.files_in(FOLDER).values()))
         quota_bytes = node.store.statistics().quota_bytes
         if stored > quota_bytes:
             self.fail(f"bytes in {FOLDER}/: more than {quota_bytes}", machine.number)
 
-    def _measures(self, machine: Machine, node: GossipNode) -> Iterator[tuple[str, int, int]]:
+    def _measures(self, machine: MachineView, node: GossipNode) -> Iterator[tuple[str, int, int]]:
         """Yield (resource, current amount, bound)."""
         limits, transport = node.limits, node.runtime.transport
         stored, merges = node.store.statistics(), node.merger.statistics()
@@ -78,24 +78,24 @@ class Bounded(Watcher):
             members = len(node.members)
             tasks_max = TASKS_BASE + TASKS_PER_PEER * peers + TASKS_PER_MEMBER * members
             yield "tasks", len(tasks_under(root)), tasks_max
-        yield "registers", node.notices.statistics().notices, limits.members_max * len(NOTICE_BODIES)
+        yield "registers", node.registers.statistics().registers, limits.members_max * len(REGISTER_BODIES)
         yield "members", len(node.members), limits.members_max
         yield "address book", len(node.book), limits.address_book_max
-        yield "reputation accounts", len(node.ledger), PEERS_MAX
-        yield "peers reconciled with", node.anti_entropy.rounds_under_way, limits.peers_max
-        yield "holders credited", len(node.fetcher.bytes_pulled), limits.address_book_max
+        yield "reputation accounts", len(node.reputation), PEERS_MAX
+        yield "peers reconciled with", node.anti_entropy.syncs_in_progress, limits.peers_max
+        yield "holders credited", len(node.fetcher.bytes_fetched), limits.address_book_max
         yield "bytes stored", stored.bytes_held, stored.quota_bytes
-        yield "contributions remembered", len(node.merge_host.pledges), CONTRIBUTIONS_MAX
-        yield "contributions offered", merges.links_offered, CONTRIBUTIONS_MAX
+        yield "contributions remembered", len(node.merge_host.pending), CONTRIBUTIONS_MAX
+        yield "contributions offered", merges.rounds_offered, CONTRIBUTIONS_MAX
         yield "records", merges.records, limits.merge_records_kept_max + EXTRA_RECORDS
-        yield "head hints", merges.heads_hinted, limits.members_max
+        yield "head hints", merges.pending_hints, limits.members_max
         pins = Counter(pin.partition("/")[0] for pin in node.store.owners())
         yield "rounds with inputs pinned", pins["merge-inputs"], CONTRIBUTIONS_MAX
-        yield "global weights pinned", pins["anchor"], MERGES_KEPT_MAX + 1
-        yield "accepted records pinned", pins["accepted"], ACCEPTED_KEPT + 1
-        snapshots = node.snapshots.kept_max * node.trainer.layout.fragments
+        yield "global weights pinned", pins["anchor"], MERGES_RETAINED_MAX + 1
+        yield "accepted records pinned", pins["accepted"], ACCEPTED_RETAINED + 1
+        snapshots = node.snapshots.retained_max * node.trainer.layout.fragments
         yield "snapshots pinned", pins["snapshot"], snapshots + 1
-        yield "snapshots kept", node.snapshots.kept, snapshots + 1
+        yield "snapshots kept", node.snapshots.retained, snapshots + 1
 
 
 @dataclass(slots=True, eq=False)
@@ -107,18 +107,18 @@ class _Incarnation:
     ended_s: float = math.inf
 
 
-class Leaks(Watcher):
+class Leaks(BaseChecker):
     """No task of a process outlives it, however the process ended."""
 
     name = "leaks"
     every_s = 5.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._incarnations: dict[int, _Incarnation] = {}
         self._ended: list[_Incarnation] = []
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         incarnation = self._incarnations[machine.number] = _Incarnation(machine.number)
 
         def on_exit(_: object) -> None:
@@ -130,13 +130,13 @@ class Leaks(Watcher):
 
         self.hook(node.run).before(on_start, raised=on_exit)
 
-    def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
         """Schedule a check for later, because cancelled tasks need time to unwind."""
         incarnation = self._incarnations.pop(machine.number)
         incarnation.ended_s = trio.current_time()
         self._ended.append(incarnation)
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         due = [incarnation for incarnation in self._ended if now_s - incarnation.ended_s >= EXIT_GRACE_S]
         self._ended = [
             incarnation for incarnation in self._ended if now_s - incarnation.ended_s < EXIT_GRACE_S
@@ -147,7 +147,7 @@ class Leaks(Watcher):
 
 
 @contextlib.contextmanager
-def task_census(report: Report) -> Iterator[None]:
+def task_census(report: ReportFailure) -> Iterator[None]:
     """Report a ``leaks`` failure if more tasks are alive after the block than before it."""
     before = trio.lowlevel.current_statistics().tasks_living
     yield

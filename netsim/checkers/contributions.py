@@ -12,20 +12,20 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from gossamer.gossip.blobs.manifests import ref_of
-from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.merge.messages import Contribution
-from gossamer.gossip.merge.record import Link, genesis_hash
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.merge.record import MergeRound, genesis_hash
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.training.outer.partitions import Pieces
-from gossamer.training.outer.state import merge_pieces, updates_of
+from gossamer.training.outer.partitions import Partitions
+from gossamer.training.outer.state import merge_partitions, outer_optimizer_of
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 Values = npt.NDArray[np.float32]
 
-LINKS_KEPT = 4
+ROUNDS_TRACKED = 4
 """The number of recent rounds remembered per member. A record is committed long before its round is dropped."""
-RECORDS_KEPT = 256
+RECORDS_TRACKED = 256
 """The number of records whose global weights are remembered. No node goes back further."""
 REF_CACHE_SIZE = 256
 """The number of cached blob references. Several machines fetch and read each blob."""
@@ -48,7 +48,7 @@ class ContributionLog:
     def add(self, parent: bytes, observed: ObservedContribution) -> None:
         rounds = self._by_peer.setdefault(observed.contribution.peer, OrderedDict())
         rounds.setdefault(parent, []).append(observed)
-        while len(rounds) > LINKS_KEPT:
+        while len(rounds) > ROUNDS_TRACKED:
             rounds.popitem(last=False)
 
     def find(self, parent: bytes, contribution: Contribution) -> ObservedContribution | None:
@@ -60,14 +60,14 @@ class ContributionLog:
         return None
 
 
-def by_weights(spec: RunSpec, parent: bytes) -> bool:
+def sends_full_weights(spec: RunSpec, parent: bytes) -> bool:
     """Return whether members send full weights, and not pseudo-gradients, in the round after ``parent``."""
-    if updates_of(spec.outer) is None:
+    if outer_optimizer_of(spec.outer) is None:
         return True
     return spec.init != "shared" and parent == genesis_hash(run_id(spec))
 
 
-def newcomers_among(spec: RunSpec, contributors: Sequence[str], round_: Link | None) -> list[bool]:
+def newcomers_among(spec: RunSpec, contributors: Sequence[str], round_: MergeRound | None) -> list[bool]:
     """Return, for each contributor, whether it is a newcomer and gets a reduced weight."""
     members = {entry.peer for entry in round_.roster} if round_ and spec.merge.newcomers == "light" else set()
     new = [bool(members) and peer not in members for peer in contributors]
@@ -90,20 +90,23 @@ def average(inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool
     return (total / sum(capped)).astype(np.float32)
 
 
-def pieces_of(node: GossipNode) -> Pieces:
+def partitions_of(node: GossipNode) -> Partitions:
     """Return the partitions into which merges split the model."""
-    return merge_pieces(node.trainer.layout, node.spec.outer)
+    return merge_partitions(node.trainer.layout, node.spec.outer)
 
 
-def cut(pieces: Pieces, values: Values) -> list[Values]:
+def split_partitions(partitions: Partitions, values: Values) -> list[Values]:
     """Split a flat vector into partitions."""
-    return [values[pieces.bounds[piece] : pieces.bounds[piece + 1]] for piece in range(len(pieces))]
+    return [
+        values[partitions.bounds[partition] : partitions.bounds[partition + 1]]
+        for partition in range(len(partitions))
+    ]
 
 
 @functools.lru_cache(maxsize=REF_CACHE_SIZE)
-def name_of(data: bytes) -> ShardRef:
+def blob_ref_of(data: bytes) -> BlobRef:
     """Return the reference of the blob that contains ``data``."""
     chunks = [
         blake3(data[start : start + CHUNK_BYTES]).digest() for start in range(0, len(data), CHUNK_BYTES)
     ]
-    return ref_of(Outline(size=len(data), chunks=chunks))
+    return ref_of(Manifest(size=len(data), chunks=chunks))

@@ -9,14 +9,14 @@ from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.chain import RECORDS
 from gossamer.gossip.merge.departures import DEPARTURES
 from gossamer.gossip.merge.member import ABSENT_PERIODS_CONFIRMED, PROMISE
-from gossamer.gossip.merge.record import ROSTER_MEMORY, Link
-from gossamer.gossip.messages import Message
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
+from gossamer.gossip.merge.record import ROSTER_ROUNDS, MergeRound
+from gossamer.gossip.messages import GossipMessage
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.order import damaged_under
 from gossamer.node.weights.gossip_node import GossipNode
 
 
-class Departures(Watcher):
+class Departures(BaseChecker):
     """A departure is true and durable when it is announced, and persists across restarts until the member rejoins.
 
     Two records in one round always require a timeout: a voter gave up on a silent member, or a returning
@@ -27,11 +27,11 @@ class Departures(Watcher):
 
     name = "departures"
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._departed: set[int] = set()
         """Machines that have announced a departure and have not rejoined."""
-        self._accepted_on: dict[int, Link] = {}
+        self._accepted_on: dict[int, MergeRound] = {}
         """For each machine, the last round in which it accepted a record."""
         self._unconfirmed_until: dict[int, int] = {}
         """For machines that rejoined by timeout, the last height at which others may rely on their departure."""
@@ -40,15 +40,15 @@ class Departures(Watcher):
         self._committed: dict[bytes, bytes] = {}
         """The first record that was seen committed in each round."""
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         merger, started_s = node.merger, trio.current_time()
 
-        def voted(_: None, round_: Link, state: AcceptorState) -> None:
+        def voted(_: None, round_: MergeRound, state: AcceptorState) -> None:
             self._check_vote(machine, round_, state)
             if self._has_timed_out(machine, node, round_, started_s):
                 self._excused.add(round_.parent)
 
-        self.hook(node.notices.publish).before(
+        self.hook(node.registers.publish).before(
             lambda kind, body, now_s: self._check_heartbeat(machine, node, body)
         )
         self.hook(merger.member.write).after(voted)
@@ -56,11 +56,11 @@ class Departures(Watcher):
         self.hook(merger.departures.end_departure).before(lambda: self._note_return(machine, node))
         self.hook(merger.chain.follow).after(lambda _, digest: self._check_committed(node, digest))
 
-    def _check_durable(self, machine: Machine) -> None:
+    def _check_durable(self, machine: MachineView) -> None:
         if machine.disk.is_unsynced(DEPARTURES):
             self.fail("announced its departure before it was on disk", machine.number)
 
-    def _check_heartbeat(self, machine: Machine, node: GossipNode, body: Message) -> None:
+    def _check_heartbeat(self, machine: MachineView, node: GossipNode, body: GossipMessage) -> None:
         if not isinstance(body, Heartbeat) or not body.records:
             return
         self._departed.add(machine.number)
@@ -70,15 +70,19 @@ class Departures(Watcher):
                 f"departed at merge {body.records} with a vote on merge {round_.height}", machine.number
             )
 
-    def _check_vote(self, machine: Machine, round_: Link, state: AcceptorState) -> None:
+    def _check_vote(self, machine: MachineView, round_: MergeRound, state: AcceptorState) -> None:
         if machine.number in self._departed:
-            self.fail(f"voted in round {short(round_.parent)} after announcing its departure", machine.number)
+            self.fail(
+                f"voted in round {short_hash(round_.parent)} after announcing its departure", machine.number
+            )
         if state.accepted is not None:
             self._accepted_on[machine.number] = round_
         else:
             self._accepted_on.pop(machine.number, None)
 
-    def _has_timed_out(self, machine: Machine, node: GossipNode, round_: Link, started_s: float) -> bool:
+    def _has_timed_out(
+        self, machine: MachineView, node: GossipNode, round_: MergeRound, started_s: float
+    ) -> bool:
         """Return whether the vote of ``node`` in this round may be based on a timeout."""
         now_s = trio.current_time()
         awaited = round_.voters(node.merger.departures.departed(round_)) - {node.local}
@@ -90,10 +94,10 @@ class Departures(Watcher):
             or damaged_under(machine, PROMISE)
         )
 
-    def _note_return(self, machine: Machine, node: GossipNode) -> None:
+    def _note_return(self, machine: MachineView, node: GossipNode) -> None:
         self._departed.discard(machine.number)
         if trio.current_time() >= node.merger.rejoiner.deadline_s:
-            self._unconfirmed_until[machine.number] = node.merger.chain.link.height + ROSTER_MEMORY
+            self._unconfirmed_until[machine.number] = node.merger.chain.current_round.height + ROSTER_ROUNDS
 
     def _check_committed(self, node: GossipNode, name: bytes) -> None:
         committed = node.merger.chain.get(name)
@@ -101,12 +105,13 @@ class Departures(Watcher):
         record = committed.record
         if self._committed.get(record.parent) == name:
             return
-        round_ = node.merger.chain.link_after(record.parent)
+        round_ = node.merger.chain.round_after(record.parent)
         names_its_electorate = round_ is None or not round_.voters(record.absent)
         if names_its_electorate or not any(self.is_honest(vote.peer) for vote in committed.acknowledgements):
             self._excused.add(record.parent)
         first = self._committed.setdefault(record.parent, name)
         if first != name and record.parent not in self._excused:
             self.fail(
-                f"records {short(first)} and {short(name)} share round {short(record.parent)} without a timeout"
+                f"records {short_hash(first)} and {short_hash(name)}"
+                f" share round {short_hash(record.parent)} without a timeout"
             )

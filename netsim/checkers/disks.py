@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import trio
 from blake3 import blake3
 
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, is_calm
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, is_fault_free
 from gossamer.node.checkpoints import FOLDER, NAME, Checkpoint
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.weights.checkpointer import SHARE_MAX
@@ -46,7 +46,7 @@ class _Incarnation:
     """The time and the step at which the process was asked to stop."""
 
 
-class CheckpointsHold(Watcher):
+class CheckpointDurability(BaseChecker):
     """S5: a checkpoint reported as durable survives any stop, and the next incarnation resumes from it or a
     later one.
 
@@ -58,13 +58,13 @@ class CheckpointsHold(Watcher):
     name = "checkpoints"
     every_s = 5.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._durable: dict[int, list[Generation]] = {}
         """Each machine's durable checkpoints, newest last."""
         self._incarnations: dict[int, _Incarnation] = {}
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         durable = self._durable.setdefault(machine.number, [])
         incarnation = self._incarnations[machine.number] = _Incarnation()
 
@@ -108,12 +108,12 @@ class CheckpointsHold(Watcher):
         self.hook(node.checkpointer.take).before(take)
         self.hook(node.stop).after(stop)
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         """Check that no node would lose too much progress if it were killed now."""
         for machine, node in self.running():
             incarnation = self._incarnations[machine.number]
             # A checkpoint that started during a fault may finish long after the fault.
-            excused = incarnation.refused or not is_calm(
+            excused = incarnation.refused or not is_fault_free(
                 self.world, now_s, now_s - min([now_s, *incarnation.begun_s])
             )
             if node.trainer.step <= incarnation.saved_step or excused:
@@ -126,7 +126,7 @@ class CheckpointsHold(Watcher):
                     machine.number,
                 )
 
-    def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
         self._check_disk(machine)
         incarnation = self._incarnations.pop(machine.number)
         if how == "left" and incarnation.stop_request is not None and not incarnation.refused:
@@ -142,7 +142,7 @@ class CheckpointsHold(Watcher):
         for machine in self.honest():
             self._check_disk(machine)
 
-    def _check_disk(self, machine: Machine) -> Generation | None:
+    def _check_disk(self, machine: MachineView) -> Generation | None:
         """Check that no durable checkpoint was lost, and return the newest loadable one."""
         loadable = self._loadable(machine)
         newest = loadable[0] if loadable else None
@@ -157,7 +157,7 @@ class CheckpointsHold(Watcher):
                 break
         return newest
 
-    def _loadable(self, machine: Machine) -> list[Generation]:
+    def _loadable(self, machine: MachineView) -> list[Generation]:
         """Return the intact checkpoints on the disk, newest first."""
         loadable = []
         for path, data in sorted(machine.disk.files_in(FOLDER).items(), reverse=True):
@@ -166,5 +166,5 @@ class CheckpointsHold(Watcher):
                 loadable.append(Generation(int(name[2]), name[3]))
         return loadable
 
-    def _damaged(self, machine: Machine, generation: Generation) -> bool:
+    def _damaged(self, machine: MachineView, generation: Generation) -> bool:
         return any(path.startswith(FOLDER) and generation.digest in path for path in machine.disk.damaged)

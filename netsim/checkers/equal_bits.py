@@ -7,35 +7,35 @@ from collections import OrderedDict
 import torch
 from blake3 import blake3
 
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.contributions import RECORDS_KEPT
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
+from gossamer.netsim.checkers.contributions import RECORDS_TRACKED
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
 
 
-class EqualBits(Watcher):
+class EqualBits(BaseChecker):
     """S2: the global weights of a record are bit-identical wherever and whenever they are adopted, held or reported."""
 
     name = "equal-bits"
     every_s = 5.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._hashes: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
         """Record hash -> (hash of the global weights, first machine to hold them)."""
         self._held: dict[int, Adoption] = {}
         self._reported: dict[int, object] = {}
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         self._held.pop(machine.number, None)
 
         def adopted(_: None, adoption: Adoption) -> None:
             self._held[machine.number] = adoption
-            self._compare(machine, adoption.record_hash, hash_of(adoption.anchor), "adopted")
+            self._compare(machine, adoption.record_hash, hash_of(adoption.global_weights), "adopted")
 
         self.hook(node.merge_host.adopted).after(adopted)
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         for machine, node in self.running():
             report = node.merges.last
             if report is not None and self._reported.get(machine.number) is not report:
@@ -44,28 +44,29 @@ class EqualBits(Watcher):
                     machine, bytes.fromhex(report.record), bytes.fromhex(report.weights_hash), "reports"
                 )
 
-    def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
         """Check that the global weights were not modified after they were adopted."""
         self._check_held(machine, node)
 
     def finished(self, now_s: float) -> None:
-        self.look(now_s)
+        self.check(now_s)
         for machine, node in self.running():
             self._check_held(machine, node)
 
-    def _check_held(self, machine: Machine, node: GossipNode) -> None:
+    def _check_held(self, machine: MachineView, node: GossipNode) -> None:
         adoption = self._held.get(machine.number)
         if adoption is not None and node.merge_host.state is adoption.state:
-            self._compare(machine, adoption.record_hash, hash_of(adoption.anchor), "holds")
+            self._compare(machine, adoption.record_hash, hash_of(adoption.global_weights), "holds")
 
-    def _compare(self, machine: Machine, record: bytes, weights: bytes, what: str) -> None:
+    def _compare(self, machine: MachineView, record: bytes, weights: bytes, what: str) -> None:
         first, by = self._hashes.setdefault(record, (weights, machine.number))
         if first != weights:
             self.fail(
-                f"{what} {short(weights)} for record {short(record)}, but machine {by} has {short(first)}",
+                f"{what} {short_hash(weights)} for record {short_hash(record)},"
+                f" but machine {by} has {short_hash(first)}",
                 machine.number,
             )
-        while len(self._hashes) > RECORDS_KEPT:
+        while len(self._hashes) > RECORDS_TRACKED:
             self._hashes.popitem(last=False)
 
 

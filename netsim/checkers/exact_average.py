@@ -13,30 +13,30 @@ import numpy as np
 
 from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
-from gossamer.gossip.merge.record import Link, owners
-from gossamer.gossip.messages import ShardRef
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
+from gossamer.gossip.merge.record import MergeRound, owners
+from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import (
-    LINKS_KEPT,
-    RECORDS_KEPT,
+    RECORDS_TRACKED,
+    ROUNDS_TRACKED,
     ContributionLog,
     ObservedContribution,
     Values,
     average,
-    by_weights,
-    cut,
-    name_of,
+    blob_ref_of,
     newcomers_among,
-    pieces_of,
+    partitions_of,
+    sends_full_weights,
+    split_partitions,
 )
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
-from gossamer.training.outer.partitions import Pieces
-from gossamer.training.outer.state import WholeState, updates_of
+from gossamer.training.outer.partitions import Partitions
+from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
 from gossamer.training.spec.schedules import Schedule
 
 
-class ExactAverage(Watcher):
+class ExactAverage(BaseChecker):
     """Committed global weights are the fp64 average of exactly the contributed weights, capped and in member order.
 
     Each contribution in a record is the one that its author made in that round, and contributors are sorted
@@ -46,12 +46,12 @@ class ExactAverage(Watcher):
 
     name = "exact-average"
 
-    def __init__(self, world: World, report: Report, contributions: ContributionLog) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure, contributions: ContributionLog) -> None:
         super().__init__(world, report)
         self._contributions = contributions
         self._seen: OrderedDict[bytes, None] = OrderedDict()
         """Records that have been checked."""
-        self._updates = updates_of(world.spec.outer)
+        self._updates = outer_optimizer_of(world.spec.outer)
         self._states: OrderedDict[bytes, list[tuple[Values, Values] | None]] = OrderedDict()
         """For each record, the global weights and momentum of each partition, or None if they are unknown."""
         self._initial: Values | None = None
@@ -59,9 +59,9 @@ class ExactAverage(Watcher):
         """The number of merge points passed, for each record in ``_states``."""
         self._points_all = len(Schedule.of(world.spec).merge_points)
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
-        host, pieces = node.merge_host, pieces_of(node)
-        self._check_initial_weights(machine, pieces, host.genesis, host.state)
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
+        host, partitions = node.merge_host, partitions_of(node)
+        self._check_initial_weights(machine, partitions, host.genesis, host.state)
         snapshots: list[Values] = []
         self.hook(host.snapshot).after(lambda read: snapshots.append(read().numpy().copy()))
 
@@ -69,7 +69,7 @@ class ExactAverage(Watcher):
             def done(contribution: Contribution | None) -> None:
                 if contribution is not None:
                     self._check_contribution(
-                        machine, pieces, parent, ObservedContribution(contribution, snapshots[-1])
+                        machine, partitions, parent, ObservedContribution(contribution, snapshots[-1])
                     )
 
             return done
@@ -79,42 +79,48 @@ class ExactAverage(Watcher):
 
         def followed(_: None, digest: bytes) -> None:
             if (committed := chain.get(digest)) is not None:
-                before = chain.link_after(committed.record.parent)
-                self._check_record(machine, pieces, digest, committed.record, before)
+                before = chain.round_after(committed.record.parent)
+                self._check_record(machine, partitions, digest, committed.record, before)
 
         self.hook(chain.follow).after(followed)
-        self.hook(host.adopted).after(lambda _, adoption: self._check_adoption(machine, pieces, adoption))
+        self.hook(host.adopted).after(lambda _, adoption: self._check_adoption(machine, partitions, adoption))
 
     def _check_initial_weights(
-        self, machine: Machine, pieces: Pieces, genesis: bytes, initial: WholeState | None
+        self, machine: MachineView, partitions: Partitions, genesis: bytes, initial: ModelOuterState | None
     ) -> None:
         """Check that all nodes start from the same weights, if the first pseudo-gradients are relative to them."""
         if initial is None:
             return
-        weights = initial.anchor.numpy().copy()
+        weights = initial.global_weights.numpy().copy()
         if self._initial is None:
             self._initial = weights
-            initial_state = [(part, np.zeros_like(part)) for part in cut(pieces, weights)]
+            initial_state = [(part, np.zeros_like(part)) for part in split_partitions(partitions, weights)]
             self._states[genesis], self._points[genesis] = list(initial_state), 0
         elif not np.array_equal(self._initial, weights):
             self.fail("starts from different weights than the other members", machine.number)
 
     def _check_contribution(
-        self, machine: Machine, pieces: Pieces, parent: bytes, observed: ObservedContribution
+        self, machine: MachineView, partitions: Partitions, parent: bytes, observed: ObservedContribution
     ) -> None:
-        parts = cut(pieces, observed.values)
+        parts = split_partitions(partitions, observed.values)
         if observed.contribution.peer != machine.identity.peer or (
-            by_weights(self.world.spec, parent)
+            sends_full_weights(self.world.spec, parent)
             and observed.contribution.inputs
-            != [name_of(parts[piece].tobytes()) for piece in observed.contribution.moved]
+            != [blob_ref_of(parts[partition].tobytes()) for partition in observed.contribution.moved]
         ):
             self.fail(
-                f"the contribution to round {short(parent)} does not match the node's weights", machine.number
+                f"the contribution to round {short_hash(parent)} does not match the node's weights",
+                machine.number,
             )
         self._contributions.add(parent, observed)
 
     def _check_record(
-        self, machine: Machine, pieces: Pieces, name: bytes, record: MergeRecord, before: Link | None
+        self,
+        machine: MachineView,
+        partitions: Partitions,
+        name: bytes,
+        record: MergeRecord,
+        before: MergeRound | None,
     ) -> None:
         """Check a record that ``machine`` has just added to its chain under the hash ``name``.
 
@@ -123,57 +129,60 @@ class ExactAverage(Watcher):
         if name in self._seen:
             return
         self._seen[name] = None
-        while len(self._seen) > RECORDS_KEPT:
+        while len(self._seen) > RECORDS_TRACKED:
             self._seen.popitem(last=False)
         names = [contribution.peer for contribution in record.contributors]
         if names != sorted(set(names)):
-            self.fail(f"record {short(name)} has unsorted or duplicate contributors", machine.number)
+            self.fail(f"record {short_hash(name)} has unsorted or duplicate contributors", machine.number)
         for contribution in record.contributors:
             observed = self._contributions.find(record.parent, contribution)
             if self.is_honest(contribution.peer) and observed is None:
                 self.fail(
-                    f"record {short(name)} has a contribution that {contribution.peer} never made",
+                    f"record {short_hash(name)} has a contribution that {contribution.peer} never made",
                     machine.number,
                 )
         if self._updates is not None and record.updates:
-            return self._check_updates(machine, pieces, record, name)
-        summed_by = owners(record.parent, names, len(pieces), self.world.spec.merge.replicas)
+            return self._check_updates(machine, partitions, record, name)
+        summed_by = owners(record.parent, names, len(partitions), self.world.spec.merge.replicas)
         new = newcomers_among(self.world.spec, names, before)
-        for piece, result in enumerate(record.results):
+        for partition, result in enumerate(record.results):
             # Honest members cannot refute a sum that only Byzantine members computed.
-            if any(map(self.is_honest, summed_by[piece])):
-                self._check_result(machine, pieces, record, piece, result, name, new)
+            if any(map(self.is_honest, summed_by[partition])):
+                self._check_result(machine, partitions, record, partition, result, name, new)
         if self._updates is not None:
             results = [
                 np.frombuffer(data, np.float32) for ref in record.results if (data := self._bytes_of(ref))
             ]
-            if len(results) == len(pieces):
+            if len(results) == len(partitions):
                 self._remember_state(name, record, [(values, np.zeros_like(values)) for values in results])
 
     def _check_result(
         self,
-        machine: Machine,
-        pieces: Pieces,
+        machine: MachineView,
+        partitions: Partitions,
         record: MergeRecord,
-        piece: int,
-        result: ShardRef,
+        partition: int,
+        result: BlobRef,
         name: bytes,
         new: Sequence[bool],
     ) -> None:
         inputs = [
-            self._input(pieces, record.parent, contribution, piece) for contribution in record.contributors
+            self._input(partitions, record.parent, contribution, partition)
+            for contribution in record.contributors
         ]
         known = [values for values in inputs if values is not None]
         if len(known) < len(inputs):
             return
         expected = average(known, [contribution.weight for contribution in record.contributors], new)
-        if result != name_of(expected.tobytes()):
+        if result != blob_ref_of(expected.tobytes()):
             self.fail(
-                f"partition {piece} of record {short(name)} is not the average of its inputs",
+                f"partition {partition} of record {short_hash(name)} is not the average of its inputs",
                 machine.number,
             )
 
-    def _check_updates(self, machine: Machine, pieces: Pieces, record: MergeRecord, name: bytes) -> None:
+    def _check_updates(
+        self, machine: MachineView, partitions: Partitions, record: MergeRecord, name: bytes
+    ) -> None:
         """Check that each result equals the parent's state after the outer optimizer applies the update."""
         assert self._updates is not None
         ramp, warmup = 1.0, self._updates.warmup
@@ -181,19 +190,19 @@ class ExactAverage(Watcher):
             if record.parent not in self._points:
                 return
             ramp = min(1.0, self._points[record.parent] / self._points_all / warmup)
-        rate, memory = 1.0 + (self._updates.rate - 1.0) * ramp, self._updates.memory * ramp
-        after = list(self._states.get(record.parent) or [None] * len(pieces))
-        for piece, update in zip(record.moved, record.updates, strict=True):
-            result, state, data = record.results[piece], after[piece], self._bytes_of(update)
+        rate, memory = 1.0 + (self._updates.rate - 1.0) * ramp, self._updates.momentum_factor * ramp
+        after = list(self._states.get(record.parent) or [None] * len(partitions))
+        for partition, update in zip(record.moved, record.updates, strict=True):
+            result, state, data = record.results[partition], after[partition], self._bytes_of(update)
             if state is None or data is None:
                 stored = self._bytes_of(result)
-                after[piece] = None if stored is None else split_state(stored)
+                after[partition] = None if stored is None else split_state(stored)
                 continue
-            delta = self._updates.codec.decode(data, pieces.size(piece)).numpy()
-            after[piece] = expected = stepped(*state, delta, rate=rate, memory=memory)
-            if result != name_of(np.concatenate(expected).tobytes()):
+            delta = self._updates.codec.decode(data, partitions.size(partition)).numpy()
+            after[partition] = expected = nesterov_step(*state, delta, rate=rate, beta=memory)
+            if result != blob_ref_of(np.concatenate(expected).tobytes()):
                 self.fail(
-                    f"partition {piece} of record {short(name)} does not follow from its update",
+                    f"partition {partition} of record {short_hash(name)} does not follow from its update",
                     machine.number,
                 )
         self._remember_state(name, record, after)
@@ -202,12 +211,12 @@ class ExactAverage(Watcher):
         self, name: bytes, record: MergeRecord, state: list[tuple[Values, Values] | None]
     ) -> None:
         self._states[name], self._points[name] = state, record.point
-        while len(self._states) > LINKS_KEPT:
+        while len(self._states) > ROUNDS_TRACKED:
             forgotten, _ = self._states.popitem(last=False)
             del self._points[forgotten]
 
-    def _check_adoption(self, machine: Machine, pieces: Pieces, adoption: Adoption) -> None:
-        parts = cut(pieces, adoption.anchor.numpy())
+    def _check_adoption(self, machine: MachineView, partitions: Partitions, adoption: Adoption) -> None:
+        parts = split_partitions(partitions, adoption.global_weights.numpy())
         if adoption.record.updates:
             known = self._states.get(adoption.record_hash, [None] * len(parts))
             wrong = any(
@@ -215,26 +224,26 @@ class ExactAverage(Watcher):
                 for state, part in zip(known, parts, strict=True)
             )
         else:
-            wrong = [name_of(part.tobytes()) for part in parts] != adoption.record.results
+            wrong = [blob_ref_of(part.tobytes()) for part in parts] != adoption.record.results
         if wrong:
             self.fail(
-                f"the weights adopted for record {short(adoption.record_hash)} differ from its results",
+                f"the weights adopted for record {short_hash(adoption.record_hash)} differ from its results",
                 machine.number,
             )
 
     def _input(
-        self, pieces: Pieces, parent: bytes, contribution: SignedContribution, piece: int
+        self, partitions: Partitions, parent: bytes, contribution: SignedContribution, partition: int
     ) -> Values | None:
         """Return a contributor's input to a partition, or None if it was not observed and no honest node holds it."""
         if (observed := self._contributions.find(parent, contribution)) is not None:
-            return cut(pieces, observed.values)[piece]
-        ref = contribution.inputs[contribution.moved.index(piece)]
+            return split_partitions(partitions, observed.values)[partition]
+        ref = contribution.inputs[contribution.moved.index(partition)]
         data = self._bytes_of(ref)
         return None if data is None else np.frombuffer(data, np.float32)
 
-    def _bytes_of(self, ref: ShardRef) -> Data | None:
+    def _bytes_of(self, ref: BlobRef) -> Data | None:
         """Return a blob's contents if any running honest node has it in memory."""
-        copies = (node.store.at_hand(ref) for _, node in self.running())
+        copies = (node.store.peek(ref) for _, node in self.running())
         return next((data for data in copies if data is not None), None)
 
 
@@ -244,14 +253,14 @@ def split_state(state: Data) -> tuple[Values, Values]:
     return values[: len(values) // 2], values[len(values) // 2 :]
 
 
-def stepped(
-    anchor: Values, momentum: Values, delta: Values, *, rate: float, memory: float
+def nesterov_step(
+    global_weights: Values, momentum: Values, delta: Values, *, rate: float, beta: float
 ) -> tuple[Values, Values]:
     """Return the global weights and momentum after an fp32 Nesterov step on the average pseudo-gradient ``delta``.
 
     ``delta`` is first converted to mean weights and back, to get the same rounding as averaging the weights.
     """
-    mean = anchor - delta
-    moved = anchor - mean
-    momentum = momentum * np.float32(memory) + moved
-    return mean + (moved * np.float32(1.0 - rate) - momentum * np.float32(rate * memory)), momentum
+    mean = global_weights - delta
+    moved = global_weights - mean
+    momentum = momentum * np.float32(beta) + moved
+    return mean + (moved * np.float32(1.0 - rate) - momentum * np.float32(rate * beta)), momentum

@@ -6,14 +6,14 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 
 from gossamer.gossip.blobs.manifests import FOLDER
-from gossamer.gossip.membership.messages import Heartbeat, Notice
+from gossamer.gossip.membership.messages import Heartbeat, SignedRegister
 from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.chain import RECORDS, MergeChain
 from gossamer.gossip.merge.member import PROMISE
 from gossamer.gossip.merge.messages import Ballot, MergeRecord
-from gossamer.gossip.merge.record import Link, electorate
-from gossamer.gossip.messages import Message, ShardRef
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
+from gossamer.gossip.merge.record import MergeRound, electorate
+from gossamer.gossip.messages import BlobRef, GossipMessage
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.node.persistent_state import PATH as NODE_STATE
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.recovery import WRITTEN_EVERY
@@ -23,7 +23,7 @@ ROUNDS_TRACKED = 32
 """The number of rounds for which acceptor states and committed records are remembered."""
 
 
-class Monotonic(Watcher):
+class Monotonic(BaseChecker):
     """Incarnations, register versions, steps, passed merge points and the head's participant count never decrease.
 
     The incarnation also keeps increasing across every kind of stop and across disk damage, where the clock
@@ -33,62 +33,62 @@ class Monotonic(Watcher):
     name = "monotonic"
     every_s = 2.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._incarnations: dict[int, int] = {}
         self._participants: dict[int, int] = {}
         self._counters: dict[int, tuple[int, int, int]] = {}
         self._published: dict[int, tuple[int, ...]] = {}
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         number = machine.number
         self._counters.pop(number, None)
         self._published.pop(number, None)
-        incarnation = node.notices.incarnation
+        incarnation = node.registers.incarnation
         if incarnation <= self._incarnations.get(number, -1):
             self.fail(f"incarnation {incarnation} after {self._incarnations[number]}", number)
         if machine.disk.is_unsynced(NODE_STATE):
             self.fail(f"incarnation {incarnation} started before it was on disk", number)
         self._incarnations[number] = incarnation
 
-        table = node.notices
+        table = node.registers
 
-        held: defaultdict[str, dict[PeerId, Notice]] = defaultdict(dict)
+        held: defaultdict[str, dict[PeerId, SignedRegister]] = defaultdict(dict)
 
-        def on_change(author: PeerId, kind: str, body: Message | None) -> None:
-            notices, notice = held[kind], table.get(author, kind)
-            if notice is None:
-                del notices[author]
+        def on_change(author: PeerId, kind: str, body: GossipMessage | None) -> None:
+            registers, register = held[kind], table.get(author, kind)
+            if register is None:
+                del registers[author]
                 return
-            if version_of(notice) < version_of(notices.get(author, notice)):
+            if version_of(register) < version_of(registers.get(author, register)):
                 self.fail(f"replaced a register of {author} with an older one", number)
-            notices[author] = notice
+            registers[author] = register
 
-        def publish(kind: str, body: Message, now_s: float) -> None:
+        def publish(kind: str, body: GossipMessage, now_s: float) -> None:
             if isinstance(body, Heartbeat):
-                self._check_heartbeat(number, body, resting=bool(node.ledger.resting))
+                self._check_heartbeat(number, body, resting=bool(node.reputation.pause_reason))
 
         table.on_change(on_change)
         self.hook(table.publish).before(publish)
         self.hook(node.merger.load).after(lambda _: self._check_chain(machine, node))
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         for machine, node in self.running():
             self._check_counters(machine, node)
 
-    def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
         self._check_counters(machine, node)
 
-    def _check_counters(self, machine: Machine, node: GossipNode) -> None:
+    def _check_counters(self, machine: MachineView, node: GossipNode) -> None:
         number = machine.number
-        now = node.trainer.step, node.rounds.points_passed, node.merger.head_participants
+        now = node.trainer.step, node.schedule.points_passed, node.merger.head_participants
         before = self._counters.get(number, now)
         for what, value, earlier in zip(("step", "merge points", "participants"), now, before, strict=True):
             if value < earlier:
                 self.fail(f"{what} fell from {earlier} to {value}", number)
         self._counters[number] = now
         self._participants[number] = max(self._participants.get(number, 0), now[2])
-        self._incarnations[number] = max(self._incarnations[number], node.notices.incarnation)
+        self._incarnations[number] = max(self._incarnations[number], node.registers.incarnation)
 
     def _check_heartbeat(self, number: int, beat: Heartbeat, *, resting: bool) -> None:
         # A node that is only paused may withdraw its goodbye.
@@ -98,13 +98,13 @@ class Monotonic(Watcher):
             self.fail(f"published {now} (step, tokens, participants, leaving) after {before}", number)
         self._published[number] = now
 
-    def _check_chain(self, machine: Machine, node: GossipNode) -> None:
+    def _check_chain(self, machine: MachineView, node: GossipNode) -> None:
         held, before = node.merger.head_participants, self._participants.get(machine.number, 0)
         if held < before and not damaged_under(machine, RECORDS):
             self.fail(f"restarted with {held} participants in its chain, down from {before}", machine.number)
 
 
-class Agreement(Watcher):
+class Agreement(BaseChecker):
     """At most one record is committed per round, and no fault makes an acceptor break a promise.
 
     Two records in one round are allowed in two cases. The quorums of their electorates may be disjoint, at
@@ -118,14 +118,14 @@ class Agreement(Watcher):
 
     name = "agreement"
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._committed: OrderedDict[bytes, dict[bytes, tuple[Ballot, frozenset[str]]]] = OrderedDict()
         """Parent hash -> record hash -> (the record's ballot, its electorate)."""
         self._acceptor_states: OrderedDict[tuple[int, bytes], AcceptorState] = OrderedDict()
         """(machine, parent hash) -> the latest promise and acceptance."""
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         chain = node.merger.chain
 
         self.hook(chain.follow).after(lambda _, digest: self._check_committed(chain, digest))
@@ -138,7 +138,7 @@ class Agreement(Watcher):
         if committed is None or name in self._committed.get(committed.record.parent, {}):
             return
         record = committed.record
-        round_ = Link.genesis(record.run) if record.height == 1 else chain.link_after(record.parent)
+        round_ = MergeRound.genesis(record.run) if record.height == 1 else chain.round_after(record.parent)
         if round_ is None:
             return  # A newcomer takes this record on trust. It was checked when earlier members committed it.
         members: frozenset[str] = electorate(record, round_)
@@ -148,7 +148,8 @@ class Agreement(Watcher):
             must_meet = majority_of(members) + majority_of(theirs) > len(members | theirs)
             if must_meet and len(earlier & later) >= majority_of(earlier):
                 self.fail(
-                    f"records {short(other)} and {short(name)} are both committed in round {short(record.parent)},"
+                    f"records {short_hash(other)} and {short_hash(name)} are both committed"
+                    f" in round {short_hash(record.parent)},"
                     f" by {len(theirs)} and {len(members)} members of {len(members | theirs)}"
                 )
         known[name] = record.ballot, members
@@ -157,14 +158,14 @@ class Agreement(Watcher):
 
     def _check_vote(
         self,
-        machine: Machine,
+        machine: MachineView,
         parent: bytes,
         state: AcceptorState,
         chain: MergeChain | None = None,
     ) -> None:
         """Check a new acceptor state. ``chain`` holds the records that precede the accepted one."""
         before = self._acceptor_states.pop((machine.number, parent), AcceptorState(parent=parent))
-        where = f"in round {short(parent)}"
+        where = f"in round {short_hash(parent)}"
         if ballot_key(state.promised) < ballot_key(before.promised):
             self.fail(
                 f"answered ballot {format_ballot(state.promised)} {where} after {format_ballot(before.promised)}",
@@ -185,14 +186,14 @@ class Agreement(Watcher):
         while len(self._acceptor_states) > ROUNDS_TRACKED * len(self.world.machines):
             self._acceptor_states.popitem(last=False)
 
-    def _check_results(self, machine: Machine, record: MergeRecord, chain: MergeChain | None) -> None:
+    def _check_results(self, machine: MachineView, record: MergeRecord, chain: MergeChain | None) -> None:
         """Check that an accepted record's results are durable, or can be recomputed from durable results and
         updates.
 
         The acceptor may be the only member that can supply them once the record is decided.
         """
         missing = not_durable(machine, record.results)
-        updates: list[ShardRef] = []
+        updates: list[BlobRef] = []
         step: MergeRecord | None = record
         while (
             missing
@@ -208,7 +209,7 @@ class Agreement(Watcher):
             self.fail(f"accepted a record before {missing[0]} was on disk", machine.number)
 
 
-def not_durable(machine: Machine, refs: Sequence[ShardRef]) -> list[str]:
+def not_durable(machine: MachineView, refs: Sequence[BlobRef]) -> list[str]:
     """Return the paths of blobs that a power cut could lose, ignoring those damaged by a disk fault."""
     disk = machine.disk
     held = disk.files_in(FOLDER)
@@ -231,11 +232,11 @@ def format_ballot(ballot: Ballot | None) -> str:
     return "none" if ballot is None else f"{ballot.attempt} of {ballot.proposer[-8:]}"
 
 
-def version_of(notice: Notice) -> tuple[int, int]:
+def version_of(register: SignedRegister) -> tuple[int, int]:
     """Return the sort key of one author's registers of one kind."""
-    return notice.incarnation, notice.sequence
+    return register.incarnation, register.sequence
 
 
-def damaged_under(machine: Machine, folder: str) -> bool:
+def damaged_under(machine: MachineView, folder: str) -> bool:
     """Return whether a disk fault has damaged a file whose path starts with ``folder``."""
     return any(path.startswith(folder) for path in machine.disk.damaged)

@@ -7,17 +7,17 @@ from collections.abc import Callable, Sequence
 import torch
 
 from gossamer.gossip.merge.messages import Contribution, MergeRecord
-from gossamer.gossip.messages import ShardRef
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, short
-from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, pieces_of
+from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
+from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
 from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.node.weights.merge_values import Base, Pledge
-from gossamer.training.outer.partitions import Pieces
-from gossamer.training.outer.rebasing import worked_out
-from gossamer.training.outer.state import WholeState, updates_of
+from gossamer.node.weights.merge_values import OriginReader, PendingContribution
+from gossamer.training.outer.partitions import Partitions
+from gossamer.training.outer.rebasing import materialize
+from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
 
 
-class Rebase(Watcher):
+class Rebase(BaseChecker):
     """No step is lost or counted twice: ``live <- global weights + (live - own contribution)``.
 
     The contribution must be the one that the node sent. With a lossy codec, it is what peers decode from
@@ -27,14 +27,14 @@ class Rebase(Watcher):
 
     name = "rebase"
 
-    def __init__(self, world: World, report: Report, contributions: ContributionLog) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure, contributions: ContributionLog) -> None:
         super().__init__(world, report)
         self._contributions = contributions
-        self._updates = updates_of(world.spec.outer)
+        self._updates = outer_optimizer_of(world.spec.outer)
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
-        host, trainer, pieces = node.merge_host, node.trainer, pieces_of(node)
-        own_inputs: dict[bytes, list[ShardRef]] = {}
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
+        host, trainer, partitions = node.merge_host, node.trainer, partitions_of(node)
+        own_inputs: dict[bytes, list[BlobRef]] = {}
         """This incarnation's inputs to each round since its last rebase."""
         moved: list[torch.Tensor] = []
         """The global weights that the node rebased onto during the current ``take``."""
@@ -44,7 +44,7 @@ class Rebase(Watcher):
         def take(
             record: MergeRecord,
             record_hash: bytes,
-            pending: Pledge | None,
+            pending: PendingContribution | None,
             *,
             rebase: bool,
             due_s: float | None,
@@ -54,10 +54,12 @@ class Rebase(Watcher):
             if pending is None:
                 # An earlier incarnation's contribution does not apply to weights resumed from a checkpoint.
                 if rebase and observed is not None and own_inputs.get(record.parent) == own[0].inputs:
-                    self.fail(f"forgot its own contribution to record {short(record_hash)}", machine.number)
+                    self.fail(
+                        f"forgot its own contribution to record {short_hash(record_hash)}", machine.number
+                    )
             elif observed is None or pending.values.numpy().tobytes() != observed.values.tobytes():
                 self.fail(
-                    f"used the wrong values as its contribution to record {short(record_hash)}",
+                    f"used the wrong values as its contribution to record {short_hash(record_hash)}",
                     machine.number,
                 )
             if rebase:
@@ -65,10 +67,10 @@ class Rebase(Watcher):
             moved.clear()
             own_values.clear()
             if observed is not None and pending is not None:
-                if pending.last and trainer.step < trainer.spec.train.steps:
+                if pending.is_final and trainer.step < trainer.spec.train.steps:
                     self.fail("dropped unsent progress before its last step", machine.number)
-                last = pending.last and record.point >= host.shape.points
-                own_values.append(self._as_decoded(node, pieces, record, observed, last=last))
+                last = pending.is_final and record.point >= host.shape.points
+                own_values.append(self._as_decoded(node, partitions, record, observed, last=last))
 
             def done(_: None) -> None:
                 if rebase and not moved:
@@ -77,21 +79,23 @@ class Rebase(Watcher):
             return done
 
         def rebase(
-            state: WholeState, base: Base | None, parts: Sequence[tuple[int, slice]]
+            state: ModelOuterState, base: OriginReader | None, parts: Sequence[tuple[int, slice]]
         ) -> Callable[[None], None]:
             # Read partition by partition, so that the node's state stays lazy, as it is in production.
-            sized = zip(state.pieces, pieces.sizes, strict=True)
-            anchor = torch.cat(
-                [worked_out(state_part.anchor_at(slice(0, size))) for state_part, size in sized]
+            sized = zip(state.partitions, partitions.sizes, strict=True)
+            global_weights = torch.cat(
+                [materialize(state_part.global_weights_at(slice(0, size))) for state_part, size in sized]
             )
             before = trainer.read()
             expected = before.clone()
-            for piece, part in parts:
-                at = slice(pieces.bounds[piece] + part.start, pieces.bounds[piece] + part.stop)
-                since = None if base is None else worked_out(base(piece, part))
+            for partition, part in parts:
+                at = slice(
+                    partitions.bounds[partition] + part.start, partitions.bounds[partition] + part.stop
+                )
+                since = None if base is None else materialize(base(partition, part))
                 if own_values and (since is None or not torch.equal(since, own_values[0][at])):
                     self.fail("rebased against values other than its contribution", machine.number)
-                known = None if host.state is None else host.state.piece(piece).anchor[part]
+                known = None if host.state is None else host.state.partition(partition).global_weights[part]
                 # The base must be a view of the global weights. A copy could be stale.
                 if (
                     not own_values
@@ -99,10 +103,12 @@ class Rebase(Watcher):
                     and (known is None or since.data_ptr() != known.data_ptr())
                 ):
                     self.fail("rebased against values other than its global weights", machine.number)
-                expected[at] = anchor[at] if since is None else anchor[at] + (before[at] - since)
+                expected[at] = (
+                    global_weights[at] if since is None else global_weights[at] + (before[at] - since)
+                )
 
             def done(_: None) -> None:
-                moved.append(anchor)
+                moved.append(global_weights)
                 if not torch.equal(trainer.read(), expected):
                     self.fail("live weights are not the global weights plus the steps since", machine.number)
 
@@ -119,7 +125,7 @@ class Rebase(Watcher):
     def _as_decoded(
         self,
         node: GossipNode,
-        pieces: Pieces,
+        partitions: Partitions,
         record: MergeRecord,
         observed: ObservedContribution,
         *,
@@ -130,8 +136,10 @@ class Rebase(Watcher):
         if self._updates is None or not record.updates or state is None or last:
             return values
         contribution = observed.contribution
-        for piece, ref in zip(contribution.moved, contribution.inputs, strict=True):
-            at = slice(*pieces.bounds[piece : piece + 2])
-            if not self._updates.codec.lossless and (data := node.store.at_hand(ref)) is not None:
-                values[at] = state.piece(piece).anchor - self._updates.codec.decode(data, pieces.size(piece))
+        for partition, ref in zip(contribution.moved, contribution.inputs, strict=True):
+            at = slice(*partitions.bounds[partition : partition + 2])
+            if not self._updates.codec.lossless and (data := node.store.peek(ref)) is not None:
+                values[at] = state.partition(partition).global_weights - self._updates.codec.decode(
+                    data, partitions.size(partition)
+                )
         return values

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World
+from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
 
@@ -22,18 +22,18 @@ BYZANTINE_OFFENCES = (
 """Offences that an honest member never commits, however bad its network, its disk or its luck."""
 
 
-class HonestNotBanned(Watcher):
+class HonestNotBanned(BaseChecker):
     """No honest member bans another, or blames it for an offence that only faulty or malicious code commits."""
 
     name = "honest-not-banned"
     every_s = 5.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._flushers: dict[int, Callable[[], None]] = {}
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
-        ledger = node.ledger
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
+        ledger = node.reputation
         pending: list[tuple[PeerId, Any]] = []
 
         def flush() -> None:
@@ -46,18 +46,18 @@ class HonestNotBanned(Watcher):
             flush()
             return lambda account: pending.append((peer, account))
 
-        self.hook(ledger.account).before(account_of)
+        self.hook(ledger.entry_for).before(account_of)
         ledger.on_ban(lambda peer, problem: self._banned(machine, peer, problem))
         self._flushers[machine.number] = flush
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         for flush in self._flushers.values():
             flush()
 
-    def _check(self, machine: Machine, peer: PeerId, problem: str) -> None:
+    def _check(self, machine: MachineView, peer: PeerId, problem: str) -> None:
         if self.is_honest(peer) and problem.partition(":")[0] in BYZANTINE_OFFENCES:
             self.fail(f"blames honest {peer}: {problem}", machine.number)
 
-    def _banned(self, machine: Machine, peer: PeerId, problem: str) -> None:
+    def _banned(self, machine: MachineView, peer: PeerId, problem: str) -> None:
         if self.is_honest(peer):
             self.fail(f"bans honest {peer}: {problem}", machine.number)

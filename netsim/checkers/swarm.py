@@ -9,7 +9,14 @@ import math
 
 from gossamer.gossip.membership.members import SUSPECT_S_MAX, heartbeat_interval_s
 from gossamer.gossip.merge.record import quorum
-from gossamer.netsim.checkers.base import Machine, Report, Watcher, World, is_calm, short
+from gossamer.netsim.checkers.base import (
+    BaseChecker,
+    MachineView,
+    ReportFailure,
+    WorldView,
+    is_fault_free,
+    short_hash,
+)
 from gossamer.netsim.checkers.equal_bits import hash_of
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
@@ -34,32 +41,32 @@ TAKEN_OVER_S = 30.0
 """Once one member holds a merge, all must hold it within this time."""
 
 
-class Membership(Watcher):
+class MembershipConvergence(BaseChecker):
     """After a fault-free period, every node sees all running members and none that has long been off."""
 
     name = "membership"
     every_s = 5.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._up_since_s: dict[int, float] = {}
         self._off_since_s: dict[int, float] = {}
         self._unseen_since_s: dict[tuple[int, int], float] = {}
         self._first = 0
 
-    def attach(self, machine: Machine, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: GossipNode) -> None:
         self._up_since_s[machine.number] = node.began_s
         self._off_since_s.pop(machine.number, None)
 
-    def ended(self, machine: Machine, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
         self._up_since_s.pop(machine.number, None)
         self._off_since_s[machine.number] = math.inf
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         for number, since_s in self._off_since_s.items():
             self._off_since_s[number] = min(since_s, now_s)
         slack_s = SLACK_HEARTBEATS * heartbeat_interval_s(len(self.world.machines))
-        if not is_calm(self.world, now_s, SETTLED_S + slack_s):
+        if not is_fault_free(self.world, now_s, SETTLED_S + slack_s):
             self._unseen_since_s.clear()
             return
         settled = [
@@ -87,8 +94,8 @@ class Membership(Watcher):
                 )
 
     def _observers(
-        self, settled: list[tuple[Machine, GossipNode]], *, round_number: int
-    ) -> list[tuple[Machine, GossipNode]]:
+        self, settled: list[tuple[MachineView, GossipNode]], *, round_number: int
+    ) -> list[tuple[MachineView, GossipNode]]:
         """Return the nodes whose views are checked. The selection changes only with ``round_number``."""
         if len(settled) <= OBSERVERS_MAX:
             return settled
@@ -99,7 +106,7 @@ class Membership(Watcher):
         return (settled + settled)[first : first + OBSERVERS_MAX]
 
 
-class Progress(Watcher):
+class MergeProgress(BaseChecker):
     """Merges commit on schedule while there are no faults and a quorum is running.
 
     The checker derives due merges from the steps taken and the best head, not from the nodes' own state,
@@ -111,7 +118,7 @@ class Progress(Watcher):
     name = "progress"
     every_s = 5.0
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._points = Schedule.of(world.spec).merge_points
         self._timeout_s = world.spec.merge.wait_s_max + COMMIT_S
@@ -120,12 +127,12 @@ class Progress(Watcher):
         """Each member's step at the last merge."""
         self._waiting_since_s: float | None = None
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         nodes = [node for _, node in self.running()]
         height = max((node.merger.head_height for node in nodes), default=-1)
         if height > self._height:
             self._steps = {node.local: node.trainer.step for node in nodes}
-        can_commit = is_calm(self.world, now_s, HEALED_S) and self._is_due(nodes) and has_quorum(nodes)
+        can_commit = is_fault_free(self.world, now_s, HEALED_S) and self._is_due(nodes) and has_quorum(nodes)
         if height > self._height or not can_commit:
             self._height, self._waiting_since_s = max(height, self._height), None
         elif self._waiting_since_s is None:
@@ -138,7 +145,7 @@ class Progress(Watcher):
 
     def _is_due(self, nodes: list[GossipNode]) -> bool:
         """Return whether the first merge point after the best head is due."""
-        passed = with_best_head(nodes).merger.chain.link.point if nodes else len(self._points)
+        passed = with_best_head(nodes).merger.chain.current_round.point if nodes else len(self._points)
         if passed == len(self._points):
             return False
         steps_total = self.world.spec.train.steps
@@ -153,7 +160,7 @@ class Progress(Watcher):
         )
 
 
-class AgreementAtTheEnd(Watcher):
+class FinalAgreement(BaseChecker):
     """L1: in the liveness phase, the core converges to one head and one set of global weights, and stays converged.
 
     Members adopt a merge at different times, so brief disagreement is normal. It must end within 3 merges. At
@@ -162,13 +169,13 @@ class AgreementAtTheEnd(Watcher):
 
     name = "agreement-at-the-end"
 
-    def __init__(self, world: World, report: Report) -> None:
+    def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._agreed_s = -math.inf
         self._height: int | None = None
         """The height at which the core last agreed. Initially, the greatest height at the start of the phase."""
 
-    def look(self, now_s: float) -> None:
+    def check(self, now_s: float) -> None:
         core = self._core()
         if not core:
             return
@@ -186,19 +193,19 @@ class AgreementAtTheEnd(Watcher):
             self.fail(f"the core does not agree after {MERGES_TO_AGREE} merges: {self._views(core)}")
 
     def finished(self, now_s: float) -> None:
-        self.look(now_s)
+        self.check(now_s)
         if self.world.core and now_s - self._agreed_s > TAKEN_OVER_S:
             since = (
                 f"for {now_s - self._agreed_s:.0f} s" if self._agreed_s > 0 else "at any time in the phase"
             )
             self.fail(f"the core has not agreed {since}: {self._views(self._core())}")
 
-    def _core(self) -> list[tuple[Machine, GossipNode]]:
+    def _core(self) -> list[tuple[MachineView, GossipNode]]:
         return [(machine, node) for machine, node in self.running() if machine.number in self.world.core]
 
-    def _views(self, core: list[tuple[Machine, GossipNode]]) -> str:
+    def _views(self, core: list[tuple[MachineView, GossipNode]]) -> str:
         views = (
-            f"{machine.number} {node.merger.head_height}:{'/'.join(map(short, head_and_weights(node)))}"
+            f"{machine.number} {node.merger.head_height}:{'/'.join(map(short_hash, head_and_weights(node)))}"
             for machine, node in core
         )
         return ", ".join(views) or "no core node is running"
@@ -206,8 +213,8 @@ class AgreementAtTheEnd(Watcher):
 
 def head_and_weights(node: GossipNode) -> tuple[bytes, bytes]:
     """Return a node's head and the hash of its global weights, which is empty before it has any."""
-    anchor = node.merge_host.anchor
-    return node.merger.head, b"" if anchor is None else hash_of(anchor)
+    global_weights = node.merge_host.global_weights
+    return node.merger.head, b"" if global_weights is None else hash_of(global_weights)
 
 
 def with_best_head(nodes: list[GossipNode]) -> GossipNode:
@@ -218,5 +225,5 @@ def with_best_head(nodes: list[GossipNode]) -> GossipNode:
 def has_quorum(nodes: list[GossipNode]) -> bool:
     """Return whether ``nodes`` include a quorum of the round after the best head."""
     running = {node.local for node in nodes}
-    voters: frozenset[PeerId] = with_best_head(nodes).merger.chain.link.voters(absent=())
+    voters: frozenset[PeerId] = with_best_head(nodes).merger.chain.current_round.voters(absent=())
     return not voters or len(voters & running) >= quorum(voters)

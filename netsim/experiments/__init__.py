@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from gossamer.netsim.experiments import disruption, mergeability, mixing_rates, vanishing_variance
-from gossamer.netsim.experiments.verdict import Verdict
+from gossamer.netsim.experiments.verdict import ExperimentVerdict
 from gossamer.netsim.results import SeedResult
 
-__all__ = ["CRITERIA", "VARIANTS", "Verdict"]
+__all__ = ["CRITERIA", "VARIANTS", "ExperimentVerdict"]
 
-CRITERIA: dict[str, Callable[[Sequence[SeedResult]], Verdict]] = {
+CRITERIA: dict[str, Callable[[Sequence[SeedResult]], ExperimentVerdict]] = {
     "vanishing-variance": vanishing_variance.judge,
     "mergeability": mergeability.judge,
     "disruption": disruption.judge,

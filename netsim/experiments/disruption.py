@@ -12,7 +12,7 @@ import re
 import statistics
 from collections.abc import Mapping, Sequence
 
-from gossamer.netsim.experiments.verdict import Results, Verdict, spread
+from gossamer.netsim.experiments.verdict import ExperimentVerdict, VariantResults, format_range
 from gossamer.netsim.results import SeedResult
 
 NAME = re.compile(r"[^ ]+ [^ ]+ [^ ]+")
@@ -28,20 +28,20 @@ RETAINED_MIN = 0.7
 """The fraction of the undisturbed accuracy that survivors must retain even after losing the hubs."""
 
 
-def judge(results: Sequence[SeedResult]) -> Verdict:
+def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
     """Check that losing hubs is costly, while losing random nodes of a well-connected graph is nearly free."""
-    by_variant = Results(results)
+    by_variant = VariantResults(results)
     table: list[tuple[str, ...]] = [("data", "graph", "nodes removed", "accuracy of the survivors", "cost")]
     costs: dict[str, list[float]] = {}
     for variant in by_variant.variants:
         setting, victims = variant.rsplit(" ", 1)
         before, after = (by_variant.by_seed(name, "local_accuracy") for name in (f"{setting} none", variant))
         costs[variant] = [before[seed] - after[seed] for seed in after if seed in before]
-        cost = "" if victims == "none" else spread(costs[variant], "+.3f")
-        table.append((*setting.split(" "), victims, by_variant.spread(variant, "local_accuracy"), cost))
+        cost = "" if victims == "none" else format_range(costs[variant], "+.3f")
+        table.append((*setting.split(" "), victims, by_variant.format_range(variant, "local_accuracy"), cost))
     kinds = list(dict.fromkeys(variant.split(" ")[0] for variant in by_variant.variants))
     parts = [_judge_data_kind(by_variant, costs, kind) for kind in kinds]
-    return Verdict(
+    return ExperimentVerdict(
         passed=bool(parts) and all(passed for passed, _ in parts),
         table=tuple(table),
         sentence="accuracy lost by removing a fifth of the nodes: " + "; ".join(text for _, text in parts),
@@ -49,7 +49,7 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
 
 
 def _judge_data_kind(
-    by_variant: Results, costs: Mapping[str, Sequence[float]], kind: str
+    by_variant: VariantResults, costs: Mapping[str, Sequence[float]], kind: str
 ) -> tuple[bool, str]:
     """Return whether the finding holds for one kind of data, and a summary of the figures."""
     data = max(_mean(costs.get(f"{kind} {graph} random", ())) for graph in WELL_CONNECTED)

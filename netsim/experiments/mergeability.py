@@ -10,7 +10,7 @@ import re
 import statistics
 from collections.abc import Sequence
 
-from gossamer.netsim.experiments.verdict import Results, Verdict
+from gossamer.netsim.experiments.verdict import ExperimentVerdict, VariantResults
 from gossamer.netsim.results import SeedResult
 
 NAME = re.compile(r"start=(own|shared) p=([0-9.]+)")
@@ -26,9 +26,9 @@ PREVIEW_TOLERANCE = 0.02
 """The allowed gap between the previewed and the actual accuracy of a merge. A few steps lie between the two."""
 
 
-def judge(results: Sequence[SeedResult]) -> Verdict:
+def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
     """Check that merging fails for nodes that never mixed, and clearly helps nodes that mixed rarely."""
-    by_variant = Results(results)
+    by_variant = VariantResults(results)
     table: list[tuple[str, ...]] = [
         ("start", "p", "mixes per node", "local", "merged (preview)", "after the merge", "gain")
     ]
@@ -43,10 +43,10 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
             (
                 start,
                 f"{chance:g}",
-                by_variant.spread(variant, "mixes_per_node", ".0f"),
-                by_variant.spread(variant, "local_accuracy"),
-                by_variant.spread(variant, "merged_accuracy"),
-                by_variant.spread(variant, "final_accuracy"),
+                by_variant.format_range(variant, "mixes_per_node", ".0f"),
+                by_variant.format_range(variant, "local_accuracy"),
+                by_variant.format_range(variant, "merged_accuracy"),
+                by_variant.format_range(variant, "final_accuracy"),
                 f"{sum(gains[variant]) / max(1, len(gains[variant])):+.3f}",
             )
         )
@@ -65,7 +65,7 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
         and all(gain > -ONE_EXAMPLE for variant in mixed for gain in gains[variant])
         and all(_matches_preview(by_variant, variant) for variant in by_variant.variants)
     )
-    return Verdict(
+    return ExperimentVerdict(
         passed=passed,
         table=tuple(table),
         sentence=(
@@ -91,7 +91,7 @@ def _least(gains: dict[str, list[float]], variants: Sequence[str]) -> float:
     return min((gain for variant in variants for gain in gains[variant]), default=0.0)
 
 
-def _matches_preview(by_variant: Results, variant: str) -> bool:
+def _matches_preview(by_variant: VariantResults, variant: str) -> bool:
     """Return whether exactly one merge was committed, with the accuracy of the average of the live weights."""
     merged, after = (by_variant.by_seed(variant, metric) for metric in ("merged_accuracy", "final_accuracy"))
     return by_variant.values(variant, "commits") == [1.0] * by_variant.seeds(variant) and all(

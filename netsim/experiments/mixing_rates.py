@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from gossamer.netsim.experiments.verdict import Results, Verdict
+from gossamer.netsim.experiments.verdict import ExperimentVerdict, VariantResults
 from gossamer.netsim.results import SeedResult
 
 NAME = re.compile(r"n=([0-9]+) s=([0-9]+) (lockstep|staggered)")
@@ -27,9 +27,9 @@ DRIFT_MAX = 1.5
 """The allowed drift of the mean, in standard errors of a mean of n."""
 
 
-def judge(results: Sequence[SeedResult]) -> Verdict:
+def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
     """Check that the measured contraction matches theory and that the mean barely drifts."""
-    by_variant = Results(results)
+    by_variant = VariantResults(results)
     table: list[tuple[str, ...]] = [
         ("nodes", "exchange", "models sent", "rho", "theory", "rho per model", "mean moves")
     ]
@@ -51,13 +51,13 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
                     str(members),
                     f"Gossamer, s={s}, {pace}",
                     str(s),
-                    by_variant.spread(variant, "contraction"),
+                    by_variant.format_range(variant, "contraction"),
                     f"{theory:.3f}",
                     f"{measured ** (1 / s):.3f}",
                     f"{moved:.2f}",
                 )
             )
-    return Verdict(
+    return ExperimentVerdict(
         passed=bool(sizes) and worst <= RELATIVE_ERROR_MAX and drift <= DRIFT_MAX,
         table=tuple(table),
         sentence=(

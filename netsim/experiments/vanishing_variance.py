@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from gossamer.netsim.experiments.verdict import Results, Verdict
+from gossamer.netsim.experiments.verdict import ExperimentVerdict, VariantResults
 from gossamer.netsim.results import SeedResult
 
 RULES = ("none", "mean", "corrected")
@@ -28,12 +28,12 @@ ACCURACY_TOLERANCE = 0.03
 """Closer accuracies count as equal, given 180 held-out examples."""
 
 
-def judge(results: Sequence[SeedResult]) -> Verdict:
+def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
     """Check that plain averaging stalls deep networks, while corrected averaging learns as fast as training alone.
 
     With equal initial weights, the correction must make no difference.
     """
-    by_variant = Results(results)
+    by_variant = VariantResults(results)
     settings = list(dict.fromkeys(variant.rpartition(" ")[0] for variant in by_variant.variants))
     table: list[tuple[str, ...]] = [
         ("setting", "rule", "steps to 80 %", "seeds", "accuracy", "variance left")
@@ -45,7 +45,7 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
     learns = [_learns(by_variant, setting) for setting in deep]
     same = [_makes_no_difference(by_variant, setting) for setting in settings if SAME_START in setting]
     passed = bool(deep) and bool(same) and all((*stalls, *learns, *same))
-    return Verdict(
+    return ExperimentVerdict(
         passed=passed,
         table=tuple(table),
         sentence=(
@@ -56,25 +56,25 @@ def judge(results: Sequence[SeedResult]) -> Verdict:
     )
 
 
-def _row(by_variant: Results, setting: str, rule: str) -> tuple[str, ...]:
+def _row(by_variant: VariantResults, setting: str, rule: str) -> tuple[str, ...]:
     variant = f"{setting} {rule}"
     reached = len(by_variant.values(variant, "steps_to_80"))
     return (
         setting,
         rule,
-        by_variant.spread(variant, "steps_to_80", ".0f") if reached else "never",
+        by_variant.format_range(variant, "steps_to_80", ".0f") if reached else "never",
         f"{reached} of {by_variant.seeds(variant)}",
-        by_variant.spread(variant, "local_accuracy"),
-        by_variant.spread(variant, "variance_ratio_min"),
+        by_variant.format_range(variant, "local_accuracy"),
+        by_variant.format_range(variant, "variance_ratio_min"),
     )
 
 
-def _stalls(by_variant: Results, variant: str) -> bool:
+def _stalls(by_variant: VariantResults, variant: str) -> bool:
     ratios = by_variant.values(variant, "variance_ratio_min")
     return not by_variant.values(variant, "steps_to_80") and bool(ratios) and max(ratios) < RATIO_STALLED
 
 
-def _learns(by_variant: Results, setting: str) -> bool:
+def _learns(by_variant: VariantResults, setting: str) -> bool:
     """Return whether corrected mixing reaches 80 % in every seed, about as fast as training alone (if that does)."""
     variant = f"{setting} corrected"
     steps = by_variant.values(variant, "steps_to_80")
@@ -87,7 +87,7 @@ def _learns(by_variant: Results, setting: str) -> bool:
     return math.isnan(alone) or by_variant.median(variant, "steps_to_80") <= SLOWER_MAX * alone
 
 
-def _makes_no_difference(by_variant: Results, setting: str) -> bool:
+def _makes_no_difference(by_variant: VariantResults, setting: str) -> bool:
     plain, corrected = (
         by_variant.median(f"{setting} {rule}", "local_accuracy") for rule in ("mean", "corrected")
     )

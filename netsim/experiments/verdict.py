@@ -14,7 +14,7 @@ import msgspec
 from gossamer.netsim.results import SeedResult
 
 
-class Verdict(msgspec.Struct, frozen=True, kw_only=True):
+class ExperimentVerdict(msgspec.Struct, frozen=True, kw_only=True):
     """The result of judging an experiment."""
 
     passed: bool
@@ -24,7 +24,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """A summary of the finding and its measurements."""
 
 
-class Results:
+class VariantResults:
     """The results of an experiment, grouped by variant."""
 
     def __init__(self, results: Sequence[SeedResult]) -> None:
@@ -61,11 +61,11 @@ class Results:
         values = self.values(variant, metric)
         return statistics.median(values) if values else math.nan
 
-    def spread(self, variant: str, metric: str, form: str = ".3f") -> str:
-        return spread(self.values(variant, metric), form)
+    def format_range(self, variant: str, metric: str, form: str = ".3f") -> str:
+        return format_range(self.values(variant, metric), form)
 
 
-def spread(values: Sequence[float], form: str = ".3f") -> str:
+def format_range(values: Sequence[float], form: str = ".3f") -> str:
     """Format ``values`` as their median, followed by their range if there are several. Return ``-`` if empty."""
     if not values:
         return "-"

@@ -11,12 +11,12 @@ from collections.abc import Sequence
 
 import torch
 
-from gossamer.netsim.learners.labelled_data import dealt, digits, preferring
+from gossamer.netsim.learners.labelled_data import digits, split_disjoint, with_class_weights
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.plan.draw import generator
 from gossamer.netsim.plan.registry import ScenarioError
 from gossamer.netsim.scenario import LearnerSpec, Scenario
-from gossamer.netsim.world.world import LearnerFactory, Machine, text_learners
+from gossamer.netsim.world.world import LearnerFactory, SimMachine, text_learners
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.data.labelled import LabelledData
 from gossamer.training.inner.learner import Learner
@@ -25,7 +25,7 @@ from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
-def learners(scenario: Scenario, seed: int) -> LearnerFactory:
+def learner_factory(scenario: Scenario, seed: int) -> LearnerFactory:
     """Return the scenario's learner factory. Raises GossamerError if the data is missing or of the wrong kind."""
     learner, model = scenario.learner, scenario.run.model
     if learner.kind == "quadratic":
@@ -47,7 +47,7 @@ def _quadratics(scenario: Scenario) -> LearnerFactory:
     )
     run = run_id(spec)
 
-    def build(machine: Machine) -> Learner:
+    def build(machine: SimMachine) -> Learner:
         part = (machine.number + 1, scenario.nodes)
         return Quadratic(spec, problem, run=run, peer=machine.peer, part=part)
 
@@ -58,7 +58,7 @@ def _labelled_learners(spec: RunSpec, parts: Sequence[LabelledData]) -> LearnerF
     run = run_id(spec)
     torch.set_num_threads(1)
 
-    def build(machine: Machine) -> Learner:
+    def build(machine: SimMachine) -> Learner:
         data = parts[machine.number % len(parts)]
         return Trainer(spec, data, run=run, peer=machine.peer, part=None, device="cpu")
 
@@ -84,10 +84,10 @@ def _parts(scenario: Scenario, model: MlpSpec, seed: int) -> list[LabelledData]:
         )
     rng, alpha = generator(seed, "data"), learner.dirichlet or None
     if not learner.resampled:
-        return dealt(data, scenario.nodes, alpha=alpha, rng=rng)
+        return split_disjoint(data, scenario.nodes, alpha=alpha, rng=rng)
     if alpha is None:
         return [data] * scenario.nodes
-    return preferring(data, scenario.nodes, alpha=alpha, rng=rng)
+    return with_class_weights(data, scenario.nodes, alpha=alpha, rng=rng)
 
 
 def _reject_dataset(learner: LearnerSpec) -> None:

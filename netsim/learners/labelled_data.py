@@ -40,7 +40,7 @@ def digits() -> LabelledData:
     return LabelledData.of(Examples(x.astype(np.float32), dataset.target.astype(np.int64)))
 
 
-def dealt(
+def split_disjoint(
     data: LabelledData, machines: int, *, alpha: float | None, rng: random.Random
 ) -> list[LabelledData]:
     """Split the training examples into ``machines`` disjoint parts of equal size.
@@ -72,7 +72,9 @@ def dealt(
     return parts
 
 
-def preferring(data: LabelledData, machines: int, *, alpha: float, rng: random.Random) -> list[LabelledData]:
+def with_class_weights(
+    data: LabelledData, machines: int, *, alpha: float, rng: random.Random
+) -> list[LabelledData]:
     """Give every machine all of ``data``, with its own class weights for sampling batches.
 
     arXiv 2507.06542 uses this to make nodes heterogeneous without shrinking their datasets.

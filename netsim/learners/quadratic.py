@@ -31,11 +31,11 @@ from torch import Tensor
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.gossip.merge.chain import sealed, unsealed
-from gossamer.gossip.messages import Count, Hash, Message
+from gossamer.gossip.messages import Count, GossipMessage, Hash
 from gossamer.training.inner.learner import SliceReport, Snapshot
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.layout import Kind, ParameterLayout, TensorSpan
-from gossamer.training.outer.rebasing import Anchor, Origin, rebase
+from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.spec.run_spec import RunSpec
 
 CHECKPOINT_FORMAT = 1
@@ -72,7 +72,7 @@ class QuadraticProblem:
             )
 
 
-class _Saved(Message, frozen=True):
+class _Saved(GossipMessage, frozen=True):
     """A checkpoint, stored with its hash."""
 
     format: int
@@ -107,7 +107,7 @@ class Quadratic:
         self.device = torch.device("cpu")
         self.step = 0
         self.stage = (0, spec.train.steps)
-        self.is_wanted: Callable[[], bool] = lambda: False
+        self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
         self._run = run
         self._slices = [self.layout.fragment_slice(fragment) for fragment in range(self.layout.fragments)]
@@ -173,7 +173,7 @@ class Quadratic:
     def read(self, fragment: int | None = None) -> Tensor:
         return torch.from_numpy(self._slot(fragment).copy())
 
-    def reading(self) -> Callable[[], Tensor]:
+    def lazy_read(self) -> Callable[[], Tensor]:
         values = self.read()
         return lambda: values
 
@@ -186,9 +186,9 @@ class Quadratic:
         """Replace the live weights. Raises ValueError unless every element is finite."""
         self._live[:] = _checked(values, len(self._live))
 
-    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
+    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
         """Rebase the live weights from ``start`` onto the new global weights, keeping their progress since ``base``."""
-        rebase(torch.from_numpy(self._live[start : start + len(anchor)]), anchor, base)
+        rebase(torch.from_numpy(self._live[start : start + len(global_weights)]), global_weights, base)
 
     def _slot(self, fragment: int | None) -> Floats:
         return self._live if fragment is None else self._live[self._slices[fragment]]

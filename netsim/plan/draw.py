@@ -54,7 +54,7 @@ class Hardware:
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
+class ScheduledFault:
     """A fault at a concrete time. ``name`` seeds the RNG for choices that are made when it fires."""
 
     name: str
@@ -64,10 +64,10 @@ class Strike:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SeedPlan:
     """The choices that a seed makes before the simulation starts."""
 
-    strikes: tuple[Strike, ...]
+    faults: tuple[ScheduledFault, ...]
     rates: dict[str, float]
     """The enabled kinds of random faults, and their rates per hour."""
     churn_per_hour: float
@@ -78,19 +78,19 @@ class Plan:
     init: Init | None
     """The initialization mode, if the scenario lets the seed choose it."""
 
-    def of(self, scenario: Scenario) -> Scenario:
+    def apply_to(self, scenario: Scenario) -> Scenario:
         """Return ``scenario`` with the chosen outer optimizer and initialization mode."""
         run = scenario.run
         return replace(scenario, run=replace(run, outer=self.outer or run.outer, init=self.init or run.init))
 
-    def told(self) -> dict[str, Any]:
+    def summary(self) -> dict[str, Any]:
         """Return a summary for display and for results files."""
         run: dict[str, Any] = {} if self.outer is None else {"outer": msgspec.to_builtins(self.outer)}
         if self.init is not None:
             run["init"] = self.init
         return {
             "faults": {kind: round(rate, 2) for kind, rate in self.rates.items()},
-            "strikes": len(self.strikes),
+            "strikes": len(self.faults),
             "churn_per_hour": round(self.churn_per_hour, 3),
             "calm_at_s": self.calm_at_s,
         } | run
@@ -101,7 +101,7 @@ def generator(seed: int, *names: object) -> random.Random:
     return random.Random("/".join(map(str, (seed, *names))))
 
 
-def drawn(rng: random.Random, value: Range, *, logarithmic: bool = False) -> float:
+def sample_range(rng: random.Random, value: Range, *, logarithmic: bool = False) -> float:
     """Sample a number from a range. A plain number is returned as it is."""
     if not isinstance(value, tuple):
         return value
@@ -116,10 +116,10 @@ def hardware(scenario: Scenario, seed: int, number: int) -> Hardware:
     rng = generator(seed, "machine", number)
     network = scenario.network
     return Hardware(
-        slowness=drawn(rng, scenario.machines.slowness, logarithmic=True),
-        up_bytes_per_s=drawn(rng, network.up_bytes_per_s, logarithmic=True) or math.inf,
-        down_bytes_per_s=drawn(rng, network.down_bytes_per_s, logarithmic=True) or math.inf,
-        disk_s=drawn(rng, scenario.machines.disk_s, logarithmic=True),
+        slowness=sample_range(rng, scenario.machines.slowness, logarithmic=True),
+        up_bytes_per_s=sample_range(rng, network.up_bytes_per_s, logarithmic=True) or math.inf,
+        down_bytes_per_s=sample_range(rng, network.down_bytes_per_s, logarithmic=True) or math.inf,
+        disk_s=sample_range(rng, scenario.machines.disk_s, logarithmic=True),
         undiallable=rng.random() < network.undiallable and number > 0,
     )
 
@@ -131,34 +131,38 @@ def link(scenario: Scenario, seed: int, source: int, target: int) -> LinkModel:
         latency_s = matrix[source % len(matrix)][target % len(matrix)]
     elif isinstance(network.latency_s, tuple):
         rng = generator(seed, "link", min(source, target), max(source, target))
-        latency_s = drawn(rng, network.latency_s, logarithmic=True)
+        latency_s = sample_range(rng, network.latency_s, logarithmic=True)
     else:
         latency_s = network.latency_s
     return LinkModel(latency_s=latency_s, jitter_s=network.jitter_s)
 
 
-def plan(scenario: Scenario, seed: int) -> Plan:
+def plan(scenario: Scenario, seed: int) -> SeedPlan:
     calm_at_s = scenario.duration_s - scenario.liveness.last_s
     scheduled = []
     for number, fault in enumerate(scenario.fault):
         rng = generator(seed, "fault", number)
-        scheduled.append(Strike(f"fault/{number}", drawn(rng, fault.at_s), drawn(rng, fault.for_s), fault))
+        scheduled.append(
+            ScheduledFault(
+                f"fault/{number}", sample_range(rng, fault.at_s), sample_range(rng, fault.for_s), fault
+            )
+        )
     rates = {}
     spec = scenario.random_faults
     for kind in spec.kinds:
         rng = generator(seed, "random", kind)
         if rng.random() >= spec.on:
             continue
-        rate = rates[kind] = drawn(rng, spec.per_hour, logarithmic=True)
+        rate = rates[kind] = sample_range(rng, spec.per_hour, logarithmic=True)
         at_s = rng.expovariate(rate / 3600)
         while at_s < calm_at_s:
-            for_s = drawn(rng, spec.for_s, logarithmic=True)
-            scheduled.append(Strike(f"{kind}/{at_s}", at_s, for_s, RANDOM_FAULTS[kind](rng)))
+            for_s = sample_range(rng, spec.for_s, logarithmic=True)
+            scheduled.append(ScheduledFault(f"{kind}/{at_s}", at_s, for_s, RANDOM_FAULTS[kind](rng)))
             at_s += rng.expovariate(rate / 3600)
-    return Plan(
-        strikes=tuple(sorted(scheduled, key=lambda entry: entry.at_s)),
+    return SeedPlan(
+        faults=tuple(sorted(scheduled, key=lambda entry: entry.at_s)),
         rates=rates,
-        churn_per_hour=drawn(generator(seed, "churn"), scenario.churn.per_hour, logarithmic=True),
+        churn_per_hour=sample_range(generator(seed, "churn"), scenario.churn.per_hour, logarithmic=True),
         calm_at_s=calm_at_s,
         outer=generator(seed, "outer").choice(scenario.outers) if scenario.outers else None,
         init=generator(seed, "init").choice(scenario.inits) if scenario.inits else None,

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.schedules import Schedule
@@ -28,7 +28,7 @@ DEVIATION_MIN = 1e-5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lesson:
+class Accuracies:
     """A snapshot of the accuracy of a swarm that trains on labelled data."""
 
     accuracy: list[float | None]
@@ -55,7 +55,7 @@ class Losses:
 
 
 @dataclass(slots=True)
-class Learning:
+class LearningMetrics:
     """Collects the learning metrics of one world."""
 
     world: World
@@ -64,7 +64,7 @@ class Learning:
     _initial_variances: dict[int, list[float]] = field(default_factory=dict)
     """For each machine, the variance of each weight tensor when its first node was built."""
     _steps_to_goal: float = math.nan
-    _at_merge: Lesson | None = None
+    _at_merge: Accuracies | None = None
     """This and ``_losses_at_merge`` are measured when a merge comes due."""
     _losses_at_merge: Losses | None = None
     _first: tuple[Tensor, float] | None = None
@@ -72,7 +72,7 @@ class Learning:
     _last: tuple[Tensor, float, float] | None = None
     """Mean weights, deviation and mixes per node at the last sample whose deviation exceeded rounding error."""
 
-    def started(self, machine: Machine) -> None:
+    def started(self, machine: SimMachine) -> None:
         """Record the initial weight variances of a machine's first node."""
         assert machine.gossip_node is not None
         if machine.number not in self._initial_variances and _labelled(machine.gossip_node):
@@ -82,7 +82,7 @@ class Learning:
         """Take measurements just before a scheduled merge."""
         self._at_merge, self._losses_at_merge = self._accuracies(), self.losses()
 
-    def sample(self) -> Lesson | None:
+    def sample(self) -> Accuracies | None:
         """Return the current accuracies, or None without labelled data or running nodes."""
         accuracies = self._accuracies()
         if (
@@ -138,7 +138,7 @@ class Learning:
         mean = models.mean(dim=0)
         return mean, float((models - mean).square().sum(dim=1).mean().sqrt())
 
-    def _accuracies(self) -> Lesson | None:
+    def _accuracies(self) -> Accuracies | None:
         nodes = [machine.gossip_node for machine in self.world.machines]
         up = self._up()
         if not up or not all(map(_labelled, up)):
@@ -152,7 +152,7 @@ class Learning:
             for number, node in enumerate(nodes)
             if node is not None
         ]
-        return Lesson(
+        return Accuracies(
             accuracy=[None if node is None else _trainer(node).accuracy() for node in nodes],
             merged_accuracy=_trainer(up[0]).accuracy(mean.float()),
             variance_ratio=statistics.fmean(ratios),

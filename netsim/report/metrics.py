@@ -16,9 +16,9 @@ import torch
 import trio
 
 from gossamer.gossip.merge.messages import CommittedRecord
-from gossamer.netsim.report.learning import Learning
+from gossamer.netsim.report.learning import LearningMetrics
 from gossamer.netsim.results import Sample
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.gossip_node import GossipNode
 
 MEMBER_AFTER_S = 10.0
@@ -52,11 +52,11 @@ class _Newcomer:
 
 
 @dataclass(slots=True)
-class Metrics:
+class SimMetrics:
     """Collects the metrics of one world. Implements ``netsim.world.world.Observer``."""
 
     world: World
-    tell: RecordEvent
+    record_event: RecordEvent
     exact_loss: bool
     """Whether a learner's ``evaluate`` is cheap."""
     founders: int
@@ -74,14 +74,14 @@ class Metrics:
     _last_traffic: list[tuple[int, int]] = field(default_factory=list)
     _last_traffic_s: float = 0.0
     _bytes_per_s_peak: float = 0.0
-    _learning: Learning = field(init=False)
+    _learning: LearningMetrics = field(init=False)
 
     def __post_init__(self) -> None:
-        self._learning = Learning(self.world, self.exact_loss)
+        self._learning = LearningMetrics(self.world, self.exact_loss)
 
     # --- Observer interface -----------------------------------------------------------------------------------
 
-    def started(self, machine: Machine) -> None:
+    def started(self, machine: SimMachine) -> None:
         node = machine.gossip_node
         assert node is not None
         if machine.number >= self.founders and machine.honest and machine.number not in self._newcomers:
@@ -106,11 +106,11 @@ class Metrics:
         node.merger.due = watched_due  # type: ignore[method-assign]
         node.merge_host.adopt = watched_adopt  # type: ignore[method-assign]
 
-    def stopped(self, machine: Machine, how: str) -> None:
+    def stopped(self, machine: SimMachine, how: str) -> None:
         assert machine.gossip_node is not None
         self._mixes += machine.gossip_node.exchanger.mixes
         self._mixes_failed += machine.gossip_node.exchanger.mixes_failed
-        self.tell("stop", [machine.number], how, None)
+        self.record_event("stop", [machine.number], how, None)
 
     def _members(self) -> dict[int, int]:
         now_s = trio.current_time()
@@ -128,7 +128,7 @@ class Metrics:
         record = committed.record
         names = {contribution.peer for contribution in record.contributors}
         contributors = [machine.number for machine in self.world.machines if machine.peer in names]
-        self.tell("commit", contributors, f"height {record.height}, point {record.point}", None)
+        self.record_event("commit", contributors, f"height {record.height}, point {record.point}", None)
         merge = self._merges.get(record.point)
         if merge is not None and merge.committed_s == math.inf:
             alive = {machine.number: len(machine.starts_s) for machine in self.world.up()}
@@ -146,7 +146,7 @@ class Metrics:
 
     def meter(self) -> None:
         """Update the peak transfer rate with the mean rate since the previous call."""
-        now_s, moved = trio.current_time(), [machine.moved for machine in self.world.machines]
+        now_s, moved = trio.current_time(), [machine.traffic for machine in self.world.machines]
         if now_s > self._last_traffic_s:
             rate = self._most_transferred(moved) / (now_s - self._last_traffic_s)
             self._bytes_per_s_peak = max(self._bytes_per_s_peak, rate)
@@ -170,7 +170,9 @@ class Metrics:
         elapsed_s = now_s - self._last_sample_s
         if elapsed_s > 0:
             self._up_s += elapsed_s * len(up)
-            existing = [machine for machine in self.world.machines if machine.starts_s and not machine.gone]
+            existing = [
+                machine for machine in self.world.machines if machine.starts_s and not machine.retired
+            ]
             self._existing_s += elapsed_s * len(existing)
         self._last_sample_s = now_s
         accuracies, losses = self._learning.sample(), self._learning.losses()

@@ -17,7 +17,7 @@ SEEDS_APART_MAX = 5
 
 
 @dataclass(slots=True)
-class Moment:
+class TimePoint:
     """All samples of one group at one time."""
 
     losses: list[float] = field(default_factory=list)
@@ -35,10 +35,10 @@ class Moment:
 
 
 @dataclass(slots=True)
-class Story:
+class PlotData:
     """The data of one figure."""
 
-    moments: dict[Group, dict[float, Moment]]
+    moments: dict[Group, dict[float, TimePoint]]
     events: list[Event]
     """The events of the first seed only."""
     first: str
@@ -47,9 +47,9 @@ class Story:
     ends_s: float
 
 
-def read_story(results: Path, scenario: Scenario) -> Story:
+def read_plot_data(results: Path, scenario: Scenario) -> PlotData:
     grouped = _grouping(results)
-    moments: dict[Group, dict[float, Moment]] = defaultdict(lambda: defaultdict(Moment))
+    moments: dict[Group, dict[float, TimePoint]] = defaultdict(lambda: defaultdict(TimePoint))
     before: dict[tuple[str, int], Sample] = {}
     verdicts = {"passed": 0, "failed": 0}
     events: list[Event] = []
@@ -73,7 +73,7 @@ def read_story(results: Path, scenario: Scenario) -> Story:
             fix="gossamer sim run, with a --duration that covers several samples",
         )
     assert first is not None
-    return Story(
+    return PlotData(
         moments={group: dict(sorted(moments[group].items())) for group in dict.fromkeys(grouped.values())},
         events=events,
         first=f"seed {first[1]}" + (f" of {first[0]}" if first[0] else ""),
@@ -94,7 +94,7 @@ def _grouping(results: Path) -> dict[tuple[str, int], Group]:
     return dict.fromkeys(keys, f"{len(keys)} seeds")
 
 
-def _gather(moment: Moment, sample: Sample, before: Sample | None) -> None:
+def _gather(moment: TimePoint, sample: Sample, before: Sample | None) -> None:
     moment.losses += [loss for loss in sample.loss if loss is not None]
     moment.accuracies += [accuracy for accuracy in sample.accuracy if accuracy is not None]
     if sample.merged_loss is not None:

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.plan.registry import parse_scenario
-from gossamer.netsim.report.plot_data import Group, Moment, Story, read_story
+from gossamer.netsim.report.plot_data import Group, PlotData, TimePoint, read_plot_data
 from gossamer.netsim.results import read_header
 from gossamer.netsim.scenario import Scenario
 
@@ -41,7 +41,7 @@ INSTANTANEOUS = ("break", "bit-flip", "join", "crash")
 COMMIT = "commit"
 NON_FAULTS = ("start", "stop", "heal", "phase", COMMIT)
 
-_Metric: TypeAlias = Callable[[Moment], list[float]]
+_Metric: TypeAlias = Callable[[TimePoint], list[float]]
 Bars: TypeAlias = dict[str, list[tuple[float, float]]]
 """Fault kind -> (start, end) intervals in seconds."""
 
@@ -55,7 +55,7 @@ def plot_results(results: Path, out: Path) -> None:
             fix=f"--out {out.with_suffix('.png')}",
         )
     scenario = parse_scenario(read_header(results).scenario, origin=f"in {results}")
-    data = read_story(results, scenario)
+    data = read_plot_data(results, scenario)
     figure = _figure(data, scenario)
     try:
         with rc_context({"svg.fonttype": "none", "svg.hashsalt": scenario.name}):
@@ -76,7 +76,7 @@ class _GroupStyle:
     banded: bool
 
 
-def _figure(data: Story, scenario: Scenario) -> Figure:
+def _figure(data: PlotData, scenario: Scenario) -> Figure:
     figure = Figure(figsize=INCHES, dpi=DPI, layout="constrained")
     bars, marks = _faults(data)
     kinds = sorted([*bars, *(kind for kind in marks if kind not in bars)], key=lambda kind: kind != COMMIT)
@@ -138,7 +138,7 @@ _PANELS = {
 """The y-axis label and the title of each panel."""
 
 
-def _draw_spread(axes: Axes, moments: dict[float, Moment], metric: _Metric, style: _GroupStyle) -> None:
+def _draw_spread(axes: Axes, moments: dict[float, TimePoint], metric: _Metric, style: _GroupStyle) -> None:
     """Draw the median over time, with a band from the 10th to the 90th percentile."""
     times = list(moments)
     values = [metric(moment) for moment in moments.values()]
@@ -150,7 +150,7 @@ def _draw_spread(axes: Axes, moments: dict[float, Moment], metric: _Metric, styl
         axes.fill_between(times, low, high, color=style.colour, alpha=0.18, linewidth=0)
 
 
-def _draw_merged(axes: Axes, moments: dict[float, Moment], metric: _Metric, style: _GroupStyle) -> None:
+def _draw_merged(axes: Axes, moments: dict[float, TimePoint], metric: _Metric, style: _GroupStyle) -> None:
     """Draw the averaged model's metric over time, if it was measured."""
     if not any(values := [metric(moment) for moment in moments.values()]):
         return
@@ -158,7 +158,7 @@ def _draw_merged(axes: Axes, moments: dict[float, Moment], metric: _Metric, styl
     axes.plot(list(moments), merged, color=style.colour, linestyle=style.dash, linewidth=0.7)
 
 
-def _draw_members(axes: Axes, moments: dict[float, Moment], style: _GroupStyle) -> None:
+def _draw_members(axes: Axes, moments: dict[float, TimePoint], style: _GroupStyle) -> None:
     colour = style.colour
     times = list(moments)
     axes.plot(
@@ -190,7 +190,7 @@ def _draw_faults(axes: Axes, kinds: Sequence[str], bars: Bars, marks: dict[str, 
     axes.tick_params(axis="y", length=0)
 
 
-def _draw_phases(panels: Iterable[Axes], data: Story) -> None:
+def _draw_phases(panels: Iterable[Axes], data: PlotData) -> None:
     """Shade the liveness phase in all panels."""
     for event in data.events:
         if event.what == "phase":
@@ -203,7 +203,7 @@ def _draw_phases(panels: Iterable[Axes], data: Story) -> None:
                     )  # fmt: skip
 
 
-def _faults(data: Story) -> tuple[Bars, dict[str, list[float]]]:
+def _faults(data: PlotData) -> tuple[Bars, dict[str, list[float]]]:
     """Return the intervals and the instants of events, by kind. Commits are instants and come first."""
     marks: dict[str, list[float]] = defaultdict(list)
     bars: Bars = defaultdict(list)
@@ -226,7 +226,7 @@ def _faults(data: Story) -> tuple[Bars, dict[str, list[float]]]:
     return bars, marks
 
 
-def _restart_time_s(data: Story, machine: int, down_s: float) -> float | None:
+def _restart_time_s(data: PlotData, machine: int, down_s: float) -> float | None:
     """Return when a machine first restarted after ``down_s``, or None if it never did."""
     starts = (event for event in data.events if event.what == "start" and machine in event.machines)
     return next((event.at_s for event in starts if event.at_s > down_s), None)
@@ -281,7 +281,7 @@ def _bytes_axis(axes: Axes) -> None:
 _UNITS = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1))
 
 
-def _title(data: Story, scenario: Scenario) -> str:
+def _title(data: PlotData, scenario: Scenario) -> str:
     ended = {verdict: count for verdict, count in data.verdicts.items() if count}
     match sum(ended.values()):
         case 0:

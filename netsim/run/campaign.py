@@ -71,7 +71,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """The path of the trace file, if any."""
 
 
-class View(Protocol):
+class CampaignView(Protocol):
     """Receives the progress of a campaign."""
 
     def progress(self, job: Job, virtual_s: float) -> None:
@@ -87,7 +87,7 @@ def run_campaign(
     processes: int,
     header: Header,
     out: Path,
-    view: View,
+    view: CampaignView,
     runner: str = RUNNER,
 ) -> list[SeedResult]:
     """Run ``jobs`` in ``processes`` workers, write all lines to ``out``, and return the results in job order.

@@ -18,15 +18,15 @@ import trio
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.manifests import outline_of, path_of
-from gossamer.gossip.messages import ShardRef
-from gossamer.netsim.run.trained_swarm import Examined, Line, train_swarm
+from gossamer.gossip.blobs.manifests import manifest_of, path_of
+from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, train_swarm
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.node.home.folder import Home
 from gossamer.node.model import hub
 from gossamer.node.model.base import pack_model, spec_based_on, start_ref
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.data.corpus import DataPlace
+from gossamer.training.data.corpus import DataLocation
 from gossamer.training.inner.tasks import Task, build_task, load_data
 from gossamer.training.inner.trainer import init_generator
 from gossamer.training.models.pretrained import Pretrained
@@ -44,23 +44,23 @@ SLOWDOWN_MAX = 1.05
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ComparisonSetup:
     """The setup of a comparison: the data, the base model, the number of machines and their network link."""
 
-    data: DataPlace
+    data: DataLocation
     base: Path | None
     nodes: int
-    line: Line
+    link: LinkSpec
     home: Home | None = None
     """The home in which to look for the weights that a run continues from."""
     seed: int = 0
 
 
-MEETING_S = 10.0
+DISCOVERY_S = 10.0
 """Machines need part of this time to find each other, so a shorter run says nothing about a swarm."""
 
 
-class Compared(msgspec.Struct, frozen=True, kw_only=True):
+class ComparisonRow(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one run. ``loss`` is the held-out loss."""
 
     name: str
@@ -77,7 +77,7 @@ class Compared(msgspec.Struct, frozen=True, kw_only=True):
     """Whether all members ended with one model that they all contributed to. Slow links can split a swarm."""
 
 
-Progress = Callable[[int], None]
+StepCallback = Callable[[int], None]
 """Called with the total number of steps that all nodes have taken."""
 
 
@@ -107,9 +107,9 @@ def with_steps(spec: RunSpec, steps: int | None) -> RunSpec:
     return msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
 
 
-def recommended(rows: Sequence[Compared]) -> Compared | None:
+def recommended(rows: Sequence[ComparisonRow]) -> ComparisonRow | None:
     """Return the lowest-loss run among those barely slowed by the network, or None if no swarm stayed together."""
-    valid = [row for row in rows if row.together and row.time_s >= MEETING_S]
+    valid = [row for row in rows if row.together and row.time_s >= DISCOVERY_S]
     fastest_s = min((row.time_s for row in valid), default=0.0)
     return min(
         (row for row in valid if row.time_s <= SLOWDOWN_MAX * fastest_s),
@@ -121,22 +121,22 @@ def recommended(rows: Sequence[Compared]) -> Compared | None:
 class Comparison:
     """Trains runs one after another. They must share a model and data, but may differ in anything else."""
 
-    def __init__(self, place: Place, spec: RunSpec, *, step_s: float | None) -> None:
+    def __init__(self, setup: ComparisonSetup, spec: RunSpec, *, step_s: float | None) -> None:
         """``spec`` is any of the runs, and ``step_s`` its step time on each machine (None: measure it locally).
 
         Raises GossamerError if the model is unavailable or there is too little data.
         """
-        self._setup = place
+        self._setup = setup
         self._model, self._pretrained, self._folder = spec.model, None, None
         if isinstance(spec.model, HuggingFaceSpec):
-            self._model, self._pretrained, self._folder = trio.run(_model_of, spec, place.base)
-        spec = self.based(spec)
+            self._model, self._pretrained, self._folder = trio.run(_model_of, spec, setup.base)
+        spec = self.with_pinned_model(spec)
         self._batch_seed = run_id(spec)
         """All runs sample the same batches, so that sampling noise does not affect the comparison."""
-        self._starts: dict[ShardRef, Tensor] = {}
+        self._starts: dict[BlobRef, Tensor] = {}
         """A cache of the weights that runs continue from."""
         first = self.trainer(spec, 0)
-        self.loss_before = first.examine()
+        self.loss_before = first.evaluate_fully()
         self._first = spec
         self._local_step_times: dict[tuple[object, ...], float] = {}
         """The step times measured on this machine, keyed by ``_work_of``."""
@@ -144,20 +144,20 @@ class Comparison:
             step_s = self._local_step_times[_work_of(spec)] = _measured_s(first)
         self.step_s = step_s
 
-    def based(self, spec: RunSpec) -> RunSpec:
+    def with_pinned_model(self, spec: RunSpec) -> RunSpec:
         """Return ``spec`` with its model pinned by hash."""
         return msgspec.structs.replace(spec, model=self._model)
 
-    def alone(self, spec: RunSpec, progress: Progress) -> Compared:
+    def alone(self, spec: RunSpec, progress: StepCallback) -> ComparisonRow:
         """Train the first node by itself, as a baseline."""
-        spec = self.based(spec)
+        spec = self.with_pinned_model(spec)
         trainer = self.trainer(spec, 0)
         while trainer.step < spec.train.steps:
             trainer.run_slice(1)
             progress(trainer.step)
-        return Compared(
+        return ComparisonRow(
             name="one node alone",
-            loss=trainer.examine(),
+            loss=trainer.evaluate_fully(),
             bytes_per_node=0.0,
             peak_bytes_per_s=0.0,
             time_s=spec.train.steps * self.step_of(spec),
@@ -166,18 +166,18 @@ class Comparison:
             step_s=self.step_of(spec),
         )
 
-    def swarm(self, name: str, spec: RunSpec, progress: Progress) -> Compared:
+    def swarm(self, name: str, spec: RunSpec, progress: StepCallback) -> ComparisonRow:
         """Train the whole swarm."""
-        spec, place = self.based(spec), self._setup
+        spec, place = self.with_pinned_model(spec), self._setup
         result = train_swarm(
             spec,
             [self.trainer(spec, number) for number in range(place.nodes)],
-            place.line,
+            place.link,
             seed=place.seed,
             step_s=self.step_of(spec),
             progress=progress,
         )
-        return Compared(
+        return ComparisonRow(
             name=name,
             loss=result.loss,
             bytes_per_node=result.bytes_per_node,
@@ -197,10 +197,10 @@ class Comparison:
 
     def _local_step_s(self, spec: RunSpec) -> float:
         if (work := _work_of(spec)) not in self._local_step_times:
-            self._local_step_times[work] = _measured_s(self.trainer(self.based(spec), 0))
+            self._local_step_times[work] = _measured_s(self.trainer(self.with_pinned_model(spec), 0))
         return self._local_step_times[work]
 
-    def trainer(self, spec: RunSpec, number: int) -> Examined:
+    def trainer(self, spec: RunSpec, number: int) -> MeasuredTrainer:
         """Build the trainer of machine ``number``, on its part of the data."""
         place, run, peer = self._setup, run_id(spec), machine_peer(self._setup.seed, number)
         data = load_data(spec, place.data)
@@ -214,7 +214,7 @@ class Comparison:
             generator=init_generator(spec, peer),
             device=torch.device("cpu"),
         )
-        trainer = Examined(spec, data, run=run, peer=peer, part=part, device="cpu", task=task)
+        trainer = MeasuredTrainer(spec, data, run=run, peer=peer, part=part, device="cpu", task=task)
         if (start := start_ref(spec, trainer.layout.total)) is not None:
             if start not in self._starts:
                 self._starts[start] = _load_start_weights(start, place.home)
@@ -241,11 +241,11 @@ async def _model_of(spec: RunSpec, base: Path | None) -> tuple[HuggingFaceSpec, 
     return based.model, await pack_model(folder, Pretrained.read(folder)), folder
 
 
-def _load_start_weights(ref: ShardRef, home: Home | None) -> Tensor:
+def _load_start_weights(ref: BlobRef, home: Home | None) -> Tensor:
     """Load the weights that a run continues from, which an earlier run left in ``home``."""
     for file in home.runs_folder.glob(f"*/{path_of(ref)}") if home is not None else ():
         data = file.read_bytes()
-        if trio.run(outline_of, data)[0] == ref:
+        if trio.run(manifest_of, data)[0] == ref:
             return FP32.decode(data, ref.size // 4)
     raise GossamerError(
         "the weights that this run continues from were not found",
@@ -259,7 +259,7 @@ def _work_of(spec: RunSpec) -> tuple[object, ...]:
     return msgspec.structs.replace(spec.train, steps=1), type(spec.optimizer)
 
 
-def _measured_s(trainer: Examined) -> float:
+def _measured_s(trainer: MeasuredTrainer) -> float:
     """Measure the step time on this machine, after one warm-up step."""
     trainer.run_slice(1)
     began_s = time.perf_counter()

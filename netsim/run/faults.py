@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 import trio
 
-from gossamer.netsim.plan.draw import Plan, Strike, drawn, generator, hardware
+from gossamer.netsim.plan.draw import ScheduledFault, SeedPlan, generator, hardware, sample_range
 from gossamer.netsim.scenario import (
     Attack,
     BitFlip,
@@ -38,7 +38,7 @@ from gossamer.netsim.scenario import (
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.links import PartOf
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 
 RecordEvent = Callable[[str, Sequence[int], str, float | None], None]
 """Records an event, given its kind, machines, detail and end time."""
@@ -46,18 +46,18 @@ Degradation: TypeAlias = Slow | Throttle | DiskFull | DiskSlow
 """A fault that degrades a machine's hardware while it lasts."""
 
 
-class Faults:
+class FaultInjector:
     """Injects the faults of one scenario into one world."""
 
     def __init__(
         self,
         world: World,
         scenario: Scenario,
-        plan: Plan,
+        plan: SeedPlan,
         *,
         seed: int,
-        tell: RecordEvent,
-        add_machine: Callable[[], Machine],
+        record_event: RecordEvent,
+        add_machine: Callable[[], SimMachine],
         neighbours: Callable[[int], Sequence[int]],
     ) -> None:
         """``neighbours`` maps a machine's number to its neighbours in the topology."""
@@ -65,7 +65,7 @@ class Faults:
         self._scenario = scenario
         self._plan = plan
         self._seed = seed
-        self._record_event = tell
+        self._record_event = record_event
         self._add_machine = add_machine
         self._neighbours = neighbours
         self._active_faults = 0
@@ -76,7 +76,7 @@ class Faults:
         """Run arrivals, faults and churn until they finish or the safety phase is cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._arrive)
-            for strike in self._plan.strikes:
+            for strike in self._plan.faults:
                 nursery.start_soon(self._inject, strike)
             if self._plan.churn_per_hour:
                 nursery.start_soon(self._churn, nursery)
@@ -99,7 +99,7 @@ class Faults:
             if not machine.wanted:
                 self._switch_on(machine, generator(self._seed, "arrival", number))
 
-    def _switch_on(self, machine: Machine, rng: random.Random) -> None:
+    def _switch_on(self, machine: SimMachine, rng: random.Random) -> None:
         """Start a machine. A new one gets bootstrap peers, and a returning one uses those it had."""
         if machine.wanted:
             return
@@ -121,7 +121,7 @@ class Faults:
             machine = rng.choice(machines)
             if machine.node is None:
                 continue  # This keeps each running machine's departure rate independent of how many are up.
-            away_s = drawn(rng, churn.away_s, logarithmic=True)
+            away_s = sample_range(rng, churn.away_s, logarithmic=True)
             abrupt = rng.random() < churn.killed
             how = ("kill" if rng.random() < 0.5 else "power-cut") if abrupt else "leave"
             replaced = rng.random() < churn.replaced
@@ -129,14 +129,14 @@ class Faults:
             nursery.start_soon(self._depart, machine, how, away_s, replaced, random.Random(rng.random()))
 
     async def _depart(
-        self, machine: Machine, how: str, away_s: float, replaced: bool, rng: random.Random
+        self, machine: SimMachine, how: str, away_s: float, replaced: bool, rng: random.Random
     ) -> None:
         await self._end(machine, how)
         await trio.sleep(away_s)
-        machine.gone = replaced
+        machine.retired = replaced
         self._switch_on(self._add_machine() if replaced else machine, rng)
 
-    async def _end(self, machine: Machine, how: str) -> None:
+    async def _end(self, machine: SimMachine, how: str) -> None:
         if how == "leave":
             await self._world.leave(machine.number)
         elif how == "kill":
@@ -146,7 +146,7 @@ class Faults:
 
     # --- scheduled faults -------------------------------------------------------------------------------------
 
-    async def _inject(self, strike: Strike) -> None:
+    async def _inject(self, strike: ScheduledFault) -> None:
         await trio.sleep_until(strike.at_s)
         rng = generator(self._seed, "strike", strike.name)
         targets = self._targets(strike, rng)
@@ -157,7 +157,7 @@ class Faults:
         with self._fault_active():
             await self._carry_out(strike, targets, rng)
 
-    def _targets(self, strike: Strike, rng: random.Random) -> list[Machine]:
+    def _targets(self, strike: ScheduledFault, rng: random.Random) -> list[SimMachine]:
         fault = strike.fault
         if isinstance(fault, Join | Attack):
             return [self._add_machine() for _ in range(fault.count if isinstance(fault, Join) else 1)]
@@ -182,22 +182,22 @@ class Faults:
     def _fault_active(self) -> Iterator[None]:
         """Mark the world as having an active fault for the duration of the block."""
         self._active_faults += 1
-        self._world.calm_since_s = None
+        self._world.fault_free_since_s = None
         try:
             yield
         finally:
             self._active_faults -= 1
             if not self._active_faults:
-                self._world.calm_since_s = trio.current_time()
+                self._world.fault_free_since_s = trio.current_time()
 
-    async def _carry_out(self, strike: Strike, targets: list[Machine], rng: random.Random) -> None:
+    async def _carry_out(self, strike: ScheduledFault, targets: list[SimMachine], rng: random.Random) -> None:
         fault, for_s = strike.fault, strike.for_s
         match fault:
             case Kill() | PowerCut() | Leave():
                 how = {Kill: "kill", PowerCut: "power-cut", Leave: "leave"}[type(fault)]
                 await self._take_down(targets, how, for_s, rng)
             case Crash():
-                await self._crash(targets, int(drawn(rng, fault.operation)), for_s, rng)
+                await self._crash(targets, int(sample_range(rng, fault.operation)), for_s, rng)
             case Partition():
                 await self._partition(fault, targets, for_s, rng)
             case Stall():
@@ -209,13 +209,17 @@ class Faults:
             case Suspend():
                 await self._suspend(targets, for_s)
             case Slow():
-                await self._degrade(fault, targets, [drawn(rng, fault.times)] * len(targets), for_s)
+                await self._degrade(fault, targets, [sample_range(rng, fault.times)] * len(targets), for_s)
             case Throttle():
-                await self._degrade(fault, targets, [drawn(rng, fault.bytes_per_s)] * len(targets), for_s)
+                await self._degrade(
+                    fault, targets, [sample_range(rng, fault.bytes_per_s)] * len(targets), for_s
+                )
             case DiskFull():
                 await self._degrade(fault, targets, [0.0] * len(targets), for_s)
             case DiskSlow():
-                await self._degrade(fault, targets, [drawn(rng, fault.operation_s) for _ in targets], for_s)
+                await self._degrade(
+                    fault, targets, [sample_range(rng, fault.operation_s) for _ in targets], for_s
+                )
             case BitFlip():
                 for machine in targets:
                     machine.disk.flip_random_bit(rng)
@@ -224,7 +228,7 @@ class Faults:
             case Attack():
                 await self._attack(targets[0], fault, for_s, rng)
 
-    async def _take_down(self, targets: list[Machine], how: str, for_s: float, rng: random.Random) -> None:
+    async def _take_down(self, targets: list[SimMachine], how: str, for_s: float, rng: random.Random) -> None:
         async with trio.open_nursery() as nursery:
             for machine in targets:
                 nursery.start_soon(self._end, machine, how)
@@ -233,7 +237,9 @@ class Faults:
             for machine in targets:
                 self._switch_on(machine, rng)
 
-    async def _crash(self, targets: list[Machine], operation: int, for_s: float, rng: random.Random) -> None:
+    async def _crash(
+        self, targets: list[SimMachine], operation: int, for_s: float, rng: random.Random
+    ) -> None:
         """Cut each target's power during a disk operation, unless a crash is already pending on it."""
         async with trio.open_nursery() as nursery:
             for machine in targets:
@@ -241,7 +247,7 @@ class Faults:
                 nursery.start_soon(self._crash_one, machine, operation, before, for_s, own)
 
     async def _crash_one(
-        self, machine: Machine, operation: int, before: bool, for_s: float, rng: random.Random
+        self, machine: SimMachine, operation: int, before: bool, for_s: float, rng: random.Random
     ) -> None:
         disk = machine.disk
         if disk.on_operation is not None or disk.on_effect is not None:
@@ -269,7 +275,7 @@ class Faults:
         finally:
             self._world.network.heal([cut])
 
-    def _parts(self, fault: Partition, targets: list[Machine], rng: random.Random) -> PartOf:
+    def _parts(self, fault: Partition, targets: list[SimMachine], rng: random.Random) -> PartOf:
         """Assign every peer to a side, including later joiners, which would otherwise relay between the sides."""
         if fault.machines or fault.count or fault.share:
             cut_off = {machine.peer for machine in targets}
@@ -280,7 +286,7 @@ class Faults:
         return lambda peer: parts.get(peer, zlib.crc32(peer.encode()) % fault.parts)
 
     async def _partition(
-        self, fault: Partition, targets: list[Machine], for_s: float, rng: random.Random
+        self, fault: Partition, targets: list[SimMachine], for_s: float, rng: random.Random
     ) -> None:
         part_of = self._parts(fault, targets, rng)
         turn_s = for_s / (2 * fault.flaps - 1)
@@ -289,7 +295,7 @@ class Faults:
                 await trio.sleep(turn_s)
             await self._split(part_of, turn_s, one_way=fault.one_way)
 
-    async def _suspend(self, targets: list[Machine], for_s: float) -> None:
+    async def _suspend(self, targets: list[SimMachine], for_s: float) -> None:
         for machine in targets:
             machine.compute.suspend()
         try:
@@ -299,7 +305,7 @@ class Faults:
                 machine.compute.resume()
 
     async def _degrade(
-        self, fault: Degradation, targets: list[Machine], amounts: Sequence[float], for_s: float
+        self, fault: Degradation, targets: list[SimMachine], amounts: Sequence[float], for_s: float
     ) -> None:
         """Apply ``fault`` to each target with the corresponding severity, for ``for_s`` seconds."""
         for machine, amount in zip(targets, amounts, strict=True):
@@ -312,7 +318,7 @@ class Faults:
                 self._degradations[machine.number].remove((fault, amount))
                 self._update_hardware(machine)
 
-    def _update_hardware(self, machine: Machine) -> None:
+    def _update_hardware(self, machine: SimMachine) -> None:
         """Reset a machine's hardware to its baseline, degraded by the worst active fault of each kind."""
         own = hardware(self._scenario, self._seed, machine.number)
         active = self._degradations[machine.number]
@@ -323,23 +329,23 @@ class Faults:
         machine.compute.slowness = own.slowness * max(amounts(Slow), default=1.0)
         machine.disk.operation_s = max([own.disk_s, *amounts(DiskSlow)])
         machine.disk.capacity_bytes = min([self._scenario.disk_bytes, *map(int, amounts(DiskFull))])
-        self._world.network.set_line(
+        self._world.network.set_bandwidth(
             machine.peer,
             up_bytes_per_s=min([own.up_bytes_per_s, *amounts(Throttle)]),
             down_bytes_per_s=min([own.down_bytes_per_s, *amounts(Throttle)]),
         )
 
-    async def _join(self, targets: list[Machine], for_s: float, rng: random.Random) -> None:
+    async def _join(self, targets: list[SimMachine], for_s: float, rng: random.Random) -> None:
         for index, machine in enumerate(targets):
             if index:
                 await trio.sleep(for_s / (len(targets) - 1))
             self._switch_on(machine, rng)
 
-    async def _attack(self, machine: Machine, fault: Attack, for_s: float, rng: random.Random) -> None:
-        machine.spoil = ATTACKERS[fault.attacker].spoil
+    async def _attack(self, machine: SimMachine, fault: Attack, for_s: float, rng: random.Random) -> None:
+        machine.corrupt = ATTACKERS[fault.attacker].corrupt
         self._switch_on(machine, rng)
         try:
             await trio.sleep(for_s or math.inf)
         finally:
             self._world.kill(machine.number)
-            machine.gone = True
+            machine.retired = True

@@ -21,22 +21,22 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim import checkers
-from gossamer.netsim.learners.factory import learners
+from gossamer.netsim.learners.factory import learner_factory
 from gossamer.netsim.plan import draw
-from gossamer.netsim.report.metrics import Metrics
+from gossamer.netsim.report.metrics import SimMetrics
 from gossamer.netsim.results import Event, Failure, Sample, SeedResult
-from gossamer.netsim.run.faults import Faults
+from gossamer.netsim.run.faults import FaultInjector
 from gossamer.netsim.scenario import ExpectSpec, Scenario
 from gossamer.netsim.world.compute import SimCompute
-from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling, light_sleep
+from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling, fast_sleep
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import SimNetwork, open_sim_network
-from gossamer.netsim.world.node_errors import errors_told, told
-from gossamer.netsim.world.shared_work import notices_worked_out_once, own_encodings_known
+from gossamer.netsim.world.node_errors import capture_logged_errors, describe_error
+from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.netsim.world.topology import draw_topology
 from gossamer.netsim.world.trace import Trace
-from gossamer.netsim.world.world import Machine, World, ed25519_signer
+from gossamer.netsim.world.world import SimMachine, World, ed25519_signer
 from gossamer.node.costs import Costs
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
@@ -55,7 +55,7 @@ Emit = Callable[[Sample | Event | SeedResult], None]
 
 def plan(scenario: Scenario, seed: int) -> dict[str, Any]:
     """Return a summary of the seed's random choices."""
-    return draw.plan(fitted(scenario), seed).told()
+    return draw.plan(fit_to_duration(scenario), seed).summary()
 
 
 def run_seed(
@@ -73,15 +73,17 @@ def run_seed(
     ``until_s`` stops the run early and skips the end-of-run checks. ``trace`` is a file that receives a JSON
     line for each delivery and event. If the scenario cannot be run, raises GossamerError before starting.
     """
-    run = _Run(fitted(scenario), seed, variant=variant, until_s=until_s, emit=emit, progress=progress)
+    run = _Run(
+        fit_to_duration(scenario), seed, variant=variant, until_s=until_s, emit=emit, progress=progress
+    )
     torch.set_num_threads(1)
     with (
         run.traced(trace),
-        errors_told(run.log_failure),
+        capture_logged_errors(run.log_failure),
         deterministic_scheduling(seed),
-        light_sleep(),
-        notices_worked_out_once(),
-        own_encodings_known(),
+        fast_sleep(),
+        memoize_registers(),
+        trust_own_encodings(),
         torch.inference_mode(scenario.learner.kind == "quadratic"),
         _reduced_gc(),
     ):
@@ -107,7 +109,7 @@ def _reduced_gc() -> Iterator[None]:
             gc.unfreeze()
 
 
-def fitted(scenario: Scenario) -> Scenario:
+def fit_to_duration(scenario: Scenario) -> Scenario:
     """Return ``scenario`` with its run's steps and merges fitted to ``merge_every_s``, if that is set."""
     if not scenario.merge_every_s:
         return scenario
@@ -136,14 +138,14 @@ class _Run:
         progress: Callable[[float], None] | None,
     ) -> None:
         self._plan = draw.plan(scenario, seed)
-        self._scenario = scenario = self._plan.of(scenario)
+        self._scenario = scenario = self._plan.apply_to(scenario)
         self._seed = seed
         self._variant = variant
         self._runs_to_end = until_s is None or until_s >= scenario.duration_s
         self._end_s = scenario.duration_s if until_s is None else min(until_s, scenario.duration_s)
         self._emit = emit
         self._progress = progress
-        self._learners = learners(scenario, seed)
+        self._learners = learner_factory(scenario, seed)
         self._topology = draw_topology(scenario.topology, scenario.nodes, draw.generator(seed, "topology"))
         self._trace = Trace()
         self._failures: list[Failure] = []
@@ -181,7 +183,7 @@ class _Run:
         ):
             network.trace = self._trace
             world = self._build(network, nursery)
-            metrics = Metrics(
+            metrics = SimMetrics(
                 world,
                 self._record_event,
                 exact_loss=scenario.learner.kind == "quadratic",
@@ -220,7 +222,7 @@ class _Run:
             self._add_machine()
         return self._world
 
-    def _add_machine(self) -> Machine:
+    def _add_machine(self) -> SimMachine:
         scenario, number = self._scenario, len(self._world.machines)
         own = draw.hardware(scenario, self._seed, number)
         disk = SimDisk(
@@ -235,7 +237,7 @@ class _Run:
         )
         self._numbers[machine.peer] = number
         network = self._world.network
-        network.set_line(
+        network.set_bandwidth(
             machine.peer, up_bytes_per_s=own.up_bytes_per_s, down_bytes_per_s=own.down_bytes_per_s
         )
         if own.undiallable:
@@ -253,14 +255,16 @@ class _Run:
         """Return a machine's neighbours in the topology. Machines that joined later have none."""
         return self._topology.neighbours(number) if number < self._topology.members else ()
 
-    async def _phases(self, world: World, metrics: Metrics, all_checkers: Sequence[checkers.Checker]) -> None:
+    async def _phases(
+        self, world: World, metrics: SimMetrics, all_checkers: Sequence[checkers.Checker]
+    ) -> None:
         end_s = self._end_s
-        faults = Faults(
+        faults = FaultInjector(
             world,
             self._scenario,
             self._plan,
             seed=self._seed,
-            tell=self._record_event,
+            record_event=self._record_event,
             add_machine=self._add_machine,
             neighbours=self._neighbours,
         )
@@ -286,9 +290,9 @@ class _Run:
                 world.kill(machine.number)
             elif not machine.wanted:
                 world.switch_on(machine.number, bootstrap=None if machine.starts_s else world.core[:3])
-        world.calm_since_s = trio.current_time()
+        world.fault_free_since_s = trio.current_time()
 
-    async def _monitor(self, metrics: Metrics, all_checkers: Sequence[checkers.Checker]) -> None:
+    async def _monitor(self, metrics: SimMetrics, all_checkers: Sequence[checkers.Checker]) -> None:
         next_sample_s = 0.0
         while True:
             now_s = trio.current_time()
@@ -304,7 +308,7 @@ class _Run:
 
     # --- results ----------------------------------------------------------------------------------------------
 
-    def _judge(self, metrics: Metrics) -> None:
+    def _judge(self, metrics: SimMetrics) -> None:
         self._emit(metrics.sample(self._seed, self._variant))
         self._summary = metrics.summary()
         for expected in self._scenario.expect if self._runs_to_end else ():
@@ -331,9 +335,9 @@ class _Run:
             self._failures.append(Failure(checker=checker, what=what, at_s=at_s, machine=machine))
         self._scope.cancel()
 
-    def _node_failed(self, machine: Machine, error: BaseException) -> None:
+    def _node_failed(self, machine: SimMachine, error: BaseException) -> None:
         if machine.honest:
-            self._fail("crash", f"a node ended with {told(error)}", machine.number)
+            self._fail("crash", f"a node ended with {describe_error(error)}", machine.number)
 
     def log_failure(self, text: str) -> None:
         """Fail the seed because a node logged an error. No behaviour of a peer or a disk should cause one."""
@@ -349,7 +353,7 @@ class _Run:
             detail=detail,
             until_s=until_s,
         )
-        self._trace.happened(event)
+        self._trace.add_event(event)
         self._emit(event)
 
     def result(self, wall_s: float) -> SeedResult:
@@ -358,7 +362,7 @@ class _Run:
             variant=self._variant,
             verdict="failed" if self._failures else "passed",
             failures=self._failures,
-            drawn=self._plan.told() | {"core": list(self._core)},
+            drawn=self._plan.summary() | {"core": list(self._core)},
             trace=self._trace.hexdigest(),
             virtual_s=self._now_s,
             wall_s=wall_s,

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 import torch
 import trio
 
-from gossamer.netsim.scenario import WEIGHTS_HELD
+from gossamer.netsim.scenario import WEIGHT_COPIES
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import LinkModel, open_sim_network
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.costs import Costs
 from gossamer.node.weights.gossip_node import GossipNode
@@ -38,28 +38,28 @@ LOCALS_EXAMINED = 3
 """The number of nodes whose local models are evaluated."""
 
 
-class Examined(Trainer):
+class MeasuredTrainer(Trainer):
     """The production trainer, with cheaper interim evaluations and a copy of its final local weights."""
 
-    own: torch.Tensor | None = None
+    final_local_weights: torch.Tensor | None = None
     """The weights after the last step and before the last merge."""
 
     def run_slice(self, steps: int) -> SliceReport:
         report = super().run_slice(steps)
         if self.step == self.spec.train.steps:
-            self.own = self.read()
+            self.final_local_weights = self.read()
         return report
 
     def evaluate(self, values: torch.Tensor | None = None, *, bytes_max: int | None = None) -> float:
         return super().evaluate(values, bytes_max=bytes_max or INTERIM_EVAL_BYTES)
 
-    def examine(self, values: torch.Tensor | None = None) -> float:
+    def evaluate_fully(self, values: torch.Tensor | None = None) -> float:
         """Evaluate on the full held-out set."""
         return super().evaluate(values)
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LinkSpec:
     """Each machine's network link, with equal bandwidth up and down."""
 
     bytes_per_s: float
@@ -67,7 +67,7 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartCheckpoint:
     """The checkpoint from which all nodes start, and its step."""
 
     step: int
@@ -75,7 +75,7 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class SwarmResult:
     """The outcome of training a swarm.
 
     ``loss`` is the held-out loss of the merged model, or of the most widely held model if ``together`` is false.
@@ -99,33 +99,33 @@ class Course:
 
 def train_swarm(
     spec: RunSpec,
-    trainers: Sequence[Examined],
-    line: Line,
+    trainers: Sequence[MeasuredTrainer],
+    link: LinkSpec,
     *,
     seed: int,
     step_s: float | Sequence[float],
-    start: Start | None = None,
+    start: StartCheckpoint | None = None,
     progress: Callable[[int], None] = lambda steps: None,
-) -> Course:
+) -> SwarmResult:
     """Run one node per trainer until the run ends. ``progress`` receives the total number of steps taken.
 
     ``step_s`` is the step time, either for all machines or for each.
     """
     steps_s = step_s if isinstance(step_s, Sequence) else [step_s] * len(trainers)
     with deterministic_scheduling(seed):
-        return trio.run(_train, spec, trainers, line, seed, steps_s, start, progress, clock=SimClock())
+        return trio.run(_train, spec, trainers, link, seed, steps_s, start, progress, clock=SimClock())
 
 
 async def _train(
     spec: RunSpec,
-    trainers: Sequence[Examined],
-    line: Line,
+    trainers: Sequence[MeasuredTrainer],
+    line: LinkSpec,
     seed: int,
     steps_s: Sequence[float],
-    start: Start | None,
+    start: StartCheckpoint | None,
     progress: Callable[[int], None],
-) -> Course:
-    def learner(machine: Machine) -> Examined:
+) -> SwarmResult:
+    def learner(machine: SimMachine) -> MeasuredTrainer:
         trainer = trainers[machine.number]
         if start is not None:
             # Load the shared starting point, so that the first merge is relative to it.
@@ -140,9 +140,11 @@ async def _train(
         weights_bytes = 4 * trainers[0].layout.total
         timeout_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / line.bytes_per_s
         for step_s in steps_s:
-            disk = SimDisk(capacity_bytes=max(DISK_BYTES_MIN, WEIGHTS_HELD * weights_bytes))
+            disk = SimDisk(capacity_bytes=max(DISK_BYTES_MIN, WEIGHT_COPIES * weights_bytes))
             machine = world.add_machine(disk=disk, costs=Costs(step_s=step_s, evaluate_s=0.0))
-            network.set_line(machine.peer, up_bytes_per_s=line.bytes_per_s, down_bytes_per_s=line.bytes_per_s)
+            network.set_bandwidth(
+                machine.peer, up_bytes_per_s=line.bytes_per_s, down_bytes_per_s=line.bytes_per_s
+            )
             if start is not None:
                 await Checkpoints(machine.disk).save(start.step, start.state)
         result = await _run_to_end(world, trainers, timeout_s, progress)
@@ -151,8 +153,8 @@ async def _train(
 
 
 async def _run_to_end(
-    world: World, trainers: Sequence[Examined], timeout_s: float, progress: Callable[[int], None]
-) -> Course:
+    world: World, trainers: Sequence[MeasuredTrainer], timeout_s: float, progress: Callable[[int], None]
+) -> SwarmResult:
     nodes = [node for node in await world.start_all() if isinstance(node, GossipNode)]
     began_s = progressed_s = trio.current_time()
     sent, peak, reached = [0] * len(nodes), 0.0, (0, 0)
@@ -172,13 +174,15 @@ async def _run_to_end(
             break
     time_s = trio.current_time() - began_s
     weights, merges, together = _majority_model(nodes)
-    return Course(
-        loss=trainers[0].examine(weights),
+    return SwarmResult(
+        loss=trainers[0].evaluate_fully(weights),
         bytes_per_node=sum(sent) / len(nodes),
         peak_bytes_per_s=float(peak),
         time_s=time_s,
         merges=merges,
-        local_loss=statistics.fmean(trainer.examine(trainer.own) for trainer in trainers[:LOCALS_EXAMINED]),
+        local_loss=statistics.fmean(
+            trainer.evaluate_fully(trainer.final_local_weights) for trainer in trainers[:LOCALS_EXAMINED]
+        ),
         weights=weights,
         together=together,
     )
@@ -188,6 +192,10 @@ def _majority_model(nodes: Sequence[GossipNode]) -> tuple[torch.Tensor, int, boo
     """Return the most widely held model, its number of merges, and whether all nodes hold and contributed to it."""
     head, holders = Counter(node.merge_host.head for node in nodes).most_common(1)[0]
     holder = next(node for node in nodes if node.merge_host.head == head)
-    anchor, last = holder.merge_host.anchor, holder.merges.last
+    global_weights, last = holder.merge_host.global_weights, holder.merges.last
     together = holders == len(nodes) and last is not None and len(last.contributors) == len(nodes)
-    return holder.trainer.read() if anchor is None else anchor, holder.merger.head_height, together
+    return (
+        holder.trainer.read() if global_weights is None else global_weights,
+        holder.merger.head_height,
+        together,
+    )

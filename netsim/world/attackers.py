@@ -17,24 +17,24 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.cbor import decode
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.membership.envelopes import Verdict
-from gossamer.gossip.membership.messages import PACKED_NOTICE_BYTES_MAX, Heartbeat, Notice
-from gossamer.gossip.membership.register_table import Difference
-from gossamer.gossip.merge.messages import Contribution, PieceResult
-from gossamer.gossip.messages import Message, ShardRef
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.membership.envelopes import OfferResult
+from gossamer.gossip.membership.messages import PACKED_REGISTER_BYTES_MAX, Heartbeat, SignedRegister
+from gossamer.gossip.membership.register_table import TableDifference
+from gossamer.gossip.merge.messages import Contribution, PartitionResult
+from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.world.patching import replace_method
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.snapshots import Snapshots
+from gossamer.node.weights.snapshots import SnapshotServer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import Codec
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.inner.learner import Learner
 from gossamer.training.layout import TensorSpan
-from gossamer.training.outer.partitions import Pieces
-from gossamer.training.outer.state import merge_pieces, updates_of
+from gossamer.training.outer.partitions import Partitions
+from gossamer.training.outer.state import merge_partitions, outer_optimizer_of
 from gossamer.training.spec.schedules import Schedule
 
 P = ParamSpec("P")
@@ -49,9 +49,9 @@ class Attacker:
 
     about: str
     """A one-line description. It is the detail of attack events, so changing it changes trace hashes."""
-    refused_as: str
+    offence: str
     """The offence that honest members record in the attacker's reputation. Empty if the attack is merely useless."""
-    spoil: Callable[[GossipNode], None]
+    corrupt: Callable[[GossipNode], None]
     """Patches a node that has not started yet. The patch lasts for one incarnation."""
 
 
@@ -78,7 +78,7 @@ def one_tensor_five_times(values: Tensor, spans: Sequence[TensorSpan]) -> Tensor
     return values
 
 
-def turned_round(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
+def negated(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
     """Reverse the direction, with a norm near the largest that is accepted."""
     return -2.5 * values
 
@@ -103,7 +103,7 @@ class _ForgingLearner:
 def _serving_forged_fragments(forge: Forge) -> Callable[[GossipNode], None]:
     def spoil(node: GossipNode) -> None:
         forging = cast(Learner, _ForgingLearner(node.trainer, forge))
-        node.snapshots = Snapshots(
+        node.snapshots = SnapshotServer(
             node.swarm,
             LiveWeights(forging, node.runtime.compute, node.runtime.costs),
             store=node.store,
@@ -116,8 +116,8 @@ def _serving_forged_fragments(forge: Forge) -> Callable[[GossipNode], None]:
 
 def _contributing_forged_inputs(forge: Forge) -> Callable[[GossipNode], None]:
     def spoil(node: GossipNode) -> None:
-        pieces = merge_pieces(node.trainer.layout, node.spec.outer)
-        updates = updates_of(node.spec.outer)
+        partitions = merge_partitions(node.trainer.layout, node.spec.outer)
+        updates = outer_optimizer_of(node.spec.outer)
 
         async def contribute(
             honest: Callable[[bytes, Sequence[int]], Awaitable[Contribution | None]],
@@ -130,9 +130,9 @@ def _contributing_forged_inputs(forge: Forge) -> Callable[[GossipNode], None]:
             await node.store.release("forged")
             first = node.merger.head_record is None
             inputs = []
-            for piece, ref in zip(moved, contribution.inputs, strict=True):
-                codec = updates.codec if updates and node.merge_host.shape.by_update(first=first) else FP32
-                forged = _forged(await node.store.get(ref), forge, pieces, piece, codec)
+            for partition, ref in zip(moved, contribution.inputs, strict=True):
+                codec = updates.codec if updates and node.merge_host.shape.uses_updates(first=first) else FP32
+                forged = _forged(await node.store.get(ref), forge, partitions, partition, codec)
                 inputs.append(await node.store.put(forged, owner="forged"))
             return replace(contribution, inputs=inputs)
 
@@ -141,10 +141,10 @@ def _contributing_forged_inputs(forge: Forge) -> Callable[[GossipNode], None]:
     return spoil
 
 
-def _forged(data: bytes, forge: Forge, pieces: Pieces, piece: int, codec: Codec = FP32) -> bytes:
+def _forged(data: bytes, forge: Forge, partitions: Partitions, partition: int, codec: Codec = FP32) -> bytes:
     """Apply ``forge`` to encoded weights, pseudo-gradients or optimizer state."""
-    count = len(data) // 4 if codec is FP32 else pieces.size(piece)
-    forged = forge(codec.decode(data, count), pieces.spans(piece))
+    count = len(data) // 4 if codec is FP32 else partitions.size(partition)
+    forged = forge(codec.decode(data, count), partitions.spans(partition))
     # Fall back to fp32 for values that the codec cannot encode.
     fits = codec is not FP32 and len(forged) == count and bool(torch.isfinite(forged).all())
     return codec.encode(forged) if fits else FP32.encode(forged)
@@ -152,19 +152,19 @@ def _forged(data: bytes, forge: Forge, pieces: Pieces, piece: int, codec: Codec 
 
 def _publishing_forged_sums(forge: Forge) -> Callable[[GossipNode], None]:
     def spoil(node: GossipNode) -> None:
-        pieces = merge_pieces(node.trainer.layout, node.spec.outer)
+        partitions = merge_partitions(node.trainer.layout, node.spec.outer)
 
-        async def sum_piece(
-            honest: Callable[[bytes, int, Sequence[tuple[PeerId, ShardRef, int]]], Awaitable[PieceResult]],
+        async def sum_partition(
+            honest: Callable[[bytes, int, Sequence[tuple[PeerId, BlobRef, int]]], Awaitable[PartitionResult]],
             parent: bytes,
-            piece: int,
-            inputs: Sequence[tuple[PeerId, ShardRef, int]],
-        ) -> PieceResult:
-            result = await honest(parent, piece, inputs)
-            forged = _forged(await node.store.get(result.shard), forge, pieces, piece)
-            return replace(result, shard=await node.store.put(forged))
+            partition: int,
+            inputs: Sequence[tuple[PeerId, BlobRef, int]],
+        ) -> PartitionResult:
+            result = await honest(parent, partition, inputs)
+            forged = _forged(await node.store.get(result.blob), forge, partitions, partition)
+            return replace(result, blob=await node.store.put(forged))
 
-        _override(node.merge_host.sum_piece, sum_piece)
+        _override(node.merge_host.sum_partition, sum_partition)
 
     return spoil
 
@@ -172,25 +172,27 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[GossipNode], None]:
 # --- bytes --------------------------------------------------------------------------------------------------------
 
 
-class RottenStore:
+class CorruptingStore:
     """The part of the blob store that the server uses, with one bit flipped in every chunk."""
 
-    def __init__(self, store: ShardStore) -> None:
-        self.outline = store.outline
+    def __init__(self, store: BlobStore) -> None:
+        self.manifest = store.manifest
         self._store = store
 
-    async def chunk(self, ref: ShardRef, index: int) -> bytes:
+    async def chunk(self, ref: BlobRef, index: int) -> bytes:
         data = bytearray(await self._store.chunk(ref, index))
         data[-1] ^= 1
         return bytes(data)
 
-    def at_hand(self, ref: ShardRef) -> None:
+    def at_hand(self, ref: BlobRef) -> None:
         """Return None, so that blobs are always served through ``chunk``."""
 
 
-def _serve_corrupt_shards(node: GossipNode) -> None:
-    node.shard_server = ShardServer(
-        transport=node.runtime.transport, store=cast(ShardStore, RottenStore(node.store)), ledger=node.ledger
+def _serve_corrupt_blobs(node: GossipNode) -> None:
+    node.blob_server = BlobServer(
+        transport=node.runtime.transport,
+        store=cast(BlobStore, CorruptingStore(node.store)),
+        reputation=node.reputation,
     )
 
 
@@ -206,37 +208,40 @@ def _scramble_signatures(node: GossipNode) -> None:
 
 def _falsifying_heartbeats(**claims: object) -> Callable[[GossipNode], None]:
     def publish(
-        honest: Callable[[str, Message, float], Notice], kind: str, body: Message, now_s: float
-    ) -> Notice:
+        honest: Callable[[str, GossipMessage, float], SignedRegister],
+        kind: str,
+        body: GossipMessage,
+        now_s: float,
+    ) -> SignedRegister:
         return honest(kind, replace(body, **claims) if isinstance(body, Heartbeat) else body, now_s)
 
-    return lambda node: _override(node.notices.publish, publish)
+    return lambda node: _override(node.registers.publish, publish)
 
 
-def _replay_old_notices(node: GossipNode) -> None:
+def _replay_old_registers(node: GossipNode) -> None:
     """Make the node offer the first register it saw from each peer, to every peer in every gossip round."""
     first_seen: dict[PeerId, bytes] = {}
 
-    def offer(honest: Callable[[bytes, float], Verdict], packed: bytes, now_s: float) -> Verdict:
+    def offer(honest: Callable[[bytes, float], OfferResult], packed: bytes, now_s: float) -> OfferResult:
         verdict = honest(packed, now_s)
-        if verdict is Verdict.ACCEPTED and len(first_seen) < node.limits.members_max:
+        if verdict is OfferResult.ACCEPTED and len(first_seen) < node.limits.members_max:
             first_seen.setdefault(author_of(packed), packed)
         return verdict
 
     def held(honest: Callable[[Iterable[bytes]], list[bytes]], keys: Iterable[bytes]) -> list[bytes]:
         return [first_seen.get(author_of(packed), packed) for packed in honest(keys)]
 
-    def compare(honest: Callable[[bytes], Difference], registers: bytes) -> Difference:
+    def compare(honest: Callable[[bytes], TableDifference], registers: bytes) -> TableDifference:
         difference = honest(registers)
         own = [packed for packed in difference.missing if author_of(packed) == node.local]
-        return Difference(missing=[*own, *first_seen.values()], wanted=difference.wanted)
+        return TableDifference(missing=[*own, *first_seen.values()], wanted=difference.wanted)
 
     def author_of(packed: bytes) -> PeerId:
-        return PeerId(decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX).author)
+        return PeerId(decode(packed, SignedRegister, bytes_max=PACKED_REGISTER_BYTES_MAX).author)
 
-    _override(node.notices.offer, offer)
-    _override(node.notices.held, held)
-    _override(node.notices.compare, compare)
+    _override(node.registers.offer, offer)
+    _override(node.registers.packed_for, held)
+    _override(node.registers.compare, compare)
 
 
 def _override(method: Callable[P, R], replacement: Callable[Concatenate[Callable[P, R], P], R]) -> None:
@@ -263,11 +268,11 @@ ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
         "turned-fragments": Attacker(
             "snapshots turned round, as large as may be",
             "opposed",
-            _serving_forged_fragments(turned_round),
+            _serving_forged_fragments(negated),
         ),
-        "rotten-shards": Attacker("bytes that are not what they are called", "hash", _serve_corrupt_shards),
+        "rotten-shards": Attacker("bytes that are not what they are called", "hash", _serve_corrupt_blobs),
         "scrambled-signatures": Attacker("signatures that prove nothing", "signature", _scramble_signatures),
-        "replays": Attacker("others' old notices, over and over", "", _replay_old_notices),
+        "replays": Attacker("others' old notices, over and over", "", _replay_old_registers),
         "boasts": Attacker(
             "a chain of merges that it cannot show",
             "",
@@ -297,7 +302,7 @@ ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
         "turned-inputs": Attacker(
             "contributions to merges turned round, as large as may be",
             "opposed",
-            _contributing_forged_inputs(turned_round),
+            _contributing_forged_inputs(negated),
         ),
         "wrong-sums": Attacker(
             "sums of merges one and a half times as large; noticed where merge.replicas is 2 or more",

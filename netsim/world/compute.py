@@ -15,7 +15,7 @@ from typing import TypeVar
 import trio
 
 from gossamer.netsim.world.determinism import SimClock, sim_clock
-from gossamer.node.compute import Lane
+from gossamer.node.compute import Worker
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class SimCompute:
     def __init__(self, *, slowness: float = 1.0) -> None:
         self.slowness = slowness
         """A multiplier on every cost. Changing it does not affect work in progress."""
-        self._lanes: dict[Lane, _WorkerQueue] = {"train": _WorkerQueue(), "side": _WorkerQueue()}
+        self._workers: dict[Worker, _WorkerQueue] = {"train": _WorkerQueue(), "side": _WorkerQueue()}
         self._suspensions = 0
         self._suspended_at_s = 0.0
         self._suspended_s = 0.0
@@ -49,7 +49,7 @@ class SimCompute:
         self._frozen: list[_Job] = []
         """Jobs that came due during the current suspension."""
 
-    def is_wanted(self, lane: Lane) -> bool:
+    def has_waiters(self, worker: Worker) -> bool:
         """Return False: a running function has been charged in full, so it never needs to yield."""
         return False
 
@@ -57,13 +57,13 @@ class SimCompute:
         """Return False: the event loop takes no virtual time."""
         return False
 
-    def busy_s(self, lane: Lane) -> float:
+    def busy_s(self, worker: Worker) -> float:
         """Return 0: functions run in no virtual time."""
         return 0.0
 
-    async def run(self, function: Callable[[], T], *, lane: Lane, cost_s: float) -> T:
+    async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Wait for the cost to elapse and then call ``function``, which therefore sees the state at the end."""
-        queue = self._lanes[lane]
+        queue = self._workers[worker]
         if queue.busy:
             await queue.waiting.park()  # the previous call hands the worker over
         queue.busy = True

@@ -17,14 +17,14 @@ import trio
 
 from gossamer.common.limits import Limits
 from gossamer.netsim.world.determinism import SimClock, sim_clock
-from gossamer.netsim.world.links import FRAME_OVERHEAD_BYTES, Cuts, Lines, LinkModel
+from gossamer.netsim.world.links import FRAME_OVERHEAD_BYTES, AccessLinks, Cuts, LinkModel
 from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FlowStream
 from gossamer.p2p.libp2p.tcp.metered import Meter
-from gossamer.p2p.streams.protocols import Protocols
-from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName
+from gossamer.p2p.streams.protocols import ProtocolRouter
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
 
 
-class Frame(IntEnum):
+class FrameType(IntEnum):
     """The type of a frame."""
 
     OPEN = 0
@@ -38,16 +38,16 @@ class Frame(IntEnum):
     BREAK = 8
 
 
-class Trace(Protocol):
+class DeliveryObserver(Protocol):
     """An observer of every delivery. Hosts are identified by number."""
 
     def delivered(
-        self, at_s: float, source: int, target: int, kind: Frame, stream_id: int, payload: bytes
+        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: bytes
     ) -> None:
         """Record that a frame has arrived."""
 
 
-class Medium:
+class NetworkState:
     """The state shared by all connections of a network: the clock, the RNG, network partitions and counters."""
 
     def __init__(self, rng: random.Random, limits: Limits) -> None:
@@ -55,64 +55,64 @@ class Medium:
         self.clock: SimClock = sim_clock()
         self.rng = rng
         self.cuts = Cuts()
-        self.trace: Trace | None = None
+        self.trace: DeliveryObserver | None = None
         self.deliveries = 0
         """The number of frames delivered."""
         self.messages = 0
         """The number of data frames delivered."""
 
 
-class End(Protocol):
+class ConnectionHost(Protocol):
     """The host interface that connections use."""
 
     number: int
-    lines: Lines
+    access_links: AccessLinks
     meter: Meter
-    protocols: Protocols
+    protocols: ProtocolRouter
 
     @property
-    def network(self) -> Medium:
+    def network(self) -> NetworkState:
         """The network that the host is on."""
 
     @property
-    def local(self) -> PeerRecord:
+    def local(self) -> PeerInfo:
         """The host's peer id and addresses."""
 
-    def forget(self, side: Side, reason: str, *, broken: bool) -> None:
+    def forget(self, side: Endpoint, reason: str, *, broken: bool) -> None:
         """Handle the end of one of the host's connections."""
 
 
-class Side:
+class Endpoint:
     """One endpoint of a connection. Implements ``FrameSink`` by sending frames to the other endpoint."""
 
-    def __init__(self, host: End, peer: PeerId, link: LinkModel, *, outbound: bool) -> None:
+    def __init__(self, host: ConnectionHost, peer: PeerId, link: LinkModel, *, outbound: bool) -> None:
         self.host = host
         self.peer = peer
         self.link = link
         """The link model for outgoing frames."""
         self.streams: dict[int, FlowStream] = {}
-        self.over = False
+        self.closed = False
         self.dialled: str | None = None
         """The address that was dialled, or None for an inbound connection."""
-        self.other: Side = self
+        self.other: Endpoint = self
         """The remote endpoint, set by ``join``."""
         self._network = host.network
         self._ids = itertools.count(1 if outbound else 2, 2)
         self._last_due_s = self._free_s = 0.0
-        self._held_outbound: deque[tuple[Frame, int, bytes]] = deque()
+        self._held_outbound: deque[tuple[FrameType, int, bytes]] = deque()
         """Outgoing frames held back by a network partition."""
-        self._held_inbound: deque[tuple[Frame, int, bytes]] = deque()
+        self._held_inbound: deque[tuple[FrameType, int, bytes]] = deque()
         """Incoming frames that were in flight when a network partition began."""
         self._unsent = 0
         """The number of data frames queued for the uplink."""
         self._uplink_waiters = trio.lowlevel.ParkingLot()
 
-    def join(self, other: Side) -> None:
+    def join(self, other: Endpoint) -> None:
         self.other = other
 
     # --- frame transmission -----------------------------------------------------------------------------------
 
-    def carry(self, kind: Frame, stream_id: int, payload: bytes = b"") -> None:
+    def send_frame(self, kind: FrameType, stream_id: int, payload: bytes = b"") -> None:
         """Send a frame through the local uplink, the network and the remote downlink, preserving order."""
         network = self._network
         if self._held_outbound or (
@@ -120,19 +120,19 @@ class Side:
         ):
             self._held_outbound.append((kind, stream_id, payload))
             return
-        up = self.host.lines.up
+        up = self.host.access_links.up
         if up.free:
             self._propagate(kind, stream_id, payload)
-        elif kind is Frame.DATA:
+        elif kind is FrameType.DATA:
             self._unsent += 1
-            up.carry(self, len(payload), self._on_uplink_sent, stream_id, payload)
+            up.transmit(self, len(payload), self._on_uplink_sent, stream_id, payload)
         else:
-            up.carry(self, len(payload), self._propagate, kind, stream_id, payload)
+            up.transmit(self, len(payload), self._propagate, kind, stream_id, payload)
 
     def _on_uplink_sent(self, stream_id: int, payload: bytes) -> None:
         self._unsent -= 1
         self._uplink_waiters.unpark_all()
-        self._propagate(Frame.DATA, stream_id, payload)
+        self._propagate(FrameType.DATA, stream_id, payload)
 
     def resume(self) -> None:
         """Deliver the incoming frames that a healed network partition held, unless another one still blocks them.
@@ -147,17 +147,17 @@ class Side:
             return
         inbound, self._held_inbound = self._held_inbound, deque()
         for frame in inbound:
-            self.land(*frame)
+            self.deliver(*frame)
         held, far._held_outbound = far._held_outbound, deque()
         for frame in held:
-            far.carry(*frame)
+            far.send_frame(*frame)
 
-    def go_dark(self) -> None:
+    def lose_power(self) -> None:
         """Simulate a power loss at this endpoint: unsent frames are dropped."""
         self._held_outbound.clear()
-        self.lose("the power went")
+        self.abort("the power went")
 
-    def _propagate(self, kind: Frame, stream_id: int, payload: bytes) -> None:
+    def _propagate(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
         network, link = self._network, self.link
         self.host.meter.bytes_sent += len(payload) + FRAME_OVERHEAD_BYTES
         sent_s = network.clock.current_time()
@@ -170,17 +170,17 @@ class Side:
         self._last_due_s = due_s = max(due_s, self._last_due_s)
         network.clock.at(due_s, self.other.arrive, kind, stream_id, payload)
 
-    def arrive(self, kind: Frame, stream_id: int, payload: bytes) -> None:
+    def arrive(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
         """Pass an incoming frame through the downlink, behind any that are already queued."""
-        down = self.host.lines.down
+        down = self.host.access_links.down
         if down.free:
-            self.land(kind, stream_id, payload)
-        elif not self.over:
-            down.carry(self, len(payload), self.land, kind, stream_id, payload)
+            self.deliver(kind, stream_id, payload)
+        elif not self.closed:
+            down.transmit(self, len(payload), self.deliver, kind, stream_id, payload)
 
-    def land(self, kind: Frame, stream_id: int, payload: bytes) -> None:
+    def deliver(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
         """Deliver an incoming frame, or hold it if a network partition began while it was in flight."""
-        if self.over:
+        if self.closed:
             return
         network = self._network
         if network.cuts.active and network.cuts.blocks(self.peer, self.host.local.peer):
@@ -198,35 +198,35 @@ class Side:
                 payload,
             )
         match kind:
-            case Frame.DATA:
+            case FrameType.DATA:
                 self._deliver_data(stream_id, payload)
-            case Frame.OPEN:
+            case FrameType.OPEN:
                 self._answer(stream_id, ProtocolName(payload.decode()))
-            case Frame.AGREED:
+            case FrameType.AGREED:
                 if stream := self.streams.get(stream_id):
                     stream.agree()
-            case Frame.REFUSED:
+            case FrameType.REFUSED:
                 if stream := self.streams.get(stream_id):
                     stream.refuse("the other side does not speak this protocol")
-            case Frame.CREDIT:
+            case FrameType.CREDIT:
                 if stream := self.streams.get(stream_id):
                     stream.add_credit(int.from_bytes(payload, "big"))
-            case Frame.EOF:
+            case FrameType.EOF:
                 if stream := self.streams.get(stream_id):
                     stream.deliver_eof()
-            case Frame.RESET:
+            case FrameType.RESET:
                 if stream := self.streams.pop(stream_id, None):
-                    stream.break_off("the peer reset the stream")
-            case Frame.CLOSE:
-                self.lose("the peer closed the connection", broken=False)
-            case Frame.BREAK:
-                self.lose("the connection broke")
+                    stream.mark_broken("the peer reset the stream")
+            case FrameType.CLOSE:
+                self.abort("the peer closed the connection", broken=False)
+            case FrameType.BREAK:
+                self.abort("the connection broke")
 
     def _deliver_data(self, stream_id: int, payload: bytes) -> None:
         self._network.messages += 1
         stream = self.streams.get(stream_id)
         if stream is None:
-            self.carry(Frame.RESET, stream_id)
+            self.send_frame(FrameType.RESET, stream_id)
         elif stream.accept_bytes(len(payload)):
             stream.deliver(payload)
         else:
@@ -238,17 +238,17 @@ class Side:
         """Open a stream and propose ``protocol`` to the remote endpoint."""
         stream = self._new_stream(next(self._ids))
         stream.propose()
-        self.carry(Frame.OPEN, stream.stream_id, protocol.encode())
+        self.send_frame(FrameType.OPEN, stream.stream_id, protocol.encode())
         return stream
 
     def _answer(self, stream_id: int, protocol: ProtocolName) -> None:
         protocols = self.host.protocols
         if not protocols.serves(protocol):
-            self.carry(Frame.REFUSED, stream_id)
+            self.send_frame(FrameType.REFUSED, stream_id)
         elif not protocols.admit(self.peer):
-            self.carry(Frame.RESET, stream_id)
+            self.send_frame(FrameType.RESET, stream_id)
         else:
-            self.carry(Frame.AGREED, stream_id)
+            self.send_frame(FrameType.AGREED, stream_id)
             protocols.answer_agreed(self.peer, self._new_stream(stream_id), protocol)
 
     def _new_stream(self, stream_id: int) -> FlowStream:
@@ -269,16 +269,16 @@ class Side:
 
         ``broken`` marks an abnormal close: the process died or the peer violated the protocol.
         """
-        self.carry(Frame.BREAK if broken else Frame.CLOSE, 0)
-        self.lose(reason, broken=False)
+        self.send_frame(FrameType.BREAK if broken else FrameType.CLOSE, 0)
+        self.abort(reason, broken=False)
 
-    def lose(self, reason: str, *, broken: bool = True) -> None:
+    def abort(self, reason: str, *, broken: bool = True) -> None:
         """End the connection locally, without notifying the remote endpoint."""
-        if self.over:
+        if self.closed:
             return
-        self.over = True
+        self.closed = True
         for stream in self.streams.values():
-            stream.break_off(reason)
+            stream.mark_broken(reason)
         self.streams.clear()
         self._uplink_waiters.unpark_all()
         self.host.forget(self, reason, broken=broken)
@@ -292,21 +292,21 @@ class Side:
 
     async def wait_sendable(self) -> None:
         """Wait for space in the uplink queue, as for a socket buffer. Streams take turns."""
-        while self._unsent >= DATA_FRAMES_QUEUED and not self.over:
+        while self._unsent >= DATA_FRAMES_QUEUED and not self.closed:
             await self._uplink_waiters.park()
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
         """Send data. The receiver closes the connection if the data exceeds its window."""
-        self.carry(Frame.DATA, stream.stream_id, bytes(payload))
+        self.send_frame(FrameType.DATA, stream.stream_id, bytes(payload))
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
-        self.carry(Frame.CREDIT, stream.stream_id, count.to_bytes(8, "big"))
+        self.send_frame(FrameType.CREDIT, stream.stream_id, count.to_bytes(8, "big"))
 
     def send_eof(self, stream: FlowStream) -> None:
-        self.carry(Frame.EOF, stream.stream_id)
+        self.send_frame(FrameType.EOF, stream.stream_id)
 
     def send_reset(self, stream: FlowStream) -> None:
-        self.carry(Frame.RESET, stream.stream_id)
+        self.send_frame(FrameType.RESET, stream.stream_id)
 
     def forget(self, stream: FlowStream) -> None:
         """Discard all further frames for this stream."""

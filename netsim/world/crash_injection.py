@@ -14,7 +14,7 @@ from typing import Literal
 import trio
 
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.netsim.world.world import Machine, task_name
+from gossamer.netsim.world.world import SimMachine, task_name
 
 Moment = Literal["before", "after"]
 
@@ -26,7 +26,7 @@ class StepCounter(trio.abc.Instrument):
     logs the error and removes the instrument, and ``acted`` stays false.
     """
 
-    def __init__(self, machine: Machine, *, at: float = math.inf, action: Callable[[], None]) -> None:
+    def __init__(self, machine: SimMachine, *, at: float = math.inf, action: Callable[[], None]) -> None:
         """``action()`` is called once, before step number ``at``, counting from 0."""
         self.steps = 0
         self.acted = False

@@ -51,7 +51,7 @@ class _FastShuffle(random.Random):
 
 
 @contextlib.contextmanager
-def light_sleep() -> Iterator[None]:
+def fast_sleep() -> Iterator[None]:
     """Within the block, ``trio.sleep`` uses a SimClock timer.
 
     Sleeping is a node's most frequent operation, and trio's cancellation-based sleep costs four times as much.

@@ -21,7 +21,7 @@ from enum import Enum
 
 import trio
 
-from gossamer.gossip.disk import Parts
+from gossamer.gossip.disk import PartReader
 
 _Listing = list[tuple[str, int]]
 OperationHook = Callable[[int, str, str], None]
@@ -171,7 +171,7 @@ class SimDisk:
         if self.on_effect is not None:
             await self._run_effect_hook(number, "write", path)
 
-    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+    async def write_parts(self, folder: str, parts: PartReader, name: Callable[[], str]) -> None:
         """Collect all parts and write them in one operation."""
         data = b""
         while part := await parts():

@@ -35,7 +35,7 @@ _Queued: TypeAlias = tuple[int, Callable[..., None], tuple[Any, ...]]
 """A frame's size, and the callback and arguments to run once it has been transmitted."""
 
 
-class Line:
+class AccessLink:
     """A machine's uplink or downlink, shared round-robin among flows.
 
     Each flow sends one frame of at most 64 KiB per turn. With equal frames, each of n flows gets 1/n of the
@@ -54,7 +54,7 @@ class Line:
         """Whether a frame would pass without delay."""
         return self.bytes_per_s == math.inf and self._sending is None
 
-    def carry(self, flow: object, size: int, arrived: Callable[..., None], *args: Any) -> None:
+    def transmit(self, flow: object, size: int, arrived: Callable[..., None], *args: Any) -> None:
         """Queue a frame of ``size`` bytes, and call ``arrived(*args)`` once it has been transmitted."""
         self._flows.setdefault(flow, deque()).append((size, arrived, args))
         if self._sending is None:
@@ -107,11 +107,11 @@ class Cut:
 
 
 @dataclass(slots=True)
-class Lines:
+class AccessLinks:
     """A machine's uplink and downlink."""
 
-    up: Line
-    down: Line
+    up: AccessLink
+    down: AccessLink
 
 
 @dataclass(slots=True)
@@ -124,7 +124,7 @@ class Cuts:
         return any(cut.blocks(source, target) for cut in self.active)
 
 
-def silence(limits: Limits) -> str:
+def timeout_reason(limits: Limits) -> str:
     """Return the reason reported when a connection times out."""
     return f"no sign of life for {limits.peer_silence_s:g} s"
 

@@ -21,15 +21,23 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import NotAllowed, PeerUnreachable, ProtocolUnsupported, SwarmKeyMismatch
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
-from gossamer.netsim.world.connection import Medium, Side
-from gossamer.netsim.world.links import Cut, Line, Lines, LinkModel, PartOf, address_of, silence
+from gossamer.netsim.world.connection import Endpoint, NetworkState
+from gossamer.netsim.world.links import (
+    AccessLink,
+    AccessLinks,
+    Cut,
+    LinkModel,
+    PartOf,
+    address_of,
+    timeout_reason,
+)
 from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.tcp.metered import Meter
 from gossamer.p2p.peer_events import PeerEvents
-from gossamer.p2p.streams.protocols import Protocols
-from gossamer.p2p.transport import PeerEvent, PeerId, PeerRecord, ProtocolName, StreamHandler, Traffic
+from gossamer.p2p.streams.protocols import ProtocolRouter
+from gossamer.p2p.transport import PeerEvent, PeerId, PeerInfo, ProtocolName, StreamHandler, Traffic
 
 __all__ = ["LinkModel", "SimHost", "SimNetwork", "address_of", "open_sim_network"]
 
@@ -50,7 +58,7 @@ async def open_sim_network(
         network.close()
 
 
-class SimNetwork(Medium):
+class SimNetwork(NetworkState):
     """All hosts and links, with the methods that scenarios use to inject network faults."""
 
     def __init__(self, rng: random.Random, link: LinkModel, limits: Limits) -> None:
@@ -70,7 +78,7 @@ class SimNetwork(Medium):
         self._default_link = link
         self._link_of: Callable[[PeerId, PeerId], LinkModel] | None = None
         self._links: dict[tuple[PeerId, PeerId], LinkModel] = {}
-        self._lines: dict[PeerId, Lines] = {}
+        self._lines: dict[PeerId, AccessLinks] = {}
         self._numbers: dict[PeerId, int] = {}
         self._closed = False
 
@@ -97,14 +105,14 @@ class SimNetwork(Medium):
     def set_link(self, source: PeerId, target: PeerId, model: LinkModel) -> None:
         """Set the link model from ``source`` to ``target`` for all future frames."""
         self._links[source, target] = model
-        if (host := self.hosts.get(source)) and (side := host.side(target)):
+        if (host := self.hosts.get(source)) and (side := host.endpoint(target)):
             side.link = model
 
     def draw_links(self, link_of: Callable[[PeerId, PeerId], LinkModel]) -> None:
         """Use ``link_of(source, target)`` instead of the default link for each pair of hosts."""
         self._link_of = link_of
 
-    def set_line(
+    def set_bandwidth(
         self, peer: PeerId, *, up_bytes_per_s: float | None = None, down_bytes_per_s: float | None = None
     ) -> None:
         """Set a machine's total uplink and downlink bandwidth, even while it is off. None leaves a value unchanged."""
@@ -136,22 +144,22 @@ class SimNetwork(Medium):
             if cut in self.cuts.active:
                 self.cuts.active.remove(cut)
         for host in list(self.hosts.values()):
-            for side in host.sides():
+            for side in host.endpoints():
                 side.resume()
 
     def crash(self, peer: PeerId) -> None:
         """Kill a host as ``kill -9`` would. Its block is cancelled, and its peers find out one latency later."""
         self.hosts[peer].stop(broken=True)
 
-    def vanish(self, peer: PeerId) -> None:
+    def power_off(self, peer: PeerId) -> None:
         """Cut a machine's power. Its host is killed, and peers find out only through a timeout.
 
         Frames already in flight from it still arrive. Frames queued on its uplink or downlink are dropped.
         """
         for other in self.hosts.values():
-            if far := other.side(peer):  # even if our end is closed but its last frame is unsent
-                far.other.go_dark()
-                self.after(self.limits.peer_silence_s, far.lose, silence(self.limits))
+            if far := other.endpoint(peer):  # even if our end is closed but its last frame is unsent
+                far.other.lose_power()
+                self.after(self.limits.peer_silence_s, far.abort, timeout_reason(self.limits))
         if host := self.hosts.get(peer):
             host.stop(broken=True)
         lines = self._lines_of(peer)
@@ -160,15 +168,15 @@ class SimNetwork(Medium):
 
     def break_all(self, peer: PeerId) -> None:
         """Break every connection of a host."""
-        for side in self.hosts[peer].sides():
+        for side in self.hosts[peer].endpoints():
             self.break_connection(side)
 
-    def break_connection(self, side: Side) -> None:
+    def break_connection(self, side: Endpoint) -> None:
         """Break a connection at both ends simultaneously."""
-        if not side.over:
+        if not side.closed:
             self.connections_broken += 1
-            side.lose("the connection broke")
-            side.other.lose("the connection broke")
+            side.abort("the connection broke")
+            side.other.abort("the connection broke")
 
     # --- routing ------------------------------------------------------------------------------------------------
 
@@ -193,10 +201,10 @@ class SimNetwork(Medium):
         """Connect ``near``, the dialler, to ``far``, replacing any older connection between them."""
         me, peer = near.local.peer, far.local.peer
         for host, other in ((near, peer), (far, me)):
-            if stale := host.side(other):
-                stale.lose("a newer connection took its place")
-        ours = Side(near, peer, self.link(me, peer), outbound=True)
-        theirs = Side(far, me, self.link(peer, me), outbound=False)
+            if stale := host.endpoint(other):
+                stale.abort("a newer connection took its place")
+        ours = Endpoint(near, peer, self.link(me, peer), outbound=True)
+        theirs = Endpoint(far, me, self.link(peer, me), outbound=False)
         ours.join(theirs)
         theirs.join(ours)
         near.add(ours, outbound=True)
@@ -209,16 +217,18 @@ class SimNetwork(Medium):
         if cut not in self.cuts.active:
             return
         for host in list(self.hosts.values()):
-            for side in host.sides():
+            for side in host.endpoints():
                 if cut.touches(host.local.peer, side.peer):
-                    side.lose(silence(self.limits))
+                    side.abort(timeout_reason(self.limits))
 
     def _number(self, peer: PeerId) -> int:
         return self._numbers.setdefault(peer, len(self._numbers))
 
-    def _lines_of(self, peer: PeerId) -> Lines:
+    def _lines_of(self, peer: PeerId) -> AccessLinks:
         if peer not in self._lines:
-            self._lines[peer] = Lines(Line(self.clock, math.inf), Line(self.clock, math.inf))
+            self._lines[peer] = AccessLinks(
+                AccessLink(self.clock, math.inf), AccessLink(self.clock, math.inf)
+            )
         return self._lines[peer]
 
 
@@ -226,30 +236,30 @@ class SimHost:
     """One peer's Transport in the simulated network; its tasks run in ``nursery``."""
 
     def __init__(
-        self, network: SimNetwork, peer: PeerId, nursery: trio.Nursery, number: int, lines: Lines
+        self, network: SimNetwork, peer: PeerId, nursery: trio.Nursery, number: int, lines: AccessLinks
     ) -> None:
         self.network = network
         self.number = number
         """The peer's index, in order of first appearance."""
-        self.lines = lines
+        self.access_links = lines
         self.meter = Meter()
-        self.protocols = Protocols(network.limits, nursery)
+        self.protocols = ProtocolRouter(network.limits, nursery)
         self.gater = ConnectionGater(network.allowed.get(peer, ()))
         self.nursery = nursery
-        self._local = PeerRecord(peer, (network.addresses.get(peer) or address_of(peer),))
+        self._local = PeerInfo(peer, (network.addresses.get(peer) or address_of(peer),))
         self._events = PeerEvents(network.limits.peer_events_max)
-        self._sides: dict[PeerId, Side] = {}
+        self._sides: dict[PeerId, Endpoint] = {}
 
     # --- Transport ----------------------------------------------------------------------------------------------
 
     @property
-    def local(self) -> PeerRecord:
+    def local(self) -> PeerInfo:
         return self._local
 
     def announce(self, addresses: Sequence[str], relayed: Sequence[str] = ()) -> None:
         """Advertise extra addresses in addition to the host's own."""
         own = self.network.addresses.get(self._local.peer) or address_of(self._local.peer)
-        self._local = PeerRecord(self._local.peer, tuple(dict.fromkeys((*addresses, own, *relayed))))
+        self._local = PeerInfo(self._local.peer, tuple(dict.fromkeys((*addresses, own, *relayed))))
 
     def peers(self) -> frozenset[PeerId]:
         return self._events.connected
@@ -280,17 +290,17 @@ class SimHost:
             connections_refused=dict(self.gater.refusals),
         )
 
-    async def connect(self, record: PeerRecord, *, direct: bool = False) -> None:
+    async def connect(self, info: PeerInfo, *, direct: bool = False) -> None:
         """Connect to a peer, which takes 1.5 round trips. Raises PeerUnreachable."""
         network = self.network
-        me, peer = self._local.peer, record.peer
+        me, peer = self._local.peer, info.peer
         if peer == me:
             raise PeerUnreachable("that is this node's own id")
         if not self.gater.allows(peer):
             raise PeerUnreachable(f"{peer} is not on this node's allow-list")
         if peer in self._sides:
             return await trio.lowlevel.checkpoint()
-        if not record.addresses:
+        if not info.addresses:
             raise PeerUnreachable(f"cannot reach {peer} (no address is known)")
         if peer in network.undiallable or not network.reachable(me, peer):
             await trio.sleep(network.limits.dial_timeout_s)
@@ -298,7 +308,7 @@ class SimHost:
         round_trip_s = network.link(me, peer).latency_s + network.link(peer, me).latency_s
         await trio.sleep(1.5 * round_trip_s)
         target = network.hosts.get(peer)
-        at = [] if target is None else [a for a in record.addresses if a in target.local.addresses]
+        at = [] if target is None else [a for a in info.addresses if a in target.local.addresses]
         if target is None or not at:
             raise PeerUnreachable(f"cannot reach {peer} (connection refused)")
         if peer in self._sides:  # the peer dialled us at the same moment
@@ -345,11 +355,11 @@ class SimHost:
 
     # --- simulator interface ------------------------------------------------------------------------------------
 
-    def sides(self) -> list[Side]:
+    def endpoints(self) -> list[Endpoint]:
         """Return the local endpoints of all connections."""
         return list(self._sides.values())
 
-    def side(self, peer: PeerId) -> Side | None:
+    def endpoint(self, peer: PeerId) -> Endpoint | None:
         return self._sides.get(peer)
 
     def inbound_full(self) -> bool:
@@ -357,12 +367,12 @@ class SimHost:
         inbound = sum(side.dialled is None for side in self._sides.values())
         return inbound >= self.network.limits.peers_inbound_max
 
-    def add(self, side: Side, *, outbound: bool) -> None:
+    def add(self, side: Endpoint, *, outbound: bool) -> None:
         """Register a new connection."""
         self._sides[side.peer] = side
         self._events.up(side.peer, outbound=outbound)
 
-    def forget(self, side: Side, reason: str, *, broken: bool) -> None:
+    def forget(self, side: Endpoint, reason: str, *, broken: bool) -> None:
         """Unregister a connection that has ended."""
         if self._sides.get(side.peer) is side:
             del self._sides[side.peer]
@@ -372,7 +382,7 @@ class SimHost:
         """Stop the host and cancel its tasks and its block. With ``broken``, peers see their connections break."""
         if self.network.hosts.get(self._local.peer) is self:
             del self.network.hosts[self._local.peer]
-        for side in self.sides():
+        for side in self.endpoints():
             side.close("this node is stopping", broken=broken)
         self._events.close()
         self.nursery.cancel_scope.cancel()
@@ -385,7 +395,7 @@ class SimHost:
     def relays(self) -> frozenset[PeerId]:
         return frozenset()
 
-    async def portion(self, peer: PeerId) -> int | None:
+    async def request_size(self, peer: PeerId) -> int | None:
         """Return None: no connection has a transfer limit."""
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:

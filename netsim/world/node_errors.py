@@ -14,10 +14,10 @@ from typing import Any
 import structlog
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Format an exception, or the leaves of an exception group, on one line."""
     if isinstance(error, BaseExceptionGroup):
-        return "; ".join(told(inner) for inner in error.exceptions)
+        return "; ".join(describe_error(inner) for inner in error.exceptions)
     last = error.__traceback__
     while last is not None and last.tb_next is not None:
         last = last.tb_next
@@ -26,7 +26,7 @@ def told(error: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def errors_told(report: Callable[[str], None]) -> Iterator[None]:
+def capture_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
     """Within the block, pass every logged error to ``report`` and suppress all log output."""
 
     def intercept(_: Any, level: str, entry: Any) -> Any:
@@ -39,7 +39,7 @@ def errors_told(report: Callable[[str], None]) -> Iterator[None]:
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             error = record.exc_info[1] if record.exc_info else None
-            report(record.getMessage() + (f": {told(error)}" if error is not None else ""))
+            report(record.getMessage() + (f": {describe_error(error)}" if error is not None else ""))
 
     before = structlog.get_config()
     structlog.configure(

@@ -19,20 +19,20 @@ import msgspec
 
 from gossamer.common import cbor
 from gossamer.gossip.membership import envelopes, register_table
-from gossamer.gossip.membership.envelopes import claim_of, open_notice, read_notice
+from gossamer.gossip.membership.envelopes import claim_of, decode_entry, decode_envelope
 from gossamer.netsim.world.patching import replace_function
 
-NOTICE_CACHE_SIZE = 1 << 14
+REGISTER_CACHE_SIZE = 1 << 14
 """Registers that are in use outlive this cache, in the tables that hold them."""
 ENCODING_CACHE_SIZE = 1 << 10
 """More than the number of messages in flight. A full cache is cleared, which only costs some re-encoding."""
 
 
 @contextlib.contextmanager
-def notices_worked_out_once() -> Iterator[None]:
+def memoize_registers() -> Iterator[None]:
     """Within the block, equal registers share one object, as do their claims and bodies."""
-    cached = functools.lru_cache(maxsize=NOTICE_CACHE_SIZE)
-    functions: list[Callable[..., object]] = [open_notice, claim_of, read_notice]
+    cached = functools.lru_cache(maxsize=REGISTER_CACHE_SIZE)
+    functions: list[Callable[..., object]] = [decode_envelope, claim_of, decode_entry]
     with contextlib.ExitStack() as stack:
         for function in functions:
             stack.enter_context(replace_function(function, cached(function), register_table))
@@ -40,7 +40,7 @@ def notices_worked_out_once() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def own_encodings_known() -> Iterator[None]:
+def trust_own_encodings() -> Iterator[None]:
     """Within the block, skip the canonical-encoding check for bytes that this process encoded."""
     encode, encodes_to = cbor.encode, cbor._encodes_to
     made: dict[bytes, type[msgspec.Struct]] = {}

@@ -9,7 +9,7 @@ from typing import TextIO
 from blake3 import blake3
 
 from gossamer.netsim.results import Event
-from gossamer.netsim.world.connection import Frame
+from gossamer.netsim.world.connection import FrameType
 
 _STAMP = struct.Struct("<dIIBI")
 """A delivery is hashed as time, source, target, frame type and stream id, followed by its payload."""
@@ -23,7 +23,7 @@ class Trace:
         self._file = file
 
     def delivered(
-        self, at_s: float, source: int, target: int, kind: Frame, stream_id: int, payload: bytes
+        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: bytes
     ) -> None:
         """Record the delivery of a frame. Hosts are identified by number."""
         self._hash.update(_STAMP.pack(at_s, source, target, kind, stream_id) + payload)
@@ -38,7 +38,7 @@ class Trace:
             }
             self._file.write(json.dumps(line) + "\n")
 
-    def happened(self, event: Event) -> None:
+    def add_event(self, event: Event) -> None:
         """Record an event, such as a fault, a merge or a change of phase."""
         self._hash.update(repr(event).encode())
         if self._file is not None:

@@ -25,7 +25,7 @@ from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.node.costs import Costs
 from gossamer.node.node import Node
 from gossamer.node.one_byte.one_byte_node import OneByteNode
-from gossamer.node.persistent_state import NodeState, begin_life
+from gossamer.node.persistent_state import NodeState, begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.identity.keys import Identity, Signer
@@ -33,7 +33,7 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.learner import Learner
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.one_byte.learner import RecordLearner
+from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import OneByteSpec
 
@@ -44,7 +44,7 @@ RESTART_S = 5.0
 
 
 @dataclass(slots=True, eq=False)
-class Machine:
+class SimMachine:
     """The state that survives a killed process: the key, the disk and the hardware."""
 
     number: int
@@ -52,7 +52,7 @@ class Machine:
     disk: SimDisk
     compute: SimCompute
     costs: Costs
-    spoil: Callable[[Any], None] | None = None
+    corrupt: Callable[[Any], None] | None = None
     """Patches each node on this machine to be Byzantine (``netsim.world.attackers``)."""
     bootstrap: tuple[int, ...] = ()
     """The machines that this machine's nodes use as bootstrap peers."""
@@ -64,7 +64,7 @@ class Machine:
     """Cancels the process, or the wait before its next restart."""
     stopping: bool = False
     """Whether the running process was asked to stop."""
-    kept: bool = False
+    supervised: bool = False
     """Whether a task is supervising this machine's processes."""
     started: trio.Event = field(default_factory=trio.Event)
     """Set once the most recently requested node has been built."""
@@ -72,9 +72,9 @@ class Machine:
     """Set once all tasks of the last process have exited."""
     starts_s: list[float] = field(default_factory=list)
     """The start time of each incarnation."""
-    gone: bool = False
+    retired: bool = False
     """True if the machine is not expected back, because it was replaced or was Byzantine."""
-    moved_before: tuple[int, int] = (0, 0)
+    earlier_traffic: tuple[int, int] = (0, 0)
     """The payload bytes sent and received by earlier incarnations."""
 
     @property
@@ -85,28 +85,28 @@ class Machine:
     @property
     def honest(self) -> bool:
         """Whether the machine runs unmodified code."""
-        return self.spoil is None
+        return self.corrupt is None
 
     @property
     def peer(self) -> PeerId:
         return self.identity.peer
 
     @property
-    def moved(self) -> tuple[int, int]:
+    def traffic(self) -> tuple[int, int]:
         """The payload bytes sent and received over all incarnations."""
         if self.node is None:
-            return self.moved_before
-        sent, received = self.moved_before
+            return self.earlier_traffic
+        sent, received = self.earlier_traffic
         traffic = self.node.runtime.transport.traffic()
         return sent + traffic.bytes_sent, received + traffic.bytes_received
 
     @property
     def bytes_sent(self) -> int:
-        return self.moved[0]
+        return self.traffic[0]
 
 
-LearnerFactory = Callable[[Machine], Learner]
-RecordLearnerFactory = Callable[[Machine], RecordLearner]
+LearnerFactory = Callable[[SimMachine], Learner]
+ProbeLearnerFactory = Callable[[SimMachine], ProbeLearner]
 Eligible = Callable[[PeerId, PeerId], bool]
 """Returns whether the first peer may mix with the second."""
 
@@ -114,10 +114,10 @@ Eligible = Callable[[PeerId, PeerId], bool]
 class Observer(Protocol):
     """An observer of process starts and stops, such as a checker or the metrics collector."""
 
-    def started(self, machine: Machine) -> None:
+    def started(self, machine: SimMachine) -> None:
         """Called after a node is built on ``machine`` and before it runs."""
 
-    def stopped(self, machine: Machine, how: str) -> None:
+    def stopped(self, machine: SimMachine, how: str) -> None:
         """Called when a process ends (killed, power-cut, left or failed), while ``machine.node`` is still set."""
 
 
@@ -131,12 +131,12 @@ class World:
         *,
         spec: RunSpec,
         seed: int,
-        learners: LearnerFactory | RecordLearnerFactory,
+        learners: LearnerFactory | ProbeLearnerFactory,
         signer: Callable[[int, int], Signer] = lambda seed, number: StubSigner(
             machine_peer(seed, number), world_key(seed)
         ),
         eligible: Eligible | None = None,
-        failed: Callable[[Machine, BaseException], None] | None = None,
+        failed: Callable[[SimMachine, BaseException], None] | None = None,
     ) -> None:
         """``signer(seed, number)`` creates a machine's identity.
 
@@ -145,11 +145,11 @@ class World:
         self.network = network
         self.spec = spec
         self.seed = seed
-        self.machines: list[Machine] = []
+        self.machines: list[SimMachine] = []
         self.observers: list[Observer] = []
         self.core: tuple[int, ...] = ()
         """The machines that must converge during the liveness phase."""
-        self.calm_since_s: float | None = 0.0
+        self.fault_free_since_s: float | None = 0.0
         """When the last fault ended, or None while a fault is active."""
         self._nursery = nursery
         self._learners = learners
@@ -159,10 +159,10 @@ class World:
 
     def add_machine(
         self, *, disk: SimDisk | None = None, compute: SimCompute | None = None, costs: Costs | None = None
-    ) -> Machine:
+    ) -> SimMachine:
         """Add a machine, initially switched off."""
         number = len(self.machines)
-        machine = Machine(
+        machine = SimMachine(
             number=number,
             identity=self._signer(self.seed, number),
             disk=disk or SimDisk(),
@@ -173,7 +173,7 @@ class World:
         self.machines.append(machine)
         return machine
 
-    def up(self) -> list[Machine]:
+    def up(self) -> list[SimMachine]:
         """Return the machines that have a running node."""
         return [machine for machine in self.machines if machine.node is not None]
 
@@ -190,8 +190,8 @@ class World:
         if bootstrap is not None:
             machine.bootstrap = tuple(bootstrap[:BOOTSTRAP_ADDRESSES])
         machine.started = trio.Event()
-        if not machine.kept:
-            machine.kept = True
+        if not machine.supervised:
+            machine.supervised = True
             self._nursery.start_soon(self._supervise, machine, name=task_name(number))
         return machine.started
 
@@ -219,7 +219,7 @@ class World:
     def power_cut(self, number: int) -> None:
         """Cut the machine's power. Peers find out through a timeout, and unsynced writes may be lost."""
         machine = self.machines[number]
-        self.network.vanish(machine.peer)
+        self.network.power_off(machine.peer)
         machine.disk.power_cut()
         self._end(machine, "power-cut")
 
@@ -242,28 +242,28 @@ class World:
         elif machine.process is not None:
             machine.process.cancel()  # There is no node to ask yet.
 
-    def _end(self, machine: Machine, how: str) -> None:
+    def _end(self, machine: SimMachine, how: str) -> None:
         machine.wanted = False
         if machine.process is not None:
             machine.process.cancel()
         self._on_process_exit(machine, how)
 
-    def _on_process_exit(self, machine: Machine, how: str) -> None:
+    def _on_process_exit(self, machine: SimMachine, how: str) -> None:
         """Notify the observers, once per process, and then release its node."""
         if machine.node is None:
             return
-        machine.moved_before = machine.moved
+        machine.earlier_traffic = machine.traffic
         for observer in self.observers:
             observer.stopped(machine, how)
         machine.node = None
 
-    async def _supervise(self, machine: Machine) -> None:
+    async def _supervise(self, machine: SimMachine) -> None:
         """Run the process, and restart it while it is wanted. Startup itself can fail, for example on a full disk."""
         while machine.wanted:
             machine.ended = trio.Event()
             with trio.CancelScope() as machine.process:
                 try:
-                    state = await begin_life(machine.disk, wall_time_s=trio.current_time())
+                    state = await begin_incarnation(machine.disk, wall_time_s=trio.current_time())
                 except OSError:
                     pass
                 else:
@@ -272,9 +272,9 @@ class World:
                     await trio.sleep(RESTART_S)
             machine.process = None
             machine.ended.set()
-        machine.kept = False
+        machine.supervised = False
 
-    async def _run_incarnation(self, machine: Machine, state: NodeState) -> None:
+    async def _run_incarnation(self, machine: SimMachine, state: NodeState) -> None:
         machine.stopping = False
         try:
             await self._run(machine, state)
@@ -288,7 +288,7 @@ class World:
         else:
             self._on_process_exit(machine, "left")
 
-    async def _run(self, machine: Machine, state: NodeState) -> None:
+    async def _run(self, machine: SimMachine, state: NodeState) -> None:
         peers = [self.machines[number].peer for number in machine.bootstrap]
         async with self.network.open_host(machine.peer) as transport:
             runtime = Runtime(
@@ -310,18 +310,18 @@ class World:
                 swarm_key=self.network.swarm_keys.get(machine.peer),
             )
             machine.node = self._build(machine, runtime, options, state)
-            if machine.spoil is not None:
-                machine.spoil(machine.node)
+            if machine.corrupt is not None:
+                machine.corrupt(machine.node)
             for observer in self.observers:
                 observer.started(machine)
             machine.started.set()
             await machine.node.run()
 
-    def _build(self, machine: Machine, runtime: Runtime, options: NodeOptions, state: NodeState) -> Node:
+    def _build(self, machine: SimMachine, runtime: Runtime, options: NodeOptions, state: NodeState) -> Node:
         learner = self._learners(machine)
         if isinstance(self.spec.one_byte, OneByteSpec):
             return OneByteNode(
-                runtime, options, spec=self.spec, state=state, learner=cast(RecordLearner, learner)
+                runtime, options, spec=self.spec, state=state, learner=cast(ProbeLearner, learner)
             )
         eligible = self._eligible
         return GossipNode(
@@ -343,7 +343,7 @@ def text_learners(spec: RunSpec, corpus: Corpus, *, machines: int) -> LearnerFac
     """Return a factory of production trainers, each on its own part of ``corpus``. Later machines reuse parts."""
     torch.set_num_threads(1)
 
-    def build(machine: Machine) -> Learner:
+    def build(machine: SimMachine) -> Learner:
         return Trainer(
             spec,
             corpus,

@@ -8,7 +8,7 @@ from typing import Any
 
 from gossamer.node.contact import Contact
 from gossamer.node.daemon.context import wall_time_s
-from gossamer.node.daemon.control.replies import make_advert, make_invite, show_spec, tell_adverts
+from gossamer.node.daemon.control.replies import list_adverts, make_advert, make_invite, show_spec
 from gossamer.node.daemon.control.socket import (
     GetAdverts,
     GetSpec,
@@ -71,7 +71,7 @@ class ContactHandlers(abc.ABC):
         return make_advert(self._contact, request, wall_time_s)
 
     async def adverts(self, _: GetAdverts) -> dict[str, Any]:
-        return tell_adverts(self._contact)
+        return list_adverts(self._contact)
 
     async def spec(self, _: GetSpec) -> dict[str, Any]:
         return show_spec(self._contact.spec)

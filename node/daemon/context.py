@@ -30,7 +30,7 @@ from gossamer.gossip.discovery.public.relay_watch import RelayWatch
 from gossamer.gossip.discovery.public.relays import PublicRelays, relays_in
 from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
-from gossamer.node.daemon.dashboard.server import serve_page
+from gossamer.node.daemon.dashboard.server import serve_dashboard
 from gossamer.node.daemon.monitoring.metrics_server import listen_for_metrics
 from gossamer.node.daemon.network.lan import LanSearch
 from gossamer.node.daemon.network.port_control import NatPmpRouter, PcpRouter
@@ -39,14 +39,14 @@ from gossamer.node.daemon.startup import Startup
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
-from gossamer.node.joining import Newcomer
+from gossamer.node.joining import SpecFetcher
 from gossamer.node.version import VERSION
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.p2p.libp2p.relay.server import RelayTerms
-from gossamer.p2p.libp2p.relay_listening import named_relay
+from gossamer.p2p.libp2p.relay.server import RelayConfig
+from gossamer.p2p.libp2p.relay_listening import parse_relay
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, check_startable, run_id, spec_from_bytes
 
 T = TypeVar("T")
@@ -57,7 +57,7 @@ log = structlog.get_logger()
 AGENT = f"gossamer/{VERSION}"
 PUBLIC_ABOUT = "everybody may join"
 
-Found = trio.MemoryReceiveChannel[PeerRecord]
+LanPeers = trio.MemoryReceiveChannel[PeerInfo]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,13 +74,13 @@ class DaemonContext:
     """The run folder."""
     bootstrap: Sequence[str]
     """Bootstrap addresses, each ending in ``/p2p/<peer id>``."""
-    entrances: Sequence[str]
+    public_bootstrap: Sequence[str]
     """Bootstrap nodes of libp2p's public DHT; empty without ``--public`` or ``--relays``."""
     allowed: frozenset[PeerId]
     """The allow-list of peers. If empty, all peers are allowed."""
     swarm_key: SwarmKey | None
     """None unless the swarm is private."""
-    found: Found | None
+    lan_peers: LanPeers | None
     """Peers discovered on the local network; None if LAN discovery is off."""
     addresses: OwnAddresses
     relays: PublicRelays
@@ -94,7 +94,7 @@ class DaemonContext:
     @property
     def listed(self) -> bool:
         """Whether the run is published in the public DHT."""
-        return self.config.public and bool(self.entrances)
+        return self.config.public and bool(self.public_bootstrap)
 
     @property
     def about(self) -> str:
@@ -103,14 +103,14 @@ class DaemonContext:
 
 
 @contextlib.asynccontextmanager
-async def open_surroundings(
+async def open_daemon_context(
     home: Home,
     config: NodeConfig,
     *,
     spec: RunSpec | None,
     run: bytes | None,
     bootstrap: Sequence[str],
-    entrances: Sequence[str] = (),
+    public_bootstrap: Sequence[str] = (),
     startup: Startup | None = None,
 ) -> AsyncIterator[DaemonContext]:
     """Open a daemon's resources for the duration of the block. Raises GossamerError for problems that users
@@ -123,7 +123,7 @@ async def open_surroundings(
     run = run_id(spec) if spec is not None else run or home.last_run()
     with home.lock():
         identity = Identity.load(home.identity_file)
-        for address in (*config.announce, *filter(named_relay, config.listen)):  # These are sent to peers.
+        for address in (*config.announce, *filter(parse_relay, config.listen)):  # These are sent to peers.
             check_address(address, chars_max=limits.address_chars_max)
         swarm_key = _swarm_key(home.swarm_key_file(run))
         allowed = frozenset(map(PeerId, config.allow))
@@ -136,7 +136,7 @@ async def open_surroundings(
                 limits=limits,
                 swarm_key=swarm_key,
                 allowed=allowed,
-                relay_terms=_relay_terms(config),
+                relay_config=_relay_terms(config),
             ) as transport,
             contextlib.AsyncExitStack() as sockets,
             open_service_nursery() as services,
@@ -156,7 +156,7 @@ async def open_surroundings(
                 run=run,
                 disk=LocalDisk(home.state_folder),
                 rng=random.Random(),
-                dht_peers=entrances,
+                dht_peers=public_bootstrap,
                 invited=_invited_relays(bootstrap),
                 manual=relays_in(config.listen),
             )
@@ -167,7 +167,10 @@ async def open_surroundings(
                 # The key is stable across restarts, so that an open dashboard can reconnect.
                 key = blake3(identity.sign("dashboard", b"")).hexdigest(16)
                 page = partial(
-                    serve_page, LocalNodeSource(startup, home.typed), port=config.dashboard_port, key=key
+                    serve_dashboard,
+                    LocalNodeSource(startup, home.adapt_commands),
+                    port=config.dashboard_port,
+                    key=key,
                 )
                 startup.page_url = await services.start(page)
             metrics = None
@@ -183,7 +186,7 @@ async def open_surroundings(
             if spec is None:
                 spec = await _stored_spec(home, run)
             if spec is None:
-                newcomer = Newcomer(
+                newcomer = SpecFetcher(
                     run=run, transport=transport, signer=identity, limits=limits, wall_time_s=wall_time_s
                 )
                 known = await _known_members(home, run, identity.peer, limits)
@@ -207,10 +210,10 @@ async def open_surroundings(
                 spec=spec,
                 disk=disk,
                 bootstrap=bootstrap,
-                entrances=entrances,
+                public_bootstrap=public_bootstrap,
                 allowed=allowed,
                 swarm_key=swarm_key,
-                found=found,
+                lan_peers=found,
                 addresses=addresses,
                 relays=relays,
                 relay_problem=relay_problem,
@@ -235,7 +238,7 @@ def _swarm_key(file: Path) -> SwarmKey | None:
     return key
 
 
-async def run_telling(home: Home, name: str, spec: RunSpec, work: Callable[[], Awaitable[T]]) -> T | None:
+async def run_with_status(home: Home, name: str, spec: RunSpec, work: Callable[[], Awaitable[T]]) -> T | None:
     """Run ``work``, which completes ``spec`` before a node can start, while ``gossamer status`` reports its
     progress.
 
@@ -256,7 +259,7 @@ def wall_time_s() -> float:
     return time.time()  # noqa: TID251 - the one place that reads the wall clock
 
 
-def _invited_relays(bootstrap: Sequence[str]) -> list[PeerRecord]:
+def _invited_relays(bootstrap: Sequence[str]) -> list[PeerInfo]:
     """Return the relays in the bootstrap addresses, and log that they will be contacted."""
     relays = relays_in(address.rpartition("/p2p/")[0] for address in bootstrap)
     if relays:
@@ -277,10 +280,10 @@ def _start_relays(
     return lambda: watch.problem() or relays.problem()
 
 
-def _relay_terms(config: NodeConfig) -> RelayTerms | None:
+def _relay_terms(config: NodeConfig) -> RelayConfig | None:
     if not config.relay_bytes_per_s_max:
         return None
-    return RelayTerms(bytes_per_s_max=config.relay_bytes_per_s_max, wall_time_s=wall_time_s)
+    return RelayConfig(bytes_per_s_max=config.relay_bytes_per_s_max, wall_time_s=wall_time_s)
 
 
 def _port_mapping(
@@ -310,9 +313,7 @@ async def _known_members(home: Home, run: bytes, local: PeerId, limits: Limits) 
         return []
     book = AddressBook(LocalDisk(home.run_folder(run)), local=local, limits=limits, rng=random.Random())
     await book.load()
-    records = [
-        record for peer in book.peers()[:MEMBERS_ASKED_MAX] if (record := book.record(peer)) is not None
-    ]
+    records = [record for peer in book.peers()[:MEMBERS_ASKED_MAX] if (record := book.get(peer)) is not None]
     return [f"{record.addresses[0]}/p2p/{record.peer}" for record in records if record.addresses]
 
 

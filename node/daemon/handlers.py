@@ -20,11 +20,11 @@ from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.control.describe import describe, describe_logs
 from gossamer.node.daemon.control.socket import (
     Evaluate,
-    ForetellMerge,
     GetLogs,
     Handler,
     HandOver,
     MergeNow,
+    PreviewMerge,
     Sample,
     VerifyLogs,
 )
@@ -34,7 +34,7 @@ from gossamer.node.model.results import write_result
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import Node, Weights
 from gossamer.node.one_byte.one_byte_node import OneByteNode
-from gossamer.node.status import Foretold, LogStatus, MergeReport, NodeStatus, Verification
+from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.tasks import Task
@@ -45,14 +45,14 @@ T = TypeVar("T")
 MERGE_NOW_TIMEOUT_S = 120.0
 
 
-class Commands(ContactHandlers):
+class NodeHandlers(ContactHandlers):
     def __init__(self, node: Node, task: Task, lobby: Lobby, name: str) -> None:
         super().__init__(node, name, node.stop)
         self._node = node
         self._task = task
         self._lobby = lobby
 
-    def stopping_by(self, stop_now: Callable[[], None]) -> Commands:
+    def with_stop_now(self, stop_now: Callable[[], None]) -> NodeHandlers:
         """Set the function that stops the node immediately, and return self."""
         self._stop_now = stop_now
         return self
@@ -61,7 +61,7 @@ class Commands(ContactHandlers):
         return super().handlers() | {
             "start": self._lobby.start,
             "merge_now": self.merge_now,
-            "foretell_merge": self.foretell_merge,
+            "foretell_merge": self.preview_merge,
             "export": self.export,
             "evaluate": self.evaluate,
             "sample": self.sample,
@@ -84,7 +84,7 @@ class Commands(ContactHandlers):
             unit=task.unit,
             name=self._name,
         )
-        return self._lobby.added_to(status)
+        return self._lobby.annotate(status)
 
     def _count_trained(self, parameters: Iterable[Parameter]) -> int:
         learner = self._node.learner if isinstance(self._node, OneByteNode) else None
@@ -102,8 +102,8 @@ class Commands(ContactHandlers):
     async def merge_now(self, _: MergeNow) -> MergeReport:
         return await self._gossip_node().merges.merge_now(MERGE_NOW_TIMEOUT_S)
 
-    async def foretell_merge(self, request: ForetellMerge) -> Foretold:
-        return await self._gossip_node().foretell(request.bytes_max)
+    async def preview_merge(self, request: PreviewMerge) -> MergePreview:
+        return await self._gossip_node().preview_merge(request.bytes_max)
 
     def _gossip_node(self) -> GossipNode:
         if isinstance(self._node, GossipNode):
@@ -137,7 +137,7 @@ class Commands(ContactHandlers):
         node = self._node
         if not isinstance(node, GossipNode):
             return None
-        merged, point = node.merge_host.tokens_at_anchor, node.rounds.points_passed
+        merged, point = node.merge_host.tokens_at_last_merge, node.schedule.points_passed
         return far_behind(node.spec, step=node.step, tokens=node.tokens, tokens_merged=merged, point=point)
 
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
@@ -171,7 +171,7 @@ class Commands(ContactHandlers):
     async def logs(self, _: GetLogs) -> list[LogStatus]:
         return describe_logs(self._one_byte_node())
 
-    async def verify_logs(self, _: VerifyLogs) -> Verification:
+    async def verify_logs(self, _: VerifyLogs) -> LogVerification:
         """Verify all probe batches again, and check that the weights match them."""
         return await self._one_byte_node().keeper.verify()
 
@@ -182,7 +182,7 @@ class Commands(ContactHandlers):
                 why="its nodes exchange weights and merge them (gossip mode)",
                 fix="see its merges: gossamer status",
             )
-        if not self._node.remembers:
+        if not self._node.is_loaded:
             raise GossamerError(
                 "the node is still loading its probe logs",
                 why="a long run has many probes, and each is verified at startup",
@@ -196,7 +196,7 @@ class Commands(ContactHandlers):
 
     async def _on_training_worker(self, work: Callable[[], T]) -> T:
         runtime = self._node.runtime
-        return await runtime.compute.run(work, lane="train", cost_s=runtime.costs.evaluate_s)
+        return await runtime.compute.run(work, worker="train", cost_s=runtime.costs.evaluate_s)
 
 
 def _count(parameters: Iterable[Parameter]) -> int:

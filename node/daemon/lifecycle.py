@@ -14,15 +14,15 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 import trio
 
-from gossamer.gossip.discovery.connection_manager import Links
+from gossamer.gossip.discovery.connection_manager import ConnectionManager
 from gossamer.node.contact import Contact
 from gossamer.node.daemon.contact_handlers import ContactHandlers
-from gossamer.node.daemon.context import DaemonContext, Found, open_surroundings, wall_time_s
+from gossamer.node.daemon.context import DaemonContext, LanPeers, open_daemon_context, wall_time_s
 from gossamer.node.daemon.monitoring.metrics import MetricsPage
 from gossamer.node.daemon.monitoring.metrics_server import serve_metrics
 from gossamer.node.daemon.network.daily_budget import BudgetKeeper
 from gossamer.node.daemon.process.service_manager import ServiceManager
-from gossamer.node.daemon.process.signals import EndSignals
+from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.daemon.public_run import public_run
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.home.config import NodeConfig
@@ -39,7 +39,7 @@ log = structlog.get_logger()
 
 def run_daemon(home: Home, main: Callable[[], Awaitable[bool]]) -> bool:
     """Run ``main`` in a new event loop and return its result. File system errors become HomeError."""
-    with home.explaining():
+    with home.translate_errors():
         return trio.run(main, strict_exception_groups=True)
 
 
@@ -51,7 +51,7 @@ async def start_daemon(
     spec: RunSpec | None,
     run: bytes | None,
     bootstrap: Sequence[str],
-    entrances: Sequence[str] = (),
+    public_bootstrap: Sequence[str] = (),
 ) -> bool:
     """Open the daemon's resources and run ``main`` until the daemon is stopped.
 
@@ -64,8 +64,14 @@ async def start_daemon(
     """
     startup = Startup(config.name, wall_time_s=wall_time_s)
     with startup.scope:
-        async with open_surroundings(
-            home, config, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances, startup=startup
+        async with open_daemon_context(
+            home,
+            config,
+            spec=spec,
+            run=run,
+            bootstrap=bootstrap,
+            public_bootstrap=public_bootstrap,
+            startup=startup,
         ) as context:
             return await main(context)
     return startup.handed_over
@@ -92,18 +98,18 @@ async def serve_daemon(
         context.startup.take_over(commands.handlers())
         if context.metrics is not None:
             nursery.start_soon(_serve_status, context.metrics, commands.snapshot)
-        if context.found is not None:
-            nursery.start_soon(_follow_lan, context.found, contact.links)
+        if context.lan_peers is not None:
+            nursery.start_soon(_follow_lan, context.lan_peers, contact.connections)
         contact.reachability.use(context.addresses)
         _attach_relays(contact, context)
         if context.listed:
-            nursery.start_soon(public_run(contact, context).keep_told)
+            nursery.start_soon(public_run(contact, context).run)
         await nursery.start(keeper.run)
         addresses = context.transport.local.addresses
         log.info(f"{kind} up", peer=contact.local, run=context.spec.name, addresses=addresses)
         for work in background:
             nursery.start_soon(work)
-        nursery.start_soon(ServiceManager(os.environ, pid=os.getpid()).keep_told, status_text)
+        nursery.start_soon(ServiceManager(os.environ, pid=os.getpid()).run, status_text)
         await contact.run()
         nursery.cancel_scope.cancel()
     await keeper.finish()
@@ -112,10 +118,12 @@ async def serve_daemon(
 
 def _attach_relays(contact: Contact, context: DaemonContext) -> None:
     """Connect the public relays, which have been running since startup, to the newly built node."""
-    contact.links.relay_problem = context.relay_problem
-    context.relays.needed = lambda: contact.reachability.reach != "public" and not contact.ledger.resting
-    context.relays.is_member = lambda peer: contact.book.record(peer) is not None
-    context.relays.on_member(lambda record: contact.links.try_soon(record, "bootstrap"))
+    contact.connections.relay_problem = context.relay_problem
+    context.relays.needed = lambda: (
+        contact.reachability.reach != "public" and not contact.reputation.pause_reason
+    )
+    context.relays.is_member = lambda peer: contact.book.get(peer) is not None
+    context.relays.on_member(lambda record: contact.connections.add_hint(record, "bootstrap"))
 
 
 async def handle_stop_signals(stop: Callable[[], None], scope: trio.CancelScope) -> None:
@@ -123,9 +131,9 @@ async def handle_stop_signals(stop: Callable[[], None], scope: trio.CancelScope)
     elsewhere.
     """
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-        ending = EndSignals()
+        ending = StopSignals()
         async for _ in signals:
-            match ending.heard(trio.current_time()):
+            match ending.classify(trio.current_time()):
                 case "at once":
                     scope.cancel()
                 case "duplicate":
@@ -159,7 +167,7 @@ async def _load_budget(contact: Contact, context: DaemonContext) -> BudgetKeeper
     return keeper
 
 
-async def _follow_lan(found: Found, links: Links) -> None:
+async def _follow_lan(lan_peers: LanPeers, connections: ConnectionManager) -> None:
     """Dial the peers discovered on the local network, until cancelled."""
-    async for record in found:
-        links.try_soon(record, "lan")
+    async for record in lan_peers:
+        connections.add_hint(record, "lan")

@@ -19,17 +19,17 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import MalformedMessage, TransportError
 from gossamer.common.limits import Limits
-from gossamer.gossip.discovery.connection_manager import Links
-from gossamer.gossip.discovery.join_queries import greet
+from gossamer.gossip.discovery.connection_manager import ConnectionManager
+from gossamer.gossip.discovery.join_queries import send_hello
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.members import MemberTable
 from gossamer.gossip.presence.messages import DOWNLOADING, LOADING, READY, Presence
 from gossamer.gossip.presence.names import member_label
-from gossamer.gossip.presence.poller import Roster
+from gossamer.gossip.presence.poller import PresencePoller
 from gossamer.gossip.presence.start_gate import GateState, StartGate
 from gossamer.node.daemon.control.socket import Start
-from gossamer.node.status import WAIT_ADVICE, Newcomer, NodeStatus, PeerStatus, Waiting
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.node.status import WAIT_ADVICE, JoiningPeer, NodeStatus, PeerStatus, WaitStatus
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 STATE_FILE = "start.json"
 TICK_S = 0.25
@@ -45,7 +45,7 @@ class HeldNode(Protocol):
     """The part of a node that the lobby uses."""
 
     phase: str
-    links: Links
+    connections: ConnectionManager
     members: MemberTable
 
     @property
@@ -74,8 +74,8 @@ class LobbyOptions:
     limits: Limits
     name: str
     """This node's display name; may be empty."""
-    bootstrap: Sequence[PeerRecord]
-    typed: Callable[[str], str] = str
+    bootstrap: Sequence[PeerInfo]
+    adapt_commands: Callable[[str], str] = str
     """Adapts the commands in a text to this node's home."""
 
 
@@ -85,8 +85,12 @@ class Lobby:
     def __init__(self, transport: Transport, disk: Disk, gate: StartGate, options: LobbyOptions) -> None:
         self.name = options.name
         self.gate = gate
-        self.roster = Roster(
-            transport, run=options.run, limits=options.limits, own=self._presence, heard=self._heard
+        self.presence = PresencePoller(
+            transport,
+            run=options.run,
+            limits=options.limits,
+            own=self._presence,
+            on_presence=self._on_presence,
         )
         self._transport = transport
         self._disk = disk
@@ -113,7 +117,7 @@ class Lobby:
     async def run(self) -> None:
         """Serve the presence protocol and watch the gate, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.roster.run, self._candidates)
+            nursery.start_soon(self.presence.run, self._candidates)
             nursery.start_soon(self._store_changes)
             nursery.start_soon(self._log_waiting)
             for record in self._options.bootstrap:
@@ -126,13 +130,13 @@ class Lobby:
         self._open("gossamer start was used")
         return {"was_waiting": was_waiting, "ready": len(self._ready())}
 
-    def added_to(self, status: NodeStatus) -> NodeStatus:
+    def annotate(self, status: NodeStatus) -> NodeStatus:
         """Return ``status`` with display names and each member's readiness added."""
-        waiting = {peer for peer, presence in self.roster.present().items() if not presence.started}
+        waiting = {peer for peer, presence in self.presence.present().items() if not presence.started}
 
         def described(peer: PeerStatus) -> PeerStatus:
             is_waiting = peer.state == "alive" and peer.peer in waiting
-            name = self.roster.name_of(PeerId(peer.peer))
+            name = self.presence.name_of(PeerId(peer.peer))
             return replace(peer, name=name, phase="waiting" if is_waiting else peer.phase)
 
         return replace(
@@ -143,20 +147,20 @@ class Lobby:
             peers=[*map(described, status.peers)],
         )
 
-    def waiting(self) -> Waiting | None:
+    def waiting(self) -> WaitStatus | None:
         """Return the ready members, or None if training is not on hold."""
         if not self.gate.waiting:
             return None
-        return Waiting(wanted=self.gate.state.wait_for, ready=[*map(self._label, self._ready())])
+        return WaitStatus(wanted=self.gate.state.wait_for, ready=[*map(self._label, self._ready())])
 
-    def newcomers(self) -> list[Newcomer]:
+    def newcomers(self) -> list[JoiningPeer]:
         """Return the connected peers that do not count as ready yet."""
         ready = set(self._ready())
         return [
-            Newcomer(
+            JoiningPeer(
                 peer=peer, name=presence.name, stage=DOWNLOADING if presence.stage == DOWNLOADING else LOADING
             )
-            for peer, presence in self.roster.present().items()
+            for peer, presence in self.presence.present().items()
             if peer not in ready and not (presence.stage == READY and self._has_sent_heartbeats(peer))
         ]
 
@@ -172,24 +176,24 @@ class Lobby:
             started=self.gate.state.started,
         )
 
-    def _heard(self, peer: PeerId, presence: Presence) -> None:
+    def _on_presence(self, peer: PeerId, presence: Presence) -> None:
         if presence.started:
             self._open(f"{self._label(peer)} has started")
-        self.gate.heard(presence)
+        self.gate.record_presence(presence)
 
     def _candidates(self) -> Collection[PeerId]:
         if self._node is None:
             return [record.peer for record in self._options.bootstrap]
-        return self._node.links.peers()
+        return self._node.connections.peers()
 
     def _ready(self) -> list[PeerId]:
         if self._node is None:
-            return [peer for peer, presence in self.roster.present().items() if presence.stage == READY]
+            return [peer for peer, presence in self.presence.present().items() if presence.stage == READY]
         return [self._transport.local.peer, *self._node.members.alive(trio.current_time())]
 
     def _label(self, peer: PeerId) -> str:
         is_local = peer == self._transport.local.peer
-        return member_label(peer, (self.name or "this node") if is_local else self.roster.name_of(peer))
+        return member_label(peer, (self.name or "this node") if is_local else self.presence.name_of(peer))
 
     def _open(self, reason: str) -> None:
         if self.gate.waiting:
@@ -203,8 +207,8 @@ class Lobby:
         node, since_s = self._node, trio.current_time()
         while not self.gate.state.started:
             ready = self._ready()
-            if any(map(self.roster.is_unsupported_by, ready)):
-                self.gate.heard_old_member()
+            if any(map(self.presence.is_unsupported_by, ready)):
+                self.gate.record_old_member()
             if node.step:
                 self._open("this run has already begun")
             elif self.gate.may_open(ready=len(ready), ready_for_s=trio.current_time() - since_s):
@@ -233,11 +237,11 @@ class Lobby:
             if waiting is not None and self._node is not None and self._node.phase != "starting":
                 facts = self._log_fields(waiting)
                 if not self._node.step and (facts != logged or trio.current_time() - logged_s >= REMIND_S):
-                    log.info("waiting for members", **facts, next=self._options.typed(WAIT_ADVICE))
+                    log.info("waiting for members", **facts, next=self._options.adapt_commands(WAIT_ADVICE))
                     logged, logged_s = facts, trio.current_time()
             await trio.sleep(1.0)
 
-    def _log_fields(self, waiting: Waiting) -> dict[str, object]:
+    def _log_fields(self, waiting: WaitStatus) -> dict[str, object]:
         facts: dict[str, object] = {
             "ready": len(waiting.ready),
             "of": waiting.wanted,
@@ -248,13 +252,13 @@ class Lobby:
                 facts[stage] = labels[:NAMES_LOGGED_MAX]
         return facts
 
-    async def _stay_connected(self, record: PeerRecord) -> None:
+    async def _stay_connected(self, record: PeerInfo) -> None:
         """Stay visible to a waiting swarm while the model loads, which may need no connection to its members."""
         while self._node is None and not self.gate.state.started:
             if self.gate.waiting:
                 with contextlib.suppress(TransportError, MalformedMessage):
                     await self._transport.connect(record)
-                    await greet(
+                    await send_hello(
                         self._transport,
                         record.peer,
                         self._options.run,

@@ -24,20 +24,20 @@ from gossamer.node.contact import bootstrap_records
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.socket import Evaluate
-from gossamer.node.daemon.handlers import Commands
+from gossamer.node.daemon.handlers import NodeHandlers
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
-from gossamer.node.daemon.monitoring.progress_log import Summary, progress_text
+from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.daemon.process.heap import keep_freed_memory, trim_heap
 from gossamer.node.daemon.training_setup import build_learner
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.home.folder import Home
-from gossamer.node.home.startup_marker import remove_start_note
+from gossamer.node.home.startup_marker import remove_startup_marker
 from gossamer.node.model.past_runs import past_run
-from gossamer.node.node import Node, open_shards
+from gossamer.node.node import Node, open_blobs
 from gossamer.node.one_byte.one_byte_node import OneByteNode
-from gossamer.node.persistent_state import begin_life
+from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.inner.trainer import Trainer
@@ -63,7 +63,7 @@ def run_node(
     spec: RunSpec | None = None,
     run: bytes | None = None,
     bootstrap: Sequence[str] = (),
-    entrances: Sequence[str] = (),
+    public_bootstrap: Sequence[str] = (),
     linger: bool = True,
 ) -> bool:
     """Run a node until it is stopped or, if ``linger`` is False, until its run finishes.
@@ -71,16 +71,23 @@ def run_node(
     See ``start_daemon`` for the other arguments and the result.
     """
     keep_freed_memory()
-    node_main = partial(live_with, linger=linger)
+    node_main = partial(serve_node, linger=linger)
     main = partial(
-        start_daemon, home, config, node_main, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
+        start_daemon,
+        home,
+        config,
+        node_main,
+        spec=spec,
+        run=run,
+        bootstrap=bootstrap,
+        public_bootstrap=public_bootstrap,
     )
     return run_daemon(home, main)
 
 
-async def live_with(context: DaemonContext, *, linger: bool) -> bool:
+async def serve_node(context: DaemonContext, *, linger: bool) -> bool:
     """Run a node with the open resources in ``context``. Return whether it handed over."""
-    remove_start_note(context.home)
+    remove_startup_marker(context.home)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model")
     lobby = await _open_lobby(context)
@@ -105,7 +112,7 @@ async def _open_lobby(context: DaemonContext) -> Lobby:
             limits=context.limits,
             name=context.config.display_name,
             bootstrap=others,
-            typed=context.home.typed,
+            adapt_commands=context.home.adapt_commands,
         ),
     )
     context.startup.lobby = lobby
@@ -115,7 +122,7 @@ async def _open_lobby(context: DaemonContext) -> Lobby:
 
 async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -> bool:
     config = context.config
-    state = await begin_life(context.disk, wall_time_s=wall_time_s())
+    state = await begin_incarnation(context.disk, wall_time_s=wall_time_s())
     runtime = Runtime(
         transport=context.transport,
         disk=context.disk,
@@ -142,25 +149,25 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
     )
     # Serve blobs before loading the model, which may take minutes: nodes that start together need the first
     # one's files.
-    shards = open_shards(context.transport, context.disk, options)
-    await shards.store.load()
-    shards.serve()
-    learner = await build_learner(context, shards.store, lobby.downloading)
+    blobs = open_blobs(context.transport, context.disk, options)
+    await blobs.store.load()
+    blobs.serve()
+    learner = await build_learner(context, blobs.store, lobby.downloading)
     if lobby.gate.waiting:
         options = replace(options, measures=config.measure)
     start_weights = await _start_weights(context, learner)
     node: Node
     if isinstance(learner, OneByteLearner):
-        node = OneByteNode(runtime, options, spec=context.spec, state=state, learner=learner, shards=shards)
+        node = OneByteNode(runtime, options, spec=context.spec, state=state, learner=learner, blobs=blobs)
     else:
-        node = GossipNode(runtime, options, spec=context.spec, state=state, trainer=learner, shards=shards)
+        node = GossipNode(runtime, options, spec=context.spec, state=state, trainer=learner, blobs=blobs)
     # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
     gc.collect()
     gc.freeze()
     trim_heap()
     lobby.attach(node)
-    commands = Commands(node, learner.task, lobby, config.name)
-    summary = Summary(context.spec, config, context.home.typed)
+    commands = NodeHandlers(node, learner.task, lobby, config.name)
+    summary = RunSummary(context.spec, config, context.home.adapt_commands)
     background = [
         partial(_log_progress, node),
         partial(_show_activity, commands, summary),
@@ -172,7 +179,7 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         node,
         context,
         kind="node",
-        make_handlers=commands.stopping_by,
+        make_handlers=commands.with_stop_now,
         status_text=lambda: node.current_problem() or progress_text(commands.snapshot()),
         background=background,
     )
@@ -193,8 +200,8 @@ async def _start_weights(context: DaemonContext, learner: Trainer | OneByteLearn
 
 async def _finish(
     node: Node,
-    commands: Commands,
-    summary: Summary,
+    commands: NodeHandlers,
+    summary: RunSummary,
     config: NodeConfig,
     start_weights: Tensor | None,
     *,
@@ -220,7 +227,7 @@ async def _finish(
         node.stop()
 
 
-async def _show_activity(commands: Commands, summary: Summary) -> None:
+async def _show_activity(commands: NodeHandlers, summary: RunSummary) -> None:
     ACTIVITY.follows_log = False
     while ACTIVITY.is_shown:
         status = commands.snapshot()
@@ -245,7 +252,7 @@ async def _log_progress(node: Node) -> None:
             facts["extra_steps"] = node.step - total
         if node.loss is not None:
             facts |= {"loss": round(node.loss, 4), "tokens_per_s": round(node.tokens_per_s)}
-        facts |= {name: count for name, count in node.facts().items() if count}
+        facts |= {name: count for name, count in node.log_counters().items() if count}
         log.info("training", **facts, peers=len(node.members.alive(trio.current_time())))
 
 

@@ -13,13 +13,13 @@ from collections.abc import Callable, Sequence
 import structlog
 import trio
 
-from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
-from gossamer.gossip.discovery.public.dht_client import PublicTable, leads_there
+from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
+from gossamer.gossip.discovery.public.dht_client import PublicDhtClient, is_global_address
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS, key_of_run
 from gossamer.node.contact import Contact
 from gossamer.node.daemon.context import DaemonContext
 from gossamer.p2p.libp2p.transport import Libp2pTransport
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 
 POLL_S = 5.0
 REPUBLISH_S_MIN, REPUBLISH_S_MAX = 30.0, 20 * 60.0
@@ -37,7 +37,7 @@ def public_run(contact: Contact, context: DaemonContext) -> PublicRun:
     return PublicRun(
         contact,
         transport=context.transport,
-        entrances=context.entrances,
+        public_bootstrap=context.public_bootstrap,
         rng=random.Random(),
     )
 
@@ -50,18 +50,18 @@ class PublicRun:
         contact: Contact,
         *,
         transport: Libp2pTransport,
-        entrances: Sequence[str],
+        public_bootstrap: Sequence[str],
         rng: random.Random,
     ) -> None:
         self._contact = contact
         self._transport = transport
-        self._public_bootstrap = entrances
+        self._public_bootstrap = public_bootstrap
         self._rng = rng
-        self._table = PublicTable(lambda record: contact.links.try_soon(record, "bootstrap"))
-        self._others: list[PeerRecord] = []
+        self._table = PublicDhtClient(lambda record: contact.connections.add_hint(record, "bootstrap"))
+        self._others: list[PeerInfo] = []
         """Providers of the key that all public runs share."""
 
-    async def keep_told(self) -> None:
+    async def run(self) -> None:
         """Publish the provider records until cancelled.
 
         They are published again when the addresses change and before they expire. After a failure, and while the node
@@ -76,9 +76,9 @@ class PublicRun:
             addresses = self._transport.local.addresses
             if addresses != published:
                 retry_s = REPUBLISH_S_MIN
-            settled = stored and addresses == published and self._contact.links.neighbours
+            settled = stored and addresses == published and self._contact.connections.neighbours
             due = trio.current_time() - last_s > (REPUBLISH_S_MAX if settled else retry_s)
-            if due and not self._contact.ledger.resting:
+            if due and not self._contact.reputation.pause_reason:
                 stored = await self._publish(addresses)
                 published, last_s = addresses, trio.current_time()
                 retry_s = min(2 * retry_s, REPUBLISH_S_MAX)
@@ -91,7 +91,7 @@ class PublicRun:
         # A relay is a DHT node too, and may send a circuit over any connection that has our id.
         public_transport = self._transport.relay_access.public
 
-        async def provide(key: bytes, on_provider: Callable[[PeerRecord], None]) -> None:
+        async def provide(key: bytes, on_provider: Callable[[PeerInfo], None]) -> None:
             nonlocal asked, holders
             closest = await self._table.find(public_transport, bootstrap_peers, key, on_provider)
             asked += len(closest)
@@ -101,13 +101,15 @@ class PublicRun:
             holders += accepted
 
         with trio.move_on_after(SESSION_S):
-            bootstrap_peers = await look_up_entrances(self._public_bootstrap)
-            if any(leads_there(address) for record in bootstrap_peers for address in record.addresses):
+            bootstrap_peers = await resolve_bootstrap_peers(self._public_bootstrap)
+            if any(is_global_address(address) for record in bootstrap_peers for address in record.addresses):
                 # Do not publish LAN addresses to the internet, where they are useless.
-                addresses = tuple(filter(leads_there, addresses))
+                addresses = tuple(filter(is_global_address, addresses))
             async with trio.open_nursery() as nursery:
                 run = key_of_run(self._contact.run_id)
-                nursery.start_soon(provide, run, lambda record: self._contact.links.try_soon(record, "dht"))
+                nursery.start_soon(
+                    provide, run, lambda record: self._contact.connections.add_hint(record, "dht")
+                )
                 nursery.start_soon(provide, PUBLIC_RUNS, self._others.append)
         if holders:
             log.info("run listed in the public DHT", nodes=holders, addresses=addresses)
@@ -126,7 +128,7 @@ class PublicRun:
         assert adverts is not None, "a public run is advertised"
         for record in self._rng.sample(self._others, min(RUNS_ASKED, len(self._others))):
             await adverts.ask(record)
-        for run in adverts.table.called(self._contact.spec.name) - {self._contact.run_id.hex()}:
+        for run in adverts.table.runs_named(self._contact.spec.name) - {self._contact.run_id.hex()}:
             log.warning(
                 "another swarm has the same name; users who join by name must choose by run id",
                 name=self._contact.spec.name,

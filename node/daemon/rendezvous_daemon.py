@@ -25,7 +25,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
-from gossamer.node.status import WITHOUT_MODEL, NodeStatus
+from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.training.spec.run_spec import RunSpec
 
 log = structlog.get_logger()
@@ -38,16 +38,23 @@ def run_rendezvous(
     spec: RunSpec | None = None,
     run: bytes | None = None,
     bootstrap: Sequence[str] = (),
-    entrances: Sequence[str] = (),
+    public_bootstrap: Sequence[str] = (),
 ) -> bool:
     """Run a rendezvous until it is stopped. See ``start_daemon`` for the arguments and the result."""
     main = partial(
-        start_daemon, home, config, live_with, spec=spec, run=run, bootstrap=bootstrap, entrances=entrances
+        start_daemon,
+        home,
+        config,
+        serve_rendezvous,
+        spec=spec,
+        run=run,
+        bootstrap=bootstrap,
+        public_bootstrap=public_bootstrap,
     )
     return run_daemon(home, main)
 
 
-async def live_with(context: DaemonContext) -> bool:
+async def serve_rendezvous(context: DaemonContext) -> bool:
     """Run a rendezvous with the open resources in ``context``. Return whether it handed over."""
     config = context.config
     rendezvous = Rendezvous(
@@ -71,14 +78,14 @@ async def live_with(context: DaemonContext) -> bool:
         rendezvous,
         context,
         kind="rendezvous",
-        make_handlers=partial(RendezvousCommands, rendezvous, config.name),
+        make_handlers=partial(RendezvousHandlers, rendezvous, config.name),
         status_text=lambda: rendezvous.current_problem() or "rendezvous",
     )
     log.info("rendezvous down")
     return handed_over
 
 
-class RendezvousCommands(ContactHandlers):
+class RendezvousHandlers(ContactHandlers):
     """Control handlers of a rendezvous. Requests that need a model are rejected."""
 
     def handlers(self) -> dict[str, Handler]:
@@ -96,7 +103,7 @@ class RendezvousCommands(ContactHandlers):
         transport = rendezvous.transport
         traffic = transport.traffic()
         return replace(
-            WITHOUT_MODEL,
+            EMPTY_STATUS,
             peer=rendezvous.local,
             name=self._name,
             pid=os.getpid(),

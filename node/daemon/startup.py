@@ -30,7 +30,7 @@ from gossamer.node.daemon.control.socket import (
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.params import Params
-from gossamer.node.status import WITHOUT_MODEL, NodeStatus
+from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.spec.run_spec import RunSpec
@@ -84,7 +84,7 @@ class Startup:
         traffic = None if self.transport is None else self.transport.traffic()
         problem = self.problem()
         status = replace(
-            WITHOUT_MODEL,
+            EMPTY_STATUS,
             peer=self.peer,
             name=self._name,
             pid=os.getpid(),
@@ -103,7 +103,7 @@ class Startup:
             bytes_received=0 if traffic is None else traffic.bytes_received,
             refusals={} if traffic is None else dict(traffic.connections_refused),
         )
-        return status if self.lobby is None else self.lobby.added_to(status)
+        return status if self.lobby is None else self.lobby.annotate(status)
 
     async def stop(self, _: Stop) -> dict[str, Any]:
         """Cancel the startup. There is nothing to save yet."""

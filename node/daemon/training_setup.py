@@ -18,7 +18,7 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.discovery.address_book import AddressBook
 from gossamer.gossip.merge.chain import RECORDS
 from gossamer.node.checkpoints import Checkpoints
@@ -30,18 +30,18 @@ from gossamer.node.home.folder import Home
 from gossamer.node.model.base import files_ref, start_ref, weights_ref
 from gossamer.node.model.base_source import BaseSource
 from gossamer.node.model.execution_plan import fit_for
-from gossamer.node.model.providers import Holders
-from gossamer.node.node import pacer_of
-from gossamer.training.data.corpus import DataPlace, OwnData
-from gossamer.training.data.read_report import Account
+from gossamer.node.model.providers import BaseProviders
+from gossamer.node.node import rate_limiter_for
+from gossamer.training.data.corpus import DataLocation, UserData
+from gossamer.training.data.read_report import ReadReport
 from gossamer.training.inner.language_task import source_of
-from gossamer.training.inner.memory_plan import Fit
-from gossamer.training.inner.tasks import Data, Task, build_task, load_data
+from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.tasks import Task, TaskData, build_task, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device, unused_gpu
 from gossamer.training.models.base_weights import BaseError, shapes_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_task
-from gossamer.training.outer.state import updates_of
+from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import OneByteSpec
@@ -56,7 +56,7 @@ log = structlog.get_logger()
 
 async def build_learner(
     context: DaemonContext,
-    store: ShardStore,
+    store: BlobStore,
     downloading: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> Trainer | OneByteLearner:
     """Build the run's learner, and put the base files that other members may need in ``store``. Raises
@@ -64,7 +64,9 @@ async def build_learner(
     """
     # Most integrated graphics can never be used, which is not worth a warning at every start.
     if (unused := await _in_thread(unused_gpu, context.config.device)) and unused.fix:
-        log.warning(f"training on the CPU: {unused.what}", why=unused.why, fix=context.home.typed(unused.fix))
+        log.warning(
+            f"training on the CPU: {unused.what}", why=unused.why, fix=context.home.adapt_commands(unused.fix)
+        )
     await _in_thread(check_data, context.home, context.config, context.spec)
     source = BaseSource(
         path=context.config.base_path, store=store, holders=await _holders(context), downloading=downloading
@@ -118,7 +120,7 @@ async def _can_resume_without_start(context: DaemonContext) -> bool:
 
     That requires a checkpoint, and also a committed merge if merges exchange pseudo-gradients.
     """
-    merged = updates_of(context.spec.outer) is None or await context.disk.list(RECORDS)
+    merged = outer_optimizer_of(context.spec.outer) is None or await context.disk.list(RECORDS)
     return bool(merged) and await Checkpoints(context.disk).load() is not None
 
 
@@ -142,7 +144,7 @@ async def _gather(first: Callable[[], Awaitable[S]], second: Callable[[], Awaita
     return results["first"], results["second"]
 
 
-def _trainer_of(context: DaemonContext, make_task: Callable[..., Task], fit: Fit | None) -> Trainer:
+def _trainer_of(context: DaemonContext, make_task: Callable[..., Task], fit: MemoryPlan | None) -> Trainer:
     spec, config, run, peer = context.spec, context.config, run_id(context.spec), context.identity.peer
     data = _load_data(context)
     task = make_task(
@@ -177,14 +179,14 @@ def check_data(home: Home, config: NodeConfig, spec: RunSpec) -> None:
     """Raise DataError if a Hugging Face run has no usable data, before minutes are spent on loading the model."""
     source = source_of(spec.data)
     if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib":
-        next(OwnData(source, _data_place(home, config), Account()).documents(Account()))
+        next(UserData(source, _data_place(home, config), ReadReport()).documents(ReadReport()))
 
 
-def _data_place(home: Home, config: NodeConfig) -> DataPlace:
-    return DataPlace(config.data_path, cache=home.data_folder / "tokens", without=home.data_folder)
+def _data_place(home: Home, config: NodeConfig) -> DataLocation:
+    return DataLocation(config.data_path, cache=home.data_folder / "tokens", exclude=home.data_folder)
 
 
-def _load_data(context: DaemonContext) -> Data:
+def _load_data(context: DaemonContext) -> TaskData:
     return load_data(context.spec, _data_place(context.home, context.config))
 
 
@@ -215,16 +217,16 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
     )
 
 
-async def _holders(context: DaemonContext) -> Holders:
+async def _holders(context: DaemonContext) -> BaseProviders:
     """Return the peers to fetch the base model from: the bootstrap peers and those in the stored address book."""
     book = AddressBook(context.disk, local=context.identity.peer, limits=context.limits, rng=random.Random())
     await book.load()
-    known = [record for peer in book.peers()[:HOLDERS_KNOWN_MAX] if (record := book.record(peer)) is not None]
-    return Holders(
+    known = [record for peer in book.peers()[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]
+    return BaseProviders(
         transport=context.transport,
-        told=[*bootstrap_records(context.bootstrap, context.limits), *known],
+        seeds=[*bootstrap_records(context.bootstrap, context.limits), *known],
         run=run_id(context.spec),
         agent=AGENT,
         limits=context.limits,
-        pacer=pacer_of(context.config.download_bytes_per_s_max),
+        pacer=rate_limiter_for(context.config.download_bytes_per_s_max),
     )

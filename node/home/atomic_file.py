@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from gossamer.common import fsync
-from gossamer.common.buffers import REUSED_BYTES_MIN, Data, buffer_of
+from gossamer.common.buffers import REUSED_BYTES_MIN, Data, allocate_buffer
 
 BLOCK_BYTES = 4096
 """Direct I/O requires whole blocks, written from block-aligned memory."""
@@ -47,7 +47,7 @@ class AtomicFile:
 
     def _write_blocks(self, data: memoryview) -> None:
         """Write whole blocks with direct I/O. Stop early if the file system rejects it."""
-        aligned = buffer_of(WRITE_BYTES)
+        aligned = allocate_buffer(WRITE_BYTES)
         try:
             fcntl.fcntl(self._descriptor, fcntl.F_SETFL, _DIRECT)
             for start in range(0, len(data), WRITE_BYTES):
@@ -67,7 +67,7 @@ class AtomicFile:
             self._size += count
             data = data[count:]
 
-    def become(self, target: Path) -> None:
+    def rename_to(self, target: Path) -> None:
         """Rename the file to ``target``, which must be in the same folder."""
         assert self._temporary is not None, "the file was already renamed"
         if self._sync:

@@ -32,7 +32,7 @@ def _about(text: str, example: str = "", **bounds: Any) -> Meta:
     return Meta(description=text, examples=[example] if example else None, **bounds)
 
 
-Measured = Literal["start", "own", "merged"]
+MeasuredLoss = Literal["start", "own", "merged"]
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -248,7 +248,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         ),
     ] = False
     measure: Annotated[
-        tuple[Measured, ...],
+        tuple[MeasuredLoss, ...],
         _about(
             "Held-out losses to measure: start (the model before the run), own (this node's weights at the end)"
             " and merged (the final merged model). Remove entries to save time with large models.",

@@ -11,7 +11,7 @@ from typing import get_args
 
 import msgspec
 
-from gossamer.common.user_text import UnreadableText, parse_toml, text_of
+from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.node.home.config import (
     SETTING_TYPES,
     ConfigError,
@@ -62,7 +62,7 @@ def load_config(
 
 def _from_file(file: Path) -> list[tuple[str, str, object]]:
     try:
-        text = text_of(file.read_bytes())
+        text = decode_text(file.read_bytes())
         table = parse_toml(text)
     except FileNotFoundError:
         return []

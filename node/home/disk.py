@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 
 import trio
 
-from gossamer.gossip.disk import Parts
+from gossamer.gossip.disk import PartReader
 from gossamer.node.home.atomic_file import AtomicFile
 
 _TEMPORARY_SUFFIX = ".part"
@@ -39,7 +39,7 @@ class LocalDisk:
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
         await trio.to_thread.run_sync(_replace, self._inside(path), data, sync)
 
-    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+    async def write_parts(self, folder: str, parts: PartReader, name: Callable[[], str]) -> None:
         """Write a file in parts, durably. Once started, the write is shielded from cancellation."""
         temporary = self._inside(f"{folder}/unnamed{_TEMPORARY_SUFFIX}")
         with (
@@ -48,7 +48,7 @@ class LocalDisk:
         ):
             while part := await parts():
                 await trio.to_thread.run_sync(file.append, part)
-            await trio.to_thread.run_sync(file.become, self._inside(f"{folder}/{name()}"))
+            await trio.to_thread.run_sync(file.rename_to, self._inside(f"{folder}/{name()}"))
 
     async def delete(self, *paths: str) -> None:
         await trio.to_thread.run_sync(_unlink, *map(self._inside, paths))
@@ -90,7 +90,7 @@ def _read_range(path: Path, start: int, size: int) -> bytes:
 def _replace(target: Path, data: bytes | memoryview, sync: bool) -> None:
     with closing(AtomicFile(target.with_name(target.name + _TEMPORARY_SUFFIX), sync=sync)) as file:
         file.append(data)
-        file.become(target)
+        file.rename_to(target)
 
 
 def _unlink(*paths: Path) -> None:

@@ -22,7 +22,7 @@ from pathlib import Path
 import platformdirs
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.private_file import cure_for_refusal
+from gossamer.common.private_file import permission_fix
 
 SOCKET_PATH_BYTES_MAX = 100
 """Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating zero."""
@@ -54,7 +54,7 @@ class Home:
     config_folder: Path
     data_folder: Path
     state_folder: Path
-    typed: Callable[[str], str] = field(default=str, compare=False, repr=False)
+    adapt_commands: Callable[[str], str] = field(default=str, compare=False, repr=False)
     """Rewrites the commands in a message so that they refer to this home."""
 
     @classmethod
@@ -131,7 +131,7 @@ class Home:
     def remembered_run(self) -> bytes | None:
         """Return the run last passed to ``remember_run``, or None if there is none or the file is damaged."""
         try:
-            with self.explaining():
+            with self.translate_errors():
                 run = bytes.fromhex((self.runs_folder / "current").read_text())
         except (FileNotFoundError, ValueError):
             return None
@@ -176,7 +176,7 @@ class Home:
                 fix="choose a home with a shorter path: --home PATH",
             )
 
-    def holder(self) -> str | None:
+    def lock_holder(self) -> str | None:
         """Return the id of the process that has locked this home, or None."""
         try:
             descriptor = os.open(self.lock_file, os.O_RDONLY | os.O_CLOEXEC)
@@ -191,7 +191,7 @@ class Home:
         return None
 
     @contextlib.contextmanager
-    def explaining(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Convert file system errors in the block to HomeError, including those inside exception groups."""
         try:
             yield
@@ -215,7 +215,7 @@ class Home:
         if ours is None and error.errno in _DENIED:
             fix = f"check its owner and permissions: ls -ld {shlex.quote(str(path))}"
         else:
-            fix = cure_for(error, ours or path)
+            fix = fix_for(error, ours or path)
         return (DiskFull if error.errno in _FULL else HomeError)(
             f"cannot use {path}: {error.strerror}",
             why="the node cannot continue without it; files that it wrote earlier are intact",
@@ -226,7 +226,7 @@ class Home:
     def lock(self) -> Iterator[None]:
         """Lock this home for the duration of the block. Raises AlreadyRunning or HomeError."""
         self.create()
-        with self.explaining():
+        with self.translate_errors():
             descriptor = os.open(self.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             try:
@@ -238,7 +238,7 @@ class Home:
                     fix="see it: gossamer status    stop it: gossamer stop"
                     "    or give this node its own home: --home PATH",
                 ) from error
-            with self.explaining():
+            with self.translate_errors():
                 os.ftruncate(descriptor, 0)
                 os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
             yield
@@ -246,7 +246,7 @@ class Home:
             os.close(descriptor)
 
 
-def cure_for(error: OSError, path: Path) -> str:
+def fix_for(error: OSError, path: Path) -> str:
     """Return the suggested fix for the file system error ``error`` on ``path``."""
     quoted = shlex.quote(str(path))
     move = "or move the home to another disk and always pass: --home PATH"
@@ -257,14 +257,14 @@ def cure_for(error: OSError, path: Path) -> str:
     }
     if error.errno in fixes:
         return fixes[error.errno]
-    return cure_for_refusal(path)
+    return permission_fix(path)
 
 
-def remedy_for(error: OSError) -> str:
+def runtime_fix_for(error: OSError) -> str:
     """Return the suggested fix for a file system error that the node survives."""
     if error.errno in _FULL or not error.filename:
         return "free disk space"
-    return cure_for(error, Path(error.filename).parent)
+    return fix_for(error, Path(error.filename).parent)
 
 
 def _is_disk_error(error: BaseException) -> bool:

@@ -18,7 +18,7 @@ from gossamer.node.home.folder import Home
 MARKER_BYTES_MAX = 4096
 
 
-class Starting(msgspec.Struct, frozen=True, kw_only=True):
+class StartupInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The status of a node that is not listening yet."""
 
     pid: int
@@ -29,14 +29,14 @@ class Starting(msgspec.Struct, frozen=True, kw_only=True):
     run_name: str = ""
 
 
-class StartNote:
+class StartupMarker:
     """This process's marker. Write errors are ignored here, because starting the node reports them."""
 
     def __init__(self, home: Home) -> None:
         self._path = _path(home)
         self._file: IO[bytes] | None = None
 
-    def write(self, starting: Starting) -> None:
+    def write(self, starting: StartupInfo) -> None:
         partial = self._path.with_suffix(f".{os.getpid()}")
         with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(partial.open("wb", buffering=0))
@@ -59,19 +59,19 @@ class StartNote:
             self._file = None
 
 
-def remove_start_note(home: Home) -> None:
+def remove_startup_marker(home: Home) -> None:
     """Remove the marker once the node answers on its control socket."""
     with contextlib.suppress(OSError):
         _path(home).unlink()
 
 
-def read_start_note(home: Home) -> Starting | None:
+def read_startup_marker(home: Home) -> StartupInfo | None:
     """Return the marker's contents if a live process is starting a node in ``home``."""
     with contextlib.suppress(OSError, msgspec.MsgspecError), _path(home).open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return msgspec.json.decode(file.read(MARKER_BYTES_MAX), type=Starting)
+            return msgspec.json.decode(file.read(MARKER_BYTES_MAX), type=StartupInfo)
     return None
 
 

@@ -19,8 +19,8 @@ from msgspec import UNSET
 from torch import nn
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.manifests import outline_of
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.blobs.manifests import manifest_of
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.model import hub
 from gossamer.node.model.files import describe_files
 from gossamer.training.codecs.plain import FP32
@@ -29,7 +29,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.base_weights import base_to_bytes, load_base, shapes_of
 from gossamer.training.models.gpt import GPT
 from gossamer.training.models.mlp import MLP
-from gossamer.training.models.pretrained import BESIDE, TOKENIZER, Pretrained
+from gossamer.training.models.pretrained import EXTRA_FILES, TOKENIZER, Pretrained
 from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unreadable, unusable
 from gossamer.training.models.pretrained_weights import INDEX, WEIGHTS, checkpoint_files, names_in_index
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
@@ -44,30 +44,30 @@ log = structlog.get_logger()
 # --- blob references in a spec ----------------------------------------------------------------------------------------
 
 
-def weights_ref(spec: RunSpec) -> ShardRef | None:
+def weights_ref(spec: RunSpec) -> BlobRef | None:
     """Return the blob of a one-byte run's base weights, or None if they are randomly initialized."""
     if not isinstance(spec.one_byte, OneByteSpec) or not spec.one_byte.base:
         return None
-    return ShardRef(root=bytes.fromhex(spec.one_byte.base), size=4 * spec.model.parameters)
+    return BlobRef(root=bytes.fromhex(spec.one_byte.base), size=4 * spec.model.parameters)
 
 
-def files_ref(spec: RunSpec) -> ShardRef | None:
+def files_ref(spec: RunSpec) -> BlobRef | None:
     """Return the blob that describes a Hugging Face model's files, or None if the spec has none."""
     if not isinstance(spec.model, HuggingFaceSpec) or not spec.model.files:
         return None
-    return ShardRef(root=bytes.fromhex(spec.model.files), size=spec.model.files_bytes)
+    return BlobRef(root=bytes.fromhex(spec.model.files), size=spec.model.files_bytes)
 
 
-def start_ref(spec: RunSpec, trained: int) -> ShardRef | None:
+def start_ref(spec: RunSpec, trained: int) -> BlobRef | None:
     """Return the blob with the initial values of the ``trained`` parameters, or None if the model's own are used."""
-    return None if spec.start is UNSET else ShardRef(root=bytes.fromhex(spec.start), size=4 * trained)
+    return None if spec.start is UNSET else BlobRef(root=bytes.fromhex(spec.start), size=4 * trained)
 
 
 # --- building a spec from a base model --------------------------------------------------------------------------------
 
 
 async def spec_based_on(
-    spec: RunSpec, path: Path | None, *, begun: Callable[[bytes], bool] = lambda run: False
+    spec: RunSpec, path: Path | None, *, has_run: Callable[[bytes], bool] = lambda run: False
 ) -> RunSpec:
     """Return ``spec`` with the model at ``path`` as its base: a safetensors file or a Hugging Face model directory.
 
@@ -79,17 +79,17 @@ async def spec_based_on(
         model, folder = spec.model, path
         if folder is None:
             model, folder = await _from_hub(spec, spec.model)
-        return await _based_on_model(spec, model, folder, begun)
+        return await _based_on_model(spec, model, folder, has_run)
     if path is None:
         return spec
     if isinstance(spec.one_byte, OneByteSpec):
         shapes = shapes_of(build_builtin_model(spec))
         weights = await trio.to_thread.run_sync(load_base, path, shapes)
-        ref, _ = await outline_of(base_to_bytes(weights))
+        ref, _ = await manifest_of(base_to_bytes(weights))
         one_byte = msgspec.structs.replace(spec.one_byte, base=ref.root.hex())
         return _validated(msgspec.structs.replace(spec, one_byte=one_byte), path)
     layout = ParameterLayout.of(build_builtin_model(spec), spec.exchange.fragments)
-    ref, _ = await outline_of(await trio.to_thread.run_sync(pack_start, path, layout))
+    ref, _ = await manifest_of(await trio.to_thread.run_sync(pack_start, path, layout))
     return _validated(msgspec.structs.replace(spec, init="shared", start=ref.root.hex()), path)
 
 
@@ -107,7 +107,7 @@ def pack_start(path: Path, layout: ParameterLayout) -> bytes:
 
 
 async def _based_on_model(
-    spec: RunSpec, model: HuggingFaceSpec, folder: Path, begun: Callable[[bytes], bool]
+    spec: RunSpec, model: HuggingFaceSpec, folder: Path, has_run: Callable[[bytes], bool]
 ) -> RunSpec:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     sketch = await trio.to_thread.run_sync(_inspect_config, spec, model, pretrained.config)
@@ -120,20 +120,20 @@ async def _based_on_model(
             msgspec.structs.replace(spec, model=await _with_file_hashes(model, packed, sketch)), folder
         )
     weights = await trio.to_thread.run_sync(pretrained.read_weights, folder)
-    ref, _ = await outline_of(base_to_bytes(weights))
+    ref, _ = await manifest_of(base_to_bytes(weights))
     one_byte = msgspec.structs.replace(spec.one_byte, base=ref.root.hex())
 
     async def spec_with(packed: Pretrained) -> RunSpec:
         named = await _with_file_hashes(model, packed, sketch)
         return _validated(msgspec.structs.replace(spec, model=named, one_byte=one_byte), folder)
 
-    legacy = await spec_with(pretrained.without_beside())
-    return legacy if begun(run_id(legacy)) else await spec_with(pretrained)
+    legacy = await spec_with(pretrained.without_extra_files())
+    return legacy if has_run(run_id(legacy)) else await spec_with(pretrained)
 
 
-def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggingface.Sketch:
+def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggingface.ModelInfo:
     """Inspect the model that the config.json text describes. Raises GossamerError if this run cannot train it."""
-    sketch = huggingface.look(config, model.context)
+    sketch = huggingface.inspect_config(config, model.context)
     try:
         msgspec.structs.replace(model, files=_PLACEHOLDER_HASH, files_bytes=1, parameters=sketch.parameters)
     except ValueError as error:
@@ -157,9 +157,9 @@ async def pack_model(folder: Path, pretrained: Pretrained) -> Pretrained:
 
 
 async def _with_file_hashes(
-    model: HuggingFaceSpec, pretrained: Pretrained, sketch: huggingface.Sketch
+    model: HuggingFaceSpec, pretrained: Pretrained, sketch: huggingface.ModelInfo
 ) -> HuggingFaceSpec:
-    files, _ = await outline_of(pretrained.to_bytes())
+    files, _ = await manifest_of(pretrained.to_bytes())
     return msgspec.structs.replace(
         model, files=files.root.hex(), files_bytes=files.size, parameters=sketch.parameters
     )
@@ -215,7 +215,7 @@ async def download_metadata(
     folder = await hub.download(hub_model, {CONFIG})
     text = await trio.Path(folder / CONFIG).read_text()
     await trio.to_thread.run_sync(check, text)
-    await hub.download(hub_model, hub_model.files & {TOKENIZER, INDEX, *BESIDE})
+    await hub.download(hub_model, hub_model.files & {TOKENIZER, INDEX, *EXTRA_FILES})
     await trio.to_thread.run_sync(Pretrained.read, folder)
     return hub_model, folder, _weights_files(hub_model, folder)
 

@@ -16,14 +16,14 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.manifests import ShardMissing, outline_of
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.blobs.manifests import BlobMissing, manifest_of
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.model import hub
 from gossamer.node.model.base import pack_model, pack_start
 from gossamer.node.model.fetch import HubSource, ModelFetch
 from gossamer.node.model.files import FOLDER, ModelFolder
-from gossamer.node.model.providers import Holders
+from gossamer.node.model.providers import BaseProviders
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.base_weights import BaseError, Shapes, base_from_bytes, base_to_bytes, load_base
@@ -44,8 +44,8 @@ class BaseSource:
         self,
         *,
         path: Path | None,
-        store: ShardStore,
-        holders: Holders,
+        store: BlobStore,
+        holders: BaseProviders,
         downloading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
         self._downloading = downloading
@@ -53,7 +53,7 @@ class BaseSource:
         self._store = store
         self._holders = holders
 
-    async def pretrained(self, ref: ShardRef, spec: RunSpec) -> Pretrained:
+    async def pretrained(self, ref: BlobRef, spec: RunSpec) -> Pretrained:
         """Return the description of the Hugging Face model ``ref``, without its weights. Raises GossamerError."""
         folder = await _cached_folder(spec) if self._path is None else self._path
         own = None
@@ -62,12 +62,10 @@ class BaseSource:
             if self._path is None:
                 own = partial(_empty_if_incomplete, own)
         # A directory may have the run's weights even if its config or tokenizer files differ.
-        strict = self._path == folder and not self._holders.anybody
+        strict = self._path == folder and not self._holders.has_peers
         return Pretrained.from_bytes(await self._obtain(ref, own, strict=strict))
 
-    async def weights(
-        self, ref: ShardRef, shapes: Shapes, pretrained: Pretrained | None
-    ) -> dict[str, Tensor]:
+    async def weights(self, ref: BlobRef, shapes: Shapes, pretrained: Pretrained | None) -> dict[str, Tensor]:
         """Return the weights ``ref`` of a model with ``shapes``. Raises GossamerError.
 
         ``pretrained`` describes the model if it is a Hugging Face model.
@@ -77,7 +75,7 @@ class BaseSource:
             own = partial(_packed_weights, self._path, shapes, pretrained)
         return base_from_bytes(await self._obtain(ref, own, strict=True), shapes)
 
-    async def start(self, ref: ShardRef, layout: ParameterLayout) -> Tensor:
+    async def start(self, ref: BlobRef, layout: ParameterLayout) -> Tensor:
         """Return the initial values of the trained parameters, flattened in ``layout`` order. Raises GossamerError."""
         own = None
         if self._path is not None and self._path.is_file():
@@ -98,21 +96,21 @@ class BaseSource:
         downloaded = await _cached_folder(spec)
         elsewhere = [] if downloaded is None else [downloaded]
         elsewhere += [other for other in run_folder.parent.glob(f"*/{FOLDER}") if other != folder.path]
-        await folder.take(pretrained, own=self._path, elsewhere=elsewhere)
+        await folder.fill_from_local(pretrained, own=self._path, elsewhere=elsewhere)
         with self._downloading():
             await ModelFetch(folder, self._holders, _on_hub(spec)).run()
         return folder.path
 
     async def _obtain(
-        self, ref: ShardRef, own: Callable[[], Awaitable[Sequence[bytes]]] | None, *, strict: bool
+        self, ref: BlobRef, own: Callable[[], Awaitable[Sequence[bytes]]] | None, *, strict: bool
     ) -> bytes:
         """Return the blob ``ref``. ``own`` produces local candidates; with ``strict``, one of them must match."""
-        with contextlib.suppress(ShardMissing):
+        with contextlib.suppress(BlobMissing):
             return await self._store.get(ref)
         data = None
         if own is not None:
             for candidate in await own():
-                if (await outline_of(candidate))[0] == ref:
+                if (await manifest_of(candidate))[0] == ref:
                     data = candidate
             if data is None and strict:
                 raise BaseError(
@@ -157,7 +155,7 @@ async def _packed_files(folder: Path, *, with_weights: bool) -> list[bytes]:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     if with_weights:
         return [(await pack_model(folder, pretrained)).to_bytes()]
-    return [pretrained.to_bytes(), pretrained.without_beside().to_bytes()]
+    return [pretrained.to_bytes(), pretrained.without_extra_files().to_bytes()]
 
 
 async def _packed_start(path: Path, layout: ParameterLayout) -> list[bytes]:

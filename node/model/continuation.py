@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.last_result import live_weights
@@ -26,18 +26,18 @@ async def continue_run(
     The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
     weights = await live_weights(home, run)
-    store = ShardStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62)
+    store = BlobStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62)
     await store.load()
     start = await store.put(FP32.encode(weights), owner="start", sync=True)
     spec = run.spec
-    optimizer = spec.optimizer if learning_rate is None else at_rate(spec.optimizer, learning_rate)
+    optimizer = spec.optimizer if learning_rate is None else with_learning_rate(spec.optimizer, learning_rate)
     train = msgspec.structs.replace(spec.train, steps=steps or spec.train.steps)
     return msgspec.structs.replace(
         spec, init="shared", start=start.root.hex(), optimizer=optimizer, train=train
     )
 
 
-def at_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:
+def with_learning_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:
     """Return ``optimizer`` with a new learning rate. Muon's AdamW rate is scaled in proportion."""
     changed = msgspec.structs.replace(optimizer, learning_rate=learning_rate)
     if isinstance(changed, MuonSpec):

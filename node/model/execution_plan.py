@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.devices.capabilities import look_at_machine
-from gossamer.training.inner.memory_plan import Fit, fit_to, work_of
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.inner.memory_plan import MemoryPlan, plan_memory, workload_of
 from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.spec.run_spec import RunSpec
 
 
-def fit_for(config: NodeConfig, spec: RunSpec, model: str | None = None) -> Fit | None:
+def fit_for(config: NodeConfig, spec: RunSpec, model: str | None = None) -> MemoryPlan | None:
     """Return the execution plan for the model of ``spec``. ``model`` is a Hugging Face model's config text.
 
     Returns None for a model that fits on any machine. Raises FitError if the model does not fit. No weights
     are needed.
     """
-    work = work_of(spec, model)
+    work = workload_of(spec, model)
     if work is None:
         return None
-    return fit_to(
-        look_at_machine(resolve_device(config.device)),
+    return plan_memory(
+        detect_capabilities(resolve_device(config.device)),
         work,
-        reduced=spec.train.precision == "auto",
+        allow_bf16=spec.train.precision == "auto",
         compile=config.compile,
         base_precision=config.base_precision,
         checkpoint_activations=config.checkpoint_activations,

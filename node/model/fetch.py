@@ -15,11 +15,11 @@ import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.progress import Progress
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.home.config import format_bytes
 from gossamer.node.model import hub
-from gossamer.node.model.files import ModelFolder, Piece
-from gossamer.node.model.providers import ATTEMPTS, RETRY_S, Holders, base_unavailable
+from gossamer.node.model.files import ModelFolder, Segment
+from gossamer.node.model.providers import ATTEMPTS, RETRY_S, BaseProviders, base_unavailable
 
 FROM_HUB, FROM_MEMBERS = 2, 3
 """Concurrent segment requests to each source."""
@@ -42,19 +42,19 @@ class HubSource:
 
 
 class ModelFetch:
-    def __init__(self, folder: ModelFolder, holders: Holders, source: HubSource | None) -> None:
+    def __init__(self, folder: ModelFolder, holders: BaseProviders, source: HubSource | None) -> None:
         """``source`` is None if the model is not on the hub."""
         self._folder = folder
         self._holders = holders
         self._source = source
         self._wanted = deque(folder.missing)
-        self._in_flight: dict[Piece, int] = {}
+        self._in_flight: dict[Segment, int] = {}
         """Bytes received from the hub for each segment in flight. The blob fetcher tracks the bytes from members."""
         self._size = sum(segment.ref.size for segment in self._wanted)
         self._size_stored = 0
         self._hub_heard_s = -math.inf
         self._last_error = "no member is known"
-        self._changed = Progress()
+        self._changed = ChangeNotifier()
 
     @property
     def received(self) -> int:
@@ -74,7 +74,7 @@ class ModelFetch:
                 self._hub_heard_s = trio.current_time()
                 for _ in range(FROM_HUB):
                     nursery.start_soon(self._ask_hub, self._source)
-            for _ in range(FROM_MEMBERS if self._holders.anybody else 0):
+            for _ in range(FROM_MEMBERS if self._holders.has_peers else 0):
                 nursery.start_soon(self._ask_members)
             nursery.start_soon(self._watch, nursery.cancel_scope)
             while self._size_stored < self._size:
@@ -111,7 +111,7 @@ class ModelFetch:
                     return
                 await trio.sleep(HUB_RETRY_S)
 
-    async def _from_hub(self, source: HubSource, segment: Piece) -> bytes:
+    async def _from_hub(self, source: HubSource, segment: Segment) -> bytes:
         def on_progress(size: int) -> None:
             self._in_flight[segment] += size
             self._hub_heard_s = trio.current_time()
@@ -136,27 +136,27 @@ class ModelFetch:
             except GossamerError as error:
                 self._requeue(segment, error)
                 await trio.sleep(RETRY_S)
-                await self._holders.look()
+                await self._holders.refresh()
 
-    async def _next(self) -> Piece:
+    async def _next(self) -> Segment:
         while not self._wanted:
             await self._changed.wait()
         segment = self._wanted.popleft()
         self._in_flight[segment] = 0
         return segment
 
-    async def _store(self, segment: Piece, data: bytes) -> bool:
+    async def _store(self, segment: Segment, data: bytes) -> bool:
         self._in_flight[segment] = len(data)
-        if not await self._folder.keep(segment, data):
+        if not await self._folder.write_segment(segment, data):
             return False
         del self._in_flight[segment]
         self._size_stored += segment.ref.size
-        self._changed.made()
+        self._changed.notify()
         return True
 
-    def _requeue(self, segment: Piece, error: GossamerError) -> None:
+    def _requeue(self, segment: Segment, error: GossamerError) -> None:
         self._last_error = error.why or error.what
         log.debug("model segment not received", file=segment.file, start=segment.start, why=self._last_error)
         del self._in_flight[segment]
         self._wanted.appendleft(segment)
-        self._changed.made()
+        self._changed.notify()

@@ -21,13 +21,13 @@ import structlog
 import trio
 from blake3 import blake3
 
-from gossamer.gossip.blobs.manifests import Shard, ref_of
-from gossamer.gossip.blobs.messages import CHUNK_BYTES, Outline
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.blobs.manifests import Blob, ref_of
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.home.config import format_bytes
 from gossamer.training.models.base_weights import BaseError
-from gossamer.training.models.pretrained import PIECE_BYTES, Pretrained, WeightsFile
+from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, WeightsFile
 
 FOLDER = "base"
 """Relative to the run folder."""
@@ -37,18 +37,20 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class Segment:
     """A byte range of a weight file that is transferred as one blob."""
 
     file: str
     start: int
-    ref: ShardRef
+    ref: BlobRef
 
 
-def segments_of(file: WeightsFile) -> list[Piece]:
+def segments_of(file: WeightsFile) -> list[Segment]:
     return [
-        Piece(file.name, start, ShardRef(root=bytes.fromhex(root), size=min(PIECE_BYTES, file.size - start)))
-        for start, root in zip(range(0, file.size, PIECE_BYTES), file.pieces, strict=True)
+        Segment(
+            file.name, start, BlobRef(root=bytes.fromhex(root), size=min(SEGMENT_BYTES, file.size - start))
+        )
+        for start, root in zip(range(0, file.size, SEGMENT_BYTES), file.segments, strict=True)
     ]
 
 
@@ -58,24 +60,24 @@ async def describe_files(files: Iterable[Path]) -> tuple[WeightsFile, ...]:
     for file in files:
         size = file.stat().st_size
         roots = [
-            ref_of(await trio.to_thread.run_sync(_outline_in, file, start, PIECE_BYTES)).root.hex()
-            for start in range(0, size, PIECE_BYTES)
+            ref_of(await trio.to_thread.run_sync(_manifest_in, file, start, SEGMENT_BYTES)).root.hex()
+            for start in range(0, size, SEGMENT_BYTES)
         ]
-        described.append(WeightsFile(name=file.name, size=size, pieces=tuple(roots)))
+        described.append(WeightsFile(name=file.name, size=size, segments=tuple(roots)))
     return tuple(described)
 
 
 class ModelFolder:
     """A run's model folder. ``run_folder`` must be the root of the disk that ``store`` uses."""
 
-    def __init__(self, run_folder: Path, store: ShardStore) -> None:
+    def __init__(self, run_folder: Path, store: BlobStore) -> None:
         self.path = run_folder / FOLDER
         self._store = store
         self._files: dict[str, WeightsFile] = {}
-        self._missing: dict[str, set[Piece]] = {}
+        self._missing: dict[str, set[Segment]] = {}
 
     @property
-    def missing(self) -> list[Piece]:
+    def missing(self) -> list[Segment]:
         """The segments that still have to be fetched, in file order."""
         return [
             segment
@@ -84,7 +86,9 @@ class ModelFolder:
             if segment in missing
         ]
 
-    async def take(self, pretrained: Pretrained, *, own: Path | None, elsewhere: Sequence[Path]) -> None:
+    async def fill_from_local(
+        self, pretrained: Pretrained, *, own: Path | None, elsewhere: Sequence[Path]
+    ) -> None:
         """Fill the folder from local copies of the model. Whatever is not found is then listed in ``missing``.
 
         ``own`` is a directory that must contain exactly this model, and ``elsewhere`` lists directories that
@@ -105,15 +109,15 @@ class ModelFolder:
                     self._finish(file)
         self._check_free_space()
 
-    async def keep(self, segment: Piece, data: bytes) -> bool:
+    async def write_segment(self, segment: Segment, data: bytes) -> bool:
         """Write a segment and return True, or return False if ``data`` does not match its hash. Raises OSError."""
-        outline = await trio.to_thread.run_sync(lambda: Shard.of(data).outline)
-        if ref_of(outline) != segment.ref:
+        manifest = await trio.to_thread.run_sync(lambda: Blob.of(data).manifest)
+        if ref_of(manifest) != segment.ref:
             return False
         file = self._files[segment.file]
         part = self._part(file)
         await trio.to_thread.run_sync(_write_at, part, segment.start, data, file.size)
-        self._serve_from({segment: outline}, part)
+        self._serve_from({segment: manifest}, part)
         self._missing[file.name].discard(segment)
         if not self._missing[file.name]:
             self._finish(file)
@@ -143,11 +147,11 @@ class ModelFolder:
     def _finish(self, file: WeightsFile) -> None:
         del self._missing[file.name]
         self._part(file).replace(self.path / file.name)
-        self._store.moved(f"{FOLDER}/{self._part(file).name}", f"{FOLDER}/{file.name}")
+        self._store.rename_file(f"{FOLDER}/{self._part(file).name}", f"{FOLDER}/{file.name}")
 
-    def _serve_from(self, outlines: Mapping[Piece, Outline], path: Path) -> None:
-        for segment, outline in outlines.items():
-            self._store.lend(outline, f"{FOLDER}/{path.name}", segment.start)
+    def _serve_from(self, manifests: Mapping[Segment, Manifest], path: Path) -> None:
+        for segment, manifest in manifests.items():
+            self._store.add_file_backed(manifest, f"{FOLDER}/{path.name}", segment.start)
 
     def _part(self, file: WeightsFile) -> Path:
         return self.path / (file.name + PART_SUFFIX)
@@ -166,21 +170,21 @@ class ModelFolder:
 
 
 async def _valid_segments(
-    path: Path, segments: Sequence[Piece], *, require_all: bool
-) -> dict[Piece, Outline]:
+    path: Path, segments: Sequence[Segment], *, require_all: bool
+) -> dict[Segment, Manifest]:
     """Return the intact segments in ``path`` with their manifests. With ``require_all``, return all of them or none."""
-    valid: dict[Piece, Outline] = {}
+    valid: dict[Segment, Manifest] = {}
     if require_all and await trio.to_thread.run_sync(_size_of, path) != sum(
         segment.ref.size for segment in segments
     ):
         return {}
     for segment in segments:
         try:
-            outline = await trio.to_thread.run_sync(_outline_in, path, segment.start, segment.ref.size)
+            manifest = await trio.to_thread.run_sync(_manifest_in, path, segment.start, segment.ref.size)
         except OSError:
             return {}
-        if ref_of(outline) == segment.ref:
-            valid[segment] = outline
+        if ref_of(manifest) == segment.ref:
+            valid[segment] = manifest
         elif require_all:
             return {}
     return valid
@@ -193,14 +197,14 @@ def _size_of(path: Path) -> int | None:
         return None
 
 
-def _outline_in(path: Path, start: int, size: int) -> Outline:
+def _manifest_in(path: Path, start: int, size: int) -> Manifest:
     hashes, left = [], size
     with path.open("rb") as file:
         file.seek(start)
         while left and (chunk := file.read(min(left, CHUNK_BYTES))):
             hashes.append(blake3(chunk).digest())
             left -= len(chunk)
-    return Outline(size=size - left, chunks=hashes)
+    return Manifest(size=size - left, chunks=hashes)
 
 
 def _write_texts(folder: Path, texts: Mapping[str, bytes]) -> None:

@@ -25,17 +25,17 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class ModelLook:
+class ModelInfo:
     """A model as described by its config and tokenizer."""
 
     name: str | None
     """The name on the hub; None for a local directory."""
     revision: str | None
     pretrained: Pretrained
-    sketch: huggingface.Sketch
+    sketch: huggingface.ModelInfo
 
 
-async def look_at_model(named: str | Path, revision: str | None = None) -> ModelLook:
+async def inspect_model(named: str | Path, revision: str | None = None) -> ModelInfo:
     """Inspect the model in a directory, or the one with that name on the hub (by default its latest revision).
 
     Raises GossamerError if the model cannot be trained. No weights are downloaded.
@@ -53,15 +53,15 @@ async def look_at_model(named: str | Path, revision: str | None = None) -> Model
     return await _inspect_folder(folder, name=named, revision=hub_model.revision)
 
 
-async def _inspect_folder(folder: Path, *, name: str | None, revision: str | None) -> ModelLook:
+async def _inspect_folder(folder: Path, *, name: str | None, revision: str | None) -> ModelInfo:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     sketch = await trio.to_thread.run_sync(_sketch, pretrained.config)
     await trio.to_thread.run_sync(pretrained.check_tokenizer, sketch.vocabulary)
-    return ModelLook(name, revision, pretrained, sketch)
+    return ModelInfo(name, revision, pretrained, sketch)
 
 
-def _sketch(config: str) -> huggingface.Sketch:
-    return huggingface.look(config, CONTEXT_MIN)
+def _sketch(config: str) -> huggingface.ModelInfo:
+    return huggingface.inspect_config(config, CONTEXT_MIN)
 
 
 async def check_fits(spec: RunSpec, config: NodeConfig) -> None:
@@ -69,5 +69,5 @@ async def check_fits(spec: RunSpec, config: NodeConfig) -> None:
     model = spec.model
     if isinstance(model, HuggingFaceSpec) and model.name is not UNSET and spec.one_byte is UNSET:
         revision = None if model.revision is UNSET else model.revision
-        hub_model = await look_at_model(model.name, revision)
+        hub_model = await inspect_model(model.name, revision)
         await trio.to_thread.run_sync(fit_for, config, spec, hub_model.pretrained.config)

@@ -16,12 +16,12 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
-from gossamer.gossip.blobs.manifests import ShardMissing
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.merge.adopter import UPDATES_KEPT
+from gossamer.gossip.blobs.manifests import BlobMissing
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.merge.adopter import UPDATES_RETAINED
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
@@ -37,8 +37,8 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.averaging import weights_hash
-from gossamer.training.outer.mixing import Refused
-from gossamer.training.outer.state import OuterState, decode_state, merge_pieces, updates_of
+from gossamer.training.outer.mixing import RejectedValues
+from gossamer.training.outer.state import OuterState, decode_state, merge_partitions, outer_optimizer_of
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -94,7 +94,7 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
                 run.spec,
                 step=int(progress["step"]),
                 tokens=int(progress["tokens"]),
-                tokens_merged=state.tokens_at_anchor,
+                tokens_merged=state.tokens_at_last_merge,
                 point=chain.head_record.record.point,
             )
     written = write_result(
@@ -123,19 +123,19 @@ async def _merged(
             why="no global merge has been committed in this run",
             fix="export this node's own weights: --which live",
         )
-    store = ShardStore(disk, quota_bytes=1 << 62)
+    store = BlobStore(disk, quota_bytes=1 << 62)
     await store.load()
-    pieces, parts = merge_pieces(layout, run.spec.outer), []
+    partitions, parts = merge_partitions(layout, run.spec.outer), []
     replay = MergeReplay(chain, store, run.spec)
-    for piece in range(len(pieces)):
-        part = await replay.state_after(chain.head_record.record, piece, pieces.size(piece))
+    for partition in range(len(partitions)):
+        part = await replay.state_after(chain.head_record.record, partition, partitions.size(partition))
         if part is None:
             raise GossamerError(
                 "the last merged model is incomplete in this home",
                 why="the node was fetching it when it stopped",
                 fix="start it again: gossamer run    or export its own weights: --which live",
             )
-        parts.append(part.anchor)
+        parts.append(part.global_weights)
     return torch.cat(parts)
 
 
@@ -144,31 +144,31 @@ class MergeReplay:
     """Reconstructs a merge result from an earlier full result on disk and the updates since then."""
 
     chain: MergeChain
-    store: ShardStore
+    store: BlobStore
     spec: RunSpec
 
     async def state_after(
-        self, record: MergeRecord, piece: int, count: int, steps: int = 0
+        self, record: MergeRecord, partition: int, count: int, steps: int = 0
     ) -> OuterState | None:
         """Return the state of one partition of ``count`` values after ``record``, or None if it cannot be rebuilt."""
-        state = await self._read(record.results[piece], lambda data: decode_state(data, count))
-        if state is not None or steps == UPDATES_KEPT:
+        state = await self._read(record.results[partition], lambda data: decode_state(data, count))
+        if state is not None or steps == UPDATES_RETAINED:
             return state
-        before, updates = self.chain.get(record.parent), updates_of(self.spec.outer)
+        before, updates = self.chain.get(record.parent), outer_optimizer_of(self.spec.outer)
         if before is None or updates is None or not record.updates:
             return None
-        base = await self.state_after(before.record, piece, count, steps + 1)
-        if base is None or piece not in record.moved:
+        base = await self.state_after(before.record, partition, count, steps + 1)
+        if base is None or partition not in record.moved:
             return base
-        update = record.updates[record.moved.index(piece)]
+        update = record.updates[record.moved.index(partition)]
         delta = await self._read(update, lambda data: updates.decode(data, count))
         passed = before.record.point / len(Schedule.of(self.spec).merge_points)
         return None if delta is None else updates.apply(replace(base, passed=passed), delta)
 
-    async def _read(self, ref: ShardRef, decode: Callable[[bytes], T | Refused]) -> T | None:
-        with suppress(ShardMissing):
+    async def _read(self, ref: BlobRef, decode: Callable[[bytes], T | RejectedValues]) -> T | None:
+        with suppress(BlobMissing):
             decoded = decode(await self.store.get(ref))
-            return None if isinstance(decoded, Refused) else decoded
+            return None if isinstance(decoded, RejectedValues) else decoded
         return None
 
 
@@ -186,9 +186,9 @@ async def _model_of(home: Home, run: PastRun) -> tuple[TunedModel | None, Parame
 
 async def _pretrained(home: Home, run: PastRun) -> Pretrained:
     """Return the model description that the spec refers to, which lists the weight files."""
-    store, files = ShardStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62), files_ref(run.spec)
+    store, files = BlobStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62), files_ref(run.spec)
     await store.load()
     if files is not None:
-        with suppress(ShardMissing):
+        with suppress(BlobMissing):
             return Pretrained.from_bytes(await store.get(files))
     return Pretrained.read(home.run_folder(run.id) / FOLDER)

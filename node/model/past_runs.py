@@ -14,8 +14,8 @@ from pathlib import Path
 from blake3 import blake3
 from msgspec import UNSET
 
-from gossamer.gossip.blobs.manifests import FOLDER as SHARDS
-from gossamer.node.checkpoints import FOLDER, step_in
+from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
+from gossamer.node.checkpoints import FOLDER, checkpoint_step_of
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, run_id, spec_from_bytes
@@ -45,24 +45,26 @@ def past_run(home: Home, run: bytes | None) -> PastRun | None:
 
 
 def _newest_step(folder: Path) -> int:
-    names = sorted(path.name for path in (folder / FOLDER).glob("*") if step_in(path.name) is not None)
-    return (step_in(names[-1]) or 0) if names else 0
+    names = sorted(
+        path.name for path in (folder / FOLDER).glob("*") if checkpoint_step_of(path.name) is not None
+    )
+    return (checkpoint_step_of(names[-1]) or 0) if names else 0
 
 
-def bring_along(home: Home, spec: RunSpec) -> None:
+def copy_base_from_past_runs(home: Home, spec: RunSpec) -> None:
     """Link or copy the base blobs that ``spec`` needs into its run folder, if another run in ``home`` has them."""
     wanted = [] if spec.start is UNSET else [spec.start]
     if isinstance(spec.model, HuggingFaceSpec) and spec.model.files:
         wanted.append(spec.model.files)
-    shards = home.run_folder(run_id(spec)) / SHARDS
+    blobs = home.run_folder(run_id(spec)) / BLOBS
     for root in wanted:
-        if any(shards.glob(f"{root}-*")):
+        if any(blobs.glob(f"{root}-*")):
             continue
-        for source in home.runs_folder.glob(f"*/{SHARDS}/{root}-*"):
-            shards.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for source in home.runs_folder.glob(f"*/{BLOBS}/{root}-*"):
+            blobs.mkdir(mode=0o700, parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):
                 try:
-                    os.link(source, shards / source.name)
+                    os.link(source, blobs / source.name)
                 except PermissionError:  # The file system has no hard links.
-                    shutil.copyfile(source, shards / source.name)
+                    shutil.copyfile(source, blobs / source.name)
             break

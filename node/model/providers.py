@@ -16,13 +16,13 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError, MalformedMessage, ProtocolUnsupported, TransportError
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import ShardFetcher
-from gossamer.gossip.discovery.join_queries import greet, members_known_to
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.discovery.join_queries import members_known_to, send_hello
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.home.config import format_bytes
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 from gossamer.training.models.base_weights import BaseError
 
 FETCH_TIMEOUT_S = 3600.0
@@ -35,29 +35,29 @@ LOG_EVERY_S = 3.0
 log = structlog.get_logger()
 
 
-class Holders:
+class BaseProviders:
     """The reachable peers among ``seeds``, plus some of the members that they know."""
 
     def __init__(
         self,
         *,
         transport: Transport,
-        told: Sequence[PeerRecord],
+        seeds: Sequence[PeerInfo],
         run: bytes,
         agent: str,
         limits: Limits,
-        pacer: Pacer | None = None,
+        pacer: RateLimiter | None = None,
     ) -> None:
         """``pacer`` limits the download rate."""
         self._transport = transport
-        self._seeds = told
+        self._seeds = seeds
         self._run = run
         self._agent = agent
         self._limits = limits
         self._pacer = pacer
-        self._fetcher = ShardFetcher(
+        self._fetcher = BlobFetcher(
             transport=transport,
-            ledger=PeerLedger(),
+            reputation=PeerReputation(),
             limits=limits,
             rng=random.Random(),
             reach=_reach,
@@ -67,18 +67,18 @@ class Holders:
         self._refreshed_s = -math.inf
 
     @property
-    def anybody(self) -> bool:
+    def has_peers(self) -> bool:
         return bool(self._seeds)
 
     @property
-    def givers(self) -> set[PeerId]:
-        return set(self._fetcher.bytes_pulled)
+    def senders(self) -> set[PeerId]:
+        return set(self._fetcher.bytes_fetched)
 
-    def received(self, ref: ShardRef) -> int:
+    def received(self, ref: BlobRef) -> int:
         """Return how many bytes of a blob in flight have arrived."""
         return self._fetcher.progress_of(ref)[0]
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Refresh the list of reachable peers, unless that was just done."""
         async with self._refresh_lock:
             if trio.current_time() - self._refreshed_s < RETRY_S:
@@ -90,15 +90,17 @@ class Holders:
             self._known = list(connected)
             self._refreshed_s = trio.current_time()
 
-    async def _connect_all(self, records: Iterable[PeerRecord], connected: dict[PeerId, None]) -> None:
+    async def _connect_all(self, records: Iterable[PeerInfo], connected: dict[PeerId, None]) -> None:
         """Connect to ``records``. After the first success, the others get OTHERS_S more."""
 
-        async def connect_one(record: PeerRecord) -> None:
+        async def connect_one(record: PeerInfo) -> None:
             with contextlib.suppress(TransportError, MalformedMessage):
                 await self._transport.connect(record)
                 # A peer that is still starting may serve blobs but not the handshake.
                 with contextlib.suppress(ProtocolUnsupported):
-                    await greet(self._transport, record.peer, self._run, self._agent, limits=self._limits)
+                    await send_hello(
+                        self._transport, record.peer, self._run, self._agent, limits=self._limits
+                    )
                 connected[record.peer] = None
                 scope.deadline = min(scope.deadline, trio.current_time() + OTHERS_S)
 
@@ -107,9 +109,9 @@ class Holders:
                 for record in records:
                     nursery.start_soon(connect_one, record)
 
-    async def _known_to(self, peers: Iterable[PeerId]) -> Collection[PeerRecord]:
+    async def _known_to(self, peers: Iterable[PeerId]) -> Collection[PeerInfo]:
         """Return some of the members that ``peers`` know."""
-        records: dict[PeerId, PeerRecord] = {}
+        records: dict[PeerId, PeerInfo] = {}
 
         async def ask(peer: PeerId) -> None:
             with contextlib.suppress(TransportError, MalformedMessage):
@@ -121,20 +123,20 @@ class Holders:
                 nursery.start_soon(ask, peer)
         return [record for peer, record in records.items() if peer != self._transport.local.peer]
 
-    async def fetch_now(self, ref: ShardRef) -> bytes:
+    async def fetch_now(self, ref: BlobRef) -> bytes:
         """Fetch a blob from the currently known peers. Raises GossamerError, but keeps partial data for a retry."""
         if self._transport.peers().isdisjoint(self._known):
-            await self.look()
+            await self.refresh()
         return await self._fetcher.fetch(ref, self._known, timeout_s=FETCH_TIMEOUT_S, pacer=self._pacer)
 
-    async def fetch(self, ref: ShardRef) -> bytes:
+    async def fetch(self, ref: BlobRef) -> bytes:
         """Fetch a blob with retries, because a member that is still starting serves nothing yet. Raises BaseError."""
         why = "no member is known"
         log.info("fetching the base model", bytes=ref.size)
         failures = received = 0
-        while self.anybody and failures < ATTEMPTS:
+        while self.has_peers and failures < ATTEMPTS:
             try:
-                await self.look()
+                await self.refresh()
                 async with open_service_nursery() as services:
                     services.start_soon(self._log_progress, ref)
                     return await self.fetch_now(ref)
@@ -146,7 +148,7 @@ class Holders:
             await trio.sleep(RETRY_S)
         raise base_unavailable(why)
 
-    async def _log_progress(self, ref: ShardRef) -> None:
+    async def _log_progress(self, ref: BlobRef) -> None:
         while True:
             await trio.sleep(LOG_EVERY_S)
             received, senders = self._fetcher.progress_of(ref)

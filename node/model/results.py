@@ -24,8 +24,8 @@ from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
-    check_spares_base,
-    files_beside,
+    check_base_not_overwritten,
+    companion_files,
     write_model,
 )
 from gossamer.training.serialization import export_safetensors
@@ -98,8 +98,8 @@ def _write_file(
             f" --merged --out {folder}",
         )
     if isinstance(model, TunedModel):
-        check_spares_base(out, model)
-    beside = {} if model is None else files_beside(model)
+        check_base_not_overwritten(out, model)
+    beside = {} if model is None else companion_files(model)
     for name, text in beside.items():
         _write_beside(out.parent / name, text)
     data = export_safetensors(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)

@@ -16,11 +16,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from gossamer.gossip.probes.batches import Batch
+from gossamer.gossip.probes.batches import ProbeBatch
 from gossamer.gossip.probes.messages import SettledLog, Settlement
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.trainer import bad_checkpoint
-from gossamer.training.one_byte.learner import Probed, RecordLearner, RecordRun
+from gossamer.training.one_byte.learner import ProbeLearner, ProbeResult, ProbeRun
 
 
 class _Position(msgspec.Struct, frozen=True, array_like=True):
@@ -31,16 +31,16 @@ class _Position(msgspec.Struct, frozen=True, array_like=True):
     name: str
 
 
-class AppliedRecords:
-    def __init__(self, learner: RecordLearner) -> None:
+class AppliedProbes:
+    def __init__(self, learner: ProbeLearner) -> None:
         self.learner = learner
-        self.records = 0
+        self.probes = 0
         """Number of applied probes that count, over all logs."""
         self._probes_by_author: dict[PeerId, int] = {}
         self._movement: dict[PeerId, float] = {}
         """The sum of the step sizes of each author's probes."""
         self._positions: dict[bytes, _Position] = {}
-        self._ahead: list[RecordRun] = []
+        self._ahead: list[ProbeRun] = []
         """This node's probes that are applied but do not count yet, oldest first."""
 
     @property
@@ -48,15 +48,15 @@ class AppliedRecords:
         """True if the weights include only probes that count."""
         return not self._ahead
 
-    def take_step(self, log: bytes, first: int, clock: int) -> Probed:
+    def take_step(self, log: bytes, first: int, clock: int) -> ProbeResult:
         """Probe the next minibatch, and apply the result to this node's weights at once."""
         probed = self.learner.probe(log, first)
-        own = RecordRun(log, first, clock, probed.records)
+        own = ProbeRun(log, first, clock, probed.probes)
         self.learner.apply([own])
         self._ahead.append(own)
         return probed
 
-    def apply(self, added: Sequence[Batch], removed: Sequence[Batch]) -> None:
+    def apply(self, added: Sequence[ProbeBatch], removed: Sequence[ProbeBatch]) -> None:
         """Apply the batches that began to count, and undo those that stopped counting."""
         self.learner.apply(
             [_run_of(batch) for batch in added if not self._confirms_own(batch)],
@@ -72,15 +72,15 @@ class AppliedRecords:
             self._account(batch, 1)
             self._positions[batch.log] = _Position(batch.log.hex(), batch.number + 1, batch.name.hex())
 
-    def _account(self, batch: Batch, sign: int) -> None:
-        self.records += sign * len(batch.records)
+    def _account(self, batch: ProbeBatch, sign: int) -> None:
+        self.probes += sign * len(batch.probes)
         self._probes_by_author[batch.author] = self._probes_by_author.get(batch.author, 0) + sign * len(
-            batch.records
+            batch.probes
         )
         moved = sign * self.learner.size_of(_run_of(batch))
         self._movement[batch.author] = self._movement.get(batch.author, 0.0) + moved
 
-    def records_of(self, author: PeerId) -> int:
+    def probes_of(self, author: PeerId) -> int:
         return self._probes_by_author.get(author, 0)
 
     def influence_of(self, author: PeerId) -> float:
@@ -88,7 +88,7 @@ class AppliedRecords:
         total = sum(self._movement.values())
         return self._movement.get(author, 0.0) / total if total > 0 else 0.0
 
-    def _confirms_own(self, batch: Batch) -> bool:
+    def _confirms_own(self, batch: ProbeBatch) -> bool:
         """Return whether ``batch`` consists of this node's already applied probes, and if so mark them as counted."""
         if not self._ahead or (self._ahead[0].log, self._ahead[0].first) != (batch.log, batch.first):
             return False
@@ -96,23 +96,23 @@ class AppliedRecords:
         while count < len(self._ahead) and self._ahead[count].first < batch.end:
             count += 1
         ours = self._ahead[:count]
-        if b"".join(run.records for run in ours) != batch.records or {run.clock for run in ours} != {
+        if b"".join(run.probes for run in ours) != batch.probes or {run.clock for run in ours} != {
             batch.clock
         }:
             # Another process with this key wrote the batch, so the probes applied here will never count.
-            self.take_back()
+            self.undo_uncounted()
             return False
         del self._ahead[:count]
         return True
 
-    def take_back(self) -> None:
+    def undo_uncounted(self) -> None:
         """Undo this node's applied probes that will never count."""
-        self.learner.apply([], gone=self._ahead)
+        self.learner.apply([], removed=self._ahead)
         self._ahead.clear()
 
     # --- snapshots ------------------------------------------------------------------------------------------------
 
-    def state_without(self, above: Sequence[Batch]) -> bytes:
+    def state_without(self, above: Sequence[ProbeBatch]) -> bytes:
         """Return the state without the applied batches ``above`` and without this node's uncounted probes."""
         return self.learner.state_without([*map(_run_of, above), *self._ahead])
 
@@ -121,7 +121,7 @@ class AppliedRecords:
 
         Raises ValueError if the state belongs to another model.
         """
-        self.learner.take_state(state)
+        self.learner.load_state(state)
         self._ahead = [run for run in self._ahead if run.log not in names or run.first >= names[run.log].end]
         self.learner.apply(self._ahead)
         self._positions = {
@@ -131,10 +131,10 @@ class AppliedRecords:
 
     def _begin_account(self, settled: Iterable[SettledLog]) -> None:
         """Reset the account. A settlement has no step sizes, so influence is measured from here on."""
-        self.records, self._probes_by_author, self._movement = 0, {}, {}
+        self.probes, self._probes_by_author, self._movement = 0, {}, {}
         for entry in settled:
             author = PeerId(entry.author)
-            self.records += entry.end
+            self.probes += entry.end
             self._probes_by_author[author] = self._probes_by_author.get(author, 0) + entry.end
 
     # --- checkpoints ----------------------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ class AppliedRecords:
         assert self.exact
         return self.learner.save(msgspec.json.encode(sorted(self._positions.values(), key=_log_of)).decode())
 
-    def load(self, data: bytes, held: Iterable[Batch], settled: Mapping[bytes, SettledLog]) -> None:
+    def load(self, data: bytes, held: Iterable[ProbeBatch], settled: Mapping[bytes, SettledLog]) -> None:
         """Resume from a checkpoint that ``save`` returned.
 
         Raises CheckpointError unless it is valid and each log's last applied batch is in ``held`` or ends a ``settled``
@@ -172,7 +172,7 @@ class AppliedRecords:
                 applied[position.log] = batch.end
         missing = wanted.keys() - applied.keys() | {name.hex() for name in settled} - wanted.keys()
         if missing:
-            self.learner.count_on(data)
+            self.learner.load_counters(data)
             raise bad_checkpoint(f"it includes probes of {len(missing)} logs that are not held here")
         self.learner.load(data)
         self._positions = {bytes.fromhex(log): position for log, position in wanted.items()}
@@ -181,7 +181,9 @@ class AppliedRecords:
             if batch.number < self._applied_count(batch.log):
                 self._account(batch, 1)
 
-    def difference(self, counting: Iterable[Batch], held: Sequence[Batch]) -> tuple[list[Batch], list[Batch]]:
+    def difference(
+        self, counting: Iterable[ProbeBatch], held: Sequence[ProbeBatch]
+    ) -> tuple[list[ProbeBatch], list[ProbeBatch]]:
         """Return the batches to apply and to undo after ``load``, so that exactly ``counting`` is applied."""
         counts = {batch.name for batch in counting}
         applied = {batch.name for batch in held if batch.number < self._applied_count(batch.log)}
@@ -194,8 +196,8 @@ class AppliedRecords:
         return self._positions[log].number if log in self._positions else 0
 
 
-def _run_of(batch: Batch) -> RecordRun:
-    return RecordRun(batch.log, batch.first, batch.clock, batch.records)
+def _run_of(batch: ProbeBatch) -> ProbeRun:
+    return ProbeRun(batch.log, batch.first, batch.clock, batch.probes)
 
 
 def _log_of(position: _Position) -> str:

@@ -10,20 +10,20 @@ from __future__ import annotations
 import structlog
 import trio
 
-from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.probes.author import RecordAuthor
+from gossamer.gossip.probes.author import ProbeAuthor
 from gossamer.gossip.probes.batches import LogRules
-from gossamer.gossip.probes.broadcast import LogSpread
-from gossamer.node.home.folder import remedy_for
+from gossamer.gossip.probes.broadcast import LogBroadcast
+from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.model.base import files_ref, weights_ref
-from gossamer.node.node import LOSS_TOLD_MAX, STOP_TIMEOUT_S, Node, Weights, Which
-from gossamer.node.one_byte.probe_keeper import RecordKeeper
-from gossamer.node.one_byte.snapshots import RecordSnapshots
+from gossamer.node.node import HEARTBEAT_LOSS_MAX, STOP_TIMEOUT_S, Node, Weights, WeightsKind
+from gossamer.node.one_byte.probe_keeper import ProbeKeeper
+from gossamer.node.one_byte.snapshots import ProbeSnapshots
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.p2p.transport import PeerId
-from gossamer.training.one_byte.learner import RecordLearner
+from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
 
@@ -59,15 +59,15 @@ class OneByteNode(Node):
         *,
         spec: RunSpec,
         state: NodeState,
-        learner: RecordLearner,
-        shards: ShardServer | None = None,
+        learner: ProbeLearner,
+        blobs: BlobServer | None = None,
     ) -> None:
-        super().__init__(runtime, options, spec=spec, state=state, shards=shards)
+        super().__init__(runtime, options, spec=spec, state=state, blobs=blobs)
         assert isinstance(spec.one_byte, OneByteSpec)
         self.learner = learner
         self._one_byte: OneByteSpec = spec.one_byte
         self._rules = rules_of(spec.one_byte)
-        self.keeper = RecordKeeper(
+        self.keeper = ProbeKeeper(
             runtime,
             run=self.run_id,
             rules=self._rules,
@@ -77,19 +77,19 @@ class OneByteNode(Node):
         )
         self.logs = self.keeper.logs
         self.applied = self.keeper.applied
-        self.spread = LogSpread(self.swarm, self.logs, changed=self._on_new_batches)
-        self.snapshots = RecordSnapshots(
+        self.broadcast = LogBroadcast(self.swarm, self.logs, changed=self._on_new_batches)
+        self.snapshots = ProbeSnapshots(
             self.swarm,
-            self.notices,
+            self.registers,
             store=self.store,
             fetcher=self.fetcher,
             keeper=self.keeper,
-            learned=self._probe_holders,
+            probe_holders=self._probe_holders,
             spec=spec.one_byte,
         )
-        self.remembers = False
+        self.is_loaded = False
         """True once the archive is loaded. Until then, nothing can be reported about probes."""
-        self.author: RecordAuthor
+        self.author: ProbeAuthor
         """The writer of this node's log. Set once the archive is loaded."""
         self._began_batch_s = 0.0
         self._idle = trio.Event()
@@ -111,13 +111,13 @@ class OneByteNode(Node):
     def tokens(self) -> int:
         return self.learner.tokens
 
-    def facts(self) -> dict[str, int]:
-        return {"records": self.applied.records}
+    def log_counters(self) -> dict[str, int]:
+        return {"records": self.applied.probes}
 
-    async def weights(self, which: Which) -> Weights:
+    async def weights(self, which: WeightsKind) -> Weights:
         """Return the weights with all counted probes applied, and their state hash. ``which`` is ignored."""
         while True:
-            weights = await self.keeper.in_lane(self.keeper.weights)
+            weights = await self.keeper.on_training_worker(self.keeper.weights)
             if weights is not None:
                 return weights
             await self._progress.wait()
@@ -182,52 +182,52 @@ class OneByteNode(Node):
             steps_total=self.spec.train.steps,
             steps_per_s=self.steps_per_s,
             tokens=self.learner.tokens,
-            loss=min(self.loss or 0.0, LOSS_TOLD_MAX),
+            loss=min(self.loss or 0.0, HEARTBEAT_LOSS_MAX),
             head=bytes(32),
             head_height=0,
             head_participants=0,
             leaving=self._leaving,
-            records=self.logs.records,
+            records=self.logs.probes,
             vector=self.logs.digest(),
             state=self.keeper.state_hash or b"",
         )
 
-    def _heard(self, author: PeerId, beat: Heartbeat) -> None:
+    def _on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         if beat.vector:
-            self.spread.heard_digest(author, beat.vector)
+            self.broadcast.heard_digest(author, beat.vector)
         ours = self.keeper.state_at(beat.vector)
         if beat.state and ours is not None and beat.state != ours:
             members = self.members.peers()
             self._contradicted = {peer: last for peer, last in self._contradicted.items() if peer in members}
             self._contradicted[author] = beat
-            self.ledger.note(author, "other-state", "a different state for the same probes")
+            self.reputation.penalize(author, "other-state", "a different state for the same probes")
             if self.diverged is not None:
                 log.error("weights differ for the same probes", peer=author, vector=beat.vector.hex())
         else:
             self._contradicted.pop(author, None)
         if (alive := self.swarm.alive()) != self._last_alive:
             self._last_alive, self._last_change_s = alive, trio.current_time()
-        self._progress.made()
+        self._progress.notify()
 
     def _probe_holders(self) -> list[PeerId]:
         heartbeats = self.members.latest_heartbeats(trio.current_time())
         holding = [peer for peer, beat, _ in heartbeats if beat.records]
-        return [*holding, self.local] if self.logs.records else holding
+        return [*holding, self.local] if self.logs.probes else holding
 
     def _on_new_batches(self) -> None:
         self._last_change_s = trio.current_time()
-        self._progress.made()
+        self._progress.notify()
 
     # --- starting and stopping ------------------------------------------------------------------------------------
 
-    async def _remember(self) -> None:
+    async def _restore(self) -> None:
         for ref in (files_ref(self.spec), weights_ref(self.spec)):
             if ref is not None:
                 self.store.pin(ref, "base")  # Newcomers fetch it.
         certified = await self.keeper.load(self.store)
         if certified is not None:
             await self.snapshots.resume(certified)
-        self.author = RecordAuthor(
+        self.author = ProbeAuthor(
             run=self.run_id,
             signer=self.runtime.signer,
             logs=self.logs,
@@ -235,20 +235,20 @@ class OneByteNode(Node):
             rules=self._rules,
             rng=self.runtime.rng,
         )
-        self.remembers = True
+        self.is_loaded = True
 
-    def _begin(self, nursery: trio.Nursery) -> None:
+    def _start_tasks(self, nursery: trio.Nursery) -> None:
         nursery.start_soon(self._take_part, nursery)
 
     async def _take_part(self, nursery: trio.Nursery) -> None:
         """Catch up with the swarm, then start training. A newcomer waits longer than a returning node."""
-        joining = not self.logs.records
+        joining = not self.logs.probes
         until_s = trio.current_time() + (JOIN_S if joining else RETURN_S)
         if joining and len(self.book):
             self.phase = "joining"
             with trio.move_on_at(until_s):
                 await self._find_snapshot()
-        nursery.start_soon(self.spread.run)
+        nursery.start_soon(self.broadcast.run)
         nursery.start_soon(self._apply_loop)
         nursery.start_soon(self.snapshots.run)
         if len(self.book):
@@ -263,7 +263,7 @@ class OneByteNode(Node):
         polls = 0
         while self.snapshots.certified is None and polls < JOIN_POLLS:
             await trio.sleep(JOIN_POLL_S)
-            await self.snapshots.look()
+            await self.snapshots.poll()
             heard = self._is_first() or bool(self.members.peers())
             polls += heard and not self.snapshots.offered
 
@@ -272,7 +272,7 @@ class OneByteNode(Node):
 
         A returning node gives members time to come back, because they may hold more of its log.
         """
-        compared = self.spread.exchange.compared
+        compared = self.broadcast.sync.synced
         while not compared.is_set() and not (joining and self._is_first()):
             with trio.move_on_after(JOIN_POLL_S):
                 await compared.wait()
@@ -281,20 +281,20 @@ class OneByteNode(Node):
     async def _await_snapshot_if_behind(self) -> None:
         """Wait for a snapshot if members have pruned batches missing here, to avoid training on old weights."""
         with trio.move_on_after(RETURN_S):
-            while self._one_byte.snapshot_records and self.spread.exchange.behind:
+            while self._one_byte.snapshot_records and self.broadcast.sync.behind:
                 self.phase = "joining"
                 await trio.sleep(JOIN_POLL_S)
         await self.keeper.apply_changes()
 
     def _is_first(self) -> bool:
         """Return whether a neighbor has shared its members and none may be up: a rendezvous, with no probes to sync."""
-        return self.anti_entropy.rounds > 0 and not self.swarm.heads()
+        return self.anti_entropy.syncs > 0 and not self.swarm.heads()
 
     async def wait_settled(self) -> None:
         """Return at once. The node can stop at any time, because it seals and stores its pending probes."""
 
-    async def _make_durable(self) -> None:
-        self._progress.made()  # Wake the training task if it is waiting for log capacity.
+    async def _persist(self) -> None:
+        self._progress.notify()  # Wake the training task if it is waiting for log capacity.
         with trio.move_on_after(STOP_TIMEOUT_S):
             await self._idle.wait()
             await self.keeper.apply_changes()
@@ -308,82 +308,82 @@ class OneByteNode(Node):
         self._idle = trio.Event()
         await self._wait_for_release()
         while self.learner.step < self.spec.train.steps and not self._stopping.is_set():
-            if author.disowned:
+            if author.has_conflict:
                 await self._start_new_log("it was continued elsewhere")
             elif author.stranded:
                 await self._start_new_log("it waits for probes that a fork removed")
-            if author.room < probes and author.open:
+            if author.capacity < probes and author.unsealed:
                 await self._seal()
-            if author.room < probes:
+            if author.capacity < probes:
                 self.phase = "waiting"
                 await self._progress.wait()
                 continue
             self.phase = "training"
             await self._take_step()
             aged_s = trio.current_time() - self._began_batch_s
-            if author.room < probes or aged_s >= self._one_byte.batch_s_max:
+            if author.capacity < probes or aged_s >= self._one_byte.batch_s_max:
                 await self._seal()
-        if author.open:
+        if author.unsealed:
             await self._seal()
         if not self._stopping.is_set():
             self.phase = "finished"
         self._idle.set()
-        self._progress.made()
+        self._progress.notify()
 
     async def _start_new_log(self, why: str) -> None:
         """Start a new log, because another process wrote to this one or new batches in it would never count."""
         log.warning("starting another log", why=why, log=self.author.log.hex())
-        await self.keeper.take_back()
-        self.author.begin_anew()
+        await self.keeper.undo_uncounted()
+        self.author.start_new_log()
 
     async def _take_step(self) -> None:
         author = self.author
         began_s = trio.current_time()
-        if not author.open:
+        if not author.unsealed:
             self._began_batch_s = began_s
         tokens = self.learner.tokens
         cost_s = self._one_byte.probes * self.runtime.costs.step_s
         clock = author.clock
         probed = await self.keeper.take_step(author.log, author.next, clock, cost_s=cost_s)
-        author.add(probed.records, clock)
+        author.add(probed.probes, clock)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
-        self._took(1, self.learner.tokens - tokens, probed.loss, elapsed_s)
+        self._record_steps(1, self.learner.tokens - tokens, probed.loss, elapsed_s)
 
     async def _seal(self) -> None:
         """Sign, store and push the pending probes. Afterwards the weights include only probes that count."""
         while True:
-            if self.author.disowned:
+            if self.author.has_conflict:
                 await self._start_new_log("it was continued elsewhere")
                 return
             try:
                 packed = await self.author.seal()
                 break
             except OSError as error:
-                self._report_problem(f"probes cannot be saved: {error.strerror}; {remedy_for(error)}")
+                self._report_problem(f"probes cannot be saved: {error.strerror}; {runtime_fix_for(error)}")
                 await trio.sleep(RETRY_S)
         self._problem = ""
-        self.spread.publish(packed)
+        self.broadcast.publish(packed)
         await self.keeper.apply_changes()
-        await self.keeper.take_stock()
+        await self.keeper.hash_and_save()
 
     # --- applying -------------------------------------------------------------------------------------------------
 
     async def _apply_loop(self) -> None:
         while True:
             await self.keeper.apply_changes()
-            await self.keeper.take_stock()
+            await self.keeper.hash_and_save()
             with trio.move_on_after(POLL_S):
                 await self._progress.wait()
 
     def _state_known(self) -> None:
         if self.phase == "finished":
             self._publish_heartbeat()
-        self._progress.made()
+        self._progress.notify()
 
 
 def rules_of(spec: OneByteSpec) -> LogRules:
     return LogRules(
-        records_max=spec.batch_records,
+        probes_max=spec.batch_records,
         allowance=spec.log_allowance,
         share_percent=spec.log_share_percent,
         reach=spec.log_reach,

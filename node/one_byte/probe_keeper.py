@@ -18,21 +18,21 @@ import structlog
 import trio
 from blake3 import blake3
 
-from gossamer.gossip.blobs.manifests import ShardMissing, outline_of
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.probes.archive import RecordArchive
-from gossamer.gossip.probes.batches import Batch, LogRules
-from gossamer.gossip.probes.logs import RecordLogs
+from gossamer.gossip.blobs.manifests import BlobMissing, manifest_of
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.probes.archive import ProbeArchive
+from gossamer.gossip.probes.batches import LogRules, ProbeBatch
+from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import SettledLog, Settlement
 from gossamer.node.checkpoints import Checkpoints
-from gossamer.node.home.folder import remedy_for
+from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.node import Weights
-from gossamer.node.one_byte.applied_probes import AppliedRecords
-from gossamer.node.one_byte.snapshots import Certified
+from gossamer.node.one_byte.applied_probes import AppliedProbes
+from gossamer.node.one_byte.snapshots import CertifiedSnapshot
 from gossamer.node.runtime import Runtime
-from gossamer.node.status import Verification
+from gossamer.node.status import LogVerification
 from gossamer.training.inner.trainer import CheckpointError
-from gossamer.training.one_byte.learner import Probed, RecordLearner
+from gossamer.training.one_byte.learner import ProbeLearner, ProbeResult
 from gossamer.training.spec.sections import OneByteSpec
 
 STATE_HASH_S = 1.0
@@ -46,7 +46,7 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-class RecordKeeper:
+class ProbeKeeper:
     """One node's probes and the model that they are applied to.
 
     ``changed()`` is called when the state hash for the current logs becomes known. It must not block.
@@ -58,14 +58,14 @@ class RecordKeeper:
         *,
         run: bytes,
         rules: LogRules,
-        learner: RecordLearner,
+        learner: ProbeLearner,
         checkpoints: Checkpoints,
         changed: Callable[[], None],
     ) -> None:
         self.learner = learner
-        self.applied = AppliedRecords(learner)
-        self.logs = RecordLogs(run=run, signer=runtime.signer, rules=rules)
-        self.archive = RecordArchive(runtime.disk)
+        self.applied = AppliedProbes(learner)
+        self.logs = ProbeLogs(run=run, signer=runtime.signer, rules=rules)
+        self.archive = ProbeArchive(runtime.disk)
         self._runtime = runtime
         self._run = run
         self._rules = rules
@@ -75,8 +75,8 @@ class RecordKeeper:
         self._probes_per_step = learner.spec.one_byte.probes
         self._archived: set[bytes] = set()
         """Hashes of the batches that are in a segment."""
-        self._to_apply: deque[Batch] = deque()
-        self._to_undo: deque[Batch] = deque()
+        self._to_apply: deque[ProbeBatch] = deque()
+        self._to_undo: deque[ProbeBatch] = deque()
         self._applying = trio.Lock()
         self._saving = trio.Lock()
         self._states: dict[bytes, bytes] = {}
@@ -88,8 +88,8 @@ class RecordKeeper:
         """User-facing reason why writing fails; empty if it works."""
 
     @property
-    def records(self) -> int:
-        return self.logs.records
+    def probes(self) -> int:
+        return self.logs.probes
 
     @property
     def state_hash(self) -> bytes | None:
@@ -116,7 +116,7 @@ class RecordKeeper:
 
     # --- loading --------------------------------------------------------------------------------------------------
 
-    async def load(self, store: ShardStore) -> Certified | None:
+    async def load(self, store: BlobStore) -> CertifiedSnapshot | None:
         """Restore the logs and weights from disk, and return the snapshot that they are based on, if any."""
         batches = await self.archive.load()
         base = self.archive.base
@@ -131,12 +131,14 @@ class RecordKeeper:
         if not resumed and base is not None:
             try:
                 state = await store.get(base.snapshot.state)
-                await self.in_lane(partial(self.applied.begin_from, base.settlement, settled, state))
-            except (ShardMissing, ValueError) as error:
+                await self.on_training_worker(
+                    partial(self.applied.begin_from, base.settlement, settled, state)
+                )
+            except (BlobMissing, ValueError) as error:
                 log.warning("snapshot unusable, rejoining from scratch", reason=str(error))
                 self.logs.begin_from(Settlement(logs=[]))
                 held, self._archived = list(self.logs.batches()), set()
-                self.archive.disown()
+                self.archive.reset()
         self.logs.take_changes()
         self._queue(*self.applied.difference(self.logs.counting(), held))
         if not resumed and self.archive.base is None:
@@ -144,38 +146,38 @@ class RecordKeeper:
             self.learner.step = 0
         await self.apply_changes()
         base = self.archive.base
-        return None if base is None else Certified(base.snapshot, base.settlement, base.certificate)
+        return None if base is None else CertifiedSnapshot(base.snapshot, base.settlement, base.certificate)
 
-    async def _resume(self, held: list[Batch], settled: Mapping[bytes, SettledLog]) -> bool:
+    async def _resume(self, held: list[ProbeBatch], settled: Mapping[bytes, SettledLog]) -> bool:
         """Load the newest usable checkpoint, and return whether there was one."""
         checkpoint = await self._checkpoints.load()
         while checkpoint is not None:
             try:
-                await self.in_lane(partial(self.applied.load, checkpoint.state, held, settled))
+                await self.on_training_worker(partial(self.applied.load, checkpoint.state, held, settled))
             except CheckpointError as error:
                 log.warning("checkpoint unusable", reason=error.what)
                 checkpoint = await self._checkpoints.load(below=checkpoint.serial)
             else:
-                log.info("resumed", step=self.learner.step, probes=self.applied.records)
+                log.info("resumed", step=self.learner.step, probes=self.applied.probes)
                 return True
         return False
 
     # --- applying -------------------------------------------------------------------------------------------------
 
-    async def take_step(self, log_name: bytes, first: int, clock: int, *, cost_s: float) -> Probed:
+    async def take_step(self, log_name: bytes, first: int, clock: int, *, cost_s: float) -> ProbeResult:
         step = partial(self.applied.take_step, log_name, first, clock)
-        probed, took_s = await self.in_lane(partial(_timed, step), cost_s=cost_s)
-        self._probe_s = _smoothed(self._probe_s, took_s / len(probed.records))
+        probed, took_s = await self.on_training_worker(partial(_timed, step), cost_s=cost_s)
+        self._probe_s = _smoothed(self._probe_s, took_s / len(probed.probes))
         return probed
 
-    async def take_back(self) -> None:
-        await self.in_lane(self.applied.take_back)
+    async def undo_uncounted(self) -> None:
+        await self.on_training_worker(self.applied.undo_uncounted)
 
     async def apply_changes(self) -> None:
         async with self._applying:
             await self._drain()
         # A step's probes may survive, here or at peers, even if its checkpoint did not.
-        taken = self.applied.records_of(self._runtime.signer.peer) // self._probes_per_step
+        taken = self.applied.probes_of(self._runtime.signer.peer) // self._probes_per_step
         if taken > self.learner.step:
             self.learner.step = taken
 
@@ -183,20 +185,22 @@ class RecordKeeper:
         """Process the queues batch by batch, so that steps and evaluations can interleave. Safe to cancel."""
         while True:
             while self._to_undo:
-                await self.in_lane(partial(self.applied.apply, [], [self._to_undo[0]]))
+                await self.on_training_worker(partial(self.applied.apply, [], [self._to_undo[0]]))
                 self._to_undo.popleft()
             while self._to_apply:
                 batch = self._to_apply[0]
-                _, took_s = await self.in_lane(partial(_timed, partial(self.applied.apply, [batch], [])))
+                _, took_s = await self.on_training_worker(
+                    partial(_timed, partial(self.applied.apply, [batch], []))
+                )
                 self._to_apply.popleft()
                 if batch.author != self._runtime.signer.peer:
-                    self._apply_s = _smoothed(self._apply_s, took_s / len(batch.records))
+                    self._apply_s = _smoothed(self._apply_s, took_s / len(batch.probes))
             added, removed = self.logs.take_changes()
             if not added and not removed:
                 return
             self._queue(added, removed)
 
-    def _queue(self, added: Iterable[Batch], removed: Iterable[Batch]) -> None:
+    def _queue(self, added: Iterable[ProbeBatch], removed: Iterable[ProbeBatch]) -> None:
         """Queue batches. Logs are undone from the end, so that a prefix is always applied, as checkpoints assume."""
         self._to_apply.extend(added)
         self._to_undo.extend(sorted(removed, key=lambda batch: -batch.number))
@@ -212,7 +216,7 @@ class RecordKeeper:
             above = self.logs.above(settlement)
             if above is None:
                 return None
-            return await self.in_lane(partial(self.applied.state_without, above))
+            return await self.on_training_worker(partial(self.applied.state_without, above))
 
     async def settle(self, settlement: Settlement) -> bool:
         settled = self.logs.settle(settlement)
@@ -224,43 +228,43 @@ class RecordKeeper:
     async def begin_from(self, settlement: Settlement, state: bytes) -> None:
         async with self._applying:
             names = self.logs.named(settlement)
-            await self.in_lane(partial(self.applied.begin_from, settlement, names, state))
+            await self.on_training_worker(partial(self.applied.begin_from, settlement, names, state))
             self._to_apply.clear()
             self._to_undo.clear()
             self.logs.begin_from(settlement)
             await self._drain()
-        log.info("began from a snapshot", probes=self.logs.records)
+        log.info("began from a snapshot", probes=self.logs.probes)
 
-    async def forget(self, certified: Certified) -> bool:
+    async def prune(self, certified: CertifiedSnapshot) -> bool:
         """Prune the batches of a snapshot, in memory and on disk. Return False if some are no longer final."""
-        if not self.logs.forget(certified.settlement):
+        if not self.logs.prune(certified.settlement):
             return False
         held = list(self.logs.batches())
         try:
-            await self.archive.keep_above(
+            await self.archive.store_above(
                 certified.snapshot,
                 certified.certificate,
                 certified.settlement,
                 [batch.packed for batch in held],
             )
         except OSError as error:
-            self._report(f"probes cannot be saved: {error.strerror}; {remedy_for(error)}")
+            self._report(f"probes cannot be saved: {error.strerror}; {runtime_fix_for(error)}")
         else:
             self._archived = {batch.name for batch in held}
         await self.save(always=True)
         return True
 
-    async def verify(self) -> Verification:
+    async def verify(self) -> LogVerification:
         """Recheck every signature and rule, and check that undoing all probes yields the base state."""
         async with self._applying:
             await self._drain()
-            held, vector, probes = list(self.logs.batches()), self.logs.digest(), self.logs.records
+            held, vector, probes = list(self.logs.batches()), self.logs.digest(), self.logs.probes
             forked = any(head.forked for head in self.logs.heads())
             counting = list(self.logs.counting())
-            state, base_state = await self.in_lane(
+            state, base_state = await self.on_training_worker(
                 lambda: (self.learner.digest(), self.applied.state_without(counting))
             )
-        replayed = RecordLogs(run=self._run, signer=self._runtime.signer, rules=self._rules)
+        replayed = ProbeLogs(run=self._run, signer=self._runtime.signer, rules=self._rules)
         base = self.archive.base
         if base is not None:
             replayed.begin_from(base.settlement)
@@ -268,27 +272,27 @@ class RecordKeeper:
         if base is None:
             is_reversible = blake3(base_state).digest() == self.learner.base_hash
         else:
-            ref, _ = await outline_of(base_state)
+            ref, _ = await manifest_of(base_state)
             is_reversible = ref == base.snapshot.state
-        return Verification(
+        return LogVerification(
             batches=len(held),
-            records=sum(len(batch.records) for batch in counting),
-            settled=base.snapshot.records if base is not None else 0,
+            records=sum(len(batch.probes) for batch in counting),
+            settled=base.snapshot.probes if base is not None else 0,
             state=state.hex(),
-            counts_alike=replayed.records == probes and (replayed.digest() == vector or forked),
+            counts_alike=replayed.probes == probes and (replayed.digest() == vector or forked),
             comes_back=is_reversible,
             damaged=await self.archive.damaged(),
         )
 
     # --- state hashes and checkpoints -----------------------------------------------------------------------------
 
-    async def take_stock(self) -> None:
+    async def hash_and_save(self) -> None:
         """Compute the state hash and save a checkpoint, if they are due and only counted probes are applied."""
         now_s = trio.current_time()
         vector = self.logs.digest()
         if vector not in self._states and now_s - self._hashed_s >= STATE_HASH_S:
             self._hashed_s = now_s
-            digest = await self.in_lane(self._exact_digest)
+            digest = await self.on_training_worker(self._exact_digest)
             if digest is not None and vector == self.logs.digest():
                 self._states[vector] = digest
                 if len(self._states) > STATES_REMEMBERED:
@@ -298,7 +302,7 @@ class RecordKeeper:
             await self.save()
 
     def _exact_digest(self) -> bytes | None:
-        exact = self.applied.exact and self.applied.records == self.logs.records
+        exact = self.applied.exact and self.applied.probes == self.logs.probes
         return self.learner.digest() if exact else None
 
     async def save(self, *, always: bool = False) -> None:
@@ -307,16 +311,18 @@ class RecordKeeper:
             new = [batch for batch in self.logs.batches() if batch.name not in self._archived]
             if not new and not always and not self.problem:
                 return
-            state = await self.in_lane(lambda: self.applied.save() if self.applied.exact else None)
+            state = await self.on_training_worker(lambda: self.applied.save() if self.applied.exact else None)
             if state is None:
                 return
             self._saved_s = trio.current_time()
             try:
-                await self.archive.keep([batch.packed for batch in new])
+                await self.archive.store([batch.packed for batch in new])
                 self._archived.update(batch.name for batch in new)
                 await self._checkpoints.save(self.learner.step, state)
             except OSError as error:
-                self._report(f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training continues")
+                self._report(
+                    f"checkpoint failed: {error.strerror}; {runtime_fix_for(error)}; training continues"
+                )
             else:
                 self.problem = ""
 
@@ -324,15 +330,15 @@ class RecordKeeper:
         self.problem = text
         log.warning("problem", text=text)
 
-    async def in_lane(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
+    async def on_training_worker(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
         """Run ``work`` on the training worker, the only thread that may write the weights."""
         if cost_s is None:
             cost_s = self._runtime.costs.copy_s
-        return await self._runtime.compute.run(work, lane="train", cost_s=cost_s)
+        return await self._runtime.compute.run(work, worker="train", cost_s=cost_s)
 
     async def _in_background(self, work: Callable[[], T]) -> T:
         """Run ``work`` on the background worker, so that minutes of signature checks do not block peers."""
-        return await self._runtime.compute.run(work, lane="side", cost_s=self._runtime.costs.copy_s)
+        return await self._runtime.compute.run(work, worker="side", cost_s=self._runtime.costs.copy_s)
 
 
 def _timed(work: Callable[[], T]) -> tuple[T, float]:

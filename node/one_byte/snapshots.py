@@ -21,13 +21,13 @@ from blake3 import blake3
 
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import MalformedMessage
-from gossamer.gossip.blobs.fetcher import FetchFailed, ShardFetcher
-from gossamer.gossip.blobs.manifests import ShardMissing, outline_of
-from gossamer.gossip.blobs.store import ShardStore, StoreFull
-from gossamer.gossip.membership.messages import Certificate, RecordSnapshot, SnapshotVote
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
+from gossamer.gossip.blobs.manifests import BlobMissing, manifest_of
+from gossamer.gossip.blobs.store import BlobStore, StoreFull
+from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot, SnapshotVote
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.probes.messages import LOGS_MAX, Settlement
 from gossamer.gossip.probes.snapshot_votes import SnapshotVotes
 from gossamer.p2p.transport import PeerId
@@ -36,7 +36,7 @@ from gossamer.training.spec.sections import OneByteSpec
 POLL_S = 2.0
 TURN_S = 10.0
 """Delay between members' turns to propose a due snapshot."""
-PATIENCE_S = 20.0
+BATCH_WAIT_S = 20.0
 """How long to wait for missing batches before fetching the certified snapshot that covers them."""
 FETCH_TIMEOUT_S = 600.0
 SETTLEMENT_BYTES_MAX = 200 * LOGS_MAX
@@ -46,11 +46,11 @@ OWNERS = "records/"
 log = structlog.get_logger()
 
 
-class Keeper(Protocol):
+class SnapshotHost(Protocol):
     """The operations on probes and weights that snapshots need."""
 
     @property
-    def records(self) -> int:
+    def probes(self) -> int:
         """Number of probes that count."""
 
     def settlement(self) -> Settlement:
@@ -65,57 +65,57 @@ class Keeper(Protocol):
     async def begin_from(self, settlement: Settlement, state: bytes) -> None:
         """Reset to a snapshot, and reapply the held batches that continue it. Raises ValueError."""
 
-    async def forget(self, certified: Certified) -> bool:
+    async def prune(self, certified: CertifiedSnapshot) -> bool:
         """Prune the batches of a certified snapshot. Return False if some are no longer final."""
 
 
 @dataclass(frozen=True, slots=True)
-class Certified:
+class CertifiedSnapshot:
     """A snapshot that enough members have reproduced, with their votes."""
 
-    snapshot: RecordSnapshot
+    snapshot: ProbeSnapshot
     settlement: Settlement
     certificate: Certificate
 
 
-class RecordSnapshots:
+class ProbeSnapshots:
     """One node's part in the snapshots of a run. ``probe_holders()`` returns the live members that hold probes."""
 
     def __init__(
         self,
         swarm: Swarm,
-        notices: NoticeTable,
+        registers: RegisterTable,
         *,
-        store: ShardStore,
-        fetcher: ShardFetcher,
-        keeper: Keeper,
-        learned: Callable[[], Collection[PeerId]],
+        store: BlobStore,
+        fetcher: BlobFetcher,
+        keeper: SnapshotHost,
+        probe_holders: Callable[[], Collection[PeerId]],
         spec: OneByteSpec,
     ) -> None:
         self._swarm = swarm
         self._local = swarm.local
-        self._notices = notices
+        self._registers = registers
         self._store = store
         self._fetcher = fetcher
         self._keeper = keeper
         self._every = spec.snapshot_records
         self._votes = SnapshotVotes(
             local=swarm.local,
-            notices=notices,
-            ledger=swarm.ledger,
+            registers=registers,
+            ledger=swarm.reputation,
             alive=swarm.alive,
-            learned=learned,
+            probe_holders=probe_holders,
             votes_needed=spec.snapshot_votes,
         )
-        self._voted: RecordSnapshot | None = None
+        self._voted: ProbeSnapshot | None = None
         self._due: tuple[int, float] = (0, 0.0)
         """The snapshot interval that is due, and since when."""
         self._behind_since_s: float | None = None
         """Since when this node has lacked batches of a certified snapshot."""
-        self._certificate: ShardRef | None = None
+        self._certificate: BlobRef | None = None
         self._base = ""
         """The pin owner of the snapshot below which batches were pruned."""
-        self.certified: Certified | None = None
+        self.certified: CertifiedSnapshot | None = None
         self.problem = ""
         """User-facing reason why a snapshot cannot be stored."""
 
@@ -125,10 +125,10 @@ class RecordSnapshots:
 
     async def run(self) -> None:
         while True:
-            await self.look()
+            await self.poll()
             await trio.sleep(POLL_S)
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Count votes, and certify, confirm or propose whatever is due."""
         if not self._every:
             return
@@ -137,11 +137,11 @@ class RecordSnapshots:
         self._votes.note_majorities(trio.current_time())
         await self._certify()
         for snapshot, peer in self._votes.to_consider():
-            if snapshot.records > self._settled():
+            if snapshot.probes > self._settled():
                 await self._consider(snapshot, peer)
         await self._propose()
 
-    async def resume(self, certified: Certified) -> None:
+    async def resume(self, certified: CertifiedSnapshot) -> None:
         """Resume from a certified snapshot that was loaded from disk, and vote for it again."""
         self.certified, self._voted = certified, certified.snapshot
         self._votes.ours = certified.snapshot
@@ -151,12 +151,12 @@ class RecordSnapshots:
     def _settled(self) -> int:
         """Return the probe count of the latest snapshot that this node voted for or relies on."""
         known = [self._voted, self.certified.snapshot if self.certified else None]
-        return max((snapshot.records for snapshot in known if snapshot), default=0)
+        return max((snapshot.probes for snapshot in known if snapshot), default=0)
 
-    def _pin(self, snapshot: RecordSnapshot) -> str:
-        owner = _owner_of(snapshot.records)
-        for shard in (snapshot.settlement, snapshot.state):
-            self._store.pin(shard, owner)
+    def _pin(self, snapshot: ProbeSnapshot) -> str:
+        owner = _owner_of(snapshot.probes)
+        for blob in (snapshot.settlement, snapshot.state):
+            self._store.pin(blob, owner)
         return owner
 
     async def _release_others(self) -> None:
@@ -165,7 +165,7 @@ class RecordSnapshots:
         Each is as large as the model, and one that only this node voted for would otherwise stay pinned forever.
         """
         known = [self._voted, self.certified.snapshot if self.certified else None]
-        needed = {self._base, *(_owner_of(snapshot.records) for snapshot in known if snapshot)}
+        needed = {self._base, *(_owner_of(snapshot.probes) for snapshot in known if snapshot)}
         for owner in sorted(self._store.owners() - needed):
             if owner.startswith(OWNERS):
                 await self._store.release(owner)
@@ -181,7 +181,7 @@ class RecordSnapshots:
             except (StoreFull, OSError) as error:
                 log.warning("certificate not saved", error=str(error))
         vote = SnapshotVote(snapshot=self._voted, certificate=self._certificate)
-        self._notices.publish("snapshot", vote, trio.current_time())
+        self._registers.publish("snapshot", vote, trio.current_time())
 
     def _report(self, error: StoreFull | OSError) -> None:
         cause = f"{error.what}; {error.fix}" if isinstance(error, StoreFull) else f"{error}; free disk space"
@@ -191,14 +191,14 @@ class RecordSnapshots:
     # --- voting -----------------------------------------------------------------------------------------------------
 
     async def _propose(self) -> None:
-        interval = self._keeper.records // self._every
-        if interval == 0 or (self._voted is not None and interval <= self._voted.records // self._every):
+        interval = self._keeper.probes // self._every
+        if interval == 0 or (self._voted is not None and interval <= self._voted.probes // self._every):
             return
         now_s = trio.current_time()
         if self._due[0] != interval:
             self._due = (interval, now_s)
-        is_proposed = any(interval == snapshot.records // self._every for snapshot in self._votes.proposed())
-        if is_proposed and now_s - self._due[1] < PATIENCE_S:
+        is_proposed = any(interval == snapshot.probes // self._every for snapshot in self._votes.proposed())
+        if is_proposed and now_s - self._due[1] < BATCH_WAIT_S:
             return  # Another member has proposed one. Propose later only if it cannot be reproduced.
         ranked = sorted(self._swarm.alive(), key=lambda peer: blake3(f"{interval}/{peer}".encode()).digest())
         if now_s - self._due[1] < TURN_S * ranked.index(self._local):
@@ -208,7 +208,7 @@ class RecordSnapshots:
         if state is not None:
             await self._vote(settlement, state)
 
-    async def _consider(self, snapshot: RecordSnapshot, peer: PeerId) -> None:
+    async def _consider(self, snapshot: ProbeSnapshot, peer: PeerId) -> None:
         """Reproduce ``snapshot`` and vote for it, if all of its probes count here."""
         settlement = await self._settlement(snapshot, [peer])
         if settlement is None:
@@ -216,24 +216,24 @@ class RecordSnapshots:
         state = await self._keeper.state_of(settlement)
         if state is None:
             return
-        ref, _ = await outline_of(state)
+        ref, _ = await manifest_of(state)
         if ref != snapshot.state:
             self._refuse_irreproducible(snapshot, [peer])
             return
         await self._vote(settlement, state)
 
-    def _refuse_irreproducible(self, snapshot: RecordSnapshot, voters: Collection[PeerId]) -> None:
+    def _refuse_irreproducible(self, snapshot: ProbeSnapshot, voters: Collection[PeerId]) -> None:
         self._votes.refuse(snapshot)
         for peer in voters:
-            self._swarm.report(peer, "false-snapshot", f"of {snapshot.records:,} probes")
-        log.warning("snapshot cannot be reproduced", probes=snapshot.records, voters=sorted(voters))
+            self._swarm.report(peer, "false-snapshot", f"of {snapshot.probes:,} probes")
+        log.warning("snapshot cannot be reproduced", probes=snapshot.probes, voters=sorted(voters))
 
     async def _vote(self, settlement: Settlement, state: bytes) -> None:
         probes = sum(entry.end for entry in settlement.logs)
         owner = _owner_of(probes)
         try:
-            snapshot = RecordSnapshot(
-                records=probes,
+            snapshot = ProbeSnapshot(
+                probes=probes,
                 settlement=await self._store.put(encode(settlement), owner=owner, sync=True),
                 state=await self._store.put(state, owner=owner, sync=True),
             )
@@ -267,14 +267,14 @@ class RecordSnapshots:
             return
         if best != self._voted:
             state = await self._keeper.state_of(settlement)
-            if state is not None and (await outline_of(state))[0] != best.state:
+            if state is not None and (await manifest_of(state))[0] != best.state:
                 self._refuse_irreproducible(best, votes)
                 return
         was_reset = False
         if not await self._keeper.settle(settlement):
             now_s = trio.current_time()
             self._behind_since_s = self._behind_since_s or now_s
-            if self._keeper.records and now_s - self._behind_since_s < PATIENCE_S:
+            if self._keeper.probes and now_s - self._behind_since_s < BATCH_WAIT_S:
                 return
             if not await self._begin_from(best, settlement, holders):
                 return
@@ -282,32 +282,32 @@ class RecordSnapshots:
         self._behind_since_s = None
         await self._hold(best, settlement)
         certificate = Certificate(votes=[packed for _, packed in sorted(votes.items())])
-        before, self.certified = self.certified, Certified(best, settlement, certificate)
+        before, self.certified = self.certified, CertifiedSnapshot(best, settlement, certificate)
         self._votes.ours = best
-        if self._voted is None or self._voted.records < best.records:
+        if self._voted is None or self._voted.probes < best.probes:
             self._voted = best
-        log.info("snapshot certified", probes=best.records)
+        log.info("snapshot certified", probes=best.probes)
         await self._publish_vote()
         if was_reset:
             before = self.certified  # The held batches now continue from this snapshot.
-        if before is not None and await self._keeper.forget(before):
+        if before is not None and await self._keeper.prune(before):
             self._base = self._pin(before.snapshot)
         await self._release_others()
 
-    async def _hold(self, snapshot: RecordSnapshot, settlement: Settlement) -> None:
+    async def _hold(self, snapshot: ProbeSnapshot, settlement: Settlement) -> None:
         """Store the blobs of the snapshot in use, for newcomers and for this node's next start."""
         self._pin(snapshot)
         if not self._store.holds(snapshot.state):
             state = await self._keeper.state_of(settlement)
-            if state is not None and (await outline_of(state))[0] == snapshot.state:
+            if state is not None and (await manifest_of(state))[0] == snapshot.state:
                 with contextlib.suppress(StoreFull, OSError):
-                    await self._store.put(state, owner=_owner_of(snapshot.records), sync=True)
+                    await self._store.put(state, owner=_owner_of(snapshot.probes), sync=True)
         with contextlib.suppress(FetchFailed, StoreFull, OSError):
             data = await self._fetch(snapshot.settlement, [])
-            await self._store.put(data, owner=_owner_of(snapshot.records), sync=True)
+            await self._store.put(data, owner=_owner_of(snapshot.probes), sync=True)
 
     async def _begin_from(
-        self, snapshot: RecordSnapshot, settlement: Settlement, holders: Sequence[PeerId]
+        self, snapshot: ProbeSnapshot, settlement: Settlement, holders: Sequence[PeerId]
     ) -> bool:
         """Fetch a certified snapshot from ``holders`` and reset to it. Return whether that succeeded."""
         try:
@@ -317,12 +317,12 @@ class RecordSnapshots:
             self._report(error)
             return False
         except (FetchFailed, ValueError) as error:
-            log.warning("snapshot not adopted", probes=snapshot.records, error=str(error))
+            log.warning("snapshot not adopted", probes=snapshot.probes, error=str(error))
             return False
         self.problem = ""
         return True
 
-    async def _settlement(self, snapshot: RecordSnapshot, holders: Sequence[PeerId]) -> Settlement | None:
+    async def _settlement(self, snapshot: ProbeSnapshot, holders: Sequence[PeerId]) -> Settlement | None:
         """Return the settlement of ``snapshot``, or None if it is unavailable or invalid."""
         if snapshot.settlement.size > SETTLEMENT_BYTES_MAX:
             self._votes.refuse(snapshot)
@@ -336,13 +336,13 @@ class RecordSnapshots:
         except (FetchFailed, StoreFull, OSError):
             return None
         names = [(entry.author, entry.incarnation) for entry in settlement.logs]
-        if names != sorted(set(names)) or sum(entry.end for entry in settlement.logs) != snapshot.records:
+        if names != sorted(set(names)) or sum(entry.end for entry in settlement.logs) != snapshot.probes:
             self._votes.refuse(snapshot)
             return None
         return settlement
 
-    async def _fetch(self, ref: ShardRef, holders: Sequence[PeerId]) -> bytes:
-        with contextlib.suppress(ShardMissing):
+    async def _fetch(self, ref: BlobRef, holders: Sequence[PeerId]) -> bytes:
+        with contextlib.suppress(BlobMissing):
             return await self._store.get(ref)
         others = [peer for peer in holders if peer != self._local]
         data = await self._fetcher.fetch(ref, others, timeout_s=FETCH_TIMEOUT_S)

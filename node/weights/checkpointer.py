@@ -11,9 +11,9 @@ from functools import partial
 import structlog
 import trio
 
-from gossamer.common.buffers import let_go
+from gossamer.common.buffers import release_unused
 from gossamer.node.checkpoints import Checkpoint, Checkpoints
-from gossamer.node.home.folder import remedy_for
+from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.recovery import LARGE_BYTES
 from gossamer.training.inner.trainer import CheckpointError
@@ -40,15 +40,15 @@ class Checkpointer:
         *,
         live: LiveWeights,
         based_on: Callable[[], bytes],
-        taken: Callable[[bytes], Awaitable[None]],
-        make_room: Callable[[], Awaitable[bool]],
+        on_saved: Callable[[bytes], Awaitable[None]],
+        free_space: Callable[[], Awaitable[bool]],
     ) -> None:
         self._checkpoints = checkpoints
         self._live = live
         self._trainer = live.trainer
         self._based_on = based_on
-        self._on_saved = taken
-        self._free_space = make_room
+        self._on_saved = on_saved
+        self._free_space = free_space
         self._taking = trio.Lock()
         """Concurrent checkpoints could store the older state as the newer generation. Listing the generations
         also deletes the temporary file of a write in progress.
@@ -103,11 +103,13 @@ class Checkpointer:
     async def take(self) -> None:
         async with self._taking:
             self._begun_s = trio.current_time()
-            let_go()
+            release_unused()
             try:
                 based_on = await self._write_freeing_space()
             except OSError as error:
-                self.problem = f"checkpoint failed: {error.strerror}; {remedy_for(error)}; training continues"
+                self.problem = (
+                    f"checkpoint failed: {error.strerror}; {runtime_fix_for(error)}; training continues"
+                )
                 log.warning("problem", text=self.problem)
             else:
                 self.problem = ""
@@ -129,5 +131,5 @@ class Checkpointer:
         )
         # The wait for the running step does not count toward the cost of the checkpoint.
         self._begun_s = trio.current_time()
-        await self._checkpoints.save(step, state, based_on, partial(self._live.beside, cost_s=0.0))
+        await self._checkpoints.save(step, state, based_on, partial(self._live.in_background, cost_s=0.0))
         return based_on

@@ -19,11 +19,11 @@ from gossamer.gossip.membership.swarm import Swarm
 from gossamer.node.status import MixReport
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.rounds import Exchange
+from gossamer.node.weights.schedule import Exchange
 from gossamer.node.weights.snapshots import SnapshotPuller
 from gossamer.p2p.transport import PeerId
-from gossamer.training.outer.mixing import Measured, MixResult, mix_measured
-from gossamer.training.outer.outliers import NO_OBJECTION, Distances, Judgement
+from gossamer.training.outer.mixing import MeasuredValues, MixResult, mix_measured
+from gossamer.training.outer.outliers import NO_OUTLIERS, DistanceCheck, PullOutliers
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 
@@ -46,7 +46,7 @@ class Exchanger:
         spec: RunSpec,
         puller: SnapshotPuller,
         partners: Partners,
-        is_elder: Callable[[PeerId], bool],
+        is_far_ahead: Callable[[PeerId], bool],
     ) -> None:
         self._swarm = swarm
         self._live = live
@@ -57,8 +57,8 @@ class Exchanger:
         self._puller = puller
         self._rng = swarm.rng
         self._partners = partners
-        self._is_far_ahead = is_elder
-        self._distances: dict[int, Distances] = {}
+        self._is_far_ahead = is_far_ahead
+        self._distances: dict[int, DistanceCheck] = {}
         """By fragment."""
         self._weights_epoch = 0
         self.mixes = 0
@@ -67,7 +67,7 @@ class Exchanger:
         """Always 0. Only pair exchanges can end one-sided."""
         self.last_mix: MixReport | None = None
 
-    def void_mixes(self) -> None:
+    def cancel_mixes(self) -> None:
         """Invalidate any mix in progress, because its weights were contributed to a merge or rebased.
 
         Call this on the training worker.
@@ -87,23 +87,25 @@ class Exchanger:
         if not chosen:
             return
         spans = self._trainer.layout.fragment_spans(due.fragment)
-        own = await self._live.beside(lambda: Measured.of(self._trainer.read(due.fragment), spans))
+        own = await self._live.in_background(
+            lambda: MeasuredValues.of(self._trainer.read(due.fragment), spans)
+        )
         pulled = await self._pull(chosen, due.fragment, own)
         if not pulled:
             self.mixes_failed += 1
             return
         warming_up = any(self._is_warming_up(peer) for peer, _ in pulled)
 
-        def mixed() -> tuple[Judgement, MixResult | None]:
+        def mixed() -> tuple[PullOutliers, MixResult | None]:
             judgement = (
-                NO_OBJECTION
+                NO_OUTLIERS
                 if warming_up
                 else self._judge(due.fragment, own.values, [theirs.values for _, theirs in pulled])
             )
             inliers = [theirs for index, (_, theirs) in enumerate(pulled) if index not in judgement.left_out]
             return judgement, mix_measured(rule, own, *inliers) if inliers else None
 
-        judgement, result = await self._live.beside(mixed, cost_s=self._live.costs.mix_s)
+        judgement, result = await self._live.in_background(mixed, cost_s=self._live.costs.mix_s)
         for index, refused in judgement.opposed.items():
             self._swarm.report(pulled[index][0], refused.code, refused.text)
         if result is None:
@@ -136,10 +138,10 @@ class Exchanger:
         """Return whether this node has trained too little to check the weights of ``peer`` against its own."""
         return self._is_far_ahead(peer) and self.mixes < WARM_UP_MIXES
 
-    def _judge(self, fragment: int, own: torch.Tensor, values: Sequence[torch.Tensor]) -> Judgement:
+    def _judge(self, fragment: int, own: torch.Tensor, values: Sequence[torch.Tensor]) -> PullOutliers:
         if self._outliers == "keep":
-            return NO_OBJECTION
-        return self._distances.setdefault(fragment, Distances()).judge(own, values)
+            return NO_OUTLIERS
+        return self._distances.setdefault(fragment, DistanceCheck()).judge(own, values)
 
     def _apply(self, epoch: int, fragment: int, delta: torch.Tensor) -> bool:
         # Merges also rebase on the training worker, so the epoch cannot change during this call.
@@ -149,20 +151,20 @@ class Exchanger:
         return True
 
     async def _pull(
-        self, partners: list[PeerId], fragment: int, own: Measured
-    ) -> list[tuple[PeerId, Measured]]:
+        self, partners: list[PeerId], fragment: int, own: MeasuredValues
+    ) -> list[tuple[PeerId, MeasuredValues]]:
         """Return the fragment of each partner that serves a valid one, sorted by peer."""
-        pulled: list[tuple[PeerId, Measured]] = []
+        pulled: list[tuple[PeerId, MeasuredValues]] = []
         async with trio.open_nursery() as nursery:
             for peer in partners:
                 nursery.start_soon(self._pull_one, peer, fragment, own, pulled)
         return sorted(pulled, key=lambda item: item[0])
 
     async def _pull_one(
-        self, peer: PeerId, fragment: int, own: Measured, pulled: list[tuple[PeerId, Measured]]
+        self, peer: PeerId, fragment: int, own: MeasuredValues, pulled: list[tuple[PeerId, MeasuredValues]]
     ) -> None:
         began_s = trio.current_time()
-        theirs = await self._puller.pull(peer, fragment, own, beginner=self._is_warming_up(peer))
+        theirs = await self._puller.pull(peer, fragment, own, warming_up=self._is_warming_up(peer))
         self._partners.pulled(peer, trio.current_time() - began_s)
         if theirs is not None:
             pulled.append((peer, theirs))

@@ -15,42 +15,42 @@ import trio
 from msgspec import UNSET
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.server import ShardServer
+from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
 from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.model.base import files_ref, start_ref
-from gossamer.node.node import LOSS_TOLD_MAX, STOP_TIMEOUT_S, Node, Weights, Which
-from gossamer.node.persistent_state import NodeMemory, NodeState
+from gossamer.node.node import HEARTBEAT_LOSS_MAX, STOP_TIMEOUT_S, Node, Weights, WeightsKind
+from gossamer.node.persistent_state import NodeState, NodeStateStore
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.status import Foretold
+from gossamer.node.status import MergePreview
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_format import MergeForm
+from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merge_values import MergeValues
-from gossamer.node.weights.merges import Merges
+from gossamer.node.weights.merges import MergeTracker
 from gossamer.node.weights.pairs import PairExchanger
 from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.preview import foretell
-from gossamer.node.weights.rounds import (
+from gossamer.node.weights.preview import preview_merge
+from gossamer.node.weights.schedule import (
     AwaitFinalMerge,
     Exchange,
     Finished,
-    Rounds,
+    NodeSchedule,
     Train,
-    are_awaited,
+    has_stragglers,
 )
-from gossamer.node.weights.snapshots import SnapshotPuller, Snapshots
+from gossamer.node.weights.snapshots import SnapshotPuller, SnapshotServer
 from gossamer.node.weights.swarm_progress import SwarmProgress
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.registry import WIRES
+from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.inner.learner import Learner
 from gossamer.training.outer.averaging import weights_hash
-from gossamer.training.outer.mixing import BEGINNER_TOKENS_SHARE
+from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
@@ -80,17 +80,17 @@ class GossipNode(Node):
         state: NodeState,
         trainer: Learner,
         eligible: Callable[[PeerId], bool] | None = None,
-        shards: ShardServer | None = None,
+        blobs: BlobServer | None = None,
     ) -> None:
         """``eligible`` restricts the members that this node may mix with. None allows all."""
-        super().__init__(runtime, options, spec=spec, state=state, shards=shards)
+        super().__init__(runtime, options, spec=spec, state=state, blobs=blobs)
         self.trainer = trainer
-        trainer.is_wanted = partial(runtime.compute.is_wanted, "train")
+        trainer.should_yield = partial(runtime.compute.has_waiters, "train")
         self.live = LiveWeights(trainer, runtime.compute, runtime.costs, options.measures)
         self._eligible = eligible or (lambda peer: True)
         self._exchanges_in, self._exchanges_out = trio.open_memory_channel[Exchange](1)
         schedule = Schedule.of(spec)
-        self.rounds = Rounds(
+        self.schedule = NodeSchedule(
             steps_total=spec.train.steps,
             every_steps=spec.exchange.every_steps,
             fragments=trainer.layout.fragments,
@@ -100,18 +100,18 @@ class GossipNode(Node):
         self.progress = SwarmProgress(
             self.swarm,
             trainer,
-            self.rounds,
+            self.schedule,
             steps_per_s=lambda: self.steps_per_s,
             others_known=lambda: len(self.book) > 0 and not self.merger.others_have_left,
         )
         self.checkpointer = Checkpointer(
             self.checkpoints,
             live=self.live,
-            based_on=lambda: self.merge_host.stands_on,
-            taken=lambda head: self.merges.remember(head),
-            make_room=self.store.evict,
+            based_on=lambda: self.merge_host.based_on,
+            on_saved=lambda head: self.merges.remember(head),
+            free_space=self.store.evict,
         )
-        self.snapshots = Snapshots(
+        self.snapshots = SnapshotServer(
             self.swarm,
             self.live,
             store=self.store,
@@ -122,23 +122,23 @@ class GossipNode(Node):
             self.swarm,
             self.live,
             fetcher=self.fetcher,
-            codec=WIRES[spec.exchange.wire],
-            pacer=self._pull_pacer,
+            codec=WEIGHT_CODECS[spec.exchange.wire],
+            pacer=self._download_limiter,
         )
         self.exchanger = self._build_exchanger(spec)
         self._build_merges(spec, state)
 
     def _build_merges(self, spec: RunSpec, state: NodeState) -> None:
-        values = MergeValues(self.live, MergeForm.of(spec), store=self.store, ledger=self.ledger)
+        values = MergeValues(self.live, MergeFormat.of(spec), store=self.store, ledger=self.reputation)
         self.merge_host = NodeMergeHost(
             self.swarm,
             self.live,
             store=self.store,
             fetcher=self.fetcher,
             values=values,
-            void_mixes=lambda: self.exchanger.void_mixes(),
-            is_elder=self._is_far_ahead,
-            tokens_at_anchor=state.tokens_at_anchor,
+            cancel_mixes=lambda: self.exchanger.cancel_mixes(),
+            is_far_ahead=self._is_far_ahead,
+            tokens_at_last_merge=state.tokens_at_last_merge,
         )
         self.merger = Merger(
             self.swarm,
@@ -148,18 +148,18 @@ class GossipNode(Node):
                 values.shape,
                 spec.merge.replicas,
                 spec.merge.period_s,
-                newcomers_light=spec.merge.newcomers == "light",
+                downweight_newcomers=spec.merge.newcomers == "light",
             ),
             is_near=self.progress.is_near,
             slowest_step_s=self.progress.slowest_step_s,
             announce=self._announce,
         )
-        self.merges = Merges(
+        self.merges = MergeTracker(
             self.live,
-            rounds=self.rounds,
+            schedule=self.schedule,
             merger=self.merger,
             host=self.merge_host,
-            memory=NodeMemory(self.runtime.disk, state, self.notices),
+            memory=NodeStateStore(self.runtime.disk, state, self.registers),
             swarm=self.progress,
             progress=self._progress,
             settled=self._merge_settled,
@@ -180,8 +180,8 @@ class GossipNode(Node):
                 store=self.store,
                 fetcher=self.fetcher,
                 partners=partners,
-                is_elder=self._is_far_ahead,
-                pacer=self._pull_pacer,
+                is_far_ahead=self._is_far_ahead,
+                pacer=self._download_limiter,
             )
         return Exchanger(
             self.swarm,
@@ -189,12 +189,12 @@ class GossipNode(Node):
             spec=spec,
             puller=self._puller,
             partners=partners,
-            is_elder=self._is_far_ahead,
+            is_far_ahead=self._is_far_ahead,
         )
 
-    async def foretell(self, bytes_max: int) -> Foretold:
+    async def preview_merge(self, bytes_max: int) -> MergePreview:
         """Evaluate what a merge would yield now, without adopting it. Raises GossamerError if there is no peer."""
-        return await foretell(self.swarm, self.live, self._puller, bytes_max=bytes_max)
+        return await preview_merge(self.swarm, self.live, self._puller, bytes_max=bytes_max)
 
     @property
     def step(self) -> int:
@@ -204,32 +204,34 @@ class GossipNode(Node):
     def tokens(self) -> int:
         return self.trainer.tokens
 
-    def facts(self) -> dict[str, int]:
+    def log_counters(self) -> dict[str, int]:
         return {"mixes": self.exchanger.mixes}
 
-    async def weights(self, which: Which) -> Weights:
+    async def weights(self, which: WeightsKind) -> Weights:
         """Return the live or the global weights. Raises GossamerError if there are no global weights yet."""
         if which == "live":
             values = await self.live.between_steps(self.trainer.read)
-        elif (anchor := await self.live.beside(lambda: self.merge_host.anchor)) is None:
+        elif (
+            global_weights := await self.live.in_background(lambda: self.merge_host.global_weights)
+        ) is None:
             raise GossamerError(
                 "there is no merged model yet",
                 why="no global merge has been committed in this run",
                 fix="start one: gossamer merge now    or use this node's own weights: --which live",
             )
         else:
-            values = anchor
+            values = global_weights
         return Weights(
-            self.trainer.layout.views(values), await self.live.beside(partial(weights_hash, values))
+            self.trainer.layout.views(values), await self.live.in_background(partial(weights_hash, values))
         )
 
     async def wait_finished(self) -> None:
         """Wait until all inner steps are taken and all scheduled merges are committed, evaluated and saved."""
-        while not isinstance(self.rounds.plan(), Finished):
+        while not isinstance(self.schedule.plan(), Finished):
             await self._progress.wait()
 
     def problems(self) -> list[str]:
-        if self.ledger.resting:
+        if self.reputation.pause_reason:
             return super().problems()
         parts = (self.merges, self.checkpointer)
         own = [
@@ -250,7 +252,7 @@ class GossipNode(Node):
         return self.losses.problem(finished=self.phase == "finished")
 
     def _left_out_problem(self) -> str:
-        count = self.merge_host.merges_without
+        count = self.merge_host.merges_missed
         if count < LEFT_OUT_WARNING:
             return ""
         return (
@@ -261,19 +263,19 @@ class GossipNode(Node):
 
     # --- starting and stopping --------------------------------------------------------------------------------
 
-    async def _remember(self) -> None:
+    async def _restore(self) -> None:
         for ref in (files_ref(self.spec), start_ref(self.spec, self.trainer.layout.total)):
             if ref is not None:
                 self.store.pin(ref, "base")  # Newcomers fetch it.
         await self.merger.load()
         if await self.checkpointer.resume():
-            self.rounds.resume(self.trainer.step)
+            self.schedule.resume(self.trainer.step)
             log.info("resumed", step=self.trainer.step)
         self.merges.resume(self.checkpointer.resumed)
         if self.merger.head_record is not None:
-            self.rounds.merge_committed(self.merger.head_record.record.point)
+            self.schedule.merge_committed(self.merger.head_record.record.point)
 
-    def _begin(self, nursery: trio.Nursery) -> None:
+    def _start_tasks(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery
         self.snapshots.serve()
         if isinstance(self.exchanger, PairExchanger):
@@ -298,7 +300,7 @@ class GossipNode(Node):
         with trio.move_on_at(deadline_s):
             await self.merges.wait_settled()
 
-    async def _make_durable(self) -> None:
+    async def _persist(self) -> None:
         # The running step cannot be interrupted.
         step_s = 1 / self.steps_per_s if self.steps_per_s else 0.0
         with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S):
@@ -312,8 +314,8 @@ class GossipNode(Node):
         """
         self._problem = ""
         self._publish_heartbeat()
-        self._progress.made()
-        if isinstance(self.rounds.plan(), Train):
+        self._progress.notify()
+        if isinstance(self.schedule.plan(), Train):
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
@@ -327,11 +329,11 @@ class GossipNode(Node):
         slice_steps = 1
         # No step may follow the last checkpoint.
         while not self._stopping.is_set():
-            match self.rounds.plan():
+            match self.schedule.plan():
                 case Train(steps_max=steps_max):
                     self.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, steps_max)
-                case AwaitFinalMerge() if are_awaited(self.progress.of_alive(), longer_s=IDLE_WAIT_S):
+                case AwaitFinalMerge() if has_stragglers(self.progress.of_alive(), longer_s=IDLE_WAIT_S):
                     # Merges without this node's progress would forget its data.
                     self.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, slice_steps)
@@ -346,17 +348,17 @@ class GossipNode(Node):
     async def _train_slice(self, steps: int, steps_max: int) -> int:
         """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
         began_s, is_first = trio.current_time(), not self.steps_per_s
-        is_extra = not isinstance(self.rounds.plan(), Train)
-        self.trainer.stage = self.rounds.stage
+        is_extra = not isinstance(self.schedule.plan(), Train)
+        self.trainer.stage = self.schedule.stage
         report = await self.live.train(min(steps, steps_max), steps_max)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
-        self._took(report.steps, report.tokens, report.loss, elapsed_s)
-        due = self.rounds.trained(self.trainer.step)
+        self._record_steps(report.steps, report.tokens, report.loss, elapsed_s)
+        due = self.schedule.trained(self.trainer.step)
         if due is not None:
             self._exchanges_in.send_nowait(due)
-        if not is_extra and not isinstance(self.rounds.plan(), Train):
+        if not is_extra and not isinstance(self.schedule.plan(), Train):
             self._publish_heartbeat()
-            self._progress.made()
+            self._progress.notify()
         elif is_first:
             # Until a heartbeat reports a speed, the others consider this node stalled and no merge becomes due.
             self._publish_heartbeat()
@@ -370,7 +372,7 @@ class GossipNode(Node):
             except (GossamerError, OSError) as error:
                 self._report_problem(f"exchange skipped: {error}")
             finally:
-                self.rounds.exchange_ended()
+                self.schedule.exchange_ended()
 
     # --- members ------------------------------------------------------------------------------------------------------
 
@@ -379,15 +381,15 @@ class GossipNode(Node):
         member = self.members.get(peer, trio.current_time())
         if member is None or member.state != "alive":
             return False
-        warmed_up = member.heartbeat.tokens >= BEGINNER_TOKENS_SHARE * self.trainer.tokens
-        return warmed_up and self._eligible(peer) and not self.ledger.shuns(peer)
+        warmed_up = member.heartbeat.tokens >= WARMING_UP_TOKENS_SHARE * self.trainer.tokens
+        return warmed_up and self._eligible(peer) and not self.reputation.is_blocked(peer)
 
     def _is_far_ahead(self, peer: PeerId) -> bool:
         """Return whether ``peer`` reports so much more training that its weights cannot be checked against ours."""
         beat = self._heartbeat_of(peer)
-        return beat is not None and self.trainer.tokens < BEGINNER_TOKENS_SHARE * beat.tokens
+        return beat is not None and self.trainer.tokens < WARMING_UP_TOKENS_SHARE * beat.tokens
 
-    def _heard(self, author: PeerId, beat: Heartbeat) -> None:
+    def _on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         self.merger.heads_changed(author, beat.head, beat.head_height, beat.head_participants)
         self.merger.status_changed(author, self._voting_status(author, beat.records))
 
@@ -396,19 +398,19 @@ class GossipNode(Node):
         return self._voting_status(self.local, self.merger.departures.announced)
 
     def _voting_status(self, member: PeerId, departure: int) -> VotingStatus:
-        notice = self.notices.get(member, "heartbeat")
-        assert notice is not None
-        return VotingStatus(incarnation=notice.incarnation, sequence=notice.sequence, departure=departure)
+        register = self.registers.get(member, "heartbeat")
+        assert register is not None
+        return VotingStatus(incarnation=register.incarnation, sequence=register.sequence, departure=departure)
 
     def _heartbeat(self) -> Heartbeat:
         return Heartbeat(
             addresses=list(self.runtime.transport.local.addresses)[: self.limits.addresses_per_peer_max],
             agent=self._agent,
             step=self.trainer.step,
-            steps_total=self.rounds.steps_total,
+            steps_total=self.schedule.steps_total,
             steps_per_s=self.steps_per_s,
             tokens=self.trainer.tokens,
-            loss=min(self.loss or 0.0, LOSS_TOLD_MAX),
+            loss=min(self.loss or 0.0, HEARTBEAT_LOSS_MAX),
             head=self.merger.head,
             head_height=self.merger.head_height,
             head_participants=self.merger.head_participants,

@@ -14,9 +14,9 @@ from typing import TypeVar
 import trio
 from torch import Tensor
 
-from gossamer.node.compute import Compute, Lane
+from gossamer.node.compute import Compute, Worker
 from gossamer.node.costs import Costs
-from gossamer.node.home.config import Measured
+from gossamer.node.home.config import MeasuredLoss
 from gossamer.training.inner.learner import Learner, SliceReport
 
 T = TypeVar("T")
@@ -33,7 +33,7 @@ class LiveWeights:
     """The model that this node trains. ``measures`` selects the models whose held-out loss is computed."""
 
     def __init__(
-        self, trainer: Learner, compute: Compute, costs: Costs, measures: Collection[Measured] = ()
+        self, trainer: Learner, compute: Compute, costs: Costs, measures: Collection[MeasuredLoss] = ()
     ) -> None:
         self.trainer = trainer
         self.costs = costs
@@ -47,19 +47,19 @@ class LiveWeights:
         would stall, so the slice is extended up to ``steps_max``.
         """
         take = partial(self._take_slice, steps, steps_max)
-        return await self._compute.run(take, lane="train", cost_s=steps * self.costs.step_s)
+        return await self._compute.run(take, worker="train", cost_s=steps * self.costs.step_s)
 
     def _take_slice(self, steps: int, steps_max: int) -> SliceReport:
         report, compute = self.trainer.run_slice(steps), self._compute
         while report.steps < steps_max and compute.is_loop_busy():
-            if compute.is_wanted("train") or compute.busy_s("train") > SLICE_S_MAX:
+            if compute.has_waiters("train") or compute.busy_s("train") > SLICE_S_MAX:
                 break
             report = _combine(report, self.trainer.run_slice(1))
         return report
 
     async def between_steps(self, work: Callable[[], T]) -> T:
         """Run ``work`` on the training worker after the current slice."""
-        return await self._compute.run(work, lane="train", cost_s=self.costs.copy_s)
+        return await self._compute.run(work, worker="train", cost_s=self.costs.copy_s)
 
     async def in_turns(self, works: Iterable[Callable[[], None]]) -> None:
         """Run ``works``, which take about equally long, a few after each step, so that training pauses only briefly."""
@@ -75,17 +75,17 @@ class LiveWeights:
             if self._compute.busy_s("train") * (done + 1) / done > pause_s:
                 return
 
-    async def beside(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
+    async def in_background(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
         """Run ``work`` concurrently with training. Weights that it reads may be from the middle of a step."""
         cost_s = self.costs.copy_s if cost_s is None else cost_s
         # Two threads that use an Apple GPU at once can crash the process (PyTorch issue 197805).
-        lane: Lane = "train" if self.trainer.device.type == "mps" else "side"
-        return await self._compute.run(work, lane=lane, cost_s=cost_s)
+        lane: Worker = "train" if self.trainer.device.type == "mps" else "side"
+        return await self._compute.run(work, worker=lane, cost_s=cost_s)
 
     async def held_out_loss(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss of ``values`` or the live weights, on all the data or about ``bytes_max`` of it."""
         evaluate = partial(self.trainer.evaluate, values, bytes_max=bytes_max)
-        return await self._compute.run(evaluate, lane="train", cost_s=self.costs.evaluate_s)
+        return await self._compute.run(evaluate, worker="train", cost_s=self.costs.evaluate_s)
 
 
 def _combine(first: SliceReport, second: SliceReport) -> SliceReport:

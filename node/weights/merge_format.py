@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.outer.partitions import Pieces
+from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import (
-    Updates,
+    OuterOptimizer,
+    is_streaming,
+    outer_optimizer_of,
     state_bytes,
-    streams,
-    updates_of,
 )
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
@@ -19,35 +19,35 @@ from gossamer.training.spec.sections import Outliers
 
 
 @dataclass(frozen=True, slots=True)
-class MergeForm:
+class MergeFormat:
     """The merge settings that all members of a run share."""
 
-    updates: Updates | None
+    updates: OuterOptimizer | None
     """None if merges always average weights."""
-    alike: bool
+    shared_init: bool
     """True if all members start from the same weights."""
     outliers: Outliers
     streaming: bool
     """True if each merge except the first and the last averages only one fragment."""
     points: int
-    owes: bool
+    error_feedback: bool
     """True if an owner may add its error-feedback residual to its sums. With several owners per partition it
     must not: their residuals differ, and their sums have to be bit-identical.
     """
 
     @classmethod
-    def of(cls, spec: RunSpec) -> MergeForm:
+    def of(cls, spec: RunSpec) -> MergeFormat:
         return cls(
-            updates=updates_of(spec.outer),
-            alike=spec.init == "shared",
+            updates=outer_optimizer_of(spec.outer),
+            shared_init=spec.init == "shared",
             outliers=spec.outliers,
-            streaming=streams(spec.outer),
+            streaming=is_streaming(spec.outer),
             points=len(Schedule.of(spec).merge_points),
-            owes=spec.merge.replicas == 1,
+            error_feedback=spec.merge.replicas == 1,
         )
 
-    def shape(self, pieces: Pieces) -> MergeShape:
-        sizes, updates = pieces.sizes, self.updates
+    def shape(self, partitions: Partitions) -> MergeShape:
+        sizes, updates = partitions.sizes, self.updates
         weights = tuple(FP32.size_bytes(size) for size in sizes)
         if updates is None:
             return MergeShape(weights)
@@ -55,7 +55,7 @@ class MergeForm:
             weights,
             updates=tuple(updates.codec.size_bytes(size) for size in sizes),
             states=tuple(state_bytes(size) for size in sizes),
-            alike=self.alike,
-            turns=pieces.turns if self.streaming else (),
+            shared_init=self.shared_init,
+            turns=partitions.by_fragment if self.streaming else (),
             points=self.points,
         )

@@ -24,27 +24,33 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.fetcher import ShardFetcher
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.blob_sizes import MergeShape
-from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PieceResult
+from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PartitionResult
 from gossamer.gossip.merge.record import genesis_hash
-from gossamer.gossip.messages import ShardRef
-from gossamer.node.status import Arrival
+from gossamer.gossip.messages import BlobRef
+from gossamer.node.status import WeightsDownload
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_values import Base, Inputs, MergeValues, Own, Pledge
-from gossamer.node.weights.retention import KeptResults
+from gossamer.node.weights.merge_values import (
+    MergeValues,
+    OriginReader,
+    PendingContribution,
+    ReferenceWeights,
+    SumInputs,
+)
+from gossamer.node.weights.retention import ResultRetention
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.streaming import stretches
-from gossamer.training.outer.mixing import BEGINNER_TOKENS_SHARE, Refused
-from gossamer.training.outer.state import WholeState
+from gossamer.training.codecs.streaming import block_slices
+from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE, RejectedValues
+from gossamer.training.outer.state import ModelOuterState
 
 log = structlog.get_logger()
 
 ADOPTIONS_WAITING_MAX = 16
 RESULT_TIMEOUT_S = 60.0
-AT_ONCE_VALUES = 1 << 22
+REBASE_AT_ONCE_VALUES = 1 << 22
 """Models with more parameters are rebased block by block, with inner steps in between."""
 LEFT_OUT_MAX = 4
 """Consecutive merges that a node may be left out of before it resets to the global weights. Its
@@ -58,16 +64,16 @@ class Adoption:
 
     record_hash: bytes
     record: MergeRecord
-    state: WholeState
+    state: ModelOuterState
     contribution: torch.Tensor | None
     """The flat weights that this node contributed; None if it is not in the average."""
     duration_s: float
     """Time from when the merge became due here until the live weights were rebased."""
 
     @property
-    def anchor(self) -> torch.Tensor:
+    def global_weights(self) -> torch.Tensor:
         """Flat fp32 weights in layout order."""
-        return self.state.anchor
+        return self.state.global_weights
 
 
 class NodeMergeHost:
@@ -78,12 +84,12 @@ class NodeMergeHost:
         swarm: Swarm,
         live: LiveWeights,
         *,
-        store: ShardStore,
-        fetcher: ShardFetcher,
+        store: BlobStore,
+        fetcher: BlobFetcher,
         values: MergeValues,
-        void_mixes: Callable[[], None],
-        is_elder: Callable[[PeerId], bool],
-        tokens_at_anchor: int,
+        cancel_mixes: Callable[[], None],
+        is_far_ahead: Callable[[PeerId], bool],
+        tokens_at_last_merge: int,
     ) -> None:
         self.local = swarm.local
         self.genesis = genesis_hash(swarm.run)
@@ -92,40 +98,40 @@ class NodeMergeHost:
         self._store = store
         self._fetcher = fetcher
         self.values = values
-        self._void_mixes = void_mixes
-        self._is_far_ahead = is_elder
+        self._cancel_mixes = cancel_mixes
+        self._is_far_ahead = is_far_ahead
         self._adoptions_in, self.adoptions = trio.open_memory_channel[Adoption](ADOPTIONS_WAITING_MAX)
-        self.pledges: dict[bytes, Pledge] = {}
+        self.pending: dict[bytes, PendingContribution] = {}
         """Keyed by the parent hash of their round."""
         self._taking = trio.Lock()
         """Serializes adoptions, so that the later one wins."""
         self._left_out: set[bytes] = set()
         """Parents of the latest consecutive rounds that left out this node's contribution."""
-        self.merges_without = 0
+        self.merges_missed = 0
         """Number of consecutive merges that left it out."""
         self._superseded = False
         """True once this incarnation has begun to adopt a merge, which makes recovering the previous one pointless."""
-        self._out_of_reach = False
+        self._recovery_failed = False
         """True if recovering the last merge failed. The checkpoint is then the best available starting point."""
-        self.tokens_at_anchor = tokens_at_anchor
+        self.tokens_at_last_merge = tokens_at_last_merge
         """Tokens whose training is already in the global weights, or was discarded for them."""
-        self._head = self.stands_on = self.genesis
+        self._head = self.based_on = self.genesis
         """The merge whose results are held, and the merge that the live weights are based on."""
         self._head_record: MergeRecord | None = None
         """The record of ``_head``; None at genesis."""
-        self.state: WholeState | None = None
+        self.state: ModelOuterState | None = None
         """The global weights and outer momentum that the next merge starts from, if all members share them."""
-        if values.form.updates is not None and values.form.alike:
+        if values.form.updates is not None and values.form.shared_init:
             initial = self._trainer.read()
-            self.state = WholeState.at_rest(
-                [values.pieces.cut(initial, piece) for piece in range(len(values.pieces))]
+            self.state = ModelOuterState.initial(
+                [values.partitions.cut(initial, partition) for partition in range(len(values.partitions))]
             )
-        self._results = KeptResults(store, values, self.state)
+        self._results = ResultRetention(store, values, self.state)
 
     @property
-    def anchor(self) -> torch.Tensor | None:
+    def global_weights(self) -> torch.Tensor | None:
         """A copy of the flat fp32 weights of the last adopted merge, or None before the first."""
-        return None if self._head == self.genesis or self.state is None else self.state.anchor
+        return None if self._head == self.genesis or self.state is None else self.state.global_weights
 
     @property
     def head(self) -> bytes:
@@ -140,30 +146,30 @@ class NodeMergeHost:
 
         Returns None until ``parent`` is adopted, because the live weights are not based on it before that.
         """
-        if parent != self._head and not (self._out_of_reach and not self.shape.by_update(first=False)):
+        if parent != self._head and not (self._recovery_failed and not self.shape.uses_updates(first=False)):
             return None
         state = self.state
-        if parent not in self.pledges:
+        if parent not in self.pending:
             read = await self._live.between_steps(self.snapshot)
-            weight = max(1, self._trainer.tokens - self.tokens_at_anchor)
+            weight = max(1, self._trainer.tokens - self.tokens_at_last_merge)
             last = self._trainer.step >= self._trainer.spec.train.steps
-            self.pledges[parent] = Pledge(read, weight, last)
-        pending = self.pledges[parent]
+            self.pending[parent] = PendingContribution(read, weight, last)
+        pending = self.pending[parent]
         inputs = await self.values.offer(state, pending, moved, owner=_inputs_owner(parent))
-        if self.pledges.get(parent) is not pending:
+        if self.pending.get(parent) is not pending:
             # The round was decided in the meantime, so nothing else would release the inputs.
-            await self._results.let_go(_inputs_owner(parent))
+            await self._results.release(_inputs_owner(parent))
             return None
         return Contribution(peer=self.local, weight=pending.weight, moved=list(moved), inputs=inputs)
 
     async def fetch(
-        self, ref: ShardRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
+        self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
         if not self._store.holds(ref):
-            shard = await self._fetcher.fetch_shard(ref, holders, timeout_s=timeout_s)
-            await self._store.put(shard, volatile=volatile)
+            blob = await self._fetcher.fetch_blob(ref, holders, timeout_s=timeout_s)
+            await self._store.put(blob, volatile=volatile)
 
-    def arrival_of(self, refs: Sequence[ShardRef]) -> Arrival | None:
+    def download_progress(self, refs: Sequence[BlobRef]) -> WeightsDownload | None:
         """Return the download progress of ``refs``, or None if none of them is missing."""
         if all(map(self._store.holds, refs)):
             return None
@@ -172,69 +178,73 @@ class NodeMergeHost:
             fetched, peers = self._fetcher.progress_of(ref)
             received += ref.size if self._store.holds(ref) else fetched
             sources |= peers
-        return Arrival(received=received, total=sum(ref.size for ref in refs), holders=sorted(sources))
+        return WeightsDownload(
+            received=received, total=sum(ref.size for ref in refs), holders=sorted(sources)
+        )
 
-    def hold(self, record: MergeRecord) -> None:
-        self._results.hold(record)
+    def pin_results(self, record: MergeRecord) -> None:
+        self._results.pin_accepted(record)
 
-    async def secure(self, record: MergeRecord) -> None:
+    async def persist_results(self, record: MergeRecord) -> None:
         """Pin the results and make them durable. Raises BlobMissing, StoreFull or OSError."""
-        self._results.hold(record)
+        self._results.pin_accepted(record)
         if self._head == record.parent:
             await self._results.secure(record, self._head_record)
         else:
             await self._store.sync(*record.results)
 
-    async def write_anchor(self) -> None:
+    async def write_global_weights(self) -> None:
         """Make the last merge durable after its adoption. Raises GossamerError or OSError."""
         if self._head_record is not None:
             await self._results.write(self._head_record, self._head)
 
-    async def sum_piece(
-        self, parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]
-    ) -> PieceResult:
-        state, own = self._base_of(parent), self._reference_weights(parent, piece)
+    async def sum_partition(
+        self, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+    ) -> PartitionResult:
+        state, own = self._base_of(parent), self._reference_weights(parent, partition)
         warming_up = self._is_warming_up()
         far_ahead = frozenset(peer for peer, _, _ in inputs if warming_up and self._is_far_ahead(peer))
-        self._results.tried(parent, (ref for _, ref, _ in inputs))
-        result = await self.values.sum(state, Inputs(piece, inputs, own, self.local, warming_up, far_ahead))
-        self._results.tried(parent, (result.shard, result.update))
+        self._results.track_attempt(parent, (ref for _, ref, _ in inputs))
+        result = await self.values.sum(
+            state, SumInputs(partition, inputs, own, self.local, warming_up, far_ahead)
+        )
+        self._results.track_attempt(parent, (result.blob, result.update))
         return result
 
-    def holds_anchor(self, record: bytes) -> bool:
+    def holds_global_weights(self, record: bytes) -> bool:
         return self.state is not None and self._head == record
 
-    async def apply_update(self, parent: bytes, piece: int, update: ShardRef) -> ShardRef:
+    async def apply_update(self, parent: bytes, partition: int, update: BlobRef) -> BlobRef:
         state = self._base_of(parent)
         if state is None:
             raise GossamerError("nothing that an update could be applied to")
-        own = self._reference_weights(parent, piece)
-        apply = partial(self.values.apply, state, piece, update, own, beginner=self._is_warming_up())
+        own = self._reference_weights(parent, partition)
+        apply = partial(self.values.apply, state, partition, update, own, warming_up=self._is_warming_up())
         result = await self._results.write_ahead(update, apply)
-        self._results.tried(parent, (result, update))
+        self._results.track_attempt(parent, (result, update))
         return result
 
-    async def check_result(self, parent: bytes, piece: int, ref: ShardRef) -> None:
+    async def check_result(self, parent: bytes, partition: int, ref: BlobRef) -> None:
         """Raise ResultRefused unless this stored result is finite and of a scale similar to this node's weights."""
-        own = self._reference_weights(parent, piece)
-        await self.values.check(piece, ref, own, beginner=self._is_warming_up())
+        own = self._reference_weights(parent, partition)
+        await self.values.check(partition, ref, own, warming_up=self._is_warming_up())
 
     async def adopt(
         self, committed: CommittedRecord, record_hash: bytes, contributed: bool, *, due_s: float | None
     ) -> None:
         """Adopt the stored results as the global weights, and rebase the live weights onto them."""
         self._superseded = True
-        pending = self.pledges.get(committed.record.parent)
+        pending = self.pending.get(committed.record.parent)
         if contributed:
-            self.merges_without = 0
+            self.merges_missed = 0
         if pending is None or contributed:
             self._left_out.clear()
         else:
-            self.merges_without += 1
+            self.merges_missed += 1
             self._left_out.add(committed.record.parent)
             pending = None
         async with self._taking:
-            is_new = record_hash != self.stands_on
+            is_new = record_hash != self.based_on
             await self.take(committed.record, record_hash, pending, rebase=is_new, due_s=due_s)
         if len(self._left_out) == LEFT_OUT_MAX:
             self._left_out.clear()
@@ -248,10 +258,10 @@ class NodeMergeHost:
         for contributor in record.contributors:
             for ref in contributor.inputs:
                 self._store.pin(ref, owner)
-        parents = {record.parent, *self.pledges}
-        self.pledges.clear()  # Clear first: a running ``contribute`` then releases its own inputs.
+        parents = {record.parent, *self.pending}
+        self.pending.clear()  # Clear first: a running ``contribute`` then releases its own inputs.
         for parent in parents:
-            await self._results.let_go(_inputs_owner(parent))
+            await self._results.release(_inputs_owner(parent))
 
     async def recover(
         self,
@@ -268,25 +278,25 @@ class NodeMergeHost:
         """
         record = committed.record
         holders = [PeerId(c.peer) for c in record.contributors if c.peer != self.local]
-        own = await self._live.beside(self._trainer.read)
+        own = await self._live.in_background(self._trainer.read)
         await self._results.restore(record, find, own)
         try:
             for ref in record.results:
                 await self.fetch(ref, holders, RESULT_TIMEOUT_S, volatile=False)
         except GossamerError:
-            self._out_of_reach = True
+            self._recovery_failed = True
             raise
         async with self._taking:
             if not self._superseded:
                 await self.take(record, record_hash, None, rebase=rebase, due_s=None)
                 if rebase:
-                    self.pledges.clear()  # They were not based on these global weights.
+                    self.pending.clear()  # They were not based on these global weights.
 
     async def take(
         self,
         record: MergeRecord,
         record_hash: bytes,
-        pending: Pledge | None,
+        pending: PendingContribution | None,
         *,
         rebase: bool,
         due_s: float | None,
@@ -296,7 +306,7 @@ class NodeMergeHost:
         ``pending`` is this node's contribution if it is in the average.
         """
         state = await self.values.assemble(record)
-        if isinstance(state, Refused):
+        if isinstance(state, RejectedValues):
             raise GossamerError(f"invalid merge result: {state.text}", why="it would ruin the model")
         if rebase:
             # Partitions not averaged in this merge keep the node's progress. That does not hold during
@@ -307,64 +317,72 @@ class NodeMergeHost:
             base = _base_from(self.state) if self.state is not None and keeps_progress else None
             moved = range(len(record.results)) if base is None else record.moved
             if pending is not None:
-                base = self.values.accounted_for(pending, record, self.state)
+                base = self.values.included_part(pending, record, self.state)
             elif any(contribution.peer == self.local for contribution in record.contributors):
                 # An earlier incarnation contributed, and how much of the progress it covered is unknown.
                 base = None
-            parts = [(piece, at) for piece in moved for at in stretches(self.values.pieces.size(piece))]
-            works = [[part] for part in parts] if self._trainer.layout.total > AT_ONCE_VALUES else [parts]
+            parts = [
+                (partition, at)
+                for partition in moved
+                for at in block_slices(self.values.partitions.size(partition))
+            ]
+            works = (
+                [[part] for part in parts] if self._trainer.layout.total > REBASE_AT_ONCE_VALUES else [parts]
+            )
             await self._live.in_turns(partial(self.rebase, state, base, work) for work in works)
-            self.stands_on = record_hash
+            self.based_on = record_hash
             if pending is None:
                 log.info("caught up", height=record.height)
             else:
-                self.tokens_at_anchor += pending.weight
+                self.tokens_at_last_merge += pending.weight
         self.state, self._head, self._head_record = state, record_hash, record
         duration_s = 0.0 if due_s is None else trio.current_time() - due_s
-        await self._results.keep(record_hash, record)
+        await self._results.retain(record_hash, record)
         self.adopted(Adoption(record_hash, record, state, pending.values if pending else None, duration_s))
 
-    def rebase(self, state: WholeState, base: Base | None, parts: Sequence[tuple[int, slice]]) -> None:
+    def rebase(
+        self, state: ModelOuterState, base: OriginReader | None, parts: Sequence[tuple[int, slice]]
+    ) -> None:
         """Set the live weights to the global weights of ``state`` plus the progress since ``base``, if one is given.
 
         ``parts`` lists (partition, block) pairs. Call this on the training worker.
         """
         if base is None:
-            self.tokens_at_anchor = self._trainer.tokens
-        for piece, at in parts:
+            self.tokens_at_last_merge = self._trainer.tokens
+        for partition, at in parts:
             start, before = (
-                self.values.pieces.bounds[piece] + at.start,
-                None if base is None else base(piece, at),
+                self.values.partitions.bounds[partition] + at.start,
+                None if base is None else base(partition, at),
             )
-            self._trainer.rebase(start, state.pieces[piece].anchor_at(at), before)
-        self._void_mixes()
+            self._trainer.rebase(start, state.partitions[partition].global_weights_at(at), before)
+        self._cancel_mixes()
 
-    def _base_of(self, parent: bytes) -> WholeState | None:
+    def _base_of(self, parent: bytes) -> ModelOuterState | None:
         """Return the state that updates apply to in the round after ``parent``, or None if it averages weights.
 
         Raises GossamerError if that state is not held.
         """
-        if not self.shape.by_update(first=parent == self.genesis):
+        if not self.shape.uses_updates(first=parent == self.genesis):
             return None
         if parent != self._head or self.state is None:
             raise GossamerError("the anchor that this merge builds on is not held here")
         return self.state
 
-    def _reference_weights(self, parent: bytes, piece: int) -> Own:
+    def _reference_weights(self, parent: bytes, partition: int) -> ReferenceWeights:
         """Return a reader of this node's weights in ``partition``, against which other members' values are checked."""
-        pieces, pending = self.values.pieces, self.pledges.get(parent)
+        partitions, pending = self.values.partitions, self.pending.get(parent)
         if pending is not None:
-            return lambda: pieces.cut(pending.values, piece)
+            return lambda: partitions.cut(pending.values, partition)
         # These are only a reference, so the read need not wait for the current slice of inner steps.
-        fragment, at = pieces.place(piece)
+        fragment, at = partitions.locate(partition)
         return lambda: self._trainer.read(fragment)[at]
 
     def _is_warming_up(self) -> bool:
         """Return whether this node is too early in its run, with no merge yet, to check others' weights
         against its own.
         """
-        early = self._trainer.step < BEGINNER_TOKENS_SHARE * self._trainer.spec.train.steps
-        return early and self.tokens_at_anchor == 0 and self._head == self.genesis
+        early = self._trainer.step < WARMING_UP_TOKENS_SHARE * self._trainer.spec.train.steps
+        return early and self.tokens_at_last_merge == 0 and self._head == self.genesis
 
     def adopted(self, adoption: Adoption) -> None:
         """Queue a finished adoption for reporting."""
@@ -373,12 +391,12 @@ class NodeMergeHost:
     def snapshot(self) -> Callable[[], torch.Tensor]:
         """Start a lazy copy of the live weights for a contribution. Call this on the training worker."""
         # A mix in progress would apply on top of the merge, which averages the same weights.
-        self._void_mixes()
-        return self._trainer.reading()
+        self._cancel_mixes()
+        return self._trainer.lazy_read()
 
 
-def _base_from(state: WholeState) -> Base:
-    return lambda piece, at: state.piece(piece).anchor[at]
+def _base_from(state: ModelOuterState) -> OriginReader:
+    return lambda partition, at: state.partition(partition).global_weights[at]
 
 
 def _inputs_owner(parent: bytes) -> str:

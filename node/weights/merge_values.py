@@ -16,35 +16,43 @@ from functools import partial
 from torch import Tensor
 
 from gossamer.common.buffers import Data
-from gossamer.gossip.blobs.manifests import Outliner, Shard
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.manifests import Blob, ManifestBuilder
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
-from gossamer.gossip.merge.messages import MergeRecord, PieceResult
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.merge.messages import MergeRecord, PartitionResult
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_format import MergeForm
+from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.streaming import Encoded, encoded_difference
-from gossamer.training.outer.mixing import Measured, Refused, check_peer_values
-from gossamer.training.outer.partition_sums import Debt, Fault, Input, Step, Sum, Summing, followed
-from gossamer.training.outer.partitions import Pieces
-from gossamer.training.outer.rebasing import Difference, Origin
+from gossamer.training.codecs.streaming import EncodedValues, encode_difference
+from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, check_peer_values
+from gossamer.training.outer.partition_sums import (
+    AppliedUpdate,
+    ErrorFeedbackResidual,
+    InputFault,
+    PartitionAverager,
+    PartitionInput,
+    PartitionSum,
+    apply_update,
+)
+from gossamer.training.outer.partitions import Partitions
+from gossamer.training.outer.rebasing import Difference, RebaseOrigin
 from gossamer.training.outer.state import (
-    NextState,
+    LazyOuterState,
+    ModelOuterState,
     OuterState,
-    WholeState,
     decode_state,
     encode_state,
     state_bytes,
 )
 
-Base = Callable[[int, slice], Origin]
+OriginReader = Callable[[int, slice], RebaseOrigin]
 """Maps a partition and a block of it to the weights that progress is measured from."""
 
-Own = Callable[[], Tensor]
+ReferenceWeights = Callable[[], Tensor]
 """Reads this node's weights in one partition, as the reference for checking other members' values.
 
 They are its contribution if it made one, and otherwise its live weights. Called on the background worker.
@@ -61,14 +69,14 @@ behind, along with all of its inputs.
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Pledge:
+class PendingContribution:
     """This node's snapshot for one round. ``weight`` is the number of tokens trained since the last merge."""
 
     read: Callable[[], Tensor]
     weight: int
-    last: bool
+    is_final: bool
     """True if this node has taken its last step."""
-    told: dict[int, Encoded] = field(default_factory=dict)
+    sent: dict[int, EncodedValues] = field(default_factory=dict)
     """The pseudo-gradient as sent, for each partition that was compressed lossily."""
 
     @property
@@ -77,16 +85,16 @@ class Pledge:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Inputs:
+class SumInputs:
     """The inputs of one sum, in summation order, and the context needed to validate them."""
 
-    piece: int
-    shards: Sequence[tuple[PeerId, ShardRef, int]]
-    own: Own
+    partition: int
+    blobs: Sequence[tuple[PeerId, BlobRef, int]]
+    own: ReferenceWeights
     local: PeerId
-    beginner: bool
+    warming_up: bool
     """True if this node has trained too little for ``own`` to be a reliable reference."""
-    elders: frozenset[PeerId]
+    far_ahead: frozenset[PeerId]
     """Contributors so far ahead that their values are not checked against ``own``."""
 
 
@@ -94,232 +102,264 @@ class Inputs:
 class _Applied:
     """The result of applying an update, and its blob."""
 
-    step: Step
-    shard: Shard
+    step: AppliedUpdate
+    blob: Blob
 
 
 class MergeValues:
     """Encodes, averages and decodes the blobs of merges."""
 
-    def __init__(self, live: LiveWeights, form: MergeForm, *, store: ShardStore, ledger: PeerLedger) -> None:
+    def __init__(
+        self, live: LiveWeights, form: MergeFormat, *, store: BlobStore, ledger: PeerReputation
+    ) -> None:
         self.form = form
-        self.pieces = Pieces.of(
+        self.partitions = Partitions.of(
             live.trainer.layout, streaming=form.streaming, states=form.updates is not None
         )
         self._live = live
         self._store = store
         self._ledger = ledger
         self._updates = form.updates
-        self._residuals = [Debt(size) for size in self.pieces.sizes]
+        self._residuals = [ErrorFeedbackResidual(size) for size in self.partitions.sizes]
         """Error-feedback residuals of this node's sums, per partition."""
-        self._sums_made: dict[int, dict[ShardRef, Sum]] = {}
+        self._sums_made: dict[int, dict[BlobRef, PartitionSum]] = {}
         """This round's lossily compressed sums, per partition."""
-        self._applied: dict[tuple[int, ShardRef], ShardRef] = {}
+        self._applied: dict[tuple[int, BlobRef], BlobRef] = {}
         """Cached results of applying updates to ``_applied_to``. A merge asks for each up to three times."""
-        self._applied_to: WholeState | None = None
-        self._validated: set[tuple[int, ShardRef]] = set()
+        self._applied_to: ModelOuterState | None = None
+        self._validated: set[tuple[int, BlobRef]] = set()
         """This round's validated results. Each is checked when it is computed, proposed and accepted."""
-        self._states: dict[int, tuple[ShardRef, OuterState | NextState]] = {}
+        self._states: dict[int, tuple[BlobRef, OuterState | LazyOuterState]] = {}
         """The latest result of each partition and its decoded state, which saves reading it again."""
-        self.shape = form.shape(self.pieces)
+        self.shape = form.shape(self.partitions)
         store.allow_volatile(
             int(STATES_AT_ONCE * sum(self.shape.states)) + UPDATES_AT_ONCE * sum(self.shape.updates)
         )
 
     async def offer(
-        self, base: WholeState | None, pending: Pledge, moved: Sequence[int], owner: str
-    ) -> list[ShardRef]:
+        self, base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int], owner: str
+    ) -> list[BlobRef]:
         """Store and pin the ``moved`` partitions: as pseudo-gradients from ``base`` if given, else as weights."""
         updates = self._updates
 
-        def encode() -> list[Shard]:
+        def encode() -> list[Blob]:
             if updates is None or base is None:
-                return [Shard.of(FP32.encode(self.pieces.cut(pending.values, piece))) for piece in moved]
-            shards = []
-            for piece in moved:
-                anchor, own = base.piece(piece).anchor, self.pieces.cut(pending.values, piece)
-                data = encoded_difference(updates.codec, anchor, own)
+                return [
+                    Blob.of(FP32.encode(self.partitions.cut(pending.values, partition)))
+                    for partition in moved
+                ]
+            blobs = []
+            for partition in moved:
+                global_weights, own = (
+                    base.partition(partition).global_weights,
+                    self.partitions.cut(pending.values, partition),
+                )
+                data = encode_difference(updates.codec, global_weights, own)
                 if not updates.codec.lossless:
-                    pending.told[piece] = Encoded(updates.codec, data, len(own))
-                shards.append(Shard.of(data))
-            return shards
+                    pending.sent[partition] = EncodedValues(updates.codec, data, len(own))
+                blobs.append(Blob.of(data))
+            return blobs
 
-        shards = await self._live.beside(encode)
-        return [await self._store.put(shard, owner=owner, volatile=True) for shard in shards]
+        blobs = await self._live.in_background(encode)
+        return [await self._store.put(blob, owner=owner, volatile=True) for blob in blobs]
 
-    def accounted_for(self, pending: Pledge, record: MergeRecord, before: WholeState | None) -> Base:
+    def included_part(
+        self, pending: PendingContribution, record: MergeRecord, before: ModelOuterState | None
+    ) -> OriginReader:
         """Return the part of the snapshot that ``record`` includes, as the base for rebasing.
 
         ``before`` is the state that the pseudo-gradient was computed from. The compression error is excluded,
         so it stays in the live weights, unless no later merge could carry it.
         """
-        sent = {} if pending.last and record.point >= self.form.points else pending.told
+        sent = {} if pending.is_final and record.point >= self.form.points else pending.sent
 
-        def part(piece: int, at: slice) -> Origin:
-            if before is None or piece not in sent:
-                return self.pieces.cut(pending.values, piece)[at]
-            return Difference(before.pieces[piece].whole().anchor[at], sent[piece].part(at))
+        def part(partition: int, at: slice) -> RebaseOrigin:
+            if before is None or partition not in sent:
+                return self.partitions.cut(pending.values, partition)[at]
+            return Difference(
+                before.partitions[partition].materialize().global_weights[at], sent[partition].part(at)
+            )
 
         return part
 
-    async def sum(self, base: WholeState | None, inputs: Inputs) -> PieceResult:
+    async def sum(self, base: ModelOuterState | None, inputs: SumInputs) -> PartitionResult:
         """Store the weighted average and, if it is an update, the state that results from applying it.
 
         Raises InputRefused naming a contributor whose values are not finite, of the wrong scale, or an outlier.
         """
-        peers = [peer for peer, _, _ in inputs.shards]
-        payloads = [await self._store.view(ref) for _, ref, _ in inputs.shards]
+        peers = [peer for peer, _, _ in inputs.blobs]
+        payloads = [await self._store.view(ref) for _, ref, _ in inputs.blobs]
         costs = self._live.costs
-        outcome = await self._live.beside(
-            lambda: self._made(base, inputs, payloads), cost_s=costs.mix_s + costs.copy_s
+        outcome = await self._live.in_background(
+            lambda: self._compute_sum(base, inputs, payloads), cost_s=costs.mix_s + costs.copy_s
         )
-        if isinstance(outcome, Fault):
-            peer, refused = peers[outcome.number], outcome.refused
-            self._ledger.note(peer, refused.code, refused.text)
+        if isinstance(outcome, InputFault):
+            peer, refused = peers[outcome.index], outcome.refused
+            self._ledger.penalize(peer, refused.code, refused.text)
             raise InputRefused(peer, refused.text)
-        if isinstance(outcome, Shard):
-            return PieceResult(piece=inputs.piece, shard=await self._store.put(outcome), update=None)
+        if isinstance(outcome, Blob):
+            return PartitionResult(
+                partition=inputs.partition, blob=await self._store.put(outcome), update=None
+            )
         assert base is not None
         update, total, stored = outcome
         ref = await self._store.put(update, volatile=True)
-        if self.form.owes and not total.codec.lossless:
-            self._remember_sum(inputs.piece, ref, total)
+        if self.form.error_feedback and not total.codec.lossless:
+            self._remember_sum(inputs.partition, ref, total)
         self._start_from(base)
-        shard = await self._store_applied(base, inputs.piece, ref, stored)
-        return PieceResult(piece=inputs.piece, shard=shard, update=ref)
+        blob = await self._store_applied(base, inputs.partition, ref, stored)
+        return PartitionResult(partition=inputs.partition, blob=blob, update=ref)
 
-    def _remember_sum(self, piece: int, update: ShardRef, total: Sum) -> None:
-        sums = self._sums_made.setdefault(piece, {})
+    def _remember_sum(self, partition: int, update: BlobRef, total: PartitionSum) -> None:
+        sums = self._sums_made.setdefault(partition, {})
         sums.pop(update, None)  # Reinsert it as the newest entry.
         sums[update] = total
         if len(sums) > CACHED_SUMS_MAX:
             del sums[next(iter(sums))]
 
-    def _made(
-        self, base: WholeState | None, inputs: Inputs, payloads: Sequence[Data]
-    ) -> tuple[Shard, Sum, _Applied] | Shard | Fault:
+    def _compute_sum(
+        self, base: ModelOuterState | None, inputs: SumInputs, payloads: Sequence[Data]
+    ) -> tuple[Blob, PartitionSum, _Applied] | Blob | InputFault:
         """Compute a sum in a single call, because each thread switch costs training more than the arithmetic.
 
         Returns the update, the sum behind it and the resulting state, or just the average if the merge
         exchanges weights.
         """
         summing = self._summing(base, inputs, payloads)
-        total = summing.sum(None if base is None else self._residuals[inputs.piece].values())
-        if isinstance(total, Fault):
+        total = summing.sum(None if base is None else self._residuals[inputs.partition].values())
+        if isinstance(total, InputFault):
             return total
         if base is None:
-            return Shard.of(total.data)
-        stored = self._outer_step(base.piece(inputs.piece), total.data, summing.measure, inputs.beginner)
-        return Shard.of(total.data), total, stored
+            return Blob.of(total.data)
+        stored = self._outer_step(
+            base.partition(inputs.partition), total.data, summing.measure, inputs.warming_up
+        )
+        return Blob.of(total.data), total, stored
 
     def _outer_step(
-        self, before: OuterState, update: Data, reference: Measured, warming_up: bool
+        self, before: OuterState, update: Data, reference: MeasuredValues, warming_up: bool
     ) -> _Applied:
         assert self._updates is not None
-        outliner = Outliner(state_bytes(len(before.anchor)))
-        step = followed(self._updates, before, update, reference, beginner=warming_up, show=outliner.add)
-        if isinstance(step, Refused):
+        manifest_builder = ManifestBuilder(state_bytes(len(before.global_weights)))
+        step = apply_update(
+            self._updates, before, update, reference, warming_up=warming_up, on_block=manifest_builder.add
+        )
+        if isinstance(step, RejectedValues):
             raise ResultRefused(step.code, step.text)
-        return _Applied(step, outliner.shard(lambda: encode_state(step.state.whole())))
+        return _Applied(step, manifest_builder.blob(lambda: encode_state(step.state.materialize())))
 
-    def _summing(self, base: WholeState | None, inputs: Inputs, payloads: Sequence[Data]) -> Summing:
+    def _summing(
+        self, base: ModelOuterState | None, inputs: SumInputs, payloads: Sequence[Data]
+    ) -> PartitionAverager:
         codec: BlockCodec = FP32
-        anchor: Tensor | None = None
+        global_weights: Tensor | None = None
         if base is not None and self._updates is not None:
-            codec, anchor = self._updates.codec, base.piece(inputs.piece).anchor
-        return Summing(
+            codec, global_weights = self._updates.codec, base.partition(inputs.partition).global_weights
+        return PartitionAverager(
             [
-                Input(data, weight, peer in inputs.elders)
-                for data, (peer, _, weight) in zip(payloads, inputs.shards, strict=True)
+                PartitionInput(data, weight, peer in inputs.far_ahead)
+                for data, (peer, _, weight) in zip(payloads, inputs.blobs, strict=True)
             ],
             codec,
-            anchor,
-            Measured.of(inputs.own(), self.pieces.spans(inputs.piece)),
-            own=next((n for n, (peer, _, _) in enumerate(inputs.shards) if peer == inputs.local), 0),
+            global_weights,
+            MeasuredValues.of(inputs.own(), self.partitions.spans(inputs.partition)),
+            own=next((n for n, (peer, _, _) in enumerate(inputs.blobs) if peer == inputs.local), 0),
             compared=self.form.outliers == "leave-out",
         )
 
     async def apply(
-        self, base: WholeState, piece: int, update: ShardRef, own: Own, *, beginner: bool
-    ) -> ShardRef:
+        self,
+        base: ModelOuterState,
+        partition: int,
+        update: BlobRef,
+        own: ReferenceWeights,
+        *,
+        warming_up: bool,
+    ) -> BlobRef:
         """Apply a stored ``update`` to one partition of ``base`` and store the result. Raises ResultRefused.
 
         The result is validated against ``own`` in the same pass. If it is invalid, ``check`` refuses it later.
         """
         self._start_from(base)
-        if (known := self._applied.get((piece, update))) is not None and self._store.holds(known):
+        if (known := self._applied.get((partition, update))) is not None and self._store.holds(known):
             return known
         data = await self._store.view(update)
 
         def compute() -> _Applied:
-            reference = Measured.of(own(), self.pieces.spans(piece))
-            return self._outer_step(base.piece(piece), data, reference, beginner)
+            reference = MeasuredValues.of(own(), self.partitions.spans(partition))
+            return self._outer_step(base.partition(partition), data, reference, warming_up)
 
-        return await self._store_applied(base, piece, update, await self._live.beside(compute))
+        return await self._store_applied(base, partition, update, await self._live.in_background(compute))
 
-    def _start_from(self, base: WholeState) -> None:
+    def _start_from(self, base: ModelOuterState) -> None:
         if base is not self._applied_to:
             self._applied.clear()
             self._applied_to = base
 
     async def _store_applied(
-        self, base: WholeState, piece: int, update: ShardRef, stored: _Applied
-    ) -> ShardRef:
-        result = await self._store.put(stored.shard, volatile=True)
+        self, base: ModelOuterState, partition: int, update: BlobRef, stored: _Applied
+    ) -> BlobRef:
+        result = await self._store.put(stored.blob, volatile=True)
         if base is self._applied_to:
-            self._applied[piece, update] = result
-        if stored.step.sound:
-            self._mark_valid(piece, result)
-            self._states[piece] = result, stored.step.state
+            self._applied[partition, update] = result
+        if stored.step.valid:
+            self._mark_valid(partition, result)
+            self._states[partition] = result, stored.step.state
         return result
 
-    async def check(self, piece: int, ref: ShardRef, own: Own, *, beginner: bool) -> None:
+    async def check(self, partition: int, ref: BlobRef, own: ReferenceWeights, *, warming_up: bool) -> None:
         """Raise ResultRefused unless this stored result is finite and of a scale similar to the ``own`` weights."""
-        if (piece, ref) in self._validated:
+        if (partition, ref) in self._validated:
             return
         data = await self._store.view(ref)
 
-        def fault() -> Refused | None:
-            state = decode_state(data, self.pieces.size(piece))
-            if isinstance(state, Refused):
+        def fault() -> RejectedValues | None:
+            state = decode_state(data, self.partitions.size(partition))
+            if isinstance(state, RejectedValues):
                 return state
-            return check_peer_values(own(), state.anchor, self.pieces.spans(piece), beginner=beginner)
+            return check_peer_values(
+                own(), state.global_weights, self.partitions.spans(partition), warming_up=warming_up
+            )
 
-        if refused := await self._live.beside(fault):
+        if refused := await self._live.in_background(fault):
             raise ResultRefused(refused.code, refused.text)
-        self._mark_valid(piece, ref)
+        self._mark_valid(partition, ref)
 
-    def _mark_valid(self, piece: int, ref: ShardRef) -> None:
+    def _mark_valid(self, partition: int, ref: BlobRef) -> None:
         if len(self._validated) >= VALIDATED_MAX:
             self._validated.clear()
-        self._validated.add((piece, ref))
+        self._validated.add((partition, ref))
 
-    async def assemble(self, record: MergeRecord) -> WholeState | Refused:
+    async def assemble(self, record: MergeRecord) -> ModelOuterState | RejectedValues:
         """Return the state made of the stored results of ``record``, or the reason why they are invalid."""
         known = dict(self._states)
-        pieces: list[OuterState | NextState] = []
-        for piece, ref in enumerate(record.results):
-            if piece not in known or known[piece][0] != ref:
+        partitions: list[OuterState | LazyOuterState] = []
+        for partition, ref in enumerate(record.results):
+            if partition not in known or known[partition][0] != ref:
                 data = await self._store.view(ref)
-                read = await self._live.beside(partial(decode_state, data, self.pieces.size(piece)))
-                if isinstance(read, Refused):
+                read = await self._live.in_background(
+                    partial(decode_state, data, self.partitions.size(partition))
+                )
+                if isinstance(read, RejectedValues):
                     return read
-                known[piece] = ref, read
-            pieces.append(known[piece][1])
+                known[partition] = ref, read
+            partitions.append(known[partition][1])
         self._states = known
-        return WholeState(tuple(pieces), passed=record.point / self.form.points)
+        return ModelOuterState(tuple(partitions), passed=record.point / self.form.points)
 
     def settle(self, record: MergeRecord) -> None:
         """End the round: add the compression error of this node's committed sums to the residuals, and clear caches."""
-        for piece, sums in self._sums_made.items():
+        for partition, sums in self._sums_made.items():
             for update in record.updates:
                 if update in sums:
-                    self._residuals[piece].add(sums.pop(update))
+                    self._residuals[partition].add(sums.pop(update))
         self._sums_made.clear()
         self._validated.clear()
         self._applied.clear()
         self._applied_to = None
 
-    async def reckon_debts(self) -> None:
+    async def compute_residuals(self) -> None:
         """Compute the error-feedback residuals after a merge, so that the next merge need not."""
-        await self._live.beside(lambda: [residual.values() for residual in self._residuals], cost_s=0.0)
+        await self._live.in_background(
+            lambda: [residual.values() for residual in self._residuals], cost_s=0.0
+        )

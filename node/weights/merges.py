@@ -17,15 +17,15 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.waiting import alone_wait_text
-from gossamer.gossip.progress import Progress
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.checkpoints import Checkpoint
-from gossamer.node.home.config import Measured
-from gossamer.node.home.folder import remedy_for
-from gossamer.node.persistent_state import NodeMemory
-from gossamer.node.status import Arrival, MergeReport
+from gossamer.node.home.config import MeasuredLoss
+from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.persistent_state import NodeStateStore
+from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
-from gossamer.node.weights.rounds import Finished, MergeWatch, Rounds, Train
+from gossamer.node.weights.schedule import Finished, MergeWatch, NodeSchedule, Train
 from gossamer.node.weights.swarm_progress import SwarmProgress
 from gossamer.training.outer.averaging import weights_hash
 
@@ -38,7 +38,7 @@ WAIT_POLL_S = 5.0
 WAIT_LOGGED_EVERY_S = 15.0
 
 
-class Merges:
+class MergeTracker:
     """Connects the schedule, the merger and the host.
 
     ``settled`` is awaited after a merge has been evaluated, to announce and checkpoint it.
@@ -48,16 +48,16 @@ class Merges:
         self,
         live: LiveWeights,
         *,
-        rounds: Rounds,
+        schedule: NodeSchedule,
         merger: Merger,
         host: NodeMergeHost,
-        memory: NodeMemory,
+        memory: NodeStateStore,
         swarm: SwarmProgress,
-        progress: Progress,
+        progress: ChangeNotifier,
         settled: Callable[[], Awaitable[None]],
     ) -> None:
         self._live = live
-        self._schedule = rounds
+        self._schedule = schedule
         self._merger = merger
         self._host = host
         self._memory = memory
@@ -65,7 +65,7 @@ class Merges:
         self._progress = progress
         self._settled = settled
         wait_s_max = live.trainer.spec.merge.wait_s_max
-        self._watch = MergeWatch(rounds.merge_points, wait_s_max=wait_s_max)
+        self._watch = MergeWatch(schedule.merge_points, wait_s_max=wait_s_max)
         self.last: MergeReport | None = None
         """The last adopted merge. None before the first, and after a restart until it is recovered."""
         self.last_s: float | None = None
@@ -77,9 +77,9 @@ class Merges:
         self.problem = ""
 
     @property
-    def arrival(self) -> Arrival | None:
+    def arrival(self) -> WeightsDownload | None:
         """The download progress of the merge being adopted, or None if there is no download."""
-        return self._host.arrival_of(self._merger.obtaining)
+        return self._host.download_progress(self._merger.downloading)
 
     @property
     def waiting(self) -> str:
@@ -121,13 +121,13 @@ class Merges:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._request_when_due)
-            nursery.start_soon(self._recover_anchor)
+            nursery.start_soon(self._recover_global_weights)
             nursery.start_soon(self._report_adoptions)
             nursery.start_soon(self._log_waits)
 
     async def wait_settled(self) -> None:
         """Wait until no merge is in progress and the head has been adopted and reported."""
-        while self._merger.under_way or not self._holds_head():
+        while self._merger.in_progress or not self._holds_head():
             await self._progress.wait()
 
     def _holds_head(self) -> bool:
@@ -153,9 +153,9 @@ class Merges:
         last, host = self._memory.state.last_merge, self._host
         saved = host.genesis if last is None else bytes.fromhex(last.record)
         if checkpoint is not None:
-            host.stands_on = checkpoint.on or (saved if checkpoint.is_newest else host.genesis)
-        if host.stands_on != saved:
-            host.tokens_at_anchor = self._live.trainer.tokens
+            host.based_on = checkpoint.based_on or (saved if checkpoint.is_newest else host.genesis)
+        if host.based_on != saved:
+            host.tokens_at_last_merge = self._live.trainer.tokens
 
     async def _request_when_due(self) -> None:
         started_s = trio.current_time()
@@ -164,7 +164,7 @@ class Merges:
             members = self._swarm.of_alive()
             if self._watch.due(point, members, trio.current_time(), others_known=self._swarm.others_known()):
                 self._merger.due(self._watch.passed(point, members))
-            elif self._holds_head() and not self._merger.under_way:
+            elif self._holds_head() and not self._merger.in_progress:
                 unmerged_s = trio.current_time() - (self.last_s or started_s)
                 if self._watch.extra_due(point, members, unmerged_s):
                     self._merger.merge_now()
@@ -179,13 +179,13 @@ class Merges:
                 log.warning("waiting", text=text)
             await trio.sleep(WAIT_LOGGED_EVERY_S if text else WAIT_POLL_S)
 
-    async def _recover_anchor(self) -> None:
+    async def _recover_global_weights(self) -> None:
         """Restore the last commit's global weights after a restart, and rebase if the checkpoint predates them."""
         head, committed = self._merger.head, self._merger.head_record
         while committed is not None and self._merger.head == head:
             try:
                 known = self._merger.chain.get
-                rebase = self._host.stands_on not in {head, *self._merger.chain.lost}
+                rebase = self._host.based_on not in {head, *self._merger.chain.lost}
                 await self._host.recover(committed, head, rebase=rebase, find=known)
                 return
             except GossamerError as error:
@@ -199,14 +199,14 @@ class Merges:
     async def _report_next(self) -> None:
         """Wait for an adoption and report it. Its model-sized tensors are released before the slow disk writes."""
         point, is_new = await self._report_adoption(await self._host.adoptions.receive())
-        await self._host.values.reckon_debts()
+        await self._host.values.compute_residuals()
         if is_new:
             await self._settled()
-        await self._write_anchor()
+        await self._write_global_weights()
         self.count += 1
         # This comes last, because a node may be stopped as soon as its run is finished.
         self._schedule.merge_committed(point)
-        self._progress.made()
+        self._progress.notify()
 
     async def _report_adoption(self, adoption: Adoption) -> tuple[int, bool]:
         """Report ``adoption``. Return its merge point and whether it is new, not reported before a restart."""
@@ -227,13 +227,13 @@ class Merges:
         )
         return adoption.record.point, True
 
-    async def _write_anchor(self) -> None:
+    async def _write_global_weights(self) -> None:
         try:
-            await self._host.write_anchor()
+            await self._host.write_global_weights()
         except GossamerError as error:
             self._report_problem(f"the last merge is not on disk: {error.what}; free disk space")
         except OSError as error:
-            self._report_problem(f"the last merge is not on disk: {error.strerror}; {remedy_for(error)}")
+            self._report_problem(f"the last merge is not on disk: {error.strerror}; {runtime_fix_for(error)}")
 
     async def remember(self, head: bytes) -> None:
         """Save that a durable checkpoint is based on the merge ``head``, so that a restart need not adopt it again.
@@ -241,7 +241,7 @@ class Merges:
         The checkpoint comes first. A crash in between then repeats the adoption instead of skipping it.
         """
         if self.last is not None and self.last.record == head.hex():
-            known = self._memory.state.tokens_at_anchor == self._host.tokens_at_anchor
+            known = self._memory.state.tokens_at_last_merge == self._host.tokens_at_last_merge
             if not (self._is_saved and known and self._is_saved_merge(head)):
                 await self._save_merge(self.last)
 
@@ -251,7 +251,7 @@ class Merges:
         return saved is not None and saved.record == record_hash.hex()
 
     async def _save_merge(self, report: MergeReport) -> None:
-        await self._save(tokens_at_anchor=self._host.tokens_at_anchor, last_merge=report)
+        await self._save(tokens_at_last_merge=self._host.tokens_at_last_merge, last_merge=report)
 
     async def _save(self, **changes: Any) -> None:
         try:
@@ -259,12 +259,12 @@ class Merges:
             self._is_saved = True
         except OSError as error:
             self._is_saved = False
-            self._report_problem(f"node state not saved: {error.strerror}; {remedy_for(error)}")
+            self._report_problem(f"node state not saved: {error.strerror}; {runtime_fix_for(error)}")
 
     async def _measure(self, adoption: Adoption) -> MergeReport:
         """Build the report of a merge. Losses are measured only after training ends, because that would delay it."""
         contributors = [contribution.peer for contribution in adoption.record.contributors]
-        weights = await self._live.beside(lambda: weights_hash(*adoption.state.anchors()))
+        weights = await self._live.in_background(lambda: weights_hash(*adoption.state.weights_by_partition()))
         return MergeReport(
             record=adoption.record_hash.hex(),
             height=adoption.record.height,
@@ -272,11 +272,13 @@ class Merges:
             weights_hash=weights.hex(),
             contributed=self._host.local in contributors,
             loss_before=await self._final_loss("own", lambda: adoption.contribution),
-            loss_merged=await self._final_loss("merged", lambda: adoption.anchor),
+            loss_merged=await self._final_loss("merged", lambda: adoption.global_weights),
             duration_s=adoption.duration_s,
         )
 
-    async def _final_loss(self, which: Measured, weights: Callable[[], torch.Tensor | None]) -> float | None:
+    async def _final_loss(
+        self, which: MeasuredLoss, weights: Callable[[], torch.Tensor | None]
+    ) -> float | None:
         if which not in self._live.measures or isinstance(self._schedule.plan(), Train):
             return None
         values = weights()

@@ -23,11 +23,11 @@ import trio
 
 from gossamer.common.cbor import encode
 from gossamer.common.errors import CallRefused, GossamerError, MalformedMessage
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import ShardFetcher
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.status import MixReport
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.messages import (
@@ -41,11 +41,11 @@ from gossamer.node.weights.messages import (
     PairRequest,
 )
 from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.rounds import Exchange
+from gossamer.node.weights.schedule import Exchange
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.registry import WIRES
-from gossamer.training.outer.mixing import Refused, check_peer_values, decoded
-from gossamer.training.outer.optimizers import Side, pair_step
+from gossamer.training.codecs.registry import WEIGHT_CODECS
+from gossamer.training.outer.mixing import RejectedValues, check_peer_values, decode_or_reject
+from gossamer.training.outer.optimizers import PairSide, pair_step
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import PairsSpec
@@ -65,15 +65,15 @@ RECEIPTS_MAX = 3
 @dataclass(slots=True, eq=False)
 class _Meeting:
     peer: PeerId
-    own: Side
-    brought: ShardRef
-    theirs: ShardRef
+    own: PairSide
+    offered: BlobRef
+    theirs: BlobRef
     epoch: int
     step: int
     """The step at which this node took its snapshot."""
     ended: trio.Event = field(default_factory=trio.Event)
     pulled: trio.Event = field(default_factory=trio.Event)
-    side: Side | None = None
+    side: PairSide | None = None
     """The partner's weights, once fetched and validated."""
     answering: trio.Lock = field(default_factory=trio.Lock)
     """Held while a receipt is answered. The partner may resend it before the download has finished."""
@@ -90,15 +90,15 @@ class PairExchanger:
         live: LiveWeights,
         *,
         spec: RunSpec,
-        store: ShardStore,
-        fetcher: ShardFetcher,
+        store: BlobStore,
+        fetcher: BlobFetcher,
         partners: Partners,
-        is_elder: Callable[[PeerId], bool],
-        pacer: Pacer | None,
+        is_far_ahead: Callable[[PeerId], bool],
+        pacer: RateLimiter | None,
     ) -> None:
         assert isinstance(spec.outer, PairsSpec)
         self._outer = spec.outer
-        self._codec = WIRES[spec.exchange.wire]
+        self._codec = WEIGHT_CODECS[spec.exchange.wire]
         self._every_steps = spec.exchange.every_steps
         self._schedule = Schedule.of(spec)
         self._swarm = swarm
@@ -107,7 +107,7 @@ class PairExchanger:
         self._store = store
         self._fetcher = fetcher
         self._partners = partners
-        self._is_far_ahead = is_elder
+        self._is_far_ahead = is_far_ahead
         self._pacer = pacer
         self._reset_outer_state()
         self._epoch = 0
@@ -130,7 +130,7 @@ class PairExchanger:
         limits = dataclasses.replace(self._swarm.limits, call_timeout_s=MEETING_S_MAX)
         self._swarm.serve(PAIR_PROTOCOL, PairRequest, self._answer, limits=limits)
 
-    def void_mixes(self) -> None:
+    def cancel_mixes(self) -> None:
         """Invalidate any meeting in progress, because its weights were contributed to a merge or rebased.
 
         Call this on the training worker.
@@ -172,7 +172,7 @@ class PairExchanger:
         """Offer a meeting to one member after another, and return whether this node stepped."""
         epoch, step = self._epoch, self._trainer.step
         own = await self._snapshot_side()
-        owner, offered = await self._bring(own)
+        owner, offered = await self._store_side(own)
         try:
             for peer in self._partners.choose(OFFERS_MAX):
                 theirs = await self._offer(peer, offered)
@@ -185,15 +185,15 @@ class PairExchanger:
             await self._store.release(owner)
         return False
 
-    async def _offer(self, peer: PeerId, offered: ShardRef) -> ShardRef | None:
+    async def _offer(self, peer: PeerId, offered: BlobRef) -> BlobRef | None:
         """Return the blob that ``peer`` offers in return, or None if it declines."""
         try:
             await self._swarm.reach(peer)
-            reply = await self._call(peer, PairOffer(shard=offered))
+            reply = await self._call(peer, PairOffer(blob=offered))
         except GossamerError as error:
             log.info("no meeting", peer=peer, reason=error.what)
             return None
-        return reply.shard if isinstance(reply, PairAccept) else None
+        return reply.blob if isinstance(reply, PairAccept) else None
 
     async def _complete(self, meeting: _Meeting) -> bool:
         """Fetch the partner's weights, exchange receipts and step. Return whether this node stepped."""
@@ -228,23 +228,23 @@ class PairExchanger:
         return await self._on_receipt(peer, request)
 
     async def _on_offer(self, peer: PeerId, offer: PairOffer) -> PairAccept | PairBusy:
-        if self._swarm.ledger.shuns(peer):
+        if self._swarm.reputation.is_blocked(peer):
             raise CallRefused("banned", "this node does not serve you for now")
-        if offer.shard.size != self._codec.size_bytes(2 * len(self._start)):
-            self._swarm.report(peer, "shape", f"an offer of {offer.shard.size} bytes")
+        if offer.blob.size != self._codec.size_bytes(2 * len(self._start)):
+            self._swarm.report(peer, "shape", f"an offer of {offer.blob.size} bytes")
             raise CallRefused("shape", "the offer is of another model")
         busy = self._asking or self._meeting is not None or not self._ready()
         if busy or not self._partners.may_mix_with(peer):
             return PairBusy()
         # Claim the meeting before the first await, so that a concurrent offer gets PairBusy.
-        placeholder = Side(self._start, self._start)
-        meeting = _Meeting(peer, placeholder, offer.shard, offer.shard, self._epoch, self._trainer.step)
+        placeholder = PairSide(self._start, self._start)
+        meeting = _Meeting(peer, placeholder, offer.blob, offer.blob, self._epoch, self._trainer.step)
         self._meeting = meeting
         self._met.set()
         self._met = trio.Event()
         try:
             meeting.own = await self._snapshot_side()
-            owner, meeting.brought = await self._bring(meeting.own)
+            owner, meeting.offered = await self._store_side(meeting.own)
         except (GossamerError, OSError) as error:
             self._end(meeting)
             raise CallRefused("full", str(error)) from error
@@ -252,7 +252,7 @@ class PairExchanger:
             self._end(meeting)
             raise
         self._nursery.start_soon(self._attend, meeting, owner)
-        return PairAccept(shard=meeting.brought)
+        return PairAccept(blob=meeting.offered)
 
     async def _attend(self, meeting: _Meeting, owner: str) -> None:
         """Fetch the partner's weights, wait until the meeting ends or times out, and clean up."""
@@ -296,14 +296,14 @@ class PairExchanger:
         """Return whether half an exchange interval has passed since the last meeting, so there is progress to share."""
         return 2 * (self._trainer.step - self._start_step) >= self._every_steps
 
-    async def _snapshot_side(self) -> Side:
+    async def _snapshot_side(self) -> PairSide:
         start = self._start
-        end = await self._live.beside(self._trainer.read)
-        return Side(start, end)
+        end = await self._live.in_background(self._trainer.read)
+        return PairSide(start, end)
 
-    async def _bring(self, own: Side) -> tuple[str, ShardRef]:
+    async def _store_side(self, own: PairSide) -> tuple[str, BlobRef]:
         """Store and pin ``own`` for the partner. Return the pin's owner and the blob reference."""
-        data = await self._live.beside(lambda: self._codec.encode(torch.cat([own.start, own.end])))
+        data = await self._live.in_background(lambda: self._codec.encode(torch.cat([own.start, own.end])))
         self._serial += 1
         owner = f"pair/{self._serial}"
         return owner, await self._store.put(data, owner=owner, volatile=True)
@@ -320,32 +320,32 @@ class PairExchanger:
         except GossamerError as error:
             log.info("pull failed", peer=meeting.peer, reason=error.what)
             return meeting.pulled.set()
-        side = await self._live.beside(lambda: self._checked(meeting, data))
-        if isinstance(side, Refused):
+        side = await self._live.in_background(lambda: self._checked(meeting, data))
+        if isinstance(side, RejectedValues):
             self._swarm.report(meeting.peer, side.code, side.text)
         else:
             meeting.side = side
         meeting.pulled.set()
 
-    def _checked(self, meeting: _Meeting, data: bytes) -> Side | Refused:
+    def _checked(self, meeting: _Meeting, data: bytes) -> PairSide | RejectedValues:
         count, spans = len(meeting.own.start), self._trainer.layout.spans
-        values = decoded(self._codec, data, 2 * count)
-        if isinstance(values, Refused):
+        values = decode_or_reject(self._codec, data, 2 * count)
+        if isinstance(values, RejectedValues):
             return values
-        side = Side(values[:count], values[count:])
+        side = PairSide(values[:count], values[count:])
         warming_up = self._is_far_ahead(meeting.peer)
         for own, theirs in ((meeting.own.start, side.start), (meeting.own.end, side.end)):
-            if refused := check_peer_values(own, theirs, spans, beginner=warming_up):
+            if refused := check_peer_values(own, theirs, spans, warming_up=warming_up):
                 return refused
         return side
 
     def _receipt(self, meeting: _Meeting) -> PairReceipt:
-        claim = PairClaim(run=self._swarm.run, brought=meeting.brought, held=meeting.theirs)
+        claim = PairClaim(run=self._swarm.run, offered=meeting.offered, held=meeting.theirs)
         return PairReceipt(claim=claim, signature=self._swarm.signer.sign(PURPOSE, encode(claim)))
 
     def _is_valid_receipt(self, receipt: PairReceipt, meeting: _Meeting) -> bool:
         """Return whether ``receipt`` is the partner's signed confirmation for ``meeting``."""
-        expected = PairClaim(run=self._swarm.run, brought=meeting.theirs, held=meeting.brought)
+        expected = PairClaim(run=self._swarm.run, offered=meeting.theirs, held=meeting.offered)
         return receipt.claim == expected and self._swarm.signer.verify(
             meeting.peer, PURPOSE, encode(expected), receipt.signature
         )
@@ -356,9 +356,9 @@ class PairExchanger:
         assert side is not None
         # Both members must sum in the same order.
         group = [meeting.own, side] if self._swarm.signer.peer < meeting.peer else [side, meeting.own]
-        start, momentum = await self._live.beside(
+        start, momentum = await self._live.in_background(
             lambda: pair_step(
-                meeting.own, group, momentum, rate=self._outer.rate, memory=self._outer.momentum
+                meeting.own, group, momentum, rate=self._outer.rate, momentum_factor=self._outer.momentum
             ),
             cost_s=self._live.costs.mix_s,
         )

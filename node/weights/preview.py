@@ -14,31 +14,33 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.node.status import Foretold
+from gossamer.node.status import MergePreview
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.snapshots import SnapshotPuller
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.averaging import weighted_average
-from gossamer.training.outer.mixing import Measured
+from gossamer.training.outer.mixing import MeasuredValues
 
 CONCURRENT_PULLS_MAX = 4
 
 
-async def foretell(swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, bytes_max: int) -> Foretold:
+async def preview_merge(
+    swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, bytes_max: int
+) -> MergePreview:
     """Return the held-out losses of all available models and of their average.
 
     Each evaluation reads at most ``bytes_max`` of text. Raises GossamerError if no other model is available.
     """
     trainer, layout = live.trainer, live.trainer.layout
 
-    def measure() -> tuple[torch.Tensor, list[Measured]]:
+    def measure() -> tuple[torch.Tensor, list[MeasuredValues]]:
         own = trainer.read()
         return own, [
-            Measured.of(layout.cut(own, fragment), layout.fragment_spans(fragment))
+            MeasuredValues.of(layout.cut(own, fragment), layout.fragment_spans(fragment))
             for fragment in range(layout.fragments)
         ]
 
-    own, fragments = await live.beside(measure)
+    own, fragments = await live.in_background(measure)
     models = {swarm.local: own}
     limiter = trio.CapacityLimiter(CONCURRENT_PULLS_MAX)
 
@@ -46,7 +48,7 @@ async def foretell(swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, b
         parts: list[torch.Tensor] = []
         async with limiter:
             for number, fragment in enumerate(fragments):
-                part = await puller.pull(peer, number, fragment, beginner=False)
+                part = await puller.pull(peer, number, fragment, warming_up=False)
                 if part is None:
                     return
                 parts.append(part.values)
@@ -68,7 +70,7 @@ async def foretell(swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, b
         weighted_average([(values, 1) for values in ordered]), bytes_max=bytes_max
     )
     losses = {peer: await live.held_out_loss(models[peer], bytes_max=bytes_max) for peer in sorted(models)}
-    return Foretold(
+    return MergePreview(
         losses={str(peer): loss for peer, loss in losses.items()},
         merged=merged,
         local=statistics.fmean(losses.values()),

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import MergeRecord
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 
 LARGE_BYTES = 64 << 20
 """Merges with smaller results are always written in full."""
@@ -18,10 +18,10 @@ WRITTEN_EVERY = 6
 """One in this many large merges is written in full, so a restart replays fewer updates than this."""
 
 
-class Lasting:
+class RecoveryState:
     """Keeps the last merge recoverable after a power loss. ``results_bytes`` is the size of one merge's results."""
 
-    def __init__(self, store: ShardStore, results_bytes: int) -> None:
+    def __init__(self, store: BlobStore, results_bytes: int) -> None:
         self._store = store
         self.every = WRITTEN_EVERY if results_bytes >= LARGE_BYTES else 1
         """One in this many merges is written in full."""
@@ -29,16 +29,16 @@ class Lasting:
         """Hash of the newest recoverable record."""
         self._since = 0
         """Merges since the last full write."""
-        self._pinned: Sequence[ShardRef] = ()
+        self._pinned: Sequence[BlobRef] = ()
         self._serial = 0
 
-    def reaches(self, record_hash: bytes) -> bool:
+    def can_recover(self, record_hash: bytes) -> bool:
         """Return whether the results of that record can be recomputed from what is on disk."""
         return record_hash == self._newest
 
     async def write(self, record: MergeRecord, record_hash: bytes) -> None:
         """Make the stored results of ``record`` recoverable. Raises BlobMissing, StoreFull or OSError."""
-        follows = self.reaches(record.parent) and len(record.updates) == len(record.results)
+        follows = self.can_recover(record.parent) and len(record.updates) == len(record.results)
         if follows and self._since + 1 < self.every and all(map(self._store.holds, record.updates)):
             await self._store.sync(*record.updates)
             self._since += 1
@@ -49,7 +49,7 @@ class Lasting:
             await self._pin(record.results)
         self._newest = record_hash
 
-    async def _pin(self, refs: Sequence[ShardRef]) -> None:
+    async def _pin(self, refs: Sequence[BlobRef]) -> None:
         if self.every == 1:
             return  # The newest results are pinned anyway.
         before, self._serial = f"lasting/{self._serial}", self._serial + 1

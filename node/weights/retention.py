@@ -17,22 +17,22 @@ import trio
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.merge.adopter import UPDATES_KEPT
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.merge.adopter import UPDATES_RETAINED
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.weights.merge_values import MergeValues
-from gossamer.node.weights.recovery import WRITTEN_EVERY, Lasting
-from gossamer.training.outer.mixing import Refused
-from gossamer.training.outer.state import WholeState
+from gossamer.node.weights.recovery import WRITTEN_EVERY, RecoveryState
+from gossamer.training.outer.mixing import RejectedValues
+from gossamer.training.outer.state import ModelOuterState
 
-MERGES_KEPT = 3
+MERGES_RETAINED = 3
 """Merges whose results stay pinned for members that are catching up. Updates are smaller and stay longer."""
-MERGES_KEPT_MAX = 8
+MERGES_RETAINED_MAX = 8
 """The same limit while a peer is fetching the oldest result and the store has spare capacity. Over a slow
 link, that download takes longer than the time between merges.
 """
-ACCEPTED_KEPT = 2
+ACCEPTED_RETAINED = 2
 """Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
 WRITE_AHEAD_BYTES_MIN = 1 << 18
 """Updates of this size are written while they are applied. Smaller ones are faster to write together on acceptance."""
@@ -40,22 +40,22 @@ ATTEMPT_BLOBS_MAX = 4096
 """Limit on the tracked blobs of merge attempts. Older ones stay in the store until they are evicted."""
 
 
-class KeptResults:
+class ResultRetention:
     """Pins and persists one node's merge results. ``initial`` is the members' shared initial state, if any."""
 
-    def __init__(self, store: ShardStore, values: MergeValues, initial: WholeState | None) -> None:
+    def __init__(self, store: BlobStore, values: MergeValues, initial: ModelOuterState | None) -> None:
         self._store = store
         self._values = values
         self._initial = initial
-        self._recovery = Lasting(store, sum(values.shape.states))
+        self._recovery = RecoveryState(store, sum(values.shape.states))
         self._pinned_results: deque[str] = deque()
         self._pinned_updates: deque[str] = deque()
         self._accepted: deque[tuple[int, str]] = deque()
         """The height and pin owner of each accepted record that may still be decided."""
         self._accepted_serial = 0
-        self._attempt_blobs: deque[tuple[bytes, ShardRef]] = deque(maxlen=ATTEMPT_BLOBS_MAX)
+        self._attempt_blobs: deque[tuple[bytes, BlobRef]] = deque(maxlen=ATTEMPT_BLOBS_MAX)
 
-    def tried(self, parent: bytes, refs: Iterable[ShardRef | None]) -> None:
+    def track_attempt(self, parent: bytes, refs: Iterable[BlobRef | None]) -> None:
         """Track the inputs or outputs of an attempt at the round after ``parent``, to release them later."""
         self._attempt_blobs.extend((parent, ref) for ref in refs if ref is not None)
 
@@ -68,17 +68,17 @@ class KeptResults:
             if ref not in current:
                 self._store.pin(ref, "tried")
         self._attempt_blobs.clear()
-        self.tried(head, current)
-        await self.let_go("tried")
+        self.track_attempt(head, current)
+        await self.release("tried")
 
-    def hold(self, record: MergeRecord) -> None:
+    def pin_accepted(self, record: MergeRecord) -> None:
         """Pin the stored results and updates of ``record`` until its round is decided."""
         self._accepted_serial += 1
         owner = f"accepted/{self._accepted_serial}"
         for ref in (*record.results, *record.updates):
             self._store.pin(ref, owner)
         self._accepted.append((record.height, owner))
-        while len(self._accepted) > ACCEPTED_KEPT:
+        while len(self._accepted) > ACCEPTED_RETAINED:
             self._store.unpin(self._accepted.popleft()[1])
 
     async def decided(self, height: int, head: bytes) -> None:
@@ -86,35 +86,35 @@ class KeptResults:
         await self._forget_attempts(head)
         # A node that adopts late may already have accepted a record in a later round.
         while self._accepted and self._accepted[0][0] <= height:
-            await self.let_go(self._accepted.popleft()[1])
+            await self.release(self._accepted.popleft()[1])
 
-    async def keep(self, record_hash: bytes, record: MergeRecord) -> None:
+    async def retain(self, record_hash: bytes, record: MergeRecord) -> None:
         """Pin the results of an adopted merge for members that are catching up, and release the oldest."""
         self._initial = None  # It is twice the size of the model, and useless after the first merge.
         # Large results are not all written to disk, and unwritten ones occupy memory.
-        results_kept = MERGES_KEPT if self._recovery.every == 1 else 1
+        results_kept = MERGES_RETAINED if self._recovery.every == 1 else 1
         for kind, refs, pinned, count_max in (
             ("anchor", record.results, self._pinned_results, results_kept),
-            ("updates", record.updates, self._pinned_updates, UPDATES_KEPT),
+            ("updates", record.updates, self._pinned_updates, UPDATES_RETAINED),
         ):
             owner = f"{kind}/{record_hash.hex()}"
             for ref in refs:
                 self._store.pin(ref, owner)
             pinned.append(owner)
             while len(pinned) > count_max and (
-                len(pinned) > MERGES_KEPT_MAX
+                len(pinned) > MERGES_RETAINED_MAX
                 or not self._store.in_demand(pinned[0])
-                or not self._store.is_roomy()
+                or not self._store.has_spare_capacity()
             ):
-                await self.let_go(pinned.popleft())
+                await self.release(pinned.popleft())
 
-    async def let_go(self, owner: str) -> None:
+    async def release(self, owner: str) -> None:
         """Delete the blobs that only ``owner`` has pinned."""
         # A failed deletion is no reason to repeat the whole adoption.
         with contextlib.suppress(OSError):
             await self._store.release(owner)
 
-    async def write_ahead(self, update: ShardRef, apply: Callable[[], Awaitable[ShardRef]]) -> ShardRef:
+    async def write_ahead(self, update: BlobRef, apply: Callable[[], Awaitable[BlobRef]]) -> BlobRef:
         """Return the result of ``apply``, and meanwhile write ``update`` to disk so that ``secure`` need not wait."""
         if update.size < WRITE_AHEAD_BYTES_MIN:
             return await apply()
@@ -135,9 +135,9 @@ class KeptResults:
         """
         await self._store.sync(*self._needed(record, before))
 
-    def _needed(self, record: MergeRecord, before: MergeRecord | None) -> Sequence[ShardRef]:
+    def _needed(self, record: MergeRecord, before: MergeRecord | None) -> Sequence[BlobRef]:
         if record.updates and self._holds(record.updates):
-            if (before is None and self._initial is not None) or self._recovery.reaches(record.parent):
+            if (before is None and self._initial is not None) or self._recovery.can_recover(record.parent):
                 return record.updates
             if before is not None and self._holds(before.results):
                 return [*record.updates, *before.results]
@@ -167,25 +167,27 @@ class KeptResults:
                 base = self._initial if records[-1].height == 1 else await self._state_after(before)
                 await self._replay(base, records[::-1], own)
 
-    async def _replay(self, base: WholeState | None, records: Sequence[MergeRecord], own: Tensor) -> None:
+    async def _replay(
+        self, base: ModelOuterState | None, records: Sequence[MergeRecord], own: Tensor
+    ) -> None:
         """Apply the updates of ``records`` in order, and retain only the last results."""
         for index, record in enumerate(records):
             if base is None:
                 return
-            for piece, update in zip(record.moved, record.updates, strict=True):
-                own_piece = partial(self._values.pieces.cut, own, piece)
-                await self._values.apply(base, piece, update, own_piece, beginner=False)
+            for partition, update in zip(record.moved, record.updates, strict=True):
+                own_partition = partial(self._values.partitions.cut, own, partition)
+                await self._values.apply(base, partition, update, own_partition, warming_up=False)
             if index + 1 < len(records):
                 base = await self._state_after(record)
                 for ref in record.results:
                     self._store.pin(ref, "worked-out")
-                await self.let_go("worked-out")
+                await self.release("worked-out")
 
-    async def _state_after(self, record: MergeRecord | None) -> WholeState | None:
+    async def _state_after(self, record: MergeRecord | None) -> ModelOuterState | None:
         if record is None or not self._holds(record.results):
             return None
         state = await self._values.assemble(record)
-        return None if isinstance(state, Refused) else state
+        return None if isinstance(state, RejectedValues) else state
 
-    def _holds(self, refs: Sequence[ShardRef]) -> bool:
+    def _holds(self, refs: Sequence[BlobRef]) -> bool:
         return all(map(self._store.holds, refs))

@@ -16,17 +16,17 @@ import structlog
 import trio
 
 from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import FetchFailed, ShardFetcher
-from gossamer.gossip.blobs.store import ShardStore, StoreFull
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
+from gossamer.gossip.blobs.store import BlobStore, StoreFull
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import Codec
-from gossamer.training.codecs.registry import WIRES
-from gossamer.training.outer.mixing import Measured, Refused, decoded
+from gossamer.training.codecs.registry import WEIGHT_CODECS
+from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, decode_or_reject
 from gossamer.training.spec.sections import Wire
 
 SHARED_S = 0.1
@@ -39,33 +39,33 @@ TIME_SHARE_MAX = 0.1
 class _PinnedSnapshot:
     """A stored snapshot, pinned under ``owner`` for the peers that last received it."""
 
-    shard: ShardRef
+    blob: BlobRef
     owner: str
     shared_until_s: float
     peers: set[PeerId] = field(default_factory=set)
 
 
-class Snapshots:
+class SnapshotServer:
     """Answers WantSnapshot for one node."""
 
     def __init__(
-        self, swarm: Swarm, live: LiveWeights, *, store: ShardStore, peers_max: int, wire: Wire
+        self, swarm: Swarm, live: LiveWeights, *, store: BlobStore, peers_max: int, wire: Wire
     ) -> None:
         self._swarm = swarm
         self._live = live
         self._trainer = live.trainer
         self._store = store
-        self._ledger = swarm.ledger
-        self._codec = WIRES[wire]
+        self._ledger = swarm.reputation
+        self._codec = WEIGHT_CODECS[wire]
         # On average as many peers pull from us as we pull from; twice as many at a time are rare.
-        self.kept_max = 2 + 2 * peers_max
+        self.retained_max = 2 + 2 * peers_max
         self._pinned: dict[int, deque[_PinnedSnapshot]] = {}
         """By fragment, the newest last."""
         self._answering = trio.Lock()
         self.taken = 0
 
     @property
-    def kept(self) -> int:
+    def retained(self) -> int:
         """Number of retained snapshots over all fragments. Each fragment has at most ``retained_max``."""
         return sum(map(len, self._pinned.values()))
 
@@ -73,7 +73,7 @@ class Snapshots:
         self._swarm.serve(SNAPSHOT_PROTOCOL, WantSnapshot, self._answer)
 
     async def _answer(self, peer: PeerId, want: WantSnapshot) -> Snapshot:
-        if self._ledger.shuns(peer):
+        if self._ledger.is_blocked(peer):
             raise CallRefused("banned", "this node does not serve you for now")
         if want.fragment >= self._trainer.layout.fragments:
             raise CallRefused("no-fragment", f"this run has {self._trainer.layout.fragments} fragments")
@@ -85,25 +85,25 @@ class Snapshots:
                 snapshot.peers.discard(peer)
             pinned[-1].peers.add(peer)
             unused = [snapshot for snapshot in pinned if not snapshot.peers]
-            for snapshot in unused or list(pinned)[: -self.kept_max]:
+            for snapshot in unused or list(pinned)[: -self.retained_max]:
                 pinned.remove(snapshot)
                 await self._store.release(snapshot.owner)
-            return Snapshot(shard=pinned[-1].shard)
+            return Snapshot(blob=pinned[-1].blob)
 
     async def _take(self, fragment: int) -> _PinnedSnapshot:
         began_s = trio.current_time()
         # Use the background worker: on the training worker the read would wait for the inner step, at the
         # requester's expense. During an optimizer step, each element is read from either before or after the
         # step.
-        data = await self._live.beside(lambda: self._codec.encode(self._trainer.read(fragment)))
+        data = await self._live.in_background(lambda: self._codec.encode(self._trainer.read(fragment)))
         self.taken += 1
         owner = f"snapshot/{self.taken}"
         try:
-            shard = await self._store.put(data, owner=owner, volatile=True)
+            blob = await self._store.put(data, owner=owner, volatile=True)
         except StoreFull as error:
             raise CallRefused("full", error.what) from error
         took_s = trio.current_time() - began_s
-        return _PinnedSnapshot(shard, owner, began_s + max(SHARED_S, took_s / TIME_SHARE_MAX))
+        return _PinnedSnapshot(blob, owner, began_s + max(SHARED_S, took_s / TIME_SHARE_MAX))
 
 
 log = structlog.get_logger()
@@ -115,7 +115,13 @@ BYTES_PER_S_MIN = 1 << 20
 
 class SnapshotPuller:
     def __init__(
-        self, swarm: Swarm, live: LiveWeights, *, fetcher: ShardFetcher, codec: Codec, pacer: Pacer | None
+        self,
+        swarm: Swarm,
+        live: LiveWeights,
+        *,
+        fetcher: BlobFetcher,
+        codec: Codec,
+        pacer: RateLimiter | None,
     ) -> None:
         self._swarm = swarm
         self._live = live
@@ -123,7 +129,9 @@ class SnapshotPuller:
         self._codec = codec
         self._pacer = pacer
 
-    async def pull(self, peer: PeerId, fragment: int, own: Measured, *, beginner: bool) -> Measured | None:
+    async def pull(
+        self, peer: PeerId, fragment: int, own: MeasuredValues, *, warming_up: bool
+    ) -> MeasuredValues | None:
         """Return a fresh fragment from ``peer``, or None if it is unavailable or fails validation against ``own``.
 
         Set ``warming_up`` if this node has trained too little for ``own`` to be a reliable reference.
@@ -140,12 +148,12 @@ class SnapshotPuller:
         if data is None:
             return None
 
-        def check() -> Measured | Refused:
-            values = decoded(self._codec, data, count)
-            return values if isinstance(values, Refused) else own.check(values, beginner=beginner)
+        def check() -> MeasuredValues | RejectedValues:
+            values = decode_or_reject(self._codec, data, count)
+            return values if isinstance(values, RejectedValues) else own.check(values, warming_up=warming_up)
 
-        checked = await self._live.beside(check)
-        if isinstance(checked, Refused):
+        checked = await self._live.in_background(check)
+        if isinstance(checked, RejectedValues):
             self._swarm.report(peer, checked.code, checked.text)
             return None
         return checked
@@ -154,8 +162,8 @@ class SnapshotPuller:
         """Fetch a fresh snapshot of ``size`` bytes. Return None if ``peer`` offers one of another size."""
         await self._swarm.reach(peer)
         snapshot = await self._swarm.call(peer, SNAPSHOT_PROTOCOL, WantSnapshot(fragment=fragment), Snapshot)
-        if snapshot.shard.size != size:
-            self._swarm.report(peer, "shape", f"a snapshot of {snapshot.shard.size} bytes, expected {size}")
+        if snapshot.blob.size != size:
+            self._swarm.report(peer, "shape", f"a snapshot of {snapshot.blob.size} bytes, expected {size}")
             return None
         timeout_s = FETCH_TIMEOUT_S + size / BYTES_PER_S_MIN
-        return await self._fetcher.fetch(snapshot.shard, [peer], timeout_s=timeout_s, pacer=self._pacer)
+        return await self._fetcher.fetch(snapshot.blob, [peer], timeout_s=timeout_s, pacer=self._pacer)

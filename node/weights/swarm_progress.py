@@ -8,7 +8,7 @@ import trio
 
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.node.weights.rounds import MemberProgress, Rounds
+from gossamer.node.weights.schedule import MemberProgress, NodeSchedule
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 
@@ -20,7 +20,7 @@ class SwarmProgress:
         self,
         swarm: Swarm,
         trainer: Learner,
-        schedule: Rounds,
+        schedule: NodeSchedule,
         *,
         steps_per_s: Callable[[], float],
         others_known: Callable[[], bool],

@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from gossamer.common.cbor import WireMessage, encode
 from gossamer.common.errors import AdvertError
-from gossamer.common.user_text import lines_of, normalize_typography
+from gossamer.common.user_text import decode_lines, normalize_typography
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import PeerId
 
@@ -39,7 +39,7 @@ FullAddress = Annotated[str, Meta(pattern=r"^/\S{1,255}/p2p/[1-9A-HJ-NP-Za-km-z]
 """A multiaddr of up to the length that peers exchange, followed by ``/p2p/`` and the peer id."""
 
 
-class Claim(WireMessage, frozen=True):
+class AdvertClaim(WireMessage, frozen=True, tag="Claim"):
     """The signed content of an advert."""
 
     name: RunName
@@ -53,7 +53,7 @@ class Claim(WireMessage, frozen=True):
 class Advert(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A claim, its author, and the author's signature in base64."""
 
-    claim: Claim
+    claim: AdvertClaim
     peer: Annotated[str, Meta(min_length=40, max_length=64)]
     signature: Annotated[str, Meta(min_length=88, max_length=88)]
 
@@ -62,7 +62,7 @@ class Advert(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.json.encode(self).decode()
 
 
-class Unusable(msgspec.Struct, frozen=True):
+class UnusableLine(msgspec.Struct, frozen=True):
     """A line of a list that is not a valid advert or has expired."""
 
     line: int
@@ -77,12 +77,12 @@ class AdvertRefused(ValueError):
         self.reason = reason
 
 
-def sign_advert(signer: Signer, claim: Claim) -> Advert:
+def sign_advert(signer: Signer, claim: AdvertClaim) -> Advert:
     signature = base64.b64encode(signer.sign(PURPOSE, encode(claim))).decode()
     return Advert(claim, signer.peer, signature)
 
 
-def read_list(data: bytes, now_unix_s: float, *, origin: str) -> tuple[list[Advert], list[Unusable]]:
+def read_list(data: bytes, now_unix_s: float, *, origin: str) -> tuple[list[Advert], list[UnusableLine]]:
     """Parse a list into its valid adverts and its unusable lines. Raises AdvertError if the list is too long."""
     lines = _entries(data)
     if len(data) > LIST_BYTES_MAX or len(lines) > ADVERTS_MAX:
@@ -92,20 +92,20 @@ def read_list(data: bytes, now_unix_s: float, *, origin: str) -> tuple[list[Adve
             fix="name another list: gossamer swarms --from FILE",
         )
     adverts: list[Advert] = []
-    unusable: list[Unusable] = []
+    unusable: list[UnusableLine] = []
     for number, line in enumerate(lines, start=1):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         try:
             adverts.append(_read_line(line, now_unix_s))
         except AdvertRefused as error:
-            unusable.append(Unusable(number, str(error)))
+            unusable.append(UnusableLine(number, str(error)))
     return adverts, unusable
 
 
 def _entries(data: bytes) -> list[str]:
     """Split a list into lines, or into its elements if it was saved as one JSON array."""
-    lines = lines_of(data)
+    lines = decode_lines(data)
     if lines[0].startswith("["):
         with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
             return [
@@ -150,7 +150,7 @@ def read_advert(line: bytes, now_unix_s: float, verifier: Signer = _VERIFIER) ->
     return advert
 
 
-def chosen_by_name(adverts: Sequence[Advert], name: str) -> list[Advert]:
+def adverts_named(adverts: Sequence[Advert], name: str) -> list[Advert]:
     """Return all adverts of the run called ``name``. Raises AdvertError unless exactly one run has that name."""
     named = [advert for advert in adverts if advert.claim.name == name]
     runs = sorted({advert.claim.run for advert in named})

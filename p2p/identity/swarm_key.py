@@ -18,7 +18,7 @@ from blake3 import blake3
 
 from gossamer.common.errors import SwarmKeyError
 from gossamer.common.private_file import create_private, read_private
-from gossamer.common.user_text import lines_of
+from gossamer.common.user_text import decode_lines
 
 KEY_BYTES = 32
 TEXT_CHARS = 52
@@ -55,7 +55,7 @@ class SwarmKey:
             )
         except FileNotFoundError:
             return None
-        if (match := _FILE_PATTERN.fullmatch("\n".join(lines_of(data)))) is None:
+        if (match := _FILE_PATTERN.fullmatch("\n".join(decode_lines(data)))) is None:
             raise SwarmKeyError(
                 f"{path} holds no swarm key",
                 why="the file is damaged or of another kind",
@@ -94,6 +94,6 @@ class SwarmKey:
         """The key as it appears in an invite: lower-case base32 without padding."""
         return base64.b32encode(self.secret).decode().rstrip("=").lower()
 
-    def derived(self, use: str) -> bytes:
+    def derive(self, use: str) -> bytes:
         """Derive a 32-byte key for ``use`` with BLAKE3's key derivation mode."""
         return blake3(self.secret, derive_key_context=use).digest()

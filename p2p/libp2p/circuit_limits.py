@@ -63,7 +63,7 @@ class CircuitBudget:
         self._exhausted.set()
 
     @property
-    def portion(self) -> int | None:
+    def request_size(self) -> int | None:
         """The number of bytes to request at a time, or None if the limits are too high to matter."""
         if self._bytes_max >= AMPLE_BYTES and self._seconds_max >= AMPLE_SECONDS:
             return None

@@ -23,7 +23,7 @@ from gossamer.p2p.libp2p.security.bulk_cipher import has_aes_instructions
 from gossamer.p2p.libp2p.security.noise_stream import NoiseStream
 from gossamer.p2p.libp2p.tcp.port_reuse import Endpoint
 from gossamer.p2p.peer_events import PeerEvents
-from gossamer.p2p.streams.protocols import Protocols
+from gossamer.p2p.streams.protocols import ProtocolRouter
 from gossamer.p2p.transport import PeerId
 
 CONNECTIONS_PER_PEER_MAX = 2
@@ -65,14 +65,14 @@ class Connection:
     @property
     def limited(self) -> bool:
         """True if this is a circuit with a low data or duration limit."""
-        return self.budget is not None and self.budget.portion is not None
+        return self.budget is not None and self.budget.request_size is not None
 
 
-class Connections:
+class ConnectionTable:
     """The connections of one transport, by peer."""
 
     def __init__(
-        self, protocols: Protocols, limits: Limits, redial: Callable[[PeerId, str], Awaitable[None]]
+        self, protocols: ProtocolRouter, limits: Limits, redial: Callable[[PeerId, str], Awaitable[None]]
     ) -> None:
         """``redial(peer, address)`` opens another connection. It raises OSError, ValueError or GossamerError."""
         self.events = PeerEvents(limits.peer_events_max)
@@ -250,12 +250,12 @@ class Connections:
         conns = (conn for conns in self._by_peer.values() for conn in conns)
         return frozenset(conn.relay for conn in conns if conn.relay is not None)
 
-    async def portion(self, peer: PeerId) -> int | None:
+    async def request_size(self, peer: PeerId) -> int | None:
         """See ``Transport.request_size``. Waits up to the dial timeout for a circuit to be replaced."""
         with trio.move_on_after(self._limits.dial_timeout_s):
             while (conn := self.best(peer)) and conn.budget and conn.budget.nearly_exhausted:
                 await self._changed.park()
-        return conn.budget.portion if conn and conn.budget else None
+        return conn.budget.request_size if conn and conn.budget else None
 
     async def _accept_streams(self, conn: Connection) -> None:
         with contextlib.suppress(trio.EndOfChannel):

@@ -11,7 +11,7 @@ from gossamer.common.errors import GossamerError, SwarmKeyMismatch
 from gossamer.common.limits import Limits
 from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.libp2p.circuit_limits import budget_of
-from gossamer.p2p.libp2p.connections import Connection, Connections
+from gossamer.p2p.libp2p.connections import Connection, ConnectionTable
 from gossamer.p2p.libp2p.mux.negotiation import accept_multiplexer
 from gossamer.p2p.libp2p.probe_dials import ProbeDialler
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
@@ -24,7 +24,7 @@ class InboundUpgrader:
 
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTable,
         handshake: NoiseHandshake,
         gater: ConnectionGater,
         *,
@@ -82,7 +82,7 @@ class InboundUpgrader:
                     self._gater.refuse("not-allowed", f"{peer} at {origin} is not on the allow-list")
                     return None
                 if expected not in (None, peer):
-                    self._gater.tell(
+                    self._gater.log_throttled(
                         logging.WARNING, "circuit", f"expected {origin} but found {peer}; disconnected"
                     )
                     return None
@@ -96,7 +96,7 @@ class InboundUpgrader:
             )
             return None
         except (OSError, GossamerError, trio.TooSlowError) as error:
-            self._gater.tell(
+            self._gater.log_throttled(
                 logging.INFO, "handshake", f"failed with {origin}: {str(error) or type(error).__name__}"
             )
             return None

@@ -19,7 +19,9 @@ from gossamer.p2p.libp2p.transport import Libp2pTransport, public_transport
 
 
 @contextlib.asynccontextmanager
-async def open_abroad(identity: Identity, *, meter: Meter | None = None) -> AsyncIterator[Libp2pTransport]:
+async def open_public_transport(
+    identity: Identity, *, meter: Meter | None = None
+) -> AsyncIterator[Libp2pTransport]:
     """Open a ``public_transport`` for the duration of the block. ``meter`` counts its traffic."""
     async with open_service_nursery() as nursery:
         transport = public_transport(identity, DEFAULT_LIMITS, nursery, meter)

@@ -24,7 +24,7 @@ from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.libp2p.protocols.identify import AGENT
 from gossamer.p2p.libp2p.security.noise_handshake import MULTISTREAM_HEADER
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 if TYPE_CHECKING:
     from gossamer.p2p.libp2p.transport import Libp2pTransport
@@ -57,12 +57,12 @@ class RelayAccess:
         """Returns whether a relay that is not a connected peer may be dialled."""
         self._main = main
         self._private = private
-        self._known: dict[PeerId, PeerRecord | None] = {}
+        self._known: dict[PeerId, PeerInfo | None] = {}
         """The address of each public relay, and None for each Gossamer node; the most recently used comes last."""
         self._locks = weakref.WeakValueDictionary[PeerId, trio.Lock]()
 
     @property
-    def public_relays(self) -> list[PeerRecord]:
+    def public_relays(self) -> list[PeerInfo]:
         """The public relays that this node has been connected to, the most recent first."""
         return [record for record in reversed(self._known.values()) if record is not None]
 
@@ -70,7 +70,7 @@ class RelayAccess:
         """Return the transport that has, or would have, the connection to ``relay``."""
         return self._main if self._known.get(relay) is None else self.public
 
-    async def connect(self, relay: PeerRecord) -> Libp2pTransport:
+    async def connect(self, relay: PeerInfo) -> Libp2pTransport:
         """Connect to a relay of either kind; returns the transport used. Raises GossamerError or OSError."""
         if relay.peer not in self._main.peers() and not self.may_contact(relay.peer):
             raise PeerUnreachable(
@@ -84,11 +84,11 @@ class RelayAccess:
             await self._main.connect(relay)
             return self._main
 
-    async def connect_public(self, relay: PeerRecord) -> None:
+    async def connect_public(self, relay: PeerInfo) -> None:
         """Connect to a relay that is known to be a public one. Raises PeerUnreachable."""
         await self.public.connect(relay)
         if (address := self.public.dialled(relay.peer)) is not None:
-            self._remember(relay.peer, PeerRecord(relay.peer, (address,)))
+            self._remember(relay.peer, PeerInfo(relay.peer, (address,)))
 
     async def close_idle(self) -> None:
         """Close connections to the public network that carry no reservation, circuit or call, until cancelled."""
@@ -100,7 +100,7 @@ class RelayAccess:
                 for peer in before & idle:
                     nursery.start_soon(self.public.disconnect, peer, "not needed any more")
 
-    async def _is_public(self, relay: PeerRecord) -> bool:
+    async def _is_public(self, relay: PeerInfo) -> bool:
         if relay.peer in self._known:
             return self._known[relay.peer] is not None
         if relay.peer in self._main.peers() or relay.peer == self._main.local.peer:
@@ -111,7 +111,7 @@ class RelayAccess:
             return not await _sends_challenge(relay.addresses[0])
         return not await self._identifies_as_gossamer(relay)
 
-    async def _identifies_as_gossamer(self, relay: PeerRecord) -> bool:
+    async def _identifies_as_gossamer(self, relay: PeerInfo) -> bool:
         """Run identify over the public transport, which reveals nothing about the run to a stranger."""
         await self.public.connect(relay)
         with contextlib.suppress(ProtocolUnsupported):  # Only early Gossamer releases lack identify.
@@ -120,7 +120,7 @@ class RelayAccess:
         await self.public.disconnect(relay.peer, "reconnecting as a member")
         return True
 
-    def _remember(self, relay: PeerId, record: PeerRecord | None) -> None:
+    def _remember(self, relay: PeerId, record: PeerInfo | None) -> None:
         self._known.pop(relay, None)
         self._known[relay] = record
         if len(self._known) > KNOWN_MAX:

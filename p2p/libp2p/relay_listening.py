@@ -17,7 +17,7 @@ from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.relay_access import RelayAccess
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 
 RETRY_S, RETRY_S_MAX = 2.0, 300.0
 """Bounds of the exponential backoff between attempts."""
@@ -25,7 +25,7 @@ RETRY_S, RETRY_S_MAX = 2.0, 300.0
 _log = logging.getLogger(__name__)
 
 
-def named_relay(address: str) -> PeerRecord | None:
+def parse_relay(address: str) -> PeerInfo | None:
     """Return the relay in a circuit address, or None for a direct address. Raises AddressError."""
     if (circuit := split_circuit(address)) is None:
         return None
@@ -39,11 +39,11 @@ def named_relay(address: str) -> PeerRecord | None:
             why="a relay is authenticated by the peer id in its address",
             fix="write for example /ip4/192.0.2.7/tcp/4001/p2p/12D3Koo.../p2p-circuit",
         ) from error
-    return PeerRecord(relay, (relay_address,))
+    return PeerInfo(relay, (relay_address,))
 
 
 async def listen_through(
-    access: RelayAccess, relay: PeerRecord, address: str, on_change: Callable[[str, bool], None]
+    access: RelayAccess, relay: PeerInfo, address: str, on_change: Callable[[str, bool], None]
 ) -> None:
     """Hold a reservation at ``relay`` until cancelled. Calls ``on_change(address, reachable)`` on every change."""
     pause_s = RETRY_S

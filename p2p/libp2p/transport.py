@@ -31,17 +31,17 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.circuit_limits import CircuitStream, budget_of
-from gossamer.p2p.libp2p.connections import Connection, Connections
+from gossamer.p2p.libp2p.connections import Connection, ConnectionTable
 from gossamer.p2p.libp2p.inbound import InboundUpgrader, remote_endpoint
 from gossamer.p2p.libp2p.mux.negotiation import select_multiplexer
 from gossamer.p2p.libp2p.probe_dials import ProbeDialler
 from gossamer.p2p.libp2p.protocols.identify import Identify
 from gossamer.p2p.libp2p.relay.client import RelayClient, split_circuit
 from gossamer.p2p.libp2p.relay.hole_punching import HolePuncher
-from gossamer.p2p.libp2p.relay.server import RelayService, RelayTerms
+from gossamer.p2p.libp2p.relay.server import RelayConfig, RelayService
 from gossamer.p2p.libp2p.relay.upgrades import CircuitUpgrader
 from gossamer.p2p.libp2p.relay_access import RelayAccess, public_limits
-from gossamer.p2p.libp2p.relay_listening import listen_through, named_relay
+from gossamer.p2p.libp2p.relay_listening import listen_through, parse_relay
 from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
 from gossamer.p2p.libp2p.tcp.dialled_socket import DialledSocket
@@ -50,8 +50,8 @@ from gossamer.p2p.libp2p.tcp.listening import dialable_addresses, host_and_port,
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 from gossamer.p2p.libp2p.tcp.port_reuse import Endpoint, local_endpoint, share_port
 from gossamer.p2p.streams import multistream
-from gossamer.p2p.streams.protocols import Protocols
-from gossamer.p2p.transport import PeerEvent, PeerId, PeerRecord, ProtocolName, StreamHandler, Traffic
+from gossamer.p2p.streams.protocols import ProtocolRouter
+from gossamer.p2p.transport import PeerEvent, PeerId, PeerInfo, ProtocolName, StreamHandler, Traffic
 
 INTERFACE_POLL_S = 10.0
 """How often local addresses are checked: laptops change networks, and a daemon may start before the network is up."""
@@ -66,7 +66,7 @@ async def open_libp2p(
     limits: Limits = DEFAULT_LIMITS,
     swarm_key: SwarmKey | None = None,
     allowed: Collection[PeerId] = (),
-    relay_terms: RelayTerms | None = None,
+    relay_config: RelayConfig | None = None,
 ) -> AsyncIterator[Libp2pTransport]:
     """Open a transport. Leaving the block closes every connection gracefully.
 
@@ -80,7 +80,7 @@ async def open_libp2p(
     Raises AddressError or PortInUse before starting anything.
     """
     async with contextlib.AsyncExitStack() as sockets, open_service_nursery() as nursery:
-        relays = {address: relay for address in listen if (relay := named_relay(address)) is not None}
+        relays = {address: relay for address in listen if (relay := parse_relay(address)) is not None}
         listeners = [
             await sockets.enter_async_context(await listen_on(address))
             for address in listen
@@ -89,8 +89,8 @@ async def open_libp2p(
         addresses = tuple(announce) or dialable_addresses(listeners)
         listening = tuple(multiaddr_of(*listener.socket.getsockname()[:2]) for listener in listeners)
         handshake, gater = NoiseHandshake(identity, swarm_key), ConnectionGater(allowed)
-        local = PeerRecord(identity.peer, addresses)
-        transport = Libp2pTransport(local, listening, handshake, gater, limits, nursery, relay_terms)
+        local = PeerInfo(identity.peer, addresses)
+        transport = Libp2pTransport(local, listening, handshake, gater, limits, nursery, relay_config)
         public = public_transport(identity, limits, nursery, transport.meter)
         transport.attach_public_transport(public, private=swarm_key is not None)
         nursery.start_soon(transport.relay_access.close_idle)
@@ -118,7 +118,7 @@ def public_transport(
     Its identify replies contain no addresses, because go-libp2p forgets addresses learned from identify 15
     minutes after the connection closes, even if a provider record also has them.
     """
-    local, handshake = PeerRecord(identity.peer, ()), ForeignHandshake(identity)
+    local, handshake = PeerInfo(identity.peer, ()), ForeignHandshake(identity)
     return Libp2pTransport(
         local, (), handshake, ConnectionGater(), public_limits(limits), nursery, None, meter
     )
@@ -132,13 +132,13 @@ class Libp2pTransport:
 
     def __init__(
         self,
-        local: PeerRecord,
+        local: PeerInfo,
         listening: tuple[str, ...],
         handshake: NoiseHandshake,
         gater: ConnectionGater,
         limits: Limits,
         nursery: trio.Nursery,
-        relay_terms: RelayTerms | None,
+        relay_config: RelayConfig | None,
         meter: Meter | None = None,
     ) -> None:
         self._own = local
@@ -155,8 +155,8 @@ class Libp2pTransport:
         self._nursery = nursery
         self.meter = meter or Meter()
         self._dials: dict[PeerId, trio.Lock] = {}
-        self._protocols = Protocols(limits, nursery)
-        self._connections = Connections(self._protocols, limits, self._dial_address)
+        self._protocols = ProtocolRouter(limits, nursery)
+        self._connections = ConnectionTable(self._protocols, limits, self._dial_address)
         self._prober = ProbeDialler(local.peer, handshake, gater, limits=limits, meter=self.meter)
         self._inbound = InboundUpgrader(
             self._connections, handshake, gater, limits=limits, meter=self.meter, prober=self._prober
@@ -175,7 +175,7 @@ class Libp2pTransport:
         )
         self._hole_puncher.serve()
         self._upgrades = CircuitUpgrader(self._connections, self.identify, self._hole_puncher, self._dial)
-        self.relay = None if relay_terms is None else RelayService(self, relay_terms, limits=limits)
+        self.relay = None if relay_config is None else RelayService(self, relay_config, limits=limits)
         if self.relay is not None:
             self.relay.serve()
 
@@ -199,7 +199,7 @@ class Libp2pTransport:
     # --- Transport ------------------------------------------------------------------------------------------
 
     @property
-    def local(self) -> PeerRecord:
+    def local(self) -> PeerInfo:
         return self._local
 
     def announce(self, addresses: Sequence[str], relayed: Sequence[str] = ()) -> None:
@@ -209,7 +209,7 @@ class Libp2pTransport:
             0, self._limits.addresses_per_peer_max - len(addresses) - len(via_relay) - len(relayed)
         )
         combined = (*addresses, *self._own.addresses[:own_count], *via_relay, *relayed)
-        self._local = PeerRecord(self._own.peer, tuple(dict.fromkeys(combined)))
+        self._local = PeerInfo(self._own.peer, tuple(dict.fromkeys(combined)))
 
     def set_reachable(self, address: str, reachable: bool) -> None:
         """Start or stop announcing the circuit address ``address``."""
@@ -224,7 +224,7 @@ class Libp2pTransport:
             with contextlib.suppress(OSError):
                 addresses = await trio.to_thread.run_sync(dialable_addresses, listeners)
                 if addresses != self._own.addresses:
-                    self._own = PeerRecord(self._own.peer, addresses)
+                    self._own = PeerInfo(self._own.peer, addresses)
                     self.announce(*self._announced)
 
     def peers(self) -> frozenset[PeerId]:
@@ -245,8 +245,8 @@ class Libp2pTransport:
     def relays(self) -> frozenset[PeerId]:
         return self._connections.relays() | frozenset(self._circuits.held)
 
-    async def portion(self, peer: PeerId) -> int | None:
-        return await self._connections.portion(peer)
+    async def request_size(self, peer: PeerId) -> int | None:
+        return await self._connections.request_size(peer)
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         return self._connections.events.subscribe()
@@ -264,21 +264,21 @@ class Libp2pTransport:
             refused_s=dict(self._gater.refused_s),
         )
 
-    async def connect(self, record: PeerRecord, *, direct: bool = False) -> None:
-        if record.peer == self._local.peer:
+    async def connect(self, info: PeerInfo, *, direct: bool = False) -> None:
+        if info.peer == self._local.peer:
             raise PeerUnreachable("that is this node's own id")
-        if not self._gater.allows(record.peer):
-            raise PeerUnreachable(f"{record.peer} is not on this node's allow-list")
-        lock = self._dials.setdefault(record.peer, trio.Lock())
+        if not self._gater.allows(info.peer):
+            raise PeerUnreachable(f"{info.peer} is not on this node's allow-list")
+        lock = self._dials.setdefault(info.peer, trio.Lock())
         try:
             async with lock:
-                if direct and self.relay_of(record.peer) is not None:
-                    await self._dial_directly(record)
-                elif record.peer not in self._connections:
-                    await self._dial(record)
+                if direct and self.relay_of(info.peer) is not None:
+                    await self._dial_directly(info)
+                elif info.peer not in self._connections:
+                    await self._dial(info)
         finally:
             if not lock.statistics().tasks_waiting and not lock.locked():
-                self._dials.pop(record.peer, None)
+                self._dials.pop(info.peer, None)
 
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
         connection = self._connections.best(peer)
@@ -315,16 +315,16 @@ class Libp2pTransport:
 
     # --- making connections ---------------------------------------------------------------------------------
 
-    async def _dial_directly(self, record: PeerRecord) -> None:
+    async def _dial_directly(self, record: PeerInfo) -> None:
         addresses = tuple(address for address in record.addresses if split_circuit(address) is None)
         try:
-            await self._dial(PeerRecord(record.peer, addresses))
+            await self._dial(PeerInfo(record.peer, addresses))
         except PeerUnreachable:
             if not await self._hole_puncher.punch(record.peer):
                 await self._change_to_member_relay(record)
                 raise
 
-    async def _change_to_member_relay(self, record: PeerRecord) -> None:
+    async def _change_to_member_relay(self, record: PeerInfo) -> None:
         """Replace a limited circuit with one through a connected member, if the peer has a reservation at one."""
         if self._connections.is_limited(record.peer):
             current = self.relay_of(record.peer)
@@ -332,14 +332,14 @@ class Libp2pTransport:
                 address for address in record.addresses if _relay_in(address) in self.peers() - {current}
             ]
             with contextlib.suppress(PeerUnreachable):
-                await self._dial(PeerRecord(record.peer, tuple(others)))
+                await self._dial(PeerInfo(record.peer, tuple(others)))
 
     def _dial_order(self, address: str) -> int:
         """Sort key: direct addresses, then circuits through connected members (higher limits), then public relays."""
         relay = _relay_in(address)
         return 0 if relay is None else 1 if relay in self._connections else 2
 
-    async def _dial(self, record: PeerRecord) -> None:
+    async def _dial(self, record: PeerInfo) -> None:
         """Race the peer's addresses, best first."""
         if len(self._connections) >= self._limits.peers_max:
             raise PeerUnreachable(f"already connected to {self._limits.peers_max} peers")
@@ -355,7 +355,7 @@ class Libp2pTransport:
             return
         for address, error in failures:
             if isinstance(error, SwarmKeyMismatch):
-                self._gater.tell(
+                self._gater.log_throttled(
                     logging.WARNING, "swarm-key at a peer", f"{record.peer} at {address}: {error}"
                 )
         raise unreachable(record.peer, failures)
@@ -364,7 +364,7 @@ class Libp2pTransport:
         """Connect to ``peer`` at one direct or circuit address."""
         if (circuit := split_circuit(address)) is not None:
             relay_address, relay = circuit
-            relay_transport = await self.relay_access.connect(PeerRecord(relay, (relay_address,)))
+            relay_transport = await self.relay_access.connect(PeerInfo(relay, (relay_address,)))
             if relay_transport is not self:
                 # Fetch the observed address now so that hole punching need not wait for it. Failure is harmless.
                 with contextlib.suppress(GossamerError):

@@ -22,7 +22,7 @@ LENGTH_BYTES = 4
 T = TypeVar("T")
 
 
-def frame_of(message: msgspec.Struct) -> bytes:
+def encode_frame(message: msgspec.Struct) -> bytes:
     """Encode ``message`` as a length-prefixed frame."""
     data = cbor.encode(message)
     return len(data).to_bytes(LENGTH_BYTES, "big") + data
@@ -30,7 +30,7 @@ def frame_of(message: msgspec.Struct) -> bytes:
 
 async def send_message(stream: FlowStream, message: msgspec.Struct) -> None:
     """Send one frame. Raises StreamBroken."""
-    await send_frame(stream, frame_of(message))
+    await send_frame(stream, encode_frame(message))
 
 
 async def send_frame(stream: FlowStream, frame: bytes) -> None:

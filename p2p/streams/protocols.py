@@ -20,7 +20,7 @@ from gossamer.p2p.transport import PeerId, ProtocolName, StreamHandler
 _log = logging.getLogger(__name__)
 
 
-class Protocols:
+class ProtocolRouter:
     """The protocol handlers of one transport. Handlers run as tasks in ``nursery``."""
 
     def __init__(self, limits: Limits, nursery: trio.Nursery) -> None:

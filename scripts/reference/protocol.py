@@ -18,7 +18,7 @@ from gossamer.gossip.blobs import messages as blobs
 from gossamer.gossip.discovery import messages as discovery
 from gossamer.gossip.membership import messages as membership
 from gossamer.gossip.merge import messages as merge
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.presence import messages as presence
 from gossamer.gossip.probes import messages as probes
 from gossamer.node.weights import messages as weights
@@ -56,7 +56,7 @@ def _with_wire_names(text: str, message: type[msgspec.Struct]) -> str:
         name: str(value.__struct_config__.tag)
         for module in MODULES
         for name, value in vars(module).items()
-        if isinstance(value, type) and issubclass(value, Message) and value is not Message
+        if isinstance(value, type) and issubclass(value, GossipMessage) and value is not GossipMessage
     }
     fields = dict(zip(message.__struct_fields__, message.__struct_encode_fields__, strict=True))
     text = re.sub(r"\w+", lambda word: tags.get(word[0], word[0]), text)

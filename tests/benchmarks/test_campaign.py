@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.endurance import campaign
-from benchmarks.stored_results import KeptRows
+from benchmarks.stored_results import ResultStore
 from gossamer.netsim.plan.registry import load_scenario
 from gossamer.netsim.results import Failure, SeedResult
 from gossamer.netsim.run.campaign import Job
@@ -34,16 +34,16 @@ def test_only_missing_seeds_are_run_and_all_are_summarized(
 ) -> None:
     run: list[int] = []
 
-    def run_campaign(jobs: list[Job], *, view: campaign.Keeper, **_: object) -> None:
+    def run_campaign(jobs: list[Job], *, view: campaign.OutcomeRecorder, **_: object) -> None:
         for job in jobs:
             run.append(job.seed)
             view.finished(seed_result(job.seed, *[SPLIT] * (job.seed == 3)))
 
     file = tmp_path / "outcomes.jsonl"
-    stored = KeptRows(file, campaign.Outcome)
+    stored = ResultStore(file, campaign.SeedOutcome)
     keys = campaign.keys_of(load_scenario(campaign.SCENARIO), range(2))
     for seed in keys:
-        campaign.Keeper(stored, keys).finished(seed_result(seed))
+        campaign.OutcomeRecorder(stored, keys).finished(seed_result(seed))
     monkeypatch.setattr(campaign, "run_campaign", run_campaign)
     monkeypatch.setattr("sys.argv", ["campaign", "--seeds", "0:5", "--kept", str(file)])
     assert campaign.main() == 1

@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from benchmarks.homes.machine import Merge
+from benchmarks.homes.machine import ObservedMerge
 from benchmarks.homes.readme import README, instructions, option
 from benchmarks.homes.walkthrough import Gaps, conflicting_heights, longest_gap, summary
 from gossamer.node.status import MergeReport
@@ -23,7 +23,7 @@ def merge(at_s, height, weights="aa"):
         loss_merged=None,
         duration_s=1.0,
     )
-    return Merge(at_s, report)
+    return ObservedMerge(at_s, report)
 
 
 def test_readme_has_the_commands_that_the_benchmark_runs():

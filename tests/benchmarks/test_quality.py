@@ -16,7 +16,7 @@ from benchmarks.quality.methods import (
     MUON,
     TABLES,
     Method,
-    by_default,
+    default_sections,
     digest,
     rows,
     verdict,
@@ -24,8 +24,8 @@ from benchmarks.quality.methods import (
 from benchmarks.quality.plot import draw
 from benchmarks.quality.spec import base_spec
 from benchmarks.quality.swarms import swarm
-from benchmarks.quality.trials import Outcome, Trial, alone, data_parallel, started_at, trainers
-from benchmarks.stored_results import KeptRows
+from benchmarks.quality.trials import Trial, TrialResult, alone, data_parallel, initial_state, trainers
+from benchmarks.stored_results import ResultStore
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.models import GptSpec
@@ -56,7 +56,7 @@ def trial_of(name: str) -> Trial:
 
 
 @pytest.mark.parametrize(
-    "method", [method for method in FROM_SCRATCH if method.how == "swarm"], ids=lambda m: m.name
+    "method", [method for method in FROM_SCRATCH if method.mode == "swarm"], ids=lambda m: m.name
 )
 def test_every_method_trains_a_swarm_to_completion(corpus: Corpus, method: Method) -> None:
     outcome = swarm(trial_of(method.name), corpus, seed=1)
@@ -107,7 +107,7 @@ def test_local_training_sends_nothing_and_learns(corpus: Corpus) -> None:
 def test_swarm_can_start_from_a_data_parallel_checkpoint(corpus: Corpus) -> None:
     trial = msgspec.structs.replace(trial_of("early-dense"), start_step=20)
     _, model = data_parallel(trial, corpus, until=20)
-    state = started_at(trial, corpus, model)
+    state = initial_state(trial, corpus, model)
     node = trainers(trial, corpus)[1]
     node.load(state)
     assert node.step == 20
@@ -123,7 +123,7 @@ def test_stored_outcomes_are_not_recomputed(tmp_path: Path, monkeypatch: pytest.
     table = next(table for table in TABLES if table.name == "common-start")
     start_steps: list[int] = []
 
-    def train(trial: Trial, *_: object, **__: object) -> Outcome:
+    def train(trial: Trial, *_: object, **__: object) -> TrialResult:
         start_steps.append(trial.start_step)
         return outcome_with(2.0, 100e6)
 
@@ -131,10 +131,12 @@ def test_stored_outcomes_are_not_recomputed(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(quality, "_text", small_corpus)
     file = tmp_path / "quality" / "outcomes.jsonl"
     for _ in range(2):
-        stored = KeptRows(file, quality.Done)
+        stored = ResultStore(file, quality.TrialRow)
         for key, trial in quality.missing([(table, method, 1) for method in table.methods], stored).items():
-            stored.add(quality.done(key, *trial))
-        exact, chosen = (quality.measured(table, method, seed=1, kept=stored) for method in table.methods)
+            stored.add(quality.run_trial(key, *trial))
+        exact, chosen = (
+            quality.stored_outcome(table, method, seed=1, store=stored) for method in table.methods
+        )
         # The data-parallel run covers all steps, but only its second half is compared.
         assert (exact.loss, exact.bytes_per_node) == (2.0, 50e6)
         assert chosen.bytes_per_node == 100e6
@@ -154,8 +156,8 @@ def test_stored_outcome_is_keyed_by_its_trial() -> None:
     assert digest(trial, "swarm") in digests
 
 
-def outcome_with(loss: float, sent: float) -> Outcome:
-    return Outcome(
+def outcome_with(loss: float, sent: float) -> TrialResult:
+    return TrialResult(
         loss=loss,
         bytes_per_node=sent,
         peak_bytes_per_s=1e6,
@@ -196,7 +198,7 @@ def test_default_method_is_checked_against_its_target(loss: float, sent: float, 
 
 def test_default_method_matches_the_default_run() -> None:
     chosen = default_run("chosen")
-    spec = base_spec(STEPS, 1, by_default())
+    spec = base_spec(STEPS, 1, default_sections())
     assert (spec.schedule, spec.exchange, spec.outer) == (chosen.schedule, chosen.exchange, chosen.outer)
     assert spec.optimizer == chosen.optimizer
     assert spec.init == chosen.init

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.stored_results import KeptRow, KeptRows, made_by
+from benchmarks.stored_results import ResultStore, StoredRow, made_by
 
 
-class Figure(KeptRow, frozen=True, kw_only=True):
+class Figure(StoredRow, frozen=True, kw_only=True):
     value: float
 
 
 def test_truncated_last_line_is_skipped(tmp_path: Path) -> None:
     file = tmp_path / "made" / "rows.jsonl"
-    first = KeptRows(file, Figure).add(Figure(key="a", value=1.0))
+    first = ResultStore(file, Figure).add(Figure(key="a", value=1.0))
     content = file.read_bytes()
     file.write_bytes(content + content[:7])
-    rows = KeptRows(file, Figure)
+    rows = ResultStore(file, Figure)
     assert rows.get("a") == first
     second = rows.add(Figure(key="b", value=2.0))
-    again = KeptRows(file, Figure)
+    again = ResultStore(file, Figure)
     assert [again.get(key) for key in "abc"] == [first, second, None]
 
 

@@ -23,14 +23,14 @@ from gossamer.node.daemon.control.socket import (
 from gossamer.node.home.folder import Home
 from gossamer.node.model.export_request import Export
 from gossamer.node.status import (
-    Foretold,
     LogStatus,
+    LogVerification,
+    MergePreview,
     MergeReport,
     MixReport,
     NodeStatus,
     PeerStatus,
-    RecordStatus,
-    Verification,
+    ProbeStatus,
 )
 
 PEERS = [f"12D3KooW{letter * 44}" for letter in "ABC"]
@@ -48,7 +48,7 @@ MERGE = MergeReport(
     duration_s=0.5,
 )
 
-RECORDS = RecordStatus(
+RECORDS = ProbeStatus(
     applied=700,
     waiting=3,
     unsent=2,
@@ -62,7 +62,7 @@ RECORDS = RecordStatus(
     ceiling=21.5,
 )
 
-VERIFIED = Verification(
+VERIFIED = LogVerification(
     batches=12,
     records=300,
     settled=0,
@@ -136,13 +136,13 @@ class FakeNode:
     """Answers control requests like a node, and records them."""
 
     def __init__(self) -> None:
-        self.asked: list[object] = []
+        self.requests: list[object] = []
         self.logs: list[LogStatus] = []
         self.adverts: list[str] = []
         self.address = "/ip4/127.0.0.1/tcp/1"
         self.has_private_tmp = False
         self.verification = VERIFIED
-        self.foretold = Foretold(losses={PEERS[0]: 2.25, PEERS[1]: 2.75}, local=2.5, merged=2.25)
+        self.preview = MergePreview(losses={PEERS[0]: 2.25, PEERS[1]: 2.75}, local=2.5, merged=2.25)
         self.status = status_of(0, refusals={"hash": 2}, problem="1 peer is banned: wait")
 
     def handlers(self) -> dict[str, Handler]:
@@ -168,30 +168,30 @@ class FakeNode:
         return self.status
 
     async def _record(self, params: Stop) -> object:
-        self.asked.append(params)
+        self.requests.append(params)
         return {}
 
     async def _hand_over(self, params: HandOver) -> object:
-        self.asked.append(params)
+        self.requests.append(params)
         return {"settled": False}
 
     async def _merge_now(self, _: object) -> object:
         return MERGE
 
     async def _preview(self, _: object) -> object:
-        return self.foretold
+        return self.preview
 
     async def _export(self, params: Export) -> object:
         if params.which == "anchor":
             raise GossamerError("there is no merged model yet", why="none was made", fix="gossamer merge now")
-        self.asked.append(params)
+        self.requests.append(params)
         if not self.has_private_tmp:
             out = Path(params.path)
             (out / "model.safetensors" if out.is_dir() else out).write_bytes(b"weights")
         return {"path": params.path, "bytes": 5 << 20, "weights_hash": "ef" * 32}
 
     async def _evaluate(self, params: Evaluate) -> object:
-        self.asked.append(params)
+        self.requests.append(params)
         return {
             "loss": 2.125,
             "unit": "byte",
@@ -200,7 +200,7 @@ class FakeNode:
         }
 
     async def _sample(self, params: Sample) -> object:
-        self.asked.append(params)
+        self.requests.append(params)
         return {"text": "[red]self[/red] = None"}
 
     async def _logs(self, _: object) -> object:
@@ -213,14 +213,14 @@ class FakeNode:
         return {"url": PAGE}
 
     async def _advert(self, params: MakeAdvert) -> object:
-        self.asked.append(params)
+        self.requests.append(params)
         return {"advert": '{"claim":{"name":"fake"}}'}
 
     async def _adverts(self, _: object) -> object:
         return {"adverts": self.adverts}
 
     async def _invite(self, params: MakeInvite) -> object:
-        self.asked.append(params)
+        self.requests.append(params)
         return {
             "invite": f"gossamer:join/1/abc?peer={self.address}/p2p/X&check=00",
             "secret": self.status.private,

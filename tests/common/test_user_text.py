@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.common.user_text import UnreadableText, lines_of, parse_toml, text_of
+from gossamer.common.user_text import UnreadableText, decode_lines, decode_text, parse_toml
 
 TEXT = '# für alle\nname = "zürich"\n\nthreads = 2\n'
 
@@ -17,13 +17,13 @@ TEXT = '# für alle\nname = "zürich"\n\nthreads = 2\n'
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_text_is_independent_of_encoding_and_line_endings(encoding: str, line_end: str) -> None:
     data = TEXT.replace("\n", line_end).encode(encoding)
-    assert text_of(data) == TEXT
-    assert lines_of(data) == TEXT.split("\n")[:-1]
+    assert decode_text(data) == TEXT
+    assert decode_lines(data) == TEXT.split("\n")[:-1]
 
 
 def test_dos_eof_and_repeated_bom_are_stripped() -> None:
-    assert text_of(TEXT.encode() + b"\x1a") == TEXT
-    assert text_of(codecs.BOM_UTF8 * 2 + TEXT.encode()) == TEXT
+    assert decode_text(TEXT.encode() + b"\x1a") == TEXT
+    assert decode_text(codecs.BOM_UTF8 * 2 + TEXT.encode()) == TEXT
 
 
 @pytest.mark.parametrize(
@@ -36,15 +36,15 @@ def test_dos_eof_and_repeated_bom_are_stripped() -> None:
 )
 def test_legacy_encodings_are_rejected(data: bytes, what: str) -> None:
     with pytest.raises(UnreadableText, match=what) as caught:
-        text_of(data)
+        decode_text(data)
     assert "UTF-8" in caught.value.fix
 
 
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_parse_or_raise_unreadable_text(data: bytes) -> None:
-    assert len(lines_of(data)) <= 1 + data.count(b"\n") + data.count(b"\r")
+    assert len(decode_lines(data)) <= 1 + data.count(b"\n") + data.count(b"\r")
     try:
-        parse_toml(text_of(data))
+        parse_toml(decode_text(data))
     except UnreadableText as error:
         assert error.fix  # noqa: PT017 - the input may also be valid
 

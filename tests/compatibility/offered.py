@@ -20,15 +20,15 @@ from gossamer.cli.main import app
 from gossamer.node.daemon.control.socket import METHODS
 from gossamer.node.daemon.monitoring import metrics
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.status import Foretold, LogStatus, MergeReport, NodeStatus, Verification
+from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 
 ANSWERS = {
     "status": NodeStatus,
     "merge now": MergeReport,
-    "merge foretell": Foretold,
+    "merge foretell": MergePreview,
     "log show": LogStatus,
-    "log verify": Verification,
+    "log verify": LogVerification,
     "doctor": Finding,
 }
 """The types of the ``--json`` output, for the commands that have one."""

@@ -22,7 +22,7 @@ from gossamer.netsim.world.network import SimNetwork, open_sim_network
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 SHORT_LIMITS = Limits(
     dial_timeout_s=1.0,
@@ -82,10 +82,10 @@ class World:
             allowed=allowed,
         )
 
-    def absent_peer(self) -> PeerRecord:
+    def absent_peer(self) -> PeerInfo:
         """Return the address of a peer that does not exist."""
         address = "/sim/absent" if self.network is not None else "/ip4/127.0.0.1/tcp/1"
-        return PeerRecord(Identity.generate().peer, (address,))
+        return PeerInfo(Identity.generate().peer, (address,))
 
 
 @pytest.fixture(params=["simulated", "libp2p"])

@@ -28,7 +28,7 @@ Pair = tuple[Transport, Transport]
 
 
 class Add(WireMessage, frozen=True):
-    left: int
+    forget: int
     right: int
 
 
@@ -38,11 +38,11 @@ class Sum(WireMessage, frozen=True):
 
 
 async def add(_: PeerId, request: Add) -> Sum:
-    if request.left == 13:
+    if request.forget == 13:
         raise CallRefused("unlucky", "not this number")
-    if request.left == 14:
+    if request.forget == 14:
         await trio.sleep_forever()
-    return Sum(total=request.left + request.right, padding=bytes(request.right))
+    return Sum(total=request.forget + request.right, padding=bytes(request.right))
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ async def test_a_call_returns_the_reply(clock: Clock, pair: Pair, malformed: Rep
     results = []
 
     async def call_add(left: int) -> None:
-        reply = await call(near, far.local.peer, ADD, Add(left=left, right=1), Sum, timeout_s=2)
+        reply = await call(near, far.local.peer, ADD, Add(forget=left, right=1), Sum, timeout_s=2)
         results.append(reply.total)
 
     async with trio.open_nursery() as nursery:
@@ -81,7 +81,7 @@ async def test_a_call_returns_the_reply(clock: Clock, pair: Pair, malformed: Rep
 async def test_a_refusal_carries_its_code(clock: Clock, pair: Pair, malformed: Reports) -> None:
     near, far = pair
     with pytest.raises(CallRefused, match="not this number") as refused:
-        await call(near, far.local.peer, ADD, Add(left=13, right=1), Sum, timeout_s=2)
+        await call(near, far.local.peer, ADD, Add(forget=13, right=1), Sum, timeout_s=2)
     assert refused.value.code == "unlucky"
 
 
@@ -91,16 +91,16 @@ async def test_call_times_out_on_both_sides(
     near, far = pair
     with pytest.raises(CallTimeout):
         await call(
-            near, far.local.peer, ADD, Add(left=14, right=1), Sum, timeout_s=world.limits.call_timeout_s / 2
+            near, far.local.peer, ADD, Add(forget=14, right=1), Sum, timeout_s=world.limits.call_timeout_s / 2
         )
     with pytest.raises(StreamBroken):
-        await call(near, far.local.peer, ADD, Add(left=14, right=1), Sum, timeout_s=5)
+        await call(near, far.local.peer, ADD, Add(forget=14, right=1), Sum, timeout_s=5)
 
 
 async def test_call_to_unsupported_protocol_fails(clock: Clock, pair: Pair) -> None:
     near, far = pair
     with pytest.raises(ProtocolUnsupported):
-        await call(near, far.local.peer, ADD, Add(left=1, right=1), Sum, timeout_s=2)
+        await call(near, far.local.peer, ADD, Add(forget=1, right=1), Sum, timeout_s=2)
 
 
 async def test_a_reply_above_the_callers_limit_is_refused(
@@ -108,7 +108,7 @@ async def test_a_reply_above_the_callers_limit_is_refused(
 ) -> None:
     near, far = pair
     with pytest.raises(MalformedMessage):
-        await call(near, far.local.peer, ADD, Add(left=1, right=5000), Sum, timeout_s=2, bytes_max=1000)
+        await call(near, far.local.peer, ADD, Add(forget=1, right=5000), Sum, timeout_s=2, bytes_max=1000)
 
 
 @pytest.mark.parametrize("garbage", [b"\x00\x00\x00\x02ab", b"\xff\xff\xff\xff", b"\x00\x00\x00\x00"])
@@ -121,7 +121,7 @@ async def test_malformed_requests_are_reported_and_their_stream_is_reset(
     with pytest.raises(trio.BrokenResourceError):
         await stream.receive_some()
     assert [peer for peer, _ in malformed] == [near.local.peer]
-    reply = await call(near, far.local.peer, ADD, Add(left=2, right=2), Sum, timeout_s=2)
+    reply = await call(near, far.local.peer, ADD, Add(forget=2, right=2), Sum, timeout_s=2)
     assert reply.total == 4
 
 
@@ -131,13 +131,13 @@ async def test_a_stream_of_many_frames_ends_cleanly(clock: Clock, pair: Pair) ->
     async def count(_: PeerId, stream: trio.abc.HalfCloseableStream) -> None:
         total = 0
         while (message := await receive_message(stream, Add, bytes_max=100)) is not None:
-            total += message.left + message.right
+            total += message.forget + message.right
         await send_message(stream, Sum(total=total))
 
     far.serve(ProtocolName("/test/count/1"), count)
     async with await near.open_stream(far.local.peer, ProtocolName("/test/count/1")) as stream:
         for number in range(50):
-            await send_message(stream, Add(left=number, right=1))
+            await send_message(stream, Add(forget=number, right=1))
         await stream.send_eof()
         reply = await receive_message(stream, Sum, bytes_max=100)
         assert reply is not None

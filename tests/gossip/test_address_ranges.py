@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.common.limits import Limits
-from gossamer.gossip.address_ranges import LOCAL, NAMES, most_diverse, range_of
-from gossamer.gossip.discovery.address_book import ANCHORS_MAX, AddressBook, check_address
+from gossamer.gossip.address_ranges import DNS_RANGE, LOCAL, most_diverse, range_of
+from gossamer.gossip.discovery.address_book import RECONNECT_PEERS_MAX, AddressBook, check_address
 from gossamer.p2p.identity.keys import peer_id_of
 from tests.gossip.world import MemoryDisk
 
@@ -45,8 +45,8 @@ def small_book(disk: MemoryDisk | None = None) -> AddressBook:
         ("/ip4/10.1.2.3/tcp/1", LOCAL),
         ("/ip4/127.0.0.1/tcp/1", LOCAL),
         ("/ip6/fd00::1/tcp/1", LOCAL),
-        ("/dns/a.example.org/tcp/1", NAMES),
-        ("/dns4/example.net/tcp/1", NAMES),
+        ("/dns/a.example.org/tcp/1", DNS_RANGE),
+        ("/dns4/example.net/tcp/1", DNS_RANGE),
     ],
 )
 def test_range_of_an_address(address: str, expected: str) -> None:
@@ -91,10 +91,10 @@ def test_range_counts_always_match_the_entries(
             case _:
                 addresses = [at(block, number) for block in blocks]
                 book.add(peer(number), addresses, what)  # type: ignore[arg-type]
-                if what == "bootstrap" and book.record(peer(number)) is not None:
+                if what == "bootstrap" and book.get(peer(number)) is not None:
                     permanent.add(peer(number))
         assert len(book) <= CAPACITY
-        assert all(book.record(permanent_peer) is not None for permanent_peer in permanent)
+        assert all(book.get(permanent_peer) is not None for permanent_peer in permanent)
     counted: dict[str, int] = {}
     for entry in book._entries.values():
         for each in {range_of(address) for address in entry.sources}:
@@ -125,7 +125,7 @@ def test_flood_from_one_range_evicts_no_honest_peer(
             also = [at(number % 3, 77)] if claims else []
             book.add(peer(10_000 + number), [at(50, number), *also], "heartbeat")
     for number in range(honest):
-        assert book.record(peer(number)) is not None
+        assert book.get(peer(number)) is not None
 
 
 def test_due_outside_ranges_returns_only_addresses_outside_them() -> None:
@@ -144,7 +144,7 @@ async def test_reconnect_peers_are_dialled_first_after_a_restart_and_never_evict
     for number in range(8):
         before.add(peer(number), [at(number // 2, number)], "heartbeat")
     # The eight peers are in four ranges, and the oldest peer of each range is chosen.
-    before.name_anchors((peer(number), at(number // 2, number)) for number in range(8))
+    before.update_reconnect_peers((peer(number), at(number // 2, number)) for number in range(8))
     await before.save()
 
     after = small_book(disk)
@@ -153,13 +153,17 @@ async def test_reconnect_peers_are_dialled_first_after_a_restart_and_never_evict
         after.add(peer(1000 + number), [at(200, number)], "heartbeat")
         after.failed(peer(1000 + number), "no answer", 0.0)
     reconnect_peers = {peer(number) for number in (0, 2, 4, 6)}
-    assert {record.peer for record in after.due(ANCHORS_MAX, exclude=(), now_s=0.0)} == reconnect_peers
+    assert {
+        record.peer for record in after.due(RECONNECT_PEERS_MAX, exclude=(), now_s=0.0)
+    } == reconnect_peers
     # They survive an incarnation in which the node had no connections.
-    after.name_anchors([])
+    after.update_reconnect_peers([])
     await after.save()
     third = small_book(disk)
     await third.load()
-    assert {record.peer for record in third.due(ANCHORS_MAX, exclude=(), now_s=0.0)} == reconnect_peers
+    assert {
+        record.peer for record in third.due(RECONNECT_PEERS_MAX, exclude=(), now_s=0.0)
+    } == reconnect_peers
 
 
 async def test_number_of_loaded_reconnect_peers_is_bounded() -> None:
@@ -174,4 +178,4 @@ async def test_number_of_loaded_reconnect_peers_is_bounded() -> None:
     ).encode()
     book = small_book(disk)
     await book.load()
-    assert len(book._initial_reconnect_peers) == ANCHORS_MAX
+    assert len(book._initial_reconnect_peers) == RECONNECT_PEERS_MAX

@@ -10,12 +10,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from gossamer.common.cbor import encode
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
-from gossamer.gossip.disk import Parts
+from gossamer.gossip.disk import PartReader
 from gossamer.gossip.membership.members import MemberTable
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import Transport
 
@@ -44,7 +44,7 @@ class MemoryDisk:
             raise OSError(errno.ENOSPC, "No space left on device", path)
         self.files[path] = bytes(data)
 
-    async def write_parts(self, folder: str, parts: Parts, name: Callable[[], str]) -> None:
+    async def write_parts(self, folder: str, parts: PartReader, name: Callable[[], str]) -> None:
         data = b""
         while part := await parts():
             data += part
@@ -77,7 +77,7 @@ def swarm_of(
     signer: Signer,
     *,
     run: bytes = RUN,
-    ledger: PeerLedger | None = None,
+    reputation: PeerReputation | None = None,
     limits: Limits = DEFAULT_LIMITS,
     rng: random.Random | None = None,
 ) -> Swarm:
@@ -86,7 +86,7 @@ def swarm_of(
         transport=host,
         signer=signer,
         run=run,
-        ledger=PeerLedger() if ledger is None else ledger,
+        reputation=PeerReputation() if reputation is None else reputation,
         members=MemberTable(local=signer.peer),
         limits=limits,
         rng=rng or random.Random(0),
@@ -114,7 +114,7 @@ def heartbeat(**changes: object) -> Heartbeat:
     return Heartbeat(**(fields | changes))  # type: ignore[arg-type]
 
 
-def notice_bytes(identity: Identity, **fields: object) -> bytes:
+def register_bytes(identity: Identity, **fields: object) -> bytes:
     """Return the encoded first heartbeat register of ``identity``."""
-    table = NoticeTable(signer=identity, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
+    table = RegisterTable(signer=identity, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
     return encode(table.publish("heartbeat", heartbeat(**fields), 0.0))

@@ -12,13 +12,13 @@ import msgspec
 import trio
 
 from benchmarks.network.js_nodes import JsNodes
-from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
-from gossamer.gossip.discovery.public.dht_client import PublicTable
+from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
+from gossamer.gossip.discovery.public.dht_client import PublicDhtClient
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
-from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 
 HOST = "45.10.0.11"
 OURS, THEIRS = content_key(b"ours"), content_key(b"theirs")
@@ -33,10 +33,10 @@ async def main() -> None:
             address = f"{host.local.addresses[0]}/p2p/{host.local.peer}"
             print_json(await trio.to_thread.run_sync(lambda: nodes.ask(visit=address)))
             await trio.to_thread.run_sync(lambda: nodes.ask(provide=text(THEIRS)))
-            providers: list[PeerRecord] = []
-            table = PublicTable(providers.append)
-            async with open_abroad(identity) as public:
-                bootstrap_peers = await look_up_entrances(nodes.addresses[:1])
+            providers: list[PeerInfo] = []
+            table = PublicDhtClient(providers.append)
+            async with open_public_transport(identity) as public:
+                bootstrap_peers = await resolve_bootstrap_peers(nodes.addresses[:1])
                 await table.find(public, bootstrap_peers, THEIRS, providers.append)
                 print_json(
                     [f"{address}/p2p/{record.peer}" for record in providers for address in record.addresses]

@@ -15,12 +15,19 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from benchmarks.one_byte.synthetic_learner import SketchedTask
-from gossamer.gossip.probes.batches import Batch, InvalidBatch, Offer, check, make, parse
-from gossamer.gossip.probes.logs import RecordLogs
+from benchmarks.one_byte.synthetic_learner import SyntheticTask
+from gossamer.gossip.probes.batches import (
+    InvalidBatch,
+    OfferOutcome,
+    ProbeBatch,
+    check_batch,
+    make_batch,
+    parse_batch,
+)
+from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.node.one_byte.one_byte_node import rules_of
 from gossamer.p2p.identity.keys import Identity
-from gossamer.training.one_byte.learner import OneByteLearner, RecordRun
+from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, load_run_spec, parse_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import OneByteSpec
 from tests.interop import plain
@@ -65,7 +72,7 @@ class Odd(nn.Module):
 class Chain:
     """Writes one log. ``fork`` returns a second writer that continues from the same batch."""
 
-    def __init__(self, author: Identity, incarnation: int, before: Batch | None = None) -> None:
+    def __init__(self, author: Identity, incarnation: int, before: ProbeBatch | None = None) -> None:
         self.author, self.incarnation, self.before = author, incarnation, before
 
     def fork(self) -> Chain:
@@ -73,10 +80,10 @@ class Chain:
 
     def add(self, spec: RunSpec, clock: int, records: bytes) -> bytes:
         run = run_id(spec)
-        packed = make(run, self.author, self.before, self.incarnation, clock, records)
+        packed = make_batch(run, self.author, self.before, self.incarnation, clock, records)
         # An invalid batch is still sent, but the author continues from the last valid one.
         with contextlib.suppress(InvalidBatch):
-            self.before = check(run, packed, parse(packed), self.before, rules(spec), self.author)
+            self.before = check_batch(run, packed, parse_batch(packed), self.before, rules(spec), self.author)
         return packed
 
 
@@ -123,26 +130,26 @@ def mangled(data: bytes, rng: random.Random) -> bytes:
 
 
 def product_result(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
-    logs = RecordLogs(run=run_id(spec), signer=AUTHORS[0], rules=rules(spec))
+    logs = ProbeLogs(run=run_id(spec), signer=AUTHORS[0], rules=rules(spec))
     left, refused = packed, 0
     while left:
         waiting = []
         for data in left:
             try:
-                if logs.offer(data)[0] in (Offer.ORPHAN, Offer.WAITING):
+                if logs.offer(data)[0] in (OfferOutcome.ORPHAN, OfferOutcome.WAITING):
                     waiting.append(data)
             except InvalidBatch:
                 refused += 1
         if len(waiting) == len(left):
             break
         left = waiting
-    task = SketchedTask("interop")
+    task = SyntheticTask("interop")
     task.model = Odd()
     base = weights()
     learner = OneByteLearner(spec, task, run=run_id(spec), base=base)
-    learner.apply([RecordRun(each.log, each.first, each.clock, each.records) for each in logs.counting()])
+    learner.apply([ProbeRun(each.log, each.first, each.clock, each.probes) for each in logs.counting()])
     return {
-        "records": logs.records,
+        "records": logs.probes,
         "rows": logs.rows().hex(),
         "digest": logs.digest().hex(),
         "state": learner.digest().hex(),

@@ -8,15 +8,15 @@ import msgspec
 import trio
 
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.netsim.checkers import Checker, Report, build, task_census
+from gossamer.netsim.checkers import Checker, ReportFailure, build, task_census
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.results import Failure
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import LinkModel, open_sim_network
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
-from tests.conftest import one_history
+from tests.conftest import deterministic_run
 
 SPEC = parse_run_spec("""
 name = "checked"
@@ -53,7 +53,7 @@ def simulate(
     def report(checker: str, what: str, machine: int | None) -> None:
         failures.append(Failure(checker=checker, what=what, at_s=trio.current_time(), machine=machine))
 
-    with one_history(seed):
+    with deterministic_run(seed):
         trio.run(partial(_simulate, script, machines, seed, spec, report, checked), clock=SimClock())
     return failures
 
@@ -64,11 +64,11 @@ def caught(failures: list[Failure]) -> set[str]:
 
 
 async def _simulate(
-    script: Script, machines: int, seed: int, spec: RunSpec, report: Report, checked: bool
+    script: Script, machines: int, seed: int, spec: RunSpec, report: ReportFailure, checked: bool
 ) -> None:
     problem = QuadraticProblem()
 
-    def learner(machine: Machine) -> Quadratic:
+    def learner(machine: SimMachine) -> Quadratic:
         part = machine.number % machines + 1, machines
         return Quadratic(spec, problem, run=run_id(spec), peer=machine.peer, part=part)
 

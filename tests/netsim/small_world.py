@@ -13,7 +13,7 @@ import trio
 
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
-from gossamer.netsim.world.world import Machine, World, ed25519_signer
+from gossamer.netsim.world.world import SimMachine, World, ed25519_signer
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
@@ -22,7 +22,7 @@ async def open_small_world(spec: RunSpec, *, machines: int, seed: int) -> AsyncI
     """Open a world of identical machines on home links, all off. Exiting kills any running node."""
     problem = QuadraticProblem()
 
-    def learner(machine: Machine) -> Quadratic:
+    def learner(machine: SimMachine) -> Quadratic:
         part = machine.number % machines + 1, machines
         return Quadratic(spec, problem, run=run_id(spec), peer=machine.peer, part=part)
 

@@ -10,7 +10,7 @@ from gossamer.netsim.results import (
     FORMAT,
     Event,
     Failure,
-    Line,
+    ResultLine,
     ResultsError,
     Sample,
     SeedResult,
@@ -47,7 +47,7 @@ RESULT = SeedResult(
 )
 
 
-def written(path: Path, *lines: Line, more: bytes = b"") -> Path:
+def written(path: Path, *lines: ResultLine, more: bytes = b"") -> Path:
     path.write_bytes(b"".join(map(encode_line, lines)) + more)
     return path
 

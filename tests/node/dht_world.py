@@ -12,19 +12,19 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.discovery.dht.provider_records import RECORD_S, sign_record
+from gossamer.gossip.discovery.dht.provider_records import RECORD_LIFETIME_S, sign_record
 from gossamer.gossip.discovery.dht.routing_table import distance, peer_key
-from gossamer.gossip.discovery.messages import DHT_PROTOCOL, DhtContact, Find, Found, Provide
-from gossamer.gossip.messages import Noted
+from gossamer.gossip.discovery.messages import DHT_PROTOCOL, DhtContact, Find, FindReply, Provide
+from gossamer.gossip.messages import Ack
 from gossamer.netsim.world.network import SimNetwork, address_of
-from gossamer.node.joining import Newcomer
+from gossamer.node.joining import SpecFetcher
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from tests.gossip.world import MemoryDisk
 from tests.netsim.world.test_world import SPEC
@@ -59,7 +59,7 @@ def rendezvous_in(
     )
 
 
-def invitation(peer: PeerId) -> str:
+def bootstrap_address(peer: PeerId) -> str:
     """Return the bootstrap address of a simulated peer."""
     return f"{address_of(peer)}/p2p/{peer}"
 
@@ -82,7 +82,7 @@ async def simulated(
         nursery.cancel_scope.cancel()
 
 
-async def live(
+async def run_node(
     network: SimNetwork,
     identity: Signer,
     spec: RunSpec,
@@ -98,19 +98,21 @@ async def live(
             del nodes[identity.peer]
 
 
-async def found_in_s(network: SimNetwork, spec: RunSpec, bootstrap: str, *, patience_s: float = 120) -> float:
+async def time_to_find(
+    network: SimNetwork, spec: RunSpec, bootstrap: str, *, timeout_s: float = 120
+) -> float:
     """Return how long a newcomer takes to find a run from its id and one address. Raises GossamerError."""
     identity = Identity.generate()
     began_s = trio.current_time()
     async with network.open_host(identity.peer) as host:
-        newcomer = Newcomer(
+        newcomer = SpecFetcher(
             run=run_id(spec),
             transport=host,
             signer=identity,
             limits=DEFAULT_LIMITS,
             wall_time_s=trio.current_time,
         )
-        with trio.fail_after(patience_s):
+        with trio.fail_after(timeout_s):
             await newcomer.fetch_spec([bootstrap], None, dht=True)
     return trio.current_time() - began_s
 
@@ -119,12 +121,15 @@ LIES = ("garbage", "nobody", "forged", "expired", "crowd", "silence")
 """The ways in which a hostile node answers for its target key. It answers other queries with valid, empty replies."""
 
 
-async def lie(network: SimNetwork, identity: Signer, how: str, key: bytes, gate: PeerRecord) -> None:
+async def run_liar(network: SimNetwork, identity: Signer, how: str, key: bytes, gate: PeerInfo) -> None:
     """Run a hostile node that gets itself into routing tables and lies about ``key``."""
     rng = random.Random(how)
     crowd = [DhtContact(peer=Identity.generate().peer, addresses=["/ip4/10.9.9.9/tcp/1"]) for _ in range(40)]
     others = [Identity.generate() for _ in range(8)]
-    expired = [sign_record(other, key, ["/ip4/10.9.9.9/tcp/1"], now_unix_s=-2 * RECORD_S) for other in others]
+    expired = [
+        sign_record(other, key, ["/ip4/10.9.9.9/tcp/1"], now_unix_s=-2 * RECORD_LIFETIME_S)
+        for other in others
+    ]
     valid = [
         sign_record(other, key, ["/ip4/10.9.9.9/tcp/1"], now_unix_s=trio.current_time()) for other in others
     ]
@@ -133,26 +138,26 @@ async def lie(network: SimNetwork, identity: Signer, how: str, key: bytes, gate:
     async def answer(peer: PeerId, stream: FlowStream) -> None:
         request = await receive_message(stream, Find | Provide, bytes_max=1 << 20)
         if isinstance(request, Provide):
-            return await send_message(stream, Noted())
+            return await send_message(stream, Ack())
         if not isinstance(request, Find) or request.key != key:
-            return await send_message(stream, Found(records=[], closer=[]))
+            return await send_message(stream, FindReply(records=[], closer=[]))
         nearest = sorted(crowd, key=lambda each: distance(peer_key(PeerId(each.peer)), key))
         match how:
             case "garbage":
                 await stream.send_all(rng.randbytes(200))
             case "nobody":
-                await send_message(stream, Found(records=[], closer=nearest[:8]))
+                await send_message(stream, FindReply(records=[], closer=nearest[:8]))
             case "forged":
-                await send_message(stream, Found(records=forged, closer=[]))
+                await send_message(stream, FindReply(records=forged, closer=[]))
             case "expired":
-                await send_message(stream, Found(records=expired, closer=[]))
+                await send_message(stream, FindReply(records=expired, closer=[]))
             case "crowd":
                 # Return new contacts every time, so that the lookup never converges.
                 named = [
                     DhtContact(peer=Identity.generate().peer, addresses=[address_of(identity.peer)])
                     for _ in range(8)
                 ]
-                await send_message(stream, Found(records=valid, closer=named))
+                await send_message(stream, FindReply(records=valid, closer=named))
             case "silence":
                 await trio.sleep_forever()
 
@@ -166,7 +171,7 @@ async def lie(network: SimNetwork, identity: Signer, how: str, key: bytes, gate:
                     gate.peer,
                     DHT_PROTOCOL,
                     Find(key=peer_key(identity.peer), addresses=list(host.local.addresses)),
-                    Found,
+                    FindReply,
                     timeout_s=5,
                 )
                 await host.disconnect(gate.peer, "done")

@@ -29,14 +29,14 @@ async def test_running_job_sees_queued_jobs() -> None:
     async with trio.open_nursery() as nursery:
 
         async def run() -> None:
-            wanted = partial(compute.is_wanted, "train")
-            assert not await compute.run(partial(run_on, wanted), lane="train", cost_s=0.0)
+            wanted = partial(compute.has_waiters, "train")
+            assert not await compute.run(partial(run_on, wanted), worker="train", cost_s=0.0)
 
         nursery.start_soon(run)
         await trio.to_thread.run_sync(checked.wait)
         with trio.fail_after(60):
-            assert await compute.run(lambda: 5, lane="train", cost_s=0.0) == 5
-    assert not compute.is_wanted("train")
+            assert await compute.run(lambda: 5, worker="train", cost_s=0.0) == 5
+    assert not compute.has_waiters("train")
 
 
 async def test_running_job_sees_whether_the_event_loop_is_busy() -> None:
@@ -59,7 +59,7 @@ async def test_running_job_sees_whether_the_event_loop_is_busy() -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(hold_the_loop)
-        assert await compute.run(check, lane="train", cost_s=0.0)
+        assert await compute.run(check, worker="train", cost_s=0.0)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,10 @@ async def test_slice_is_extended_while_the_loop_is_busy(
         return work()
 
     compute = SimpleNamespace(
-        run=run, is_loop_busy=lambda: busy, is_wanted=lambda _: wanted, busy_s=lambda _: step_s * len(losses)
+        run=run,
+        is_loop_busy=lambda: busy,
+        has_waiters=lambda _: wanted,
+        busy_s=lambda _: step_s * len(losses),
     )
     report = await LiveWeights(SimpleNamespace(run_slice=run_slice), compute, Costs()).train(2, 6)
     assert (report.steps, report.tokens) == (taken, 10 * taken)

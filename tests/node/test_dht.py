@@ -19,23 +19,31 @@ from gossamer.gossip.discovery.messages import (
     DHT_PROTOCOL,
     HELLO_PROTOCOL,
     Find,
-    Found,
+    FindReply,
     Hello,
     WantPeers,
     WantSpec,
 )
-from gossamer.gossip.discovery.transient_connections import GUESTS_MAX
+from gossamer.gossip.discovery.transient_connections import INBOUND_TRANSIENT_MAX
 from gossamer.netsim.world.network import address_of, open_sim_network
 from gossamer.netsim.world.world import ed25519_signer
-from gossamer.node.daemon.control.replies import tell_adverts
+from gossamer.node.daemon.control.replies import list_adverts
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.p2p.identity.advert import read_advert
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.streams.rpc import call, serve_calls
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.spec.run_spec import run_id
 from tests.gossip.world import heartbeat
-from tests.node.dht_world import LIES, found_in_s, invitation, lie, live, simulated, spec_named
+from tests.node.dht_world import (
+    LIES,
+    bootstrap_address,
+    run_liar,
+    run_node,
+    simulated,
+    spec_named,
+    time_to_find,
+)
 
 RUNS = [spec_named(f"run-{number}") for number in range(3)]
 HOSTS = [ed25519_signer(31, number) for number in range(13)]
@@ -50,24 +58,24 @@ async def test_newcomer_finds_its_swarm_despite_dead_and_hostile_nodes(autojump_
     nodes: dict[PeerId, Rendezvous] = {}
     key = run_key(run_id(RUNS[1]))
     async with open_sim_network(random.Random(1)) as network, trio.open_nursery() as nursery:
-        gate = PeerRecord(GATE, (address_of(GATE),))
+        gate = PeerInfo(GATE, (address_of(GATE),))
         for number, identity in enumerate(HOSTS[:12]):
-            bootstrap = [invitation(GATE)] if number else []
-            nursery.start_soon(live, network, identity, RUNS[number % 3], nodes, bootstrap)
+            bootstrap = [bootstrap_address(GATE)] if number else []
+            nursery.start_soon(run_node, network, identity, RUNS[number % 3], nodes, bootstrap)
         for how, identity in zip(LIES, LIARS, strict=True):
-            nursery.start_soon(lie, network, identity, how, key, gate)
+            nursery.start_soon(run_liar, network, identity, how, key, gate)
         await trio.sleep(WARM_S)
-        known = {liar.peer for liar in LIARS for node in nodes.values() if liar.peer in node.dht.search.table}
+        known = {liar.peer for liar in LIARS for node in nodes.values() if liar.peer in node.dht.client.table}
         assert len(known) >= len(LIARS) - 1  # The liars have made it into routing tables.
         for _ in range(2):
-            assert await found_in_s(network, RUNS[1], invitation(GATE)) < FOUND_S_MAX
+            assert await time_to_find(network, RUNS[1], bootstrap_address(GATE)) < FOUND_S_MAX
         for number in (1, 4, 6, 8):
-            (network.crash if number < 5 else network.vanish)(HOSTS[number].peer)
+            (network.crash if number < 5 else network.power_off)(HOSTS[number].peer)
         for _ in range(3):
-            assert await found_in_s(network, RUNS[1], invitation(GATE)) < FOUND_S_MAX
+            assert await time_to_find(network, RUNS[1], bootstrap_address(GATE)) < FOUND_S_MAX
         # No honest node has penalized another honest node.
         for node in nodes.values():
-            assert all(node.ledger.standing(peer) > 90 for peer in nodes)
+            assert all(node.reputation.score(peer) > 90 for peer in nodes)
         nursery.cancel_scope.cancel()
 
 
@@ -79,23 +87,25 @@ async def test_members_find_each_other_through_a_node_of_another_run(
     async with (
         open_sim_network(random.Random(2)) as network,
         simulated(network, HOSTS[0], RUNS[0]) as gate,
-        simulated(network, first, RUNS[1], bootstrap=[invitation(GATE)]) as one,
-        simulated(network, second, RUNS[1], bootstrap=[invitation(GATE)]) as other,
-        simulated(network, third, RUNS[0], bootstrap=[invitation(GATE)]) as member,
+        simulated(network, first, RUNS[1], bootstrap=[bootstrap_address(GATE)]) as one,
+        simulated(network, second, RUNS[1], bootstrap=[bootstrap_address(GATE)]) as other,
+        simulated(network, third, RUNS[0], bootstrap=[bootstrap_address(GATE)]) as member,
     ):
         for node in (gate, one, other, member):
-            node.notices.publish("heartbeat", heartbeat(addresses=list(node.transport.local.addresses)), 0.0)
+            node.registers.publish(
+                "heartbeat", heartbeat(addresses=list(node.transport.local.addresses)), 0.0
+            )
         with trio.fail_after(60):
-            while second.peer not in one.links.neighbours:
+            while second.peer not in one.connections.neighbours:
                 await trio.sleep(0.5)
         await trio.sleep(120)
-        assert gate.links.neighbours == [third.peer]
-        assert set(gate.notices.authors()) == {GATE, third.peer}
-        assert set(one.notices.authors()) == set(other.notices.authors()) == {first.peer, second.peer}
+        assert gate.connections.neighbours == [third.peer]
+        assert set(gate.registers.authors()) == {GATE, third.peer}
+        assert set(one.registers.authors()) == set(other.registers.authors()) == {first.peer, second.peer}
         for node in (gate, one, other, member):
-            assert set(node.ledger.refusals) <= {"wrong-run"}
+            assert set(node.reputation.refusals) <= {"wrong-run"}
             # A foreign bootstrap peer is dialled as a member once in five minutes, not once a second.
-            assert node.ledger.refusals["wrong-run"] <= 2
+            assert node.reputation.refusals["wrong-run"] <= 2
 
 
 async def test_dht_is_silent_without_contacts_and_can_be_disabled(autojump_clock: MockClock) -> None:
@@ -108,13 +118,15 @@ async def test_dht_is_silent_without_contacts_and_can_be_disabled(autojump_clock
     ):
         await trio.sleep(300)
         assert alone.transport.traffic().bytes_sent == 0
-        assert tell_adverts(disabled) == {"adverts": []}
-        record = PeerRecord(HOSTS[1].peer, (address_of(HOSTS[1].peer),))
+        assert list_adverts(disabled) == {"adverts": []}
+        record = PeerInfo(HOSTS[1].peer, (address_of(HOSTS[1].peer),))
         await host.connect(record)
         with pytest.raises(ProtocolUnsupported):
-            await call(host, record.peer, DHT_PROTOCOL, Find(key=bytes(32), addresses=[]), Found, timeout_s=5)
+            await call(
+                host, record.peer, DHT_PROTOCOL, Find(key=bytes(32), addresses=[]), FindReply, timeout_s=5
+            )
         with pytest.raises(OtherRun):
-            await found_in_s(network, RUNS[1], invitation(HOSTS[1].peer))
+            await time_to_find(network, RUNS[1], bootstrap_address(HOSTS[1].peer))
 
 
 async def test_adverts_reach_nodes_of_other_runs(autojump_clock: MockClock) -> None:
@@ -123,20 +135,20 @@ async def test_adverts_reach_nodes_of_other_runs(autojump_clock: MockClock) -> N
     async with (
         open_sim_network(random.Random(5)) as network,
         simulated(network, HOSTS[0], RUNS[0]),
-        simulated(network, HOSTS[1], RUNS[1], bootstrap=[invitation(GATE)], advertise="for all"),
-        simulated(network, HOSTS[2], RUNS[2], bootstrap=[invitation(GATE)]) as other,
+        simulated(network, HOSTS[1], RUNS[1], bootstrap=[bootstrap_address(GATE)], advertise="for all"),
+        simulated(network, HOSTS[2], RUNS[2], bootstrap=[bootstrap_address(GATE)]) as other,
         network.open_host(outsider.peer) as host,
     ):
         with trio.fail_after(20 * ASK_S):  # The peer to ask is chosen at random each time.
             while not len(other.adverts.table):
                 await trio.sleep(10)
-        await host.connect(PeerRecord(other.local, other.transport.local.addresses))
+        await host.connect(PeerInfo(other.local, other.transport.local.addresses))
         (line,) = await fetch_adverts(host, other.local)
         advert = read_advert(line, trio.current_time())
         assert (advert.claim.about, advert.claim.run) == ("for all", run_id(RUNS[1]).hex())
-        assert advert.claim.addresses[0] == invitation(HOSTS[1].peer)
-        assert tell_adverts(other) == {"adverts": [line.decode()]}
-        assert set(other.ledger.refusals) <= {"wrong-run"}
+        assert advert.claim.addresses[0] == bootstrap_address(HOSTS[1].peer)
+        assert list_adverts(other) == {"adverts": [line.decode()]}
+        assert set(other.reputation.refusals) <= {"wrong-run"}
 
 
 async def test_paused_node_is_silent_and_announces_itself_after_resuming(
@@ -146,11 +158,11 @@ async def test_paused_node_is_silent_and_announces_itself_after_resuming(
     async with (
         open_sim_network(random.Random(6)) as network,
         simulated(network, HOSTS[0], RUNS[0]) as gate,
-        simulated(network, HOSTS[1], RUNS[1], bootstrap=[invitation(GATE)]) as paused,
+        simulated(network, HOSTS[1], RUNS[1], bootstrap=[bootstrap_address(GATE)]) as paused,
     ):
         await trio.sleep(WARM_S)
-        (original,) = gate.dht.store.of(key, now_unix_s=trio.current_time())
-        await paused.rest("enough for today")
+        (original,) = gate.dht.store.sample(key, now_unix_s=trio.current_time())
+        await paused.pause("enough for today")
         await trio.sleep(10)
         before = paused.transport.traffic()
         await gate.transport.connect(paused.transport.local)
@@ -160,7 +172,7 @@ async def test_paused_node_is_silent_and_announces_itself_after_resuming(
                 paused.local,
                 DHT_PROTOCOL,
                 Find(key=key, addresses=[]),
-                Found,
+                FindReply,
                 timeout_s=5,
             )
         assert refused.value.code == "resting"
@@ -172,10 +184,10 @@ async def test_paused_node_is_silent_and_announces_itself_after_resuming(
         await trio.sleep(STALE_S)
         after = paused.transport.traffic()
         assert after.bytes_sent - before.bytes_sent < 2000
-        assert gate.dht.store.of(key, now_unix_s=trio.current_time()) == [original]
+        assert gate.dht.store.sample(key, now_unix_s=trio.current_time()) == [original]
         paused.resume()
         await trio.sleep(2 * ALONE_S_MAX)
-        (renewed,) = gate.dht.store.of(key, now_unix_s=trio.current_time())
+        (renewed,) = gate.dht.store.sample(key, now_unix_s=trio.current_time())
         assert renewed.expires_unix_s > original.expires_unix_s + STALE_S
 
 
@@ -186,11 +198,11 @@ async def test_inbound_transient_connections_are_bounded_and_leave_neighbours_al
     async with (
         open_sim_network(random.Random(4)) as network,
         simulated(network, HOSTS[0], RUNS[0]) as node,
-        simulated(network, HOSTS[1], RUNS[0], bootstrap=[invitation(GATE)]) as member,
+        simulated(network, HOSTS[1], RUNS[0], bootstrap=[bootstrap_address(GATE)]) as member,
         contextlib.AsyncExitStack() as stack,
     ):
         await trio.sleep(5)
-        for number in range(GUESTS_MAX + 4):
+        for number in range(INBOUND_TRANSIENT_MAX + 4):
             outsider = ed25519_signer(33, number)
             host = await stack.enter_async_context(network.open_host(outsider.peer))
             serve_calls(
@@ -201,10 +213,10 @@ async def test_inbound_transient_connections_are_bounded_and_leave_neighbours_al
                 limits=DEFAULT_LIMITS,
                 on_malformed=lambda peer, error: None,
             )
-            await host.connect(PeerRecord(GATE, (address_of(GATE),)))
+            await host.connect(PeerInfo(GATE, (address_of(GATE),)))
         await trio.sleep(3)
-        assert len(node.transport.peers()) == GUESTS_MAX + 1
-        assert node.links.neighbours == [member.local]
+        assert len(node.transport.peers()) == INBOUND_TRANSIENT_MAX + 1
+        assert node.connections.neighbours == [member.local]
         await trio.sleep(HELLO_WAIT_S)
         assert node.transport.peers() == {member.local}
 

@@ -25,7 +25,7 @@ async def test_address_change_is_announced_promptly(
         near.transport.announce(())
 
         def known() -> bool:
-            record = far.book.record(near.local)
+            record = far.book.get(near.local)
             return record is not None and address in record.addresses
 
         await until(known, seconds=15)
@@ -38,10 +38,12 @@ async def test_departed_members_do_not_slow_heartbeats(
         nodes = await world.start_all()
         for node in nodes:
             for number in range(200):
-                node.members.heard(PeerId(str(number)), heartbeat(), trio.current_time(), said_s=0.0)
+                node.members.record_heartbeat(
+                    PeerId(str(number)), heartbeat(), trio.current_time(), sent_s=0.0
+                )
         await until(lambda: finished(nodes), seconds=60)
         await trio.sleep(60)
         authors: list[PeerId] = []
-        nodes[0].notices.on_change(lambda author, kind, body: authors.append(author))
+        nodes[0].registers.on_change(lambda author, kind, body: authors.append(author))
         await trio.sleep(60)
         assert all(authors.count(node.local) > 20 for node in nodes)

@@ -11,9 +11,9 @@ import trio
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
 from gossamer.node import joining
-from gossamer.node.joining import Newcomer
+from gossamer.node.joining import SpecFetcher
 from gossamer.p2p.libp2p.relay.client import circuit_address
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES
 
 LIMITS = Limits()
@@ -23,7 +23,7 @@ LAN, PUBLIC = "/ip4/192.168.1.5/tcp/4100", "/ip4/45.3.0.1/tcp/4100"
 class SilentNetwork:
     """A transport whose packets are all dropped."""
 
-    local = PeerRecord(IDENTITIES[0].peer, ())
+    local = PeerInfo(IDENTITIES[0].peer, ())
 
     def __init__(self):
         self.attempts = []
@@ -56,22 +56,22 @@ async def test_unreachable_addresses_cost_one_timeout_and_are_explained(
         joining, "log", SimpleNamespace(info=lambda *_, **__: logged_s.append(trio.current_time()))
     )
     network, inviter = SilentNetwork(), IDENTITIES[1].peer
-    fetcher = Newcomer(
+    fetcher = SpecFetcher(
         run=bytes(32), transport=network, signer=IDENTITIES[0], limits=LIMITS, wall_time_s=lambda: 0
     )
     with pytest.raises(PeerUnreachable) as raised:
         await fetcher.fetch_spec([f"{each}/p2p/{inviter}" for each in addresses], None, dht=True)
     assert cause in raised.value.what
-    assert network.attempts == [PeerRecord(inviter, tuple(addresses))]
+    assert network.attempts == [PeerInfo(inviter, tuple(addresses))]
     assert max(b - a for a, b in itertools.pairwise([*logged_s, trio.current_time()])) <= 5
 
 
 async def test_an_inviter_with_the_same_private_address_is_dialled_at_its_others(autojump_clock):
     network, inviter = SilentNetwork(), IDENTITIES[1].peer
-    network.local = PeerRecord(network.local.peer, (LAN,))
-    fetcher = Newcomer(
+    network.local = PeerInfo(network.local.peer, (LAN,))
+    fetcher = SpecFetcher(
         run=bytes(32), transport=network, signer=IDENTITIES[0], limits=LIMITS, wall_time_s=lambda: 0
     )
     with pytest.raises(PeerUnreachable):
         await fetcher.fetch_spec([f"{each}/p2p/{inviter}" for each in (LAN, PUBLIC)], None, dht=True)
-    assert network.attempts == [PeerRecord(inviter, (PUBLIC,))]
+    assert network.attempts == [PeerInfo(inviter, (PUBLIC,))]

@@ -22,7 +22,7 @@ EXAMPLES = parse_run_spec(
 def monitored(spec: RunSpec, losses: Iterable[float], *, before: int = 0) -> LossMonitor:
     monitor = LossMonitor(spec)
     for step, loss in enumerate(losses, before + 1):
-        monitor.took(step, 1, loss)
+        monitor.update(step, 1, loss)
     return monitor
 
 

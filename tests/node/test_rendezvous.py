@@ -12,19 +12,19 @@ from trio.testing import MockClock
 from gossamer.common.background import open_service_nursery
 from gossamer.gossip.discovery.join_queries import fetch_spec, members_known_to
 from gossamer.netsim.world.network import address_of
-from gossamer.netsim.world.world import Machine, World
-from gossamer.node.model.providers import Holders
+from gossamer.netsim.world.world import SimMachine, World
+from gossamer.node.model.providers import BaseProviders
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.test_world import SPEC, anchors, finished, live, until
+from tests.netsim.world.test_world import SPEC, finished, global_weights_by_node, live, until
 
 
 @contextlib.asynccontextmanager
-async def rendezvous_on(world: World, machine: Machine) -> AsyncIterator[Rendezvous]:
+async def rendezvous_on(world: World, machine: SimMachine) -> AsyncIterator[Rendezvous]:
     """Run a rendezvous on ``machine``, outside the world's own process management."""
     async with world.network.open_host(machine.peer) as transport, open_service_nursery() as nursery:
         rendezvous = Rendezvous(
@@ -52,16 +52,16 @@ async def test_members_meet_through_a_rendezvous_and_merge_without_it(
             # It is excluded from everything simply because it publishes no register.
             for node in nodes:
                 assert place.peer in node.transport.peers()
-                assert place.peer not in node.notices.authors()
+                assert place.peer not in node.registers.authors()
                 assert place.peer not in node.members.peers()
-            assert rendezvous.notices.authors() == sorted(node.local for node in nodes)
+            assert rendezvous.registers.authors() == sorted(node.local for node in nodes)
         await until(lambda: finished(nodes), seconds=90)
-        assert len(anchors(nodes)) == 1
+        assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
             record = node.merger.head_record.record
             assert [entry.peer for entry in record.roster] == sorted(node.local for node in nodes)
             assert len(record.contributors) == 3
-            assert node.ledger.refusals.total() == 0
+            assert node.reputation.refusals.total() == 0
         # After a restart it finds the members again from its address book, without bootstrap peers.
         assert live(world) == nodes
         async with rendezvous_on(world, place) as again:
@@ -77,18 +77,18 @@ async def test_joining_node_gets_spec_members_and_base_through_a_rendezvous(
         async with rendezvous_on(world, place):
             node = await world.start(0, bootstrap=1)
             ref = await node.store.put(data, owner="base")
-            await until(lambda: place.peer in node.links.neighbours, seconds=10)
+            await until(lambda: place.peer in node.connections.neighbours, seconds=10)
             await trio.sleep(5)
             newcomer = Identity.generate()
             async with world.network.open_host(newcomer.peer) as transport:
-                await transport.connect(PeerRecord(place.peer, (address_of(place.peer),)))
+                await transport.connect(PeerInfo(place.peer, (address_of(place.peer),)))
                 spec = await fetch_spec(transport, place.peer, run_id(SPEC), timeout_s=5)
                 assert spec == canonical_bytes(SPEC)
                 known = await members_known_to(transport, place.peer, limits=world.network.limits)
-                assert known == [PeerRecord(member.peer, (address_of(member.peer),))]
-                holders = Holders(
+                assert known == [PeerInfo(member.peer, (address_of(member.peer),))]
+                holders = BaseProviders(
                     transport=transport,
-                    told=[PeerRecord(place.peer, (address_of(place.peer),))],
+                    seeds=[PeerInfo(place.peer, (address_of(place.peer),))],
                     run=run_id(SPEC),
                     agent="test",
                     limits=world.network.limits,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import trio
 
 from gossamer.common.errors import GossamerError, ProtocolUnsupported
-from gossamer.p2p.transport import PeerRecord, ProtocolName, Transport
+from gossamer.p2p.transport import PeerInfo, ProtocolName, Transport
 
 HEADER = b"\x13/multistream/1.0.0\n"
 NOISE = HEADER + b"\x07/noise\n"
@@ -107,11 +107,11 @@ def mangled(data: bytes, rng: random.Random) -> bytes:
     )
 
 
-async def throw(garbage: Garbage, victim: PeerRecord, attacker: Transport, *, patience_s: float) -> None:
+async def throw(garbage: Garbage, victim: PeerInfo, attacker: Transport, *, timeout_s: float) -> None:
     """Send garbage to ``victim``: to its port, or through ``attacker`` on every protocol that it may serve."""
     if garbage.raw:
         host, port = victim.addresses[0].split("/")[2:5:2]
-        await _send_and_drain(await trio.open_tcp_stream(host, int(port)), garbage.data, patience_s)
+        await _send_and_drain(await trio.open_tcp_stream(host, int(port)), garbage.data, timeout_s)
         return
     for protocol in GOSSAMER_PROTOCOLS + FOREIGN_PROTOCOLS:
         await attacker.connect(victim)  # the victim may have disconnected us, but must still be up
@@ -119,7 +119,7 @@ async def throw(garbage: Garbage, victim: PeerRecord, attacker: Transport, *, pa
             stream = await attacker.open_stream(victim.peer, protocol)
         except GossamerError:
             continue
-        await _send_and_drain(stream, garbage.data, patience_s)
+        await _send_and_drain(stream, garbage.data, timeout_s)
 
 
 async def _send_and_drain(stream: trio.abc.HalfCloseableStream, data: bytes, timeout_s: float) -> None:

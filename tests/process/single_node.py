@@ -67,11 +67,11 @@ class SingleNode:
         """The node's phase, or ``starting`` before its first response."""
         return "starting" if self.status is None else self.status.phase
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Refresh ``status``. The Unix socket works across network namespaces."""
         with contextlib.suppress(GossamerError):
             self.status = await ask(self.home.control_socket, "status", result_type=NodeStatus, timeout_s=10)
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the last lines of the log."""
         return " / ".join(self._log_file.read_text(errors="replace").splitlines()[-5:])

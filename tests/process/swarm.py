@@ -92,18 +92,18 @@ async def until(
     with trio.move_on_after(seconds):
         while True:
             for node in nodes:
-                assert node.up, f"{node.name} died: {node.last_words()}"
-                await node.look()
+                assert node.up, f"{node.name} died: {node.log_tail()}"
+                await node.refresh()
             if all(node.state not in ("starting", "killed") for node in nodes):
                 statuses = [node.status for node in nodes if node.status is not None]
                 if condition(statuses):
                     return statuses
             await trio.sleep(0.25)
-    details = "\n".join(f"{node.name} {node.state}: {node.status}\n{node.last_words()}" for node in nodes)
+    details = "\n".join(f"{node.name} {node.state}: {node.status}\n{node.log_tail()}" for node in nodes)
     raise AssertionError(f"not within {seconds} s:\n{details}")
 
 
-def merged_alike(statuses: Sequence[NodeStatus], height: int) -> bool:
+def report_same_merge(statuses: Sequence[NodeStatus], height: int) -> bool:
     """Return whether all nodes report the same merge and weights, at ``height`` or later."""
     reports = [status.last_merge for status in statuses]
     if any(report is None or report.height < height for report in reports):

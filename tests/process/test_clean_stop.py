@@ -5,11 +5,11 @@ import re
 import pytest
 import trio
 
-from tests.process.swarm import gossamer, merged_alike, small_swarm, until
+from tests.process.swarm import gossamer, report_same_merge, small_swarm, until
 
 
 def all_merged(statuses, height):
-    return merged_alike(statuses, height) and len(statuses[0].last_merge.contributors) == len(statuses)
+    return report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == len(statuses)
 
 
 @pytest.mark.process
@@ -27,7 +27,9 @@ async def test_third_member_keeps_merging_after_two_stop_at_once(tmp_path):
             for node in leavers:
                 nursery.start_soon(stop, node)
         (left,) = await until([stayer], lambda statuses: True)
-        (alone,) = await until([stayer], lambda statuses: merged_alike(statuses, left.last_merge.height + 2))
+        (alone,) = await until(
+            [stayer], lambda statuses: report_same_merge(statuses, left.last_merge.height + 2)
+        )
         assert alone.last_merge.contributors == [alone.peer]
 
         for node in leavers:

@@ -11,12 +11,12 @@ import pytest
 import trio
 
 from gossamer.cli.checks import doctor, registry
-from gossamer.cli.checks.finding import Finding, Subject, examine
-from gossamer.cli.common import Common
+from gossamer.cli.checks.finding import CheckContext, Finding, run_checks
+from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.home.folder import Home
 from tests.process.swarm import SPEC, gossamer
-from tests.process.test_service_life import home_with_key, running, status_when
+from tests.process.test_service_lifecycle import home_with_key, running, status_when
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -104,9 +104,9 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
         invite = gossamer("invite", "--home", home.data_folder).stdout.strip()
 
         async def findings_of(home: Home, invite: str | None) -> dict[str, Finding]:
-            subject = doctor._subject(Common(home_path=home.data_folder), invite, [])
+            subject = doctor._subject(CommandContext(home_path=home.data_folder), invite, [])
             checks = {name: registry.CHECKS[name] for name in ("port", "peers", "node")}
-            return {finding.check: finding for finding in await examine(subject, checks)}
+            return {finding.check: finding for finding in await run_checks(subject, checks)}
 
         own = await findings_of(home, None)
         assert (own["port"].level, "this home's own node" in own["port"].found) == ("ok", True)
@@ -117,18 +117,18 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
         assert (welcome["peers"].level, "1 of 1 answered" in welcome["peers"].found) == ("ok", True)
         assert (welcome["clock"].level, welcome["node"].level) == ("ok", "skip")
 
-        subject = Subject(
+        subject = CheckContext(
             home=newcomer,
-            config=doctor._subject(Common(home_path=newcomer.data_folder), None, []).config,
+            config=doctor._subject(CommandContext(home_path=newcomer.data_folder), None, []).config,
             environ={},
             run=bytes.fromhex(status.run_id),
             bootstrap=[status.addresses[0]],
             now_unix_s=doctor._now_unix_s() - DAY_S,
         )
-        _, clock = await examine(subject, {"peers": registry.CHECKS["peers"]})
+        _, clock = await run_checks(subject, {"peers": registry.CHECKS["peers"]})
         assert (clock.level, "24.0 hours behind 1 of 1 members" in clock.found) == ("fail", True), clock
 
-        stranger = Subject(
+        stranger = CheckContext(
             home=newcomer,
             config=subject.config,
             environ={},
@@ -136,7 +136,7 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
             bootstrap=[status.addresses[0]],
             now_unix_s=doctor._now_unix_s(),
         )
-        peers, _ = await examine(stranger, {"peers": registry.CHECKS["peers"]})
+        peers, _ = await run_checks(stranger, {"peers": registry.CHECKS["peers"]})
         assert (peers.level, "0 of 1 answered" in peers.found) == ("fail", True)
         assert "this peer is in run" in peers.found
         await trio.sleep(0.5)

@@ -32,7 +32,7 @@ async def logged(node, event):
             parsed = [json.loads(line) for line in lines if not line.startswith(("identity ", "run "))]
             if matches := [line for line in parsed if line["event"] == event]:
                 return matches[0]
-            assert node.up, node.last_words()
+            assert node.up, node.log_tail()
             await trio.sleep(0.1)
 
 

@@ -8,7 +8,7 @@ from gossamer.node.daemon.monitoring.logs import short_peer
 from gossamer.node.status import NodeStatus
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import GOSSAMER_PROTOCOLS, KINDS, Garbage, throw
 from tests.process.swarm import small_swarm, until
 
@@ -26,10 +26,10 @@ def refusals_due(garbage: Garbage) -> int:
     return 0 if garbage.raw else COUNTED.get(garbage.name, len(GOSSAMER_PROTOCOLS) - 1)
 
 
-async def throw_as_a_stranger(garbage: Garbage, victim: PeerRecord) -> None:
+async def throw_as_a_stranger(garbage: Garbage, victim: PeerInfo) -> None:
     """Send one kind of garbage with a new identity, because a banned peer would be ignored."""
     async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as attacker:
-        await throw(garbage, victim, attacker, patience_s=HANG_UP_TIMEOUT_S)
+        await throw(garbage, victim, attacker, timeout_s=HANG_UP_TIMEOUT_S)
 
 
 def has_a_peer(status: NodeStatus) -> bool:
@@ -43,7 +43,7 @@ async def test_a_live_node_survives_all_kinds_of_garbage(tmp_path: Path) -> None
             [victim, friend],
             lambda statuses: all(s.mixes > 0 and has_a_peer(s) for s in statuses),
         )
-        target = PeerRecord(PeerId(before.peer), (before.addresses[0].partition("/p2p/")[0],))
+        target = PeerInfo(PeerId(before.peer), (before.addresses[0].partition("/p2p/")[0],))
         log_offset = len(victim.log_file.read_text())
         for garbage in KINDS:
             await throw_as_a_stranger(garbage, target)

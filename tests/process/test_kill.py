@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from gossamer.node.status import NodeStatus
-from tests.process.swarm import merged_alike, small_swarm, until
+from tests.process.swarm import report_same_merge, small_swarm, until
 
 PAUSE_S_MAX = 5.0
 STEPS, MERGES = 48_000, 480
@@ -42,7 +42,7 @@ class Pauses:
 
 def merged(statuses: list[NodeStatus], *, contributors: int, height: int) -> bool:
     """Return whether all nodes report the same merge, at ``height`` or later, with this many contributors."""
-    return merged_alike(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
+    return report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
 
 
 @pytest.mark.process

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.testnet.folder import supervisor_home
 from gossamer.cli.testnet.live_view import NodeRow
-from gossamer.cli.testnet.report import Report
+from gossamer.cli.testnet.report import FinalReport
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
@@ -35,7 +35,7 @@ class Status(msgspec.Struct):
     """The output of ``gossamer testnet status --json``."""
 
     nodes: list[NodeRow]
-    report: Report | None
+    report: FinalReport | None
 
 
 def ask(*arguments: str | Path, prints: Any) -> Any:
@@ -76,7 +76,9 @@ def spec_file(tmp_path: Path) -> Path:
 
 def test_four_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: Path) -> None:
     folder = tmp_path / "swarm"
-    report = ask("up", "--run", spec_file, "--nodes", "4", "--alone", "1", "--dir", folder, prints=Report)
+    report = ask(
+        "up", "--run", spec_file, "--nodes", "4", "--alone", "1", "--dir", folder, prints=FinalReport
+    )
 
     spec = load_run_spec(spec_file)
     assert report.run_id == run_id(spec).hex()

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
-from gossamer.cli.views.top import Moment
+from gossamer.cli.views.top import TopSnapshot
 from gossamer.node.daemon.monitoring.http_server import CLIENTS_MAX
 from gossamer.node.status import NodeStatus
 from tests.process.swarm import small_swarm, until
@@ -34,17 +34,17 @@ def acquainted(statuses: list[NodeStatus]) -> bool:
 
 
 @asynccontextmanager
-async def top_of(node: NodeProcess) -> AsyncIterator[AsyncIterator[Moment]]:
+async def top_of(node: NodeProcess) -> AsyncIterator[AsyncIterator[TopSnapshot]]:
     """Stream the output of ``gossamer top --json`` for ``node``."""
     command = [sys.executable, "-P", "-m", "gossamer", "top", "--json", "--home", str(node.home.data_folder)]
     process = await trio.lowlevel.open_process(command, stdout=subprocess.PIPE)
 
-    async def moments() -> AsyncIterator[Moment]:
+    async def moments() -> AsyncIterator[TopSnapshot]:
         received = b""
         async for chunk in process.stdout:
             *lines, received = (received + chunk).split(b"\n")
             for line in lines:
-                yield msgspec.json.decode(line, type=Moment)
+                yield msgspec.json.decode(line, type=TopSnapshot)
 
     try:
         yield moments()

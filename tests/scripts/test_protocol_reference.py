@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from scripts.reference.protocol import MODULES, table, updated
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "PROTOCOL.md"
@@ -15,9 +15,9 @@ def test_the_message_table_is_up_to_date():
     assert updated(document) == document, "run: python -m scripts.reference"
 
 
-def messages() -> list[type[Message]]:
+def messages() -> list[type[GossipMessage]]:
     """Return every message class."""
-    classes, pending = [], [Message]
+    classes, pending = [], [GossipMessage]
     while pending:
         children = [kind for kind in pending.pop().__subclasses__() if kind.__module__.endswith(".messages")]
         classes += children

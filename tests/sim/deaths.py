@@ -14,7 +14,7 @@ import trio
 
 from gossamer.netsim.world.crash_injection import Moment, StepCounter, at_operation
 from gossamer.netsim.world.network import SimHost
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
@@ -78,7 +78,9 @@ class RunResult:
 class TimeoutFinder(StepCounter):
     """A StepCounter that also notes which steps run under a pending timeout."""
 
-    def __init__(self, machine: Machine, result: RunResult, *, at: float, action: Callable[[], None]) -> None:
+    def __init__(
+        self, machine: SimMachine, result: RunResult, *, at: float, action: Callable[[], None]
+    ) -> None:
         super().__init__(machine, at=at, action=action)
         self._timed_steps = result.timed_steps
 
@@ -163,7 +165,7 @@ async def merge_once_more(world: World) -> list[str]:
     return [f"{missing} members are missing from the next merge"] if missing else []
 
 
-async def run_incarnation(world: World, machine: Machine, death: Death) -> list[str]:
+async def run_incarnation(world: World, machine: SimMachine, death: Death) -> list[str]:
     """Start ``machine``, end it as ``death`` specifies, and return a description of each leaked resource."""
     died = trio.Event()
     hosts: list[SimHost] = []
@@ -187,21 +189,23 @@ async def run_incarnation(world: World, machine: Machine, death: Death) -> list[
     ]
     trio.lowlevel.remove_instrument(counter)
     await trio.sleep(AWAY_S)
-    problems += [f"{host.traffic().streams_open} streams are still open" for host in hosts if host.sides()]
+    problems += [
+        f"{host.traffic().streams_open} streams are still open" for host in hosts if host.endpoints()
+    ]
     if machine.peer in world.network.hosts:
         problems.append("the victim's host is still up")
     problems += [
         f"machine {host.number} is still connected to the victim"
         for host in world.network.hosts.values()
-        if host.side(machine.peer) is not None and death.terminate is not World.power_cut
+        if host.endpoint(machine.peer) is not None and death.terminate is not World.power_cut
     ]
     problems += [
-        f"worker {name} is still busy" for name, worker in machine.compute._lanes.items() if worker.busy
+        f"worker {name} is still busy" for name, worker in machine.compute._workers.items() if worker.busy
     ]
     return problems
 
 
-def switch_on(world: World, machine: Machine) -> None:
+def switch_on(world: World, machine: SimMachine) -> None:
     """Start a new incarnation of ``machine``. It bootstraps from machine 0, or from machine 1 if it is machine 0."""
     world.switch_on(machine.number, bootstrap=(0,) if machine.number else (1,))
 
@@ -219,7 +223,7 @@ def all_done(world: World) -> bool:
         len(nodes) == MACHINES
         and all(len(node.members.alive(trio.current_time())) == MACHINES - 1 for node in nodes)
         and not any(node.merger.departures.own or node.merger.departures.abstaining() for node in nodes)
-        and all(node.phase == "finished" and node.merge_host.anchor is not None for node in nodes)
+        and all(node.phase == "finished" and node.merge_host.global_weights is not None for node in nodes)
         and len({node.merger.head for node in nodes}) == 1
     )
 

@@ -41,13 +41,13 @@ async def until(condition, timeout_s):
     return trio.current_time() - start_s
 
 
-async def merges_again(world, number, timeout_s):
+async def wait_for_two_merges(world, number, timeout_s):
     """Wait for two more merges: the first one may have been decided already."""
     before = height(world, number)
     return await until(lambda: height(world, number) >= before + 2, timeout_s)
 
 
-async def all_merge_together(world, timeout_s):
+async def wait_for_full_merge(world, timeout_s):
     up = {machine.number for machine in world.up()}
 
     def together():
@@ -60,8 +60,8 @@ async def all_merge_together(world, timeout_s):
 
 async def start_and_merge(world):
     await world.start_all()
-    await all_merge_together(world, 30)
-    await all_merge_together(world, 30)
+    await wait_for_full_merge(world, 30)
+    await wait_for_full_merge(world, 30)
 
 
 async def leave_together(world, *numbers):

@@ -18,39 +18,39 @@ from blake3 import blake3
 
 from gossamer.common.cbor import decode
 from gossamer.gossip import reputation
-from gossamer.gossip.blobs.download import Job
-from gossamer.gossip.blobs.messages import Outline
+from gossamer.gossip.blobs.download import BlobDownload
+from gossamer.gossip.blobs.messages import Manifest
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.anti_entropy import AntiEntropy
-from gossamer.gossip.membership.envelopes import Verdict, register_key
+from gossamer.gossip.membership.envelopes import OfferResult, register_key
 from gossamer.gossip.membership.members import MemberTable
-from gossamer.gossip.membership.messages import PACKED_NOTICE_BYTES_MAX, Heartbeat, Notice
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.messages import PACKED_REGISTER_BYTES_MAX, Heartbeat, SignedRegister
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.merge import all_reduce, proposer
 from gossamer.gossip.merge import member as merge_member
 from gossamer.gossip.merge import record as merge_record
 from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.departures import Departures
-from gossamer.gossip.merge.effects import Effect
+from gossamer.gossip.merge.effects import ProposerEffect
 from gossamer.gossip.merge.member import MergeMember
-from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, MergeRecord, Outbid, PieceResult
+from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, MergeRecord, Nack, PartitionResult
 from gossamer.gossip.merge.proposer import Proposal
-from gossamer.gossip.merge.record import Link
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.merge.record import MergeRound
+from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.node import persistent_state
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.weights import merge_values
 from gossamer.node.weights.merge_host import NodeMergeHost
-from gossamer.node.weights.merge_values import Base
+from gossamer.node.weights.merge_values import OriginReader
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain
-from gossamer.training.outer.mixing import Measured
-from gossamer.training.outer.partition_sums import Debt
-from gossamer.training.outer.rebasing import worked_out
-from gossamer.training.outer.state import WholeState
+from gossamer.training.outer.mixing import MeasuredValues
+from gossamer.training.outer.partition_sums import ErrorFeedbackResidual
+from gossamer.training.outer.rebasing import materialize
+from gossamer.training.outer.state import ModelOuterState
 
 Plant = Callable[[], contextlib.AbstractContextManager[object]]
 
@@ -68,30 +68,30 @@ class _Unsynced:
 def hash_check_skipped() -> contextlib.AbstractContextManager[object]:
     """A download accepts any bytes without verifying their hash."""
 
-    def accept_chunk(job: Job, index: int, giver: PeerId) -> None:
-        job.chunks[index] = chunk = job.place_of(index)
+    def accept_chunk(job: BlobDownload, index: int, giver: PeerId) -> None:
+        job.chunks[index] = chunk = job.chunk_buffer(index)
         job.hashes = job.hashes or [blake3(chunk).digest()]
         job.missing -= 1
 
-    def accept_outline(job: Job, outline: Outline) -> None:
-        job.hashes = outline.chunks
+    def accept_manifest(job: BlobDownload, manifest: Manifest) -> None:
+        job.hashes = manifest.chunks
 
-    return patch.multiple(Job, accept_chunk=accept_chunk, accept_outline=accept_outline)
+    return patch.multiple(BlobDownload, accept_chunk=accept_chunk, accept_manifest=accept_manifest)
 
 
-def old_notices_accepted() -> contextlib.AbstractContextManager[object]:
+def old_registers_accepted() -> contextlib.AbstractContextManager[object]:
     """The most recently received register is treated as the newest, whatever its version."""
-    original = NoticeTable.offer
+    original = RegisterTable.offer
 
-    def offer(table: NoticeTable, packed: bytes, now_s: float) -> Verdict:
+    def offer(table: RegisterTable, packed: bytes, now_s: float) -> OfferResult:
         verdict = original(table, packed, now_s)
-        notice = decode(packed, Notice, bytes_max=PACKED_NOTICE_BYTES_MAX)
-        if verdict is Verdict.KNOWN and notice.author != table._signer.peer:
-            del table._entries[register_key(PeerId(notice.author), notice.kind)]
+        register = decode(packed, SignedRegister, bytes_max=PACKED_REGISTER_BYTES_MAX)
+        if verdict is OfferResult.KNOWN and register.author != table._signer.peer:
+            del table._entries[register_key(PeerId(register.author), register.kind)]
             return original(table, packed, now_s)
         return verdict
 
-    return patch.object(NoticeTable, "offer", offer)
+    return patch.object(RegisterTable, "offer", offer)
 
 
 def state_not_synced() -> contextlib.AbstractContextManager[object]:
@@ -108,7 +108,7 @@ def promise_not_synced() -> contextlib.AbstractContextManager[object]:
     """An acceptor sends its promise before the promise is durable."""
     original = MergeMember.write
 
-    async def write(member: MergeMember, link: Link, state: AcceptorState) -> None:
+    async def write(member: MergeMember, link: MergeRound, state: AcceptorState) -> None:
         with patch.object(member, "_disk", _Unsynced(member._disk)):
             await original(member, link, state)
 
@@ -119,9 +119,9 @@ def results_not_synced() -> contextlib.AbstractContextManager[object]:
     """An acceptor accepts a merge record whose results a power cut can erase."""
 
     async def secure(host: NodeMergeHost, record: MergeRecord) -> None:
-        host.hold(record)
+        host.pin_results(record)
 
-    return patch.object(NodeMergeHost, "secure", secure)
+    return patch.object(NodeMergeHost, "persist_results", secure)
 
 
 @contextlib.contextmanager
@@ -133,7 +133,7 @@ def nan_check_gone() -> Iterator[None]:
 
     with (
         patch.object(plain, "check_finite", lambda _: None),
-        patch.object(Measured, "excess", lambda *_, **__: None),
+        patch.object(MeasuredValues, "check_moments", lambda *_, **__: None),
         patch.object(Quadratic, "add", add),
     ):
         yield
@@ -144,7 +144,7 @@ def merge_set_unsorted() -> Iterator[None]:
     """Contributions are summed in arrival order."""
     original = Proposal._end_call
 
-    def end_call(proposal: Proposal) -> list[Effect]:
+    def end_call(proposal: Proposal) -> list[ProposerEffect]:
         if proposal._promises.accepted:
             return original(proposal)
         return proposal._plan(list(proposal._offers.values()))
@@ -181,26 +181,26 @@ def closed_stream_kept() -> contextlib.AbstractContextManager[object]:
 
 def member_forgotten() -> contextlib.AbstractContextManager[object]:
     """Each new member evicts the oldest entry from the member table."""
-    original = MemberTable.heard
+    original = MemberTable.record_heartbeat
 
     def heard(table: MemberTable, peer: PeerId, heartbeat: Heartbeat, now_s: float, *, said_s: float) -> None:
         original(table, peer, heartbeat, now_s, said_s=said_s)
         if len(table._entries) > 2:
             table.forget(next(iter(table._entries)))
 
-    return patch.object(MemberTable, "heard", heard)
+    return patch.object(MemberTable, "record_heartbeat", heard)
 
 
 def duplicate_counted() -> contextlib.AbstractContextManager[object]:
     """The first contribution enters the sum a second time."""
-    original = NodeMergeHost.sum_piece
+    original = NodeMergeHost.sum_partition
 
-    async def sum_piece(
-        host: NodeMergeHost, parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]
-    ) -> PieceResult:
-        return await original(host, parent, piece, [*inputs, *inputs[:1]])
+    async def sum_partition(
+        host: NodeMergeHost, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+    ) -> PartitionResult:
+        return await original(host, parent, partition, [*inputs, *inputs[:1]])
 
-    return patch.object(NodeMergeHost, "sum_piece", sum_piece)
+    return patch.object(NodeMergeHost, "sum_partition", sum_partition)
 
 
 def weights_not_capped() -> contextlib.AbstractContextManager[object]:
@@ -211,13 +211,15 @@ def weights_not_capped() -> contextlib.AbstractContextManager[object]:
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:
     """In merges of pseudo-gradients, every member contributes zeros."""
     return patch.object(
-        merge_values, "encoded_difference", lambda codec, anchor, _: codec.encode(torch.zeros_like(anchor))
+        merge_values,
+        "encode_difference",
+        lambda codec, global_weights, _: codec.encode(torch.zeros_like(global_weights)),
     )
 
 
 def residual_dropped() -> contextlib.AbstractContextManager[object]:
     """The error-feedback residual of one sum is never added to the next."""
-    return patch.object(Debt, "add", lambda debt, made: None)
+    return patch.object(ErrorFeedbackResidual, "add", lambda debt, made: None)
 
 
 @contextlib.contextmanager
@@ -234,7 +236,7 @@ def quorum_of_half() -> Iterator[None]:
 def promise_ignored() -> contextlib.AbstractContextManager[object]:
     """An acceptor promises every ballot, even one below its current promise."""
 
-    def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Outbid | None]:
+    def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
         return AcceptorState(parent=state.parent, promised=ballot, accepted=state.accepted), state.accepted
 
     return patch.object(merge_member, "promise", promise)
@@ -243,9 +245,9 @@ def promise_ignored() -> contextlib.AbstractContextManager[object]:
 def acceptance_forgotten() -> contextlib.AbstractContextManager[object]:
     """An acceptor that promises a new ballot forgets the merge record that it accepted earlier."""
 
-    def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Outbid | None]:
+    def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
         if state.promised is not None and ballot < state.promised:
-            return state, Outbid(ballot=state.promised)
+            return state, Nack(ballot=state.promised)
         return AcceptorState(parent=state.parent, promised=ballot), None
 
     return patch.object(merge_member, "promise", promise)
@@ -255,8 +257,10 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
     """A merge subtracts a node's own contribution from its live weights twice."""
     original = NodeMergeHost.rebase
 
-    def rebase(host: NodeMergeHost, state: WholeState, base: Base | None, parts: Sequence[Any]) -> None:
-        original(host, state, None if base is None else lambda *at: 2 * worked_out(base(*at)), parts)
+    def rebase(
+        host: NodeMergeHost, state: ModelOuterState, base: OriginReader | None, parts: Sequence[Any]
+    ) -> None:
+        original(host, state, None if base is None else lambda *at: 2 * materialize(base(*at)), parts)
 
     return patch.object(NodeMergeHost, "rebase", rebase)
 
@@ -302,7 +306,7 @@ def departure_not_synced() -> contextlib.AbstractContextManager[object]:
 def departure_forgotten() -> contextlib.AbstractContextManager[object]:
     """A restarted member does not remember its departure."""
 
-    async def load(departures: Departures, link: Link) -> None:
+    async def load(departures: Departures, link: MergeRound) -> None:
         pass
 
     return patch.object(Departures, "load", load)
@@ -317,7 +321,7 @@ def departure_hides_a_vote() -> contextlib.AbstractContextManager[object]:
     """A member departs at the height at which it has accepted a record."""
     original = Departures.depart
 
-    async def depart(departures: Departures, link: Link, *, height: int, alive: Any) -> None:
+    async def depart(departures: Departures, link: MergeRound, *, height: int, alive: Any) -> None:
         await original(departures, link, height=link.height, alive=alive)
 
     return patch.object(Departures, "depart", depart)
@@ -327,7 +331,7 @@ def votes_after_departing() -> contextlib.AbstractContextManager[object]:
     """A member that has announced its departure answers calls until its process ends."""
     original = MergeMember.write
 
-    async def write(member: MergeMember, link: Link, state: AcceptorState) -> None:
+    async def write(member: MergeMember, link: MergeRound, state: AcceptorState) -> None:
         with patch.object(member._departures, "own", None):
             await original(member, link, state)
 

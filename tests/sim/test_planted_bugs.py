@@ -97,7 +97,7 @@ class Bug:
 
 BUGS = [
     Bug(planted.hash_check_skipped, "hashes", LIARS.format(name="rotten-shards")),
-    Bug(planted.old_notices_accepted, "monotonic", LIARS.format(name="replays")),
+    Bug(planted.old_registers_accepted, "monotonic", LIARS.format(name="replays")),
     Bug(planted.state_not_synced, "monotonic"),
     Bug(planted.promise_not_synced, "agreement"),
     Bug(planted.results_not_synced, "agreement"),

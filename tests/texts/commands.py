@@ -31,7 +31,7 @@ def commands_in(text: str) -> Iterator[str]:
         yield "gossamer " + (rest[: ends.start()] if ends else rest).strip()
 
 
-def fault_of(command: str) -> str:
+def command_problem(command: str) -> str:
     """Return why ``command`` is invalid, or an empty string if it is valid."""
     words = shlex.split(command)[1:]
     node = _command_line()

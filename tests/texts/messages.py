@@ -17,7 +17,7 @@ Role = Literal["fix", "explanation", "other"]
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class StringLiteral:
     """A string literal. Values that are only known at run time appear as ``{X}``."""
 
     place: str
@@ -25,19 +25,19 @@ class Message:
     role: Role
 
 
-def all_messages() -> Iterator[Message]:
+def all_messages() -> Iterator[StringLiteral]:
     """Yield every string literal in the package, except docstrings and the help of options and settings."""
     for file in (file for package in PACKAGES for file in sorted((ROOT / package).rglob("*.py"))):
         tree = ast.parse(file.read_text(encoding="utf-8"))
         yield from _messages(tree, str(file.relative_to(ROOT)), _constants(tree), "other")
 
 
-def _messages(node: ast.AST, file: str, constants: Mapping[str, str], role: Role) -> Iterator[Message]:
+def _messages(node: ast.AST, file: str, constants: Mapping[str, str], role: Role) -> Iterator[StringLiteral]:
     match node:
         case ast.Expr(value=ast.Constant()) | ast.arguments() | ast.keyword(arg="help"):
             return
         case ast.expr() if _is_string(node):
-            yield Message(f"{file}:{node.lineno}", _text(node, constants), role)
+            yield StringLiteral(f"{file}:{node.lineno}", _text(node, constants), role)
             return
         case ast.Subscript(value=ast.Name(id="Annotated")):
             return

@@ -9,19 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.texts.commands import commands_in, fault_of
-from tests.texts.messages import PACKAGES, ROOT, Message, all_messages
+from tests.texts.commands import command_problem, commands_in
+from tests.texts.messages import PACKAGES, ROOT, StringLiteral, all_messages
 
 NOT_INSTALLED = re.compile(r"\b(examples|docs|benchmarks|scripts|tests)/|Dockerfile|Makefile")
 """Paths that exist only in a checkout."""
 
 
 @pytest.fixture(scope="module")
-def messages() -> list[Message]:
+def messages() -> list[StringLiteral]:
     return list(all_messages())
 
 
-def _suggested_in(message: Message) -> list[str]:
+def _suggested_in(message: StringLiteral) -> list[str]:
     """Return the commands in ``message``. Outside a fix, a leading "gossamer" starts a sentence, not a command."""
     if message.role == "explanation":
         return []
@@ -30,19 +30,19 @@ def _suggested_in(message: Message) -> list[str]:
     )
 
 
-def test_every_suggested_command_exists(messages: list[Message]) -> None:
+def test_every_suggested_command_exists(messages: list[StringLiteral]) -> None:
     suggested = [(message.place, command) for message in messages for command in _suggested_in(message)]
     assert len(suggested) > 100
     faults = [
         f"{place}: {command}: {fault}"
         for place, command in suggested
         # The simulator's commands are named without their scenario.
-        if (fault := fault_of(command)) and not (place.startswith("netsim") and "takes" in fault)
+        if (fault := command_problem(command)) and not (place.startswith("netsim") and "takes" in fault)
     ]
     assert faults == []
 
 
-def test_messages_do_not_name_checkout_only_files(messages: list[Message]) -> None:
+def test_messages_do_not_name_checkout_only_files(messages: list[StringLiteral]) -> None:
     shown = [message for message in messages if message.role != "other" or _suggested_in(message)]
     assert [message for message in shown if NOT_INSTALLED.search(message.text)] == []
 
@@ -51,7 +51,7 @@ def test_commands_in_the_docs_are_valid() -> None:
     pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
     commands = [(page.name, command) for page in pages for command in _commands_on(page)]
     assert len(commands) > 50
-    assert [(name, command, fault) for name, command in commands if (fault := fault_of(command))] == []
+    assert [(name, command, fault) for name, command in commands if (fault := command_problem(command))] == []
 
 
 def _commands_on(page: Path) -> Iterator[str]:
@@ -81,7 +81,7 @@ def test_invalid_commands_are_detected() -> None:
         ("start it: gossamer run --run {file}    or wait", ""),
     ]:
         (command,) = commands_in(text)
-        assert fault_of(command) == fault
+        assert command_problem(command) == fault
 
 
 def test_all_packages_are_scanned() -> None:

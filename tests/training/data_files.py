@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossamer.training.data.documents import Completion, Conversation, Document, Encoded, Text
+from gossamer.training.data.documents import Completion, Conversation, Document, Text, TokenizedDocument
 
 
 def story(number: int, lines: int = 40) -> str:
@@ -35,11 +35,11 @@ class ByteEncoder:
         self.documents = 0
         """The number of documents encoded so far."""
 
-    def encode(self, documents: Sequence[Document]) -> list[Encoded]:
+    def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
         self.documents += len(documents)
         return [self._encoded(document) for document in documents]
 
-    def _encoded(self, document: Document) -> Encoded:
+    def _encoded(self, document: Document) -> TokenizedDocument:
         match document:
             case Text(text):
                 parts = [(text, True)]
@@ -49,6 +49,6 @@ class ByteEncoder:
                 parts = [(message.content, message.role == "assistant") for message in messages]
         tokens = [np.frombuffer(text.encode(), np.uint8) for text, _ in parts]
         learned = np.repeat([learned for _, learned in parts], [len(part) for part in tokens])
-        return Encoded(
+        return TokenizedDocument(
             np.append(np.concatenate(tokens).astype(np.int32), np.int32(256)), np.append(learned, True)
         )

@@ -22,7 +22,7 @@ from gossamer.training.one_byte.integer_state import Grid, IntegerState, Move
 from gossamer.training.one_byte.probing import Prober
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.rebasing import Difference, rebase
-from gossamer.training.outer.state import OuterState, Updates
+from gossamer.training.outer.state import OuterOptimizer, OuterState
 
 T = TypeVar("T")
 
@@ -90,10 +90,10 @@ def test_average_matches_torch(seed: int, count: int, weights: list[int]) -> Non
 )
 def test_outer_step_matches_torch(seed: int, count: int, rate: float, memory: float, passed: float) -> None:
     state = OuterState(random_values(seed, count, 1.0), random_values(seed + 1, count, 1e-3), passed)
-    updates, delta = Updates(NF2(), rate, memory, warmup=0.5), random_values(seed + 2, count, 1e-3)
+    updates, delta = OuterOptimizer(NF2(), rate, memory, warmup=0.5), random_values(seed + 2, count, 1e-3)
     after = updates.apply(state, delta)
     expected = by_torch(lambda: updates.apply(state, delta))
-    assert torch.equal(after.anchor, expected.anchor)
+    assert torch.equal(after.global_weights, expected.global_weights)
     assert torch.equal(after.momentum, expected.momentum)
 
 
@@ -108,8 +108,8 @@ def test_packed_values_are_subtracted_and_measured_without_decoding(
     )
     assert packed is not None
     decoded = packed.unpacked()
-    assert torch.equal(kernels.without(values, packed), values - decoded)
-    assert torch.equal(kernels.without(values, packed, out=values.clone()), values - decoded)
+    assert torch.equal(kernels.subtract(values, packed), values - decoded)
+    assert torch.equal(kernels.subtract(values, packed, out=values.clone()), values - decoded)
     blocks = [block.double().square().sum() for block in decoded.split(kernels.BLOCK)]
     torch.testing.assert_close(packed.squares(), torch.stack(blocks), rtol=1e-5, atol=0.0)
 
@@ -119,11 +119,17 @@ def test_packed_values_are_subtracted_and_measured_without_decoding(
 def test_rebase_onto_a_lazy_step_matches_the_eager_result(
     codec: Codec, seed: int, count: int, quantized: bool
 ) -> None:
-    live, anchor, momentum, *deltas = (random_values(seed + index, count, 1.0) for index in range(5))
+    live, global_weights, momentum, *deltas = (random_values(seed + index, count, 1.0) for index in range(5))
     delta, sent = (codec.packed(codec.encode(vector), count) for vector in deltas)
-    updates, state = Updates(codec, 0.7, 0.9), OuterState(anchor, momentum)
-    expected = live - (anchor - sent.unpacked() if quantized else anchor) + updates.apply(state, delta).anchor
-    rebase(live, updates.step(state, delta), Difference(anchor, sent) if quantized else anchor)
+    updates, state = OuterOptimizer(codec, 0.7, 0.9), OuterState(global_weights, momentum)
+    expected = (
+        live
+        - (global_weights - sent.unpacked() if quantized else global_weights)
+        + updates.apply(state, delta).global_weights
+    )
+    rebase(
+        live, updates.step(state, delta), Difference(global_weights, sent) if quantized else global_weights
+    )
     assert torch.equal(live, expected)
 
 
@@ -154,7 +160,7 @@ def test_perturbation_matches_torch(width: int) -> None:
     model = torch.nn.ModuleDict(
         {"layers": torch.nn.ModuleList(torch.nn.Linear(width, width) for _ in range(2))}
     )
-    grid = Grid.under(model.state_dict())
+    grid = Grid.for_weights(model.state_dict())
     weights, inputs = torch.randn(grid.size), torch.randn(4, width)
     key = KeySequence(bytes(32), b"log").key(1)
 

@@ -11,8 +11,8 @@ import torch
 from gossamer.training import kernels
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.layout import TensorSpan
-from gossamer.training.moments import Tally, moments_of
-from gossamer.training.outer.state import OuterState, Updates
+from gossamer.training.moments import MomentAccumulator, moments_of
+from gossamer.training.outer.state import OuterOptimizer, OuterState
 
 BOUNDS = (0, 1, 8, 1024, 1030, 5000, 70_000, 70_001)
 SPANS = [TensorSpan(str(start), start, stop, (stop - start,), "weight") for start, stop in pairwise(BOUNDS)]
@@ -28,7 +28,7 @@ def random_values(seed: int, count: int = BOUNDS[-1]) -> torch.Tensor:
     return torch.randn(count, generator=torch.Generator().manual_seed(seed))
 
 
-def assert_moments(tally: Tally, values: torch.Tensor) -> None:
+def assert_moments(tally: MomentAccumulator, values: torch.Tensor) -> None:
     for span, moments in zip(SPANS, tally.moments(), strict=True):
         tensor = values[span.start : span.stop].double()
         assert moments.mean == pytest.approx(tensor.mean().item(), abs=1e-5)
@@ -45,24 +45,28 @@ def test_moments_match_fp64_even_for_tiny_variance(mean: float, std: float) -> N
 
 @pytest.mark.parametrize("block", [7, 1024, 5000, BOUNDS[-1]])
 def test_blocks_may_end_anywhere(block: int) -> None:
-    values, subtrahend, tally = random_values(1), random_values(2), Tally(SPANS)
+    values, subtrahend, tally = random_values(1), random_values(2), MomentAccumulator(SPANS)
     for part, off in zip(values.split(block), subtrahend.split(block), strict=True):
         tally.add(part, off)
     assert_moments(tally, values - subtrahend)
-    assert tally.square_less == pytest.approx(subtrahend.double().square().sum().item(), rel=1e-4)
+    assert tally.subtrahend_square == pytest.approx(subtrahend.double().square().sum().item(), rel=1e-4)
 
 
 def test_outer_step_accumulates_moments_of_the_new_weights() -> None:
-    before, delta, tally = OuterState(random_values(1), random_values(2)), random_values(3), Tally(SPANS)
+    before, delta, tally = (
+        OuterState(random_values(1), random_values(2)),
+        random_values(3),
+        MomentAccumulator(SPANS),
+    )
     after = OuterState.empty(BOUNDS[-1])
     for at in (slice(0, 1280), slice(1280, BOUNDS[-1])):
-        after.part(at).become(Updates(NF2(), 0.7, 0.9).step(before.part(at), delta[at]), tally)
-    assert_moments(tally, after.anchor)
+        after.part(at).assign(OuterOptimizer(NF2(), 0.7, 0.9).step(before.part(at), delta[at]), tally)
+    assert_moments(tally, after.global_weights)
 
 
 @pytest.mark.parametrize("wrong", [math.nan, math.inf, -math.inf, 3e38])
 def test_extreme_value_affects_only_its_own_tensor(wrong: float) -> None:
-    values, tally = random_values(1), Tally(SPANS)
+    values, tally = random_values(1), MomentAccumulator(SPANS)
     values[1027] = wrong
     tally.add(values)
-    assert [moments.square < 1e30 for moments in tally.moments()] == [True] * 3 + [False] + [True] * 3
+    assert [moments.mean_square < 1e30 for moments in tally.moments()] == [True] * 3 + [False] + [True] * 3

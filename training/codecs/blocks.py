@@ -18,9 +18,9 @@ from gossamer.training.codecs.codec import (
     check_scales,
     check_size,
     in_blocks,
+    require_finite,
     tensor_in,
     tensor_of,
-    told_finite,
 )
 
 _FP32_MAX = torch.finfo(torch.float32).max
@@ -102,7 +102,7 @@ class E3M0:
     def encode(self, values: Tensor) -> bytes:
         if self.block == kernels.BLOCK and kernels.available():
             size_bytes = self.size_bytes(len(values))
-            return told_finite(kernels.encode("e3m0_pack", values, size_bytes=size_bytes))
+            return require_finite(kernels.encode("e3m0_pack", values, size_bytes=size_bytes))
         rows = in_blocks(values, self.block)
         scales = rows.abs().amax(1)
         check_finite(scales)
@@ -131,10 +131,10 @@ class E3M0:
             rows.mul_(scales[at : at + _ROWS, None])
         return values.flatten()[:count]
 
-    def packed(self, data: bytes | memoryview, count: int) -> kernels.Packed | None:
+    def packed(self, data: bytes | memoryview, count: int) -> kernels.PackedValues | None:
         if self.block != kernels.BLOCK or not kernels.available():
             return None
-        return kernels.Packed(*self._read(data, count), _PAIRS.view(torch.float32), count)
+        return kernels.PackedValues(*self._read(data, count), _PAIRS.view(torch.float32), count)
 
     def _read(self, data: bytes | memoryview, count: int) -> tuple[Tensor, Tensor]:
         check_size(self, data, count)

@@ -17,7 +17,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from gossamer.training.kernels import Packed
+from gossamer.training.kernels import PackedValues
 
 assert sys.byteorder == "little", "tensors are sent as raw memory, and the wire is little-endian"
 
@@ -42,7 +42,7 @@ class Codec(Protocol):
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
         """Decode ``count`` finite fp32 values into a new tensor. Raises ValueError for invalid bytes."""
 
-    def packed(self, data: bytes | memoryview, count: int) -> Packed | None:
+    def packed(self, data: bytes | memoryview, count: int) -> PackedValues | None:
         """Wrap the bytes for the compiled kernels, or return None if they cannot read them. Raises like ``decode``."""
 
 
@@ -59,7 +59,7 @@ def check_finite(values: Tensor) -> None:
         raise NotFinite("a value is not finite")
 
 
-def told_finite(data: bytes | None) -> bytes:
+def require_finite(data: bytes | None) -> bytes:
     """Return the output of an encoding kernel. Raises NotFinite if the kernel returned None."""
     if data is None:
         raise NotFinite("a value is not finite")

@@ -18,8 +18,8 @@ from gossamer.training.codecs.codec import (
     check_scales,
     check_size,
     in_blocks,
+    require_finite,
     tensor_in,
-    told_finite,
 )
 
 SMALL, LARGE = 0.4528, 1.5104
@@ -55,7 +55,7 @@ class NF2:
         if self.block == kernels.BLOCK and kernels.available():
             constants = SMALL, LARGE - SMALL, LIMIT, LARGE**2 - SMALL**2, SMALL**2, _LARGEST_SCALE
             size_bytes = self.size_bytes(len(values))
-            return told_finite(
+            return require_finite(
                 kernels.encode("nf2_pack", values, subtrahend, *constants, size_bytes=size_bytes)
             )
         rows = in_blocks(values if subtrahend is None else values - subtrahend, self.block)
@@ -92,10 +92,10 @@ class NF2:
             rows.mul_(scales[at : at + _ROWS, None])
         return values.flatten()[:count]
 
-    def packed(self, data: bytes | memoryview, count: int) -> kernels.Packed | None:
+    def packed(self, data: bytes | memoryview, count: int) -> kernels.PackedValues | None:
         if self.block != kernels.BLOCK or not kernels.available():
             return None
-        return kernels.Packed(*self._read(data, count), _QUADS, count)
+        return kernels.PackedValues(*self._read(data, count), _QUADS, count)
 
     def _read(self, data: bytes | memoryview, count: int) -> tuple[Tensor, Tensor]:
         check_size(self, data, count)

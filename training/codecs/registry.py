@@ -9,10 +9,10 @@ from gossamer.training.codecs.plain import BF16, FP32
 from gossamer.training.codecs.sparse import TopK
 from gossamer.training.spec.sections import UpdateWire, Wire
 
-WIRES: dict[Wire, Codec] = {"fp32": FP32, "bf16": BF16, "int8": Int8()}
+WEIGHT_CODECS: dict[Wire, Codec] = {"fp32": FP32, "bf16": BF16, "int8": Int8()}
 """Codecs for full weights, which must stay close to every value."""
 
-UPDATE_WIRES: dict[UpdateWire, BlockCodec] = {
+UPDATE_CODECS: dict[UpdateWire, BlockCodec] = {
     "fp32": FP32,
     "bf16": BF16,
     "int8": Int8(),

@@ -12,23 +12,23 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from gossamer.common.buffers import Data, buffer_of
+from gossamer.common.buffers import Data, allocate_buffer
 from gossamer.training import kernels
 from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.kernels import Values
-from gossamer.training.pooled_tensors import room_for
+from gossamer.training.pooled_tensors import pooled_empty
 
 STREAM_BLOCK = 1 << 19
 """Values per block: enough to amortize call overhead, few enough to stay in the CPU cache."""
 
 
-def stretches(count: int) -> Iterator[slice]:
+def block_slices(count: int) -> Iterator[slice]:
     for start in range(0, count, STREAM_BLOCK):
         yield slice(start, min(start + STREAM_BLOCK, count))
 
 
-class Encoded:
+class EncodedValues:
     """``count`` encoded values that can be decoded block by block. Raises ValueError for invalid bytes."""
 
     def __init__(self, codec: BlockCodec, data: Data, count: int) -> None:
@@ -55,9 +55,9 @@ class Encoded:
         return self._codec.decode(parts[0] if len(parts) == 1 else b"".join(parts), at.stop - at.start)
 
 
-def encoded(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], count: int) -> memoryview:
+def encode_blocks(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], count: int) -> memoryview:
     """Encode ``count`` values that arrive block by block. Raises NotFinite."""
-    data = buffer_of(codec.size_bytes(count))
+    data = allocate_buffer(codec.size_bytes(count))
     for at, values in parts:
         remaining = memory_of(values) if codec.lossless else memoryview(codec.encode(values))
         for byte_range in _byte_ranges(codec, count, at):
@@ -66,14 +66,14 @@ def encoded(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], count: int
     return data
 
 
-def encoded_difference(codec: BlockCodec, values: Tensor, less: Tensor) -> Data:
+def encode_difference(codec: BlockCodec, values: Tensor, subtrahend: Tensor) -> Data:
     """Encode ``values - subtrahend``. Raises NotFinite."""
     count = len(values)
     if codec.lossless:
-        return memory_of(torch.sub(values, less, out=room_for(count)))
+        return memory_of(torch.sub(values, subtrahend, out=pooled_empty(count)))
     if isinstance(codec, NF2) and kernels.available():
-        return codec.encode(values, less)
-    return encoded(codec, ((at, values[at] - less[at]) for at in stretches(count)), count)
+        return codec.encode(values, subtrahend)
+    return encode_blocks(codec, ((at, values[at] - subtrahend[at]) for at in block_slices(count)), count)
 
 
 def _byte_ranges(codec: BlockCodec, count: int, at: slice) -> Iterator[slice]:

@@ -20,11 +20,11 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from gossamer.training.data.documents import DataError as DataError
-from gossamer.training.data.documents import Document, plain
+from gossamer.training.data.documents import Document, document_bytes
 from gossamer.training.data.held_out import Split
-from gossamer.training.data.read_report import Account, Progress, shown
-from gossamer.training.data.structured_files import Records
-from gossamer.training.data.text_files import Found, Texts, find_files
+from gossamer.training.data.read_report import ReadProgress, ReadReport, printable_name
+from gossamer.training.data.structured_files import StructuredFiles
+from gossamer.training.data.text_files import DataFile, TextFiles, find_files
 
 TEXT_BYTES_MAX = 1 << 30
 WHOLE_FILE_BYTES_MAX = 128 << 10
@@ -40,11 +40,11 @@ Symbols: TypeAlias = NDArray[np.integer[Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class DataPlace:
+class DataLocation:
     path: Path | None
     cache: Path | None = None
     """Directory of the token cache. None uses a temporary directory."""
-    without: Path | None = None
+    exclude: Path | None = None
     """The node's home, which is never read as data."""
 
 
@@ -60,7 +60,7 @@ class Corpus:
 
     @classmethod
     def load(
-        cls, source: Literal["stdlib", "text", "jsonl"], path: Path | None, *, without: Path | None = None
+        cls, source: Literal["stdlib", "text", "jsonl"], path: Path | None, *, exclude: Path | None = None
     ) -> Corpus:
         """Load the standard library, or the user's data from the file or directory ``path``. Raises DataError."""
         if source == "stdlib":
@@ -68,13 +68,13 @@ class Corpus:
             return cls._split(
                 b"".join(train), b"".join(held_out), "the sources of Python's standard library: {}"
             )
-        report = Account()
-        reader = OwnData(source, DataPlace(path, without=without), report)
+        report = ReadReport()
+        reader = UserData(source, DataLocation(path, exclude=exclude), report)
         split = Split.of(_bounded(reader.documents(report), reader.root))
         end = b"" if source == "text" else b"\n"
         passages = sorted(
             (passage.key, number, passage.text + end)
-            for number, passage in split.pieces(reader.documents(Account()))
+            for number, passage in split.passages(reader.documents(ReadReport()))
             if split.train[number] or split.held_out[number]
         )
         return cls._split(
@@ -100,7 +100,7 @@ class Corpus:
             summary=summary.replace("{}", sizes),
         )
 
-    def evaluated_on(self, bytes_max: int) -> Corpus:
+    def limit_held_out(self, bytes_max: int) -> Corpus:
         held_out = self.held_out[:bytes_max]
         return replace(self, held_out=held_out, held_out_digest=blake3(held_out.tobytes()).digest())
 
@@ -113,10 +113,10 @@ class Corpus:
         return self.train[(k - 1) * length // n : k * length // n]
 
 
-class OwnData:
+class UserData:
     """The user's files as a re-readable source of documents. Raises DataError if no path is set."""
 
-    def __init__(self, source: Literal["text", "jsonl"], place: DataPlace, report: Account) -> None:
+    def __init__(self, source: Literal["text", "jsonl"], place: DataLocation, report: ReadReport) -> None:
         if place.path is None:
             raise DataError(
                 "this run learns from your own text, and no path to it is set",
@@ -124,9 +124,9 @@ class OwnData:
                 fix="set data_path in config.toml, or pass --data PATH",
             )
         self.root = place.path
-        self.files = find_files(place.path, place.without, report)
-        reader = Texts if source == "text" else Records
-        self.documents: Callable[[Account], Iterator[Document]] = reader(place.path, self.files).documents
+        self.files = find_files(place.path, place.exclude, report)
+        reader = TextFiles if source == "text" else StructuredFiles
+        self.documents: Callable[[ReadReport], Iterator[Document]] = reader(place.path, self.files).documents
 
 
 def standard_library() -> tuple[list[bytes], list[bytes]]:
@@ -134,12 +134,12 @@ def standard_library() -> tuple[list[bytes], list[bytes]]:
     return _units_of([file.path.read_bytes() for file in standard_library_files()])
 
 
-def standard_library_files() -> list[Found]:
+def standard_library_files() -> list[DataFile]:
     """Return the source files of this Python's standard library, without its tests."""
     root = Path(sysconfig.get_path("stdlib"))
     statuses = ((file, file.stat()) for file in _stdlib_files(root))
     return [
-        Found(file, file.name, status.st_size, status.st_mtime_ns)
+        DataFile(file, file.name, status.st_size, status.st_mtime_ns)
         for file, status in statuses
         if status.st_size
     ]
@@ -175,11 +175,11 @@ class TextBatches:
 
     def at(self, number: int) -> Symbols:
         """Return batch ``number``, with shape (batch, context + 1)."""
-        batch: Symbols = self._windows[drawn(self._key, number, self._batch) % len(self._windows)]
+        batch: Symbols = self._windows[random_integers(self._key, number, self._batch) % len(self._windows)]
         return batch
 
 
-def drawn(key: bytes, number: int, count: int) -> NDArray[np.uint64]:
+def random_integers(key: bytes, number: int, count: int) -> NDArray[np.uint64]:
     """Return ``count`` pseudo-random 64-bit integers determined by the 32-byte ``key`` and ``number``."""
     keyed = blake3(number.to_bytes(8, "little"), key=key)
     return np.frombuffer(keyed.digest(length=8 * count), "<u8")
@@ -216,13 +216,13 @@ def _stdlib_files(root: Path) -> Iterator[Path]:
 
 def _bounded(documents: Iterator[Document], root: Path) -> Iterator[Document]:
     """Yield ``documents``, and raise DataError once they exceed the in-memory limit."""
-    progress, total = Progress("reading data"), 0
+    progress, total = ReadProgress("reading data"), 0
     for document in documents:
-        total += (size := len(plain(document)))
+        total += (size := len(document_bytes(document)))
         progress.add(size)
         if total > TEXT_BYTES_MAX:
             raise DataError(
-                f"there is too much text in {shown(root)}",
+                f"there is too much text in {printable_name(root)}",
                 why=f"a byte-level model keeps it in memory, up to {TEXT_BYTES_MAX:,} bytes",
                 fix="pass a folder with less text",
             )

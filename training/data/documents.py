@@ -32,7 +32,7 @@ class Text:
     """False if the text was cut here and continues in another document."""
 
 
-class Message(NamedTuple):
+class ChatMessage(NamedTuple):
     role: str
     """``system``, ``user``, ``assistant``, or another role that the chat template supports."""
     content: str
@@ -42,7 +42,7 @@ class Message(NamedTuple):
 class Conversation:
     """A chat. The loss covers only the assistant's messages."""
 
-    messages: tuple[Message, ...]
+    messages: tuple[ChatMessage, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Completion:
 Document: TypeAlias = Text | Conversation | Completion
 
 
-def plain(document: Document) -> bytes:
+def document_bytes(document: Document) -> bytes:
     """Return the bytes that a byte-level model sees for ``document``."""
     match document:
         case Text(text):
@@ -67,11 +67,11 @@ def plain(document: Document) -> bytes:
             return "".join(f"{message.role}: {message.content}\n" for message in messages).encode()
 
 
-class Encoded(NamedTuple):
+class TokenizedDocument(NamedTuple):
     """A tokenized document, including the end-of-text token if the model has one."""
 
     tokens: NDArray[np.int32]
-    learned: NDArray[np.bool_]
+    loss_mask: NDArray[np.bool_]
     """True for each token that the model is trained to predict."""
 
 
@@ -86,5 +86,5 @@ class Encoder(Protocol):
     def vocabulary(self) -> int:
         """An exclusive upper bound on token ids."""
 
-    def encode(self, documents: Sequence[Document]) -> list[Encoded]:
+    def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
         """Tokenize each document. Raises RefusedDocument if the chat template rejects one."""

@@ -14,8 +14,8 @@ import zlib
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO, cast
 
-from gossamer.common.user_text import likeliest_encoding
-from gossamer.training.data.read_report import LeftOut
+from gossamer.common.user_text import detect_encoding
+from gossamer.training.data.read_report import SkipReason
 
 BLOCK = 1 << 20
 HEAD_BYTES = 4096
@@ -26,7 +26,7 @@ UNPACKED_BYTES_FREE = 64 << 20
 never comes close.
 """
 
-DAMAGE = (OSError, EOFError, zlib.error, ValueError)
+READ_ERRORS = (OSError, EOFError, zlib.error, ValueError)
 """Exceptions that reading a corrupt file can raise, including pyarrow's."""
 
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")
@@ -40,42 +40,42 @@ _POLISH = re.compile(r"[^\W\d_][¹³¿][^\W\d_]")
 """Polish letters misread as Windows-1252. These match about one in seven of Polish text's non-ASCII letters."""
 
 
-class Written(NamedTuple):
+class DetectedEncoding(NamedTuple):
     encoding: str
     damaged: bool
     """True if some characters cannot be decoded."""
 
 
-def how_written(path: Path, size: int) -> Written | LeftOut:
+def sniff_file(path: Path, size: int) -> DetectedEncoding | SkipReason:
     """Detect the encoding of the first ``size`` bytes of a file, or return the reason for skipping it.
 
     Raises one of ``READ_ERRORS`` if the file cannot be read.
     """
-    with open_unpacked(path, size) as stream:
+    with open_decompressed(path, size) as stream:
         head = stream.read(HEAD_BYTES)
     if head.startswith(_DOCUMENT_MAGIC):
-        return LeftOut.NO_TEXT
-    encoding = likeliest_encoding(head)
+        return SkipReason.NO_TEXT
+    encoding = detect_encoding(head)
     counts = _CharacterCounts.of(path, size, encoding)
     if counts.controls > 1 + counts.characters // 1000:
-        return LeftOut.NO_TEXT
+        return SkipReason.NO_TEXT
     if not counts.visible:
-        return LeftOut.EMPTY
+        return SkipReason.EMPTY
     if encoding != "utf-8":
         harmless = counts.damaged <= 1 + counts.characters // 100
-        return Written(encoding, counts.damaged > 0) if harmless else LeftOut.NO_TEXT
+        return DetectedEncoding(encoding, counts.damaged > 0) if harmless else SkipReason.NO_TEXT
     # Text in a legacy code page rarely contains valid multi-byte UTF-8 sequences.
     if counts.damaged <= counts.non_ascii:
-        return Written(encoding, counts.damaged > 0)
+        return DetectedEncoding(encoding, counts.damaged > 0)
     counts = _CharacterCounts.of(path, size, "cp1252")
     if counts.damaged or counts.in_runs * 2 > counts.non_ascii or counts.polish * 20 > counts.non_ascii:
-        return LeftOut.CODE_PAGE
-    return Written("cp1252", False)
+        return SkipReason.CODE_PAGE
+    return DetectedEncoding("cp1252", False)
 
 
 def open_text(path: Path, size: int, encoding: str, errors: str = "replace") -> TextIO:
     """Open the first ``size`` bytes of a file as text, with universal newlines."""
-    return io.TextIOWrapper(open_unpacked(path, size), encoding=encoding, errors=errors)
+    return io.TextIOWrapper(open_decompressed(path, size), encoding=encoding, errors=errors)
 
 
 class _CharacterCounts(NamedTuple):
@@ -119,7 +119,7 @@ class _CharacterCounts(NamedTuple):
         )
 
 
-def open_unpacked(path: Path, size: int) -> BinaryIO:
+def open_decompressed(path: Path, size: int) -> BinaryIO:
     """Open the first ``size`` bytes of a possibly growing file, or the whole content of a gzip or zstd file.
 
     Reading raises one of ``READ_ERRORS`` on failure.

@@ -18,19 +18,19 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.documents import DataError, Document, Text, plain
+from gossamer.training.data.documents import DataError, Document, Text, document_bytes
 from gossamer.training.data.text_files import line_end
 
 HELD_OUT_SHARE = 10
 """One in this many bytes is held out."""
-SHARES_MIN = 20
+PASSAGES_MIN = 20
 """Text is cut into roughly this many passages or more."""
 WHOLE_CHARACTERS_MAX = 128 << 10
 PASSAGE_CHARACTERS_MAX = 32 << 10
 PASSAGE_CHARACTERS_MIN = 64
 
 
-class Piece(NamedTuple):
+class Passage(NamedTuple):
     """A whole document, or a part of a long one."""
 
     document: Document
@@ -84,7 +84,7 @@ class Split:
         """The fraction of bytes that is held out."""
         return float(self.sizes[self.held_out].sum() / self.sizes[self.held_out | self.train].sum())
 
-    def measured(self, bytes_max: int) -> NDArray[np.bool_]:
+    def evaluated(self, bytes_max: int) -> NDArray[np.bool_]:
         """Return a mask of the held-out passages to evaluate on: lowest hashes first, until ``bytes_max`` is
         reached.
         """
@@ -95,7 +95,7 @@ class Split:
         chosen[held[before < bytes_max]] = True
         return chosen
 
-    def pieces(self, documents: Iterable[Document]) -> Iterator[tuple[int, Piece]]:
+    def passages(self, documents: Iterable[Document]) -> Iterator[tuple[int, Passage]]:
         """Re-read the same documents and yield their numbered passages. Raises DataError if they have changed."""
         count = 0
         for count, passage in enumerate(_passages(documents, self.whole_max), start=1):
@@ -127,18 +127,18 @@ def _whole_max(documents: Iterator[Document]) -> tuple[int, Iterator[Document]]:
         first.append(document)
         if document not in seen:
             seen.add(document)
-            total += len(document.text if isinstance(document, Text) else plain(document))
-        if total >= SHARES_MIN * WHOLE_CHARACTERS_MAX:
+            total += len(document.text if isinstance(document, Text) else document_bytes(document))
+        if total >= PASSAGES_MIN * WHOLE_CHARACTERS_MAX:
             break
-    share = min(max(total // SHARES_MIN, PASSAGE_CHARACTERS_MIN), WHOLE_CHARACTERS_MAX)
+    share = min(max(total // PASSAGES_MIN, PASSAGE_CHARACTERS_MIN), WHOLE_CHARACTERS_MAX)
     return 1 << (share.bit_length() - 1), chain(first, documents)
 
 
-def _passages(documents: Iterable[Document], whole_max: int) -> Iterator[Piece]:
+def _passages(documents: Iterable[Document], whole_max: int) -> Iterator[Passage]:
     for source, document in enumerate(documents):
         for part in _cut(document, whole_max):
-            text = plain(part)
-            yield Piece(part, source, int.from_bytes(blake3(text).digest(length=8), "big"), text)
+            text = document_bytes(part)
+            yield Passage(part, source, int.from_bytes(blake3(text).digest(length=8), "big"), text)
 
 
 def _cut(document: Document, whole_max: int) -> Iterator[Document]:

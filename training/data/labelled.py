@@ -15,7 +15,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import DataError, drawn
+from gossamer.training.data.corpus import DataError, random_integers
 from gossamer.training.data.npz_files import Examples, Labels, read_examples
 
 __all__ = ["Examples", "LabelledBatches", "LabelledData"]
@@ -69,7 +69,7 @@ class LabelledData:
         summary = f"{len(train):,} examples to learn from, {len(held_out):,} held out"
         return cls(train, held_out, _digest(held_out), summary=summary)
 
-    def evaluated_on(self, examples_max: int) -> LabelledData:
+    def limit_held_out(self, examples_max: int) -> LabelledData:
         held_out = self.held_out.take(slice(examples_max))
         return replace(self, held_out=held_out, held_out_digest=_digest(held_out))
 
@@ -109,9 +109,9 @@ class LabelledBatches:
 
     def at(self, number: int) -> Examples:
         if self._classes is None:
-            rows = (drawn(self._key, number, self._batch) % self._count).astype(np.intp)
+            rows = (random_integers(self._key, number, self._batch) % self._count).astype(np.intp)
         else:
-            rows = self._classes.rows(drawn(self._key, number, 2 * self._batch))
+            rows = self._classes.rows(random_integers(self._key, number, 2 * self._batch))
         return self._examples.take(rows)
 
 

@@ -16,34 +16,34 @@ NAME_CHARACTERS_MAX = 80
 PROGRESS_S = 5.0
 
 
-class LeftOut(Enum):
+class SkipReason(Enum):
     """The reason for skipping a file or example, in singular and plural form."""
 
     NO_TEXT = "non-text file", "non-text files"
-    NO_RECORDS = "file without examples", "files without examples"
+    NO_EXAMPLES = "file without examples", "files without examples"
     EMPTY = "empty file", "empty files"
     CODE_PAGE = (
         "file in an unknown encoding: save it as UTF-8",
         "files in unknown encodings: save them as UTF-8",
     )
-    CLOSED = "file that cannot be opened", "files that cannot be opened"
+    UNREADABLE = "file that cannot be opened", "files that cannot be opened"
     DAMAGED = "damaged file", "damaged files"
-    BROKEN_RECORD = "malformed example", "malformed examples"
+    MALFORMED_EXAMPLE = "malformed example", "malformed examples"
     REFUSED = "conversation that the chat template refuses", "conversations that the chat template refuses"
-    EMPTY_RECORD = "empty example", "empty examples"
+    EMPTY_EXAMPLE = "empty example", "empty examples"
 
 
-class Account:
+class ReadReport:
     """Counts of the files and documents read so far, and of those skipped."""
 
     def __init__(self) -> None:
         self.files = 0
         self.documents = 0
-        self._left_out: defaultdict[LeftOut, _Names] = defaultdict(_Names)
+        self._left_out: defaultdict[SkipReason, _Names] = defaultdict(_Names)
         self._western = _Names()
         self._repaired = _Names()
 
-    def leave_out(self, why: LeftOut, name: str = "") -> None:
+    def skip(self, why: SkipReason, name: str = "") -> None:
         """Count a skipped file or example. ``name`` may be empty."""
         self._left_out[why].add(name)
 
@@ -56,7 +56,7 @@ class Account:
         self._repaired.add(name)
 
     @property
-    def left_out(self) -> str:
+    def skipped(self) -> str:
         """A description of everything skipped, with reasons; empty if nothing was."""
         return ", ".join(
             f"{names.count:,} {why.value[names.count > 1]}{f' ({names})' if str(names) else ''}"
@@ -75,10 +75,10 @@ class Account:
         if self._repaired.count:
             yield f"with damaged characters: {self._repaired}"
         if self._left_out:
-            yield f"left out: {self.left_out}"
+            yield f"left out: {self.skipped}"
 
 
-class Progress:
+class ReadProgress:
     def __init__(self, event: str, total: int = 0) -> None:
         """``total`` is the expected number of bytes, or 0 if unknown."""
         self._event = event
@@ -99,7 +99,7 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def shown(name: object) -> str:
+def printable_name(name: object) -> str:
     """Return a file name that is safe and short enough to print in a terminal."""
     text = "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in str(name))
     return text if len(text) <= NAME_CHARACTERS_MAX else "..." + text[3 - NAME_CHARACTERS_MAX :]
@@ -115,7 +115,7 @@ class _Names:
     def add(self, name: str) -> None:
         self.count += 1
         if name and len(self._first) < NAMES_SHOWN:
-            self._first.append(shown(name))
+            self._first.append(printable_name(name))
 
     def __str__(self) -> str:
         more = self.count - len(self._first) if self._first else 0

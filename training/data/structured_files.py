@@ -18,10 +18,10 @@ from itertools import chain, count, islice, zip_longest
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TextIO, TypeAlias
 
-from gossamer.training.data.documents import Completion, Conversation, DataError, Document, Message, Text
-from gossamer.training.data.encodings import BLOCK, DAMAGE, open_unpacked
-from gossamer.training.data.read_report import Account, LeftOut, counted, shown
-from gossamer.training.data.text_files import Found, TextFile, unreadable
+from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Document, Text
+from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_decompressed
+from gossamer.training.data.read_report import ReadReport, SkipReason, counted, printable_name
+from gossamer.training.data.text_files import DataFile, TextFile, unreadable
 
 EXAMPLE_CHARACTERS_MAX = 64 << 20
 BROKEN_SHARE = 10
@@ -41,7 +41,7 @@ KEYS = ("messages", "prompt", "completion", "text")
 Example: TypeAlias = Mapping[str, Any]
 
 
-class BrokenRecord(Exception):
+class MalformedExample(Exception):
     """An example is malformed. The message says how."""
 
 
@@ -53,18 +53,18 @@ class _Entry(NamedTuple):
     """An example, or its parse error, with its location in the file."""
 
     where: str
-    example: Example | BrokenRecord
+    example: Example | MalformedExample
 
 
-class Records:
+class StructuredFiles:
     """Structured files as a re-readable source of documents."""
 
-    def __init__(self, root: Path, files: list[Found]) -> None:
+    def __init__(self, root: Path, files: list[DataFile]) -> None:
         self._root = root
         self._files = files
         self._opened: dict[Path, TextFile | None] = {}
 
-    def documents(self, report: Account) -> Iterator[Document]:
+    def documents(self, report: ReadReport) -> Iterator[Document]:
         """Yield every usable example as a document. Raises DataError if there are none, or a file is malformed."""
         reasons = []
         for file in self._files:
@@ -73,28 +73,28 @@ class Records:
                 report.files += 1
             except _NoExamples as reason:
                 if str(reason):
-                    report.leave_out(LeftOut.NO_RECORDS, file.name)
-                    reasons.append(f"{shown(file.name)} {reason}")
+                    report.skip(SkipReason.NO_EXAMPLES, file.name)
+                    reasons.append(f"{printable_name(file.name)} {reason}")
             except PermissionError:
-                report.leave_out(LeftOut.CLOSED, file.name)
-            except DAMAGE as error:
+                report.skip(SkipReason.UNREADABLE, file.name)
+            except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
         if not report.files:
-            detail = reasons[0] if reasons else report.left_out
+            detail = reasons[0] if reasons else report.skipped
             raise DataError(
-                f"there are no examples in {shown(self._root)}" + (f": {detail}" if detail else ""),
+                f"there are no examples in {printable_name(self._root)}" + (f": {detail}" if detail else ""),
                 why="an example needs the key text, or messages, or prompt and completion",
                 fix="pass a .jsonl, .json, .csv, .tsv or .parquet file that has these, or a folder of such files",
             )
 
-    def _entries(self, file: Found, report: Account) -> Iterator[_Entry]:
+    def _entries(self, file: DataFile, report: ReadReport) -> Iterator[_Entry]:
         kind = format_of(file.name)
         if kind is None:
             raise _NoExamples(f"is not a {', '.join(TEXT_FORMATS)} or .parquet file")
         if kind == ".parquet":
             return _parquet(file)
         if file.path not in self._opened:
-            self._opened[file.path] = TextFile.look(file, report)
+            self._opened[file.path] = TextFile.detect(file, report)
         if (text := self._opened[file.path]) is None:
             raise _NoExamples
         return TEXT_FORMATS[kind](text)
@@ -108,21 +108,21 @@ def format_of(name: str) -> str | None:
     return suffixes[-1] if suffixes and suffixes[-1] in (*TEXT_FORMATS, ".parquet") else None
 
 
-def _documents(file: Found, entries: Iterable[_Entry], report: Account) -> Iterator[Document]:
+def _documents(file: DataFile, entries: Iterable[_Entry], report: ReadReport) -> Iterator[Document]:
     """Yield the documents of one file. Raises _NoExamples if there are none."""
     used, broken, first = 0, 0, ""
     for where, example in entries:
         try:
-            if isinstance(example, BrokenRecord):
+            if isinstance(example, MalformedExample):
                 raise example
             document = document_of(example)
-        except BrokenRecord as reason:
+        except MalformedExample as reason:
             broken += 1
             first = first or f"{where}: {reason}"
-            report.leave_out(LeftOut.BROKEN_RECORD, f"{file.name} {where}")
+            report.skip(SkipReason.MALFORMED_EXAMPLE, f"{file.name} {where}")
             continue
         if document is None:
-            report.leave_out(LeftOut.EMPTY_RECORD, f"{file.name} {where}")
+            report.skip(SkipReason.EMPTY_EXAMPLE, f"{file.name} {where}")
             continue
         used += 1
         report.documents += 1
@@ -131,7 +131,7 @@ def _documents(file: Found, entries: Iterable[_Entry], report: Account) -> Itera
         raise _NoExamples(f"cannot be used, {first}" if first else "is empty")
     if broken * BROKEN_SHARE > used + broken:
         raise DataError(
-            f"{counted(broken, 'example')} of {used + broken:,} in {shown(file.name)} cannot be used, {first}",
+            f"{counted(broken, 'example')} of {used + broken:,} in {printable_name(file.name)} cannot be used, {first}",
             why="that many errors suggest a problem with the whole file",
             fix="repair the file, or remove those examples",
         )
@@ -149,12 +149,12 @@ def document_of(example: Example) -> Document | None:
     if isinstance(text, str):
         return Text(_encodable(text)) if text.strip() else None
     if text is not None:
-        raise BrokenRecord(f"its text is {_kind(text)}, not a string")
+        raise MalformedExample(f"its text is {_kind(text)}, not a string")
     if completion is not None and "prompt" in example:
-        raise BrokenRecord("its prompt is empty")
+        raise MalformedExample("its prompt is empty")
     if any(key in example for key in KEYS):
         return None
-    raise BrokenRecord(f"it needs text, messages, or prompt and completion, but has {_names(example)}")
+    raise MalformedExample(f"it needs text, messages, or prompt and completion, but has {_names(example)}")
 
 
 def _conversation(messages: object) -> Conversation | None:
@@ -163,14 +163,14 @@ def _conversation(messages: object) -> Conversation | None:
         try:
             messages = json.loads(messages)
         except (ValueError, RecursionError) as error:
-            raise BrokenRecord("its messages are not JSON") from error
+            raise MalformedExample("its messages are not JSON") from error
     if not isinstance(messages, list):
-        raise BrokenRecord(f"its messages are {_kind(messages)}, not a list")
+        raise MalformedExample(f"its messages are {_kind(messages)}, not a list")
     parsed = tuple(message for index, item in enumerate(messages) if (message := _message(item, index)))
     if not parsed:
         return None
     if all(message.role != "assistant" or not message.content for message in parsed):
-        raise BrokenRecord("it has no assistant message")
+        raise MalformedExample("it has no assistant message")
     return Conversation(parsed)
 
 
@@ -179,26 +179,26 @@ def _listed(value: object, role: str) -> list[Any]:
     if isinstance(value, str):
         return [{"role": role, "content": value}]
     if not isinstance(value, list):
-        raise BrokenRecord(f"prompt and completion must be text or lists of messages, not {_kind(value)}")
+        raise MalformedExample(f"prompt and completion must be text or lists of messages, not {_kind(value)}")
     return value
 
 
-def _message(item: object, index: int) -> Message | None:
+def _message(item: object, index: int) -> ChatMessage | None:
     """Parse one message. Returns None for a system message without content."""
     role = item.get("role") if isinstance(item, dict) else None
     if not isinstance(item, dict) or not isinstance(role, str):
-        raise BrokenRecord(f"message {index + 1} has no role")
+        raise MalformedExample(f"message {index + 1} has no role")
     content = item.get("content")
     if isinstance(content, list):
         parts = [part.get("text") if isinstance(part, dict) else part for part in content]
         if not all(isinstance(part, str) for part in parts):
-            raise BrokenRecord(f"message {index + 1} has a part that is not text")
+            raise MalformedExample(f"message {index + 1} has a part that is not text")
         content = "".join(map(str, parts))
     if content is None and role == "system":
         return None
     if not isinstance(content, str):
-        raise BrokenRecord(f"message {index + 1} has no text content")
-    return Message(_encodable(role.strip().lower()), _encodable(content))
+        raise MalformedExample(f"message {index + 1} has no text content")
+    return ChatMessage(_encodable(role.strip().lower()), _encodable(content))
 
 
 def _encodable(text: str) -> str:
@@ -207,7 +207,7 @@ def _encodable(text: str) -> str:
 
 
 def _names(example: Collection[str]) -> str:
-    names = [shown(key) for key in islice(example, KEYS_SHOWN)]
+    names = [printable_name(key) for key in islice(example, KEYS_SHOWN)]
     return (
         f"the keys {', '.join(names)}{' and more' if len(example) > KEYS_SHOWN else ''}"
         if names
@@ -243,12 +243,12 @@ def _json(file: TextFile) -> Iterator[_Entry]:
                 yield _Entry(f"line {number}", _parsed(line))
 
 
-def _parsed(line: str) -> Example | BrokenRecord:
+def _parsed(line: str) -> Example | MalformedExample:
     try:
         example = json.loads(line)
     except (ValueError, RecursionError) as error:
-        return BrokenRecord(f"not JSON ({_describe(error)})")
-    return example if isinstance(example, dict) else BrokenRecord(f"{_kind(example)}, not an object")
+        return MalformedExample(f"not JSON ({_describe(error)})")
+    return example if isinstance(example, dict) else MalformedExample(f"{_kind(example)}, not an object")
 
 
 def _describe(error: Exception) -> str:
@@ -280,7 +280,7 @@ def _values(buffered: str, stream: TextIO, file: TextFile) -> Iterator[_Entry]:
             raise _unparsable(file, f"example {number} is not JSON ({_describe(error)})") from error
         yield _Entry(
             f"example {number}",
-            example if isinstance(example, dict) else BrokenRecord(f"{_kind(example)}, not an object"),
+            example if isinstance(example, dict) else MalformedExample(f"{_kind(example)}, not an object"),
         )
         number += 1
 
@@ -306,7 +306,7 @@ def _table(file: TextFile) -> Iterator[_Entry]:
                     raise _unparsable(
                         file, f"a quotation mark that opens in line {line} is never closed"
                     ) from error
-                yield _Entry(f"line {line}", BrokenRecord(str(error)))
+                yield _Entry(f"line {line}", MalformedExample(str(error)))
                 continue
             if row > skipped and any(cells):
                 yield _Entry(f"line {line}", _row(names, cells))
@@ -350,20 +350,20 @@ def _header(head: list[str], file: TextFile) -> tuple[str, int, list[str]]:
     raise _NoExamples(f"has {_names(columns)}")
 
 
-def _row(names: list[str], cells: list[str]) -> Example | BrokenRecord:
+def _row(names: list[str], cells: list[str]) -> Example | MalformedExample:
     if any(cells[len(names) :]):
-        return BrokenRecord(
+        return MalformedExample(
             f"it has {len(cells)} columns but the header has {len(names)}: quote text that contains the separator"
         )
     return {name: cell or None for name, cell in zip_longest(names, cells[: len(names)])}
 
 
-def _parquet(file: Found) -> Iterator[_Entry]:
+def _parquet(file: DataFile) -> Iterator[_Entry]:
     with ExitStack() as stack:
         source: Any = file.path
         if file.path.suffix.lower() in EXTRA_SUFFIXES:
             source = stack.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(stack.enter_context(open_unpacked(file.path, file.size)), source)
+            shutil.copyfileobj(stack.enter_context(open_decompressed(file.path, file.size)), source)
         # Imported lazily because it is large.
         import pyarrow.parquet
 
@@ -386,7 +386,7 @@ def _expected(names: Collection[str]) -> bool:
 
 def _unparsable(file: TextFile, reason: str) -> DataError:
     return DataError(
-        f"cannot read {shown(file.path.name)}: {reason}",
+        f"cannot read {printable_name(file.path.name)}: {reason}",
         why="the rest of the file cannot be parsed",
         fix="repair the file at that position, or write it again",
     )

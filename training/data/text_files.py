@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import NamedTuple, TextIO
 
 from gossamer.training.data.documents import DataError, Document, Text
-from gossamer.training.data.encodings import BLOCK, DAMAGE, how_written, open_text
-from gossamer.training.data.read_report import Account, LeftOut, shown
+from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_text, sniff_file
+from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 
 FILES_MAX = 1_000_000
 SECTION_CHARACTERS = 1 << 20
@@ -33,7 +33,7 @@ FORMAT_ADVICE = (
 """Advice for common non-text formats, by suffix."""
 
 
-class Found(NamedTuple):
+class DataFile(NamedTuple):
     """A data file, with the size and modification time used to detect changes."""
 
     path: Path
@@ -43,18 +43,18 @@ class Found(NamedTuple):
     changed_ns: int
 
 
-def find_files(root: Path, exclude: Path | None, report: Account) -> list[Found]:
+def find_files(root: Path, exclude: Path | None, report: ReadReport) -> list[DataFile]:
     """Return the file ``root``, or all non-hidden files below it. Raises DataError if ``root`` is unreadable.
 
     Symlinks are followed, and each directory is visited once. The node's own files in its home ``exclude``,
     and other nodes' homes, are skipped.
     """
     home = _real(exclude) if exclude else None
-    files: list[Found] = []
+    files: list[DataFile] = []
     try:
         if _belongs_to_node(root, home) or (root.is_dir() and not NODE_FILES.isdisjoint(os.listdir(root))):
             raise DataError(
-                f"{shown(root)} is a node's own home, or inside it",
+                f"{printable_name(root)} is a node's own home, or inside it",
                 why="it holds keys and checkpoints, which are not training data",
                 fix="keep your data in a separate folder, and pass that",
             )
@@ -64,7 +64,7 @@ def find_files(root: Path, exclude: Path | None, report: Account) -> list[Found]
             files.append(file)
             if len(files) > FILES_MAX:
                 raise DataError(
-                    f"there are more than {FILES_MAX:,} files in {shown(root)}",
+                    f"there are more than {FILES_MAX:,} files in {printable_name(root)}",
                     why="every file is scanned before training starts",
                     fix="pass a folder with fewer files, or put many texts in one .jsonl file",
                 )
@@ -76,7 +76,7 @@ def find_files(root: Path, exclude: Path | None, report: Account) -> list[Found]
 def unreadable(path: Path, error: Exception) -> DataError:
     reason = error.strerror if isinstance(error, OSError) and error.strerror else error
     return DataError(
-        f"cannot read {shown(path)}: {reason}",
+        f"cannot read {printable_name(path)}: {reason}",
         why="without data there is nothing to train on",
         fix="pass an existing, readable file or folder"
         if isinstance(error, OSError) and error.errno
@@ -84,7 +84,7 @@ def unreadable(path: Path, error: Exception) -> DataError:
     )
 
 
-def _walk(root: Path, home: Path | None, report: Account) -> Iterator[Found]:
+def _walk(root: Path, home: Path | None, report: ReadReport) -> Iterator[DataFile]:
     """Walk the directory tree. Raises OSError only if ``root`` itself is unreadable."""
     folders, visited = [root], set[tuple[int, int]]()
     while folders:
@@ -98,7 +98,7 @@ def _walk(root: Path, home: Path | None, report: Account) -> Iterator[Found]:
         except OSError:
             if folder == root:
                 raise
-            report.leave_out(LeftOut.CLOSED, str(folder.relative_to(root)))
+            report.skip(SkipReason.UNREADABLE, str(folder.relative_to(root)))
             continue
         for entry in entries:
             path = folder / entry.name
@@ -108,7 +108,7 @@ def _walk(root: Path, home: Path | None, report: Account) -> Iterator[Found]:
                 elif not (entry.is_symlink() and _belongs_to_node(path, home)):
                     yield _data_file(path, str(path.relative_to(root)), entry.stat())
             except OSError:
-                report.leave_out(LeftOut.CLOSED, str(path.relative_to(root)))
+                report.skip(SkipReason.UNREADABLE, str(path.relative_to(root)))
         folders += reversed(inner)
 
 
@@ -134,9 +134,9 @@ def _real(path: Path) -> Path:
     return Path(os.path.realpath(path))
 
 
-def _data_file(path: Path, name: str, status: os.stat_result) -> Found:
+def _data_file(path: Path, name: str, status: os.stat_result) -> DataFile:
     size = status.st_size if stat.S_ISREG(status.st_mode) else -1
-    return Found(path, name, size, status.st_mtime_ns)
+    return DataFile(path, name, size, status.st_mtime_ns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,19 +146,19 @@ class TextFile:
     encoding: str
 
     @classmethod
-    def look(cls, file: Found, report: Account) -> TextFile | None:
+    def detect(cls, file: DataFile, report: ReadReport) -> TextFile | None:
         """Detect the encoding of ``file``. If it is not text, add the reason to ``report`` and return None."""
         if file.size <= 0:
-            report.leave_out(LeftOut.EMPTY if file.size == 0 else LeftOut.NO_TEXT, file.name)
+            report.skip(SkipReason.EMPTY if file.size == 0 else SkipReason.NO_TEXT, file.name)
             return None
         try:
-            detected = how_written(file.path, file.size)
+            detected = sniff_file(file.path, file.size)
         except PermissionError:
-            detected = LeftOut.CLOSED
-        except DAMAGE:
-            detected = LeftOut.DAMAGED
-        if isinstance(detected, LeftOut):
-            report.leave_out(detected, file.name)
+            detected = SkipReason.UNREADABLE
+        except READ_ERRORS:
+            detected = SkipReason.DAMAGED
+        if isinstance(detected, SkipReason):
+            report.skip(detected, file.name)
             return None
         if detected.encoding == "cp1252":
             report.read_as_western(file.name)
@@ -184,32 +184,32 @@ class TextFile:
                 yield Text(buffered)
 
 
-class Texts:
+class TextFiles:
     """Text files as a re-readable source of documents."""
 
-    def __init__(self, root: Path, files: list[Found]) -> None:
+    def __init__(self, root: Path, files: list[DataFile]) -> None:
         self._root = root
         self._files = files
         self._opened: dict[Path, TextFile | None] = {}
 
-    def documents(self, report: Account) -> Iterator[Document]:
+    def documents(self, report: ReadReport) -> Iterator[Document]:
         """Yield the documents of every text file. Raises DataError if there are none."""
         for file in self._files:
             if file.path not in self._opened:
-                self._opened[file.path] = TextFile.look(file, report)
+                self._opened[file.path] = TextFile.detect(file, report)
             if (text := self._opened[file.path]) is None:
                 continue
             report.files += 1
             report.documents += 1
             try:
                 yield from text.documents()
-            except DAMAGE as error:
+            except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
         if not report.files:
             raise DataError(
-                f"there is no text in {shown(self._root)}",
-                why=f"left out: {report.left_out}"
-                if report.left_out
+                f"there is no text in {printable_name(self._root)}",
+                why=f"left out: {report.skipped}"
+                if report.skipped
                 else "it is empty, or has only hidden files and the node's own files",
                 fix=next(
                     (

@@ -17,7 +17,7 @@ from gossamer.training.data.corpus import Symbols, TextBatches, held_out_windows
 Batch: TypeAlias = tuple[Any, Tensor]
 """The model's single input argument for n rows, and int64 targets (n, ...). The logits are (n, ..., classes)."""
 
-NOT_LEARNED = -100
+IGNORE_INDEX = -100
 """The target value that the loss ignores; the default of torch's ``cross_entropy``."""
 
 
@@ -66,7 +66,7 @@ def on_device(array: NDArray[Any], device: torch.device) -> Tensor:
     return torch.from_numpy(array).to(device, non_blocking=device.type == "cuda")
 
 
-def drawn_symbol(logits_V: Tensor, temperature: float, generator: torch.Generator) -> int:
+def sample_symbol(logits_V: Tensor, temperature: float, generator: torch.Generator) -> int:
     """Sample the next symbol from CPU logits. A ``temperature`` of 0 takes the argmax."""
     if temperature > 0:
         return int(torch.multinomial((logits_V / temperature).softmax(0), 1, generator=generator))

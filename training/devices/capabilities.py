@@ -11,7 +11,7 @@ import torch
 
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
-PROCESSOR = Path("/proc/cpuinfo")
+CPUINFO = Path("/proc/cpuinfo")
 
 BF16_FLAGS = frozenset({"amx_bf16", "avx512_bf16", "bf16"})
 """The /proc/cpuinfo flags that indicate native bf16 multiplication on x86 or ARM."""
@@ -23,7 +23,7 @@ AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class DeviceCapabilities:
     device: str
     """``cpu``, ``cuda`` or ``mps``."""
     memory: int
@@ -31,16 +31,16 @@ class Machine:
     fast_bf16: bool
 
 
-def look_at_machine(device: torch.device) -> Machine:
+def detect_capabilities(device: torch.device) -> DeviceCapabilities:
     """Return the device's current capabilities. Free memory respects the cgroup limits of a container or service."""
     if device.type == "cuda":
         free, _ = torch.cuda.mem_get_info(device)
-        return Machine("cuda", free, _gpu_multiplies_bf16(device))
+        return DeviceCapabilities("cuda", free, _gpu_multiplies_bf16(device))
     free = min([psutil.virtual_memory().available, *free_in_cgroups()])
     if device.type == "mps":
         free = min(free, torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
-        return Machine("mps", free, fast_bf16=False)
-    return Machine("cpu", free, _cpu_multiplies_bf16(PROCESSOR))
+        return DeviceCapabilities("mps", free, fast_bf16=False)
+    return DeviceCapabilities("cpu", free, _cpu_multiplies_bf16(CPUINFO))
 
 
 def free_in_cgroups(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUPS) -> Iterator[int]:

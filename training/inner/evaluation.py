@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.func import functional_call
 from torch.nn import functional as F
 
-from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.tasks import Task
 
 
@@ -18,9 +18,9 @@ def held_out_loss(task: Task, weights: dict[str, Tensor], bytes_max: int | None)
     for inputs, targets in task.held_out(bytes_max):
         logits = functional_call(task.model, weights, (inputs,))
         total += F.cross_entropy(
-            logits.flatten(0, -2).float(), targets.flatten(), ignore_index=NOT_LEARNED, reduction="sum"
+            logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
         ).item()
-        count += int((targets != NOT_LEARNED).sum())
+        count += int((targets != IGNORE_INDEX).sum())
     return total / count
 
 
@@ -30,5 +30,5 @@ def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
     for inputs, targets in task.held_out(None):
         logits = functional_call(task.model, weights, (inputs,))
         correct += int((logits.argmax(-1) == targets).sum())
-        count += int((targets != NOT_LEARNED).sum())
+        count += int((targets != IGNORE_INDEX).sum())
     return correct / count

@@ -13,18 +13,18 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from gossamer.training.data.windows import NOT_LEARNED, Batch
+from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.models.packed_inputs import PackedInputs
 
 
-def in_pieces(batch: Batch, rows: int | None) -> Iterator[Batch]:
+def micro_batches(batch: Batch, rows: int | None) -> Iterator[Batch]:
     """Split ``batch`` into micro-batches of at most ``rows`` rows. With None, yield it whole."""
     inputs, targets = batch
     packed = isinstance(inputs, PackedInputs)
     count = len(inputs.tokens if packed else inputs)
     if rows is None or count <= rows:
         yield batch
-    elif packed and inputs.places is not None:
+    elif packed and inputs.logit_indices is not None:
         yield from _split_sparse_targets(inputs, targets, rows)
     else:
         for start in range(0, count, rows):
@@ -34,16 +34,19 @@ def in_pieces(batch: Batch, rows: int | None) -> Iterator[Batch]:
 
 def _split_sparse_targets(inputs: PackedInputs, targets: torch.Tensor, rows: int) -> Iterator[Batch]:
     """Split a batch that has targets only at the ascending positions ``inputs.logit_indices``."""
-    assert inputs.places is not None
+    assert inputs.logit_indices is not None
     count, length = inputs.tokens.shape
     starts = range(0, count, rows)
-    firsts = torch.tensor([start * length for start in starts], device=inputs.places.device)
-    bounds = [*torch.searchsorted(inputs.places, firsts).tolist(), len(inputs.places)]
+    firsts = torch.tensor([start * length for start in starts], device=inputs.logit_indices.device)
+    bounds = [*torch.searchsorted(inputs.logit_indices, firsts).tolist(), len(inputs.logit_indices)]
     for index, start in enumerate(starts):
         selected = slice(bounds[index], bounds[index + 1])
         if selected.start < selected.stop:
             micro_batch = _rows_of(inputs, slice(start, start + rows))
-            yield micro_batch._replace(places=inputs.places[selected] - start * length), targets[selected]
+            yield (
+                micro_batch._replace(logit_indices=inputs.logit_indices[selected] - start * length),
+                targets[selected],
+            )
 
 
 def _rows_of(inputs: PackedInputs, rows: slice) -> PackedInputs:
@@ -51,14 +54,14 @@ def _rows_of(inputs: PackedInputs, rows: slice) -> PackedInputs:
     return PackedInputs(inputs.tokens[rows], positions)
 
 
-def in_one_shape(batch: Batch) -> Batch:
+def with_dense_targets(batch: Batch) -> Batch:
     """Pad the targets to one per token, because ``torch.compile`` recompiles for each new number of targets."""
     inputs, targets = batch
-    if not isinstance(inputs, PackedInputs) or inputs.places is None:
+    if not isinstance(inputs, PackedInputs) or inputs.logit_indices is None:
         return batch
-    dense = targets.new_full((inputs.tokens.numel(),), NOT_LEARNED)
-    dense[inputs.places] = targets
-    return inputs._replace(places=None), dense.view_as(inputs.tokens)
+    dense = targets.new_full((inputs.tokens.numel(),), IGNORE_INDEX)
+    dense[inputs.logit_indices] = targets
+    return inputs._replace(logit_indices=None), dense.view_as(inputs.tokens)
 
 
 def checkpoint_layers(model: nn.Module) -> None:

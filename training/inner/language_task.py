@@ -15,21 +15,21 @@ import torch
 from torch import Tensor
 from torch.func import functional_call
 
-from gossamer.training.data.corpus import DataPlace
-from gossamer.training.data.windows import NOT_LEARNED, Batch, drawn_symbol, on_device
+from gossamer.training.data.corpus import DataLocation
+from gossamer.training.data.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
 from gossamer.training.models.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import BaseDtype, TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec
-from gossamer.training.tokens.dataset import Packed, TokenData
+from gossamer.training.tokens.dataset import PackedSequences, TokenData
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 EVALUATION_LOGITS = 1 << 25
 """Limit on the logits of one evaluation forward pass, in elements (128 MiB)."""
 
-FEW_LEARNED = 0.875
+SPARSE_LOGITS_BELOW = 0.875
 """If a smaller fraction of a batch's tokens is in the loss mask, logits are computed only for those tokens."""
 
 
@@ -40,7 +40,7 @@ class LanguageTask(TunedModel):
         self,
         spec: RunSpec,
         pretrained: Pretrained,
-        place: DataPlace,
+        place: DataLocation,
         *,
         part: tuple[int, int] | None,
         seed: bytes,
@@ -102,8 +102,8 @@ class LanguageTask(TunedModel):
         for _ in range(count):
             window_BT = torch.tensor([tokens[-self.spec.context :]], device=self._device)
             last = torch.tensor([window_BT.shape[1] - 1], device=self._device)
-            logits_1V = functional_call(self.model, weights, (PackedInputs(window_BT, places=last),))
-            tokens.append(drawn_symbol(logits_1V[0].float().cpu(), temperature, generator))
+            logits_1V = functional_call(self.model, weights, (PackedInputs(window_BT, logit_indices=last),))
+            tokens.append(sample_symbol(logits_1V[0].float().cpu(), temperature, generator))
             if len(self._text(tokens)) >= prompt_bytes + count:
                 break
         return self._text(tokens)[prompt_bytes:][:count]
@@ -112,10 +112,10 @@ class LanguageTask(TunedModel):
         text: str = self._tokenizer.decode(tokens, skip_special_tokens=False)
         return text.encode()
 
-    def _tensors(self, packed: Packed) -> Batch:
-        mask = packed.targets != NOT_LEARNED
+    def _tensors(self, packed: PackedSequences) -> Batch:
+        mask = packed.targets != IGNORE_INDEX
         targets, places = packed.targets, None
-        if mask.mean() < FEW_LEARNED:
+        if mask.mean() < SPARSE_LOGITS_BELOW:
             targets = targets[mask]
             places = on_device(mask.ravel().nonzero()[0], self._device)
         tokens, positions = (on_device(part, self._device).long() for part in packed[:2])
@@ -127,11 +127,11 @@ def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:
     return source
 
 
-def _first_rows(batches: list[Packed], share: float) -> Iterator[Packed]:
+def _first_rows(batches: list[PackedSequences], share: float) -> Iterator[PackedSequences]:
     """Yield about the first ``share`` of the rows of ``batches``, and at least one row."""
     left = max(1, round(share * sum(len(batch.tokens) for batch in batches)))
     for batch in batches:
         if left <= 0:
             return
-        yield Packed(batch.tokens[:left], batch.positions[:left], batch.targets[:left])
+        yield PackedSequences(batch.tokens[:left], batch.positions[:left], batch.targets[:left])
         left -= len(batch.tokens)

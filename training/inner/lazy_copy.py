@@ -17,7 +17,7 @@ COPY_BLOCK = 1 << 22
 """Elements copied per lock acquisition. This bounds how long another thread waits to take part."""
 
 
-class Copying:
+class LazyCopy:
     """A pending copy of each ``(destination, source)`` pair."""
 
     def __init__(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
@@ -35,15 +35,15 @@ class Copying:
                     self._remaining.popleft()
 
 
-class Copyings:
+class PendingCopies:
     """Weak references to the pending copies of one writer's vectors. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._pending: list[weakref.ref[Copying]] = []
+        self._pending: list[weakref.ref[LazyCopy]] = []
 
-    def begin(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Copying:
+    def begin(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> LazyCopy:
         """Register a copy without starting it."""
-        copy = Copying(pairs)
+        copy = LazyCopy(pairs)
         self._pending = [*(ref for ref in self._pending if ref()), weakref.ref(copy)]
         return copy
 

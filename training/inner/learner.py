@@ -18,7 +18,7 @@ from torch import Tensor
 from gossamer.common.buffers import Data
 from gossamer.training.codecs.codec import all_finite
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.outer.rebasing import Anchor, Origin
+from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 from gossamer.training.spec.run_spec import RunSpec
 
 Snapshot = Iterable[Data]
@@ -40,7 +40,7 @@ class Learner(Protocol):
     stage: tuple[int, int]
     """The range of steps that the swarm is in. It clamps the learning-rate schedule of a faster or slower learner."""
 
-    is_wanted: Callable[[], bool]
+    should_yield: Callable[[], bool]
     """Returns True if another task is waiting for the weights. Polled between steps."""
 
     @property
@@ -69,7 +69,7 @@ class Learner(Protocol):
     def read(self, fragment: int | None = None) -> Tensor:
         """Return a copy of the live weights, or of one fragment."""
 
-    def reading(self) -> Callable[[], Tensor]:
+    def lazy_read(self) -> Callable[[], Tensor]:
         """Start a lazy copy of the live weights. Returns a thread-safe, repeatable callable that completes it.
 
         Parts of the copy may include steps taken before the first call returns.
@@ -81,7 +81,7 @@ class Learner(Protocol):
     def write(self, values: Tensor) -> None:
         """Replace the live weights. Raises ValueError unless every element is finite."""
 
-    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
+    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
         """Set ``live <- global_weights + (live - base)`` for the slice at ``start`` that ``global_weights`` covers.
 
         If ``base`` is None, local progress is discarded. All inputs must be finite.

@@ -16,7 +16,7 @@ from typing import Literal, TypeAlias
 import torch
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.devices.capabilities import Machine
+from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.models import huggingface, lora
 from gossamer.training.models.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, LoraSpec, MlpSpec
@@ -28,7 +28,7 @@ CheckpointActivations: TypeAlias = Literal["auto", "on", "off"]
 MEMORY_SHARE = 0.9
 """Fraction of the free memory that a plan may use."""
 
-TOKENS_AT_ONCE = 512
+MICRO_BATCH_TOKENS = 512
 """Target tokens per micro-batch. More do not speed up a CPU. Fewer slow steps down enough that activation
 checkpointing pays off.
 """
@@ -39,7 +39,7 @@ DTYPE_BYTES: dict[BaseDtype, float] = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
 TRAINED_BYTES = 16
 """Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
 
-REDUCED_COPY_BYTES = 2
+AUTOCAST_COPY_BYTES = 2
 """Extra bytes per trainable parameter under bf16 autocast."""
 
 SWARM_BYTES = 24
@@ -66,7 +66,7 @@ class FitError(GossamerError):
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class Workload:
     parameters: int
     trained: int
     """Trainable parameters: all of them, or only the adapters'."""
@@ -86,7 +86,7 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
-class Fit:
+class MemoryPlan:
     base_dtype: BaseDtype
     """The dtype of a frozen base model."""
     autocast: bool
@@ -98,7 +98,7 @@ class Fit:
     summary: str
 
 
-def work_of(spec: RunSpec, config: str | None = None) -> Work | None:
+def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     """Return the run's workload, or None for an MLP, which always fits.
 
     ``config`` is the text of a Hugging Face model's config. Raises PretrainedError if it is unusable.
@@ -107,7 +107,7 @@ def work_of(spec: RunSpec, config: str | None = None) -> Work | None:
     if isinstance(model, MlpSpec):
         return None
     if isinstance(model, GptSpec):
-        return Work(
+        return Workload(
             parameters=model.parameters,
             trained=model.parameters,
             layers=model.layers,
@@ -117,8 +117,8 @@ def work_of(spec: RunSpec, config: str | None = None) -> Work | None:
             batch=spec.train.batch,
         )
     assert config is not None, "a Hugging Face model needs its config"
-    info = huggingface.look(config, model.context)
-    return Work(
+    info = huggingface.inspect_config(config, model.context)
+    return Workload(
         parameters=info.parameters,
         trained=_count_trained(config, model, info.parameters),
         layers=info.layers,
@@ -136,15 +136,15 @@ def _count_trained(config: str, model: HuggingFaceSpec, parameters: int) -> int:
     return lora.count_trained(huggingface.build(config, torch.device("meta")), model.lora)
 
 
-def fit_to(
-    machine: Machine,
-    work: Work,
+def plan_memory(
+    machine: DeviceCapabilities,
+    work: Workload,
     *,
-    reduced: bool = True,
+    allow_bf16: bool = True,
     compile: bool = False,
     base_precision: BasePrecision = "auto",
     checkpoint_activations: CheckpointActivations = "auto",
-) -> Fit:
+) -> MemoryPlan:
     """Plan how to run ``work`` on ``machine``. Raises FitError if it does not fit.
 
     ``allow_bf16`` comes from the run spec; the other options are the user's settings.
@@ -155,10 +155,10 @@ def fit_to(
             why="it uses bitsandbytes, which is supported only on NVIDIA GPUs",
             fix="set base_precision = auto in config.toml",
         )
-    draft = _draft(machine, work, reduced=reduced, base_precision=base_precision)
+    draft = _draft(machine, work, allow_bf16=allow_bf16, base_precision=base_precision)
     options = {"auto": (False, True), "on": (True,), "off": (False,)}[checkpoint_activations]
     plans = [replace(draft, checkpoint_activations=option) for option in options]
-    enough = min(work.batch, -(-TOKENS_AT_ONCE // work.context))
+    enough = min(work.batch, -(-MICRO_BATCH_TOKENS // work.context))
     # On a CPU, leave memory for the user's other programs. Built-in models are small, so keep their batches whole.
     rows_max = enough if machine.device == "cpu" and work.pretrained else work.batch
     plans = [replace(plan, rows=min(rows_max, _rows_that_fit(machine, work, plan))) for plan in plans]
@@ -169,14 +169,16 @@ def fit_to(
     return replace(chosen, summary=_summary(machine, work, chosen))
 
 
-def _draft(machine: Machine, work: Work, *, reduced: bool, base_precision: BasePrecision) -> Fit:
+def _draft(
+    machine: DeviceCapabilities, work: Workload, *, allow_bf16: bool, base_precision: BasePrecision
+) -> MemoryPlan:
     """Choose the dtypes. bf16 is 90 times slower on a CPU that lacks bf16 instructions."""
-    use_bf16 = reduced and machine.fast_bf16
+    use_bf16 = allow_bf16 and machine.fast_bf16
     dtype: BaseDtype = "fp32"
     if work.frozen:
         chosen: dict[BasePrecision, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
         dtype = chosen.get(base_precision, "bf16" if use_bf16 else "fp32")
-    return Fit(
+    return MemoryPlan(
         base_dtype=dtype,
         autocast=use_bf16 and (machine.device == "cuda" or dtype != "fp32"),
         checkpoint_activations=False,
@@ -186,19 +188,19 @@ def _draft(machine: Machine, work: Work, *, reduced: bool, base_precision: BaseP
     )
 
 
-def memory_needed(machine: Machine, work: Work, fit: Fit) -> int:
+def memory_needed(machine: DeviceCapabilities, work: Workload, fit: MemoryPlan) -> int:
     """Return the estimated peak device memory in bytes: persistent state plus one micro-batch."""
     return _persistent_bytes(machine, work, fit) + fit.rows * _row_bytes(work, fit)
 
 
-def _persistent_bytes(machine: Machine, work: Work, fit: Fit) -> int:
-    trained = TRAINED_BYTES + (REDUCED_COPY_BYTES if fit.autocast else 0)
+def _persistent_bytes(machine: DeviceCapabilities, work: Workload, fit: MemoryPlan) -> int:
+    trained = TRAINED_BYTES + (AUTOCAST_COPY_BYTES if fit.autocast else 0)
     if machine.device != "cuda":
         trained += SWARM_BYTES
     return int(work.frozen * DTYPE_BYTES[fit.base_dtype]) + work.trained * trained
 
 
-def _row_bytes(work: Work, fit: Fit) -> int:
+def _row_bytes(work: Workload, fit: MemoryPlan) -> int:
     one_layer = work.width * ACTIVATION_BYTES[fit.autocast]
     layers = one_layer * work.layers
     if fit.checkpoint_activations:
@@ -206,12 +208,12 @@ def _row_bytes(work: Work, fit: Fit) -> int:
     return work.context * (layers + work.vocabulary * LOGIT_BYTES[fit.autocast])
 
 
-def _rows_that_fit(machine: Machine, work: Work, fit: Fit) -> int:
+def _rows_that_fit(machine: DeviceCapabilities, work: Workload, fit: MemoryPlan) -> int:
     left = int(machine.memory * MEMORY_SHARE) - _persistent_bytes(machine, work, fit)
     return max(0, min(work.batch, left // _row_bytes(work, fit)))
 
 
-def _summary(machine: Machine, work: Work, fit: Fit) -> str:
+def _summary(machine: DeviceCapabilities, work: Workload, fit: MemoryPlan) -> str:
     parts = [f"{_count(work.parameters)} parameters on {machine.device}"]
     if work.frozen:
         parts.append(f"{_count(work.trained)} trained in adapters, the rest frozen in {fit.base_dtype}")
@@ -227,7 +229,7 @@ def _summary(machine: Machine, work: Work, fit: Fit) -> str:
     return f"{', '.join(parts)}: about {needed} of {_gib(machine.memory)} free"
 
 
-def _too_large(machine: Machine, work: Work, fit: Fit) -> FitError:
+def _too_large(machine: DeviceCapabilities, work: Workload, fit: MemoryPlan) -> FitError:
     needed = memory_needed(machine, work, replace(fit, rows=1))
     return FitError(
         f"this model does not fit: training it needs about {_gib(needed)} of memory",
@@ -236,10 +238,10 @@ def _too_large(machine: Machine, work: Work, fit: Fit) -> FitError:
     )
 
 
-def _remedies(machine: Machine, work: Work, fit: Fit) -> Iterator[str]:
+def _remedies(machine: DeviceCapabilities, work: Workload, fit: MemoryPlan) -> Iterator[str]:
     """Yield the changes that would make the model fit, least disruptive first."""
 
-    def fits(changed: Work, base_dtype: BaseDtype = fit.base_dtype) -> bool:
+    def fits(changed: Workload, base_dtype: BaseDtype = fit.base_dtype) -> bool:
         saving = replace(fit, base_dtype=base_dtype, checkpoint_activations=True)
         return _rows_that_fit(machine, changed, saving) > 0
 

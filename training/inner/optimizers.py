@@ -42,7 +42,7 @@ class Optimizer(Protocol):
     def resume(self, step: int) -> None:
         """Set the step count after ``state`` was restored from a checkpoint."""
 
-    def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
+    def check_state(self, state: Mapping[str, Tensor]) -> str | None:
         """Return why ``state`` is invalid, or None. The caller has already checked lengths and finiteness."""
 
 
@@ -102,7 +102,7 @@ class AdamW:
         for steps in (*self._decaying.steps, *self._others.steps):
             steps.fill_(float(step))
 
-    def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
+    def check_state(self, state: Mapping[str, Tensor]) -> str | None:
         return "adam_square has a negative element" if bool((state["adam_square"] < 0).any()) else None
 
 
@@ -193,8 +193,8 @@ class Muon:
         """Only the AdamW part depends on the step count."""
         self._adamw.resume(step)
 
-    def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
-        return self._adamw.fault_of(state)
+    def check_state(self, state: Mapping[str, Tensor]) -> str | None:
+        return self._adamw.check_state(state)
 
 
 def _is_matrix(span: TensorSpan) -> bool:
@@ -229,7 +229,7 @@ class Sgd:
     def resume(self, step: int) -> None:
         """SGD does not depend on the step count."""
 
-    def fault_of(self, state: Mapping[str, Tensor]) -> str | None:
+    def check_state(self, state: Mapping[str, Tensor]) -> str | None:
         return None
 
 

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.corpus import Corpus, DataPlace
+from gossamer.training.data.corpus import Corpus, DataLocation
 from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledData
-from gossamer.training.data.windows import Batch, TextWindows, drawn_symbol, on_device
+from gossamer.training.data.windows import Batch, TextWindows, on_device, sample_symbol
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.models.gpt import GPT
 from gossamer.training.models.mlp import MLP
@@ -34,7 +34,7 @@ EVALUATION_TOKENS = 4096
 EVALUATION_ACTIVATIONS = 1 << 22
 """Limit on the activations of an MLP's widest layer in one evaluation forward pass."""
 
-Data: TypeAlias = Corpus | LabelledData | DataPlace
+TaskData: TypeAlias = Corpus | LabelledData | DataLocation
 
 
 class TaskError(GossamerError):
@@ -68,23 +68,23 @@ class Task(Protocol):
         """Generate ``count`` bytes after ``prompt``. Raises TaskError if the model does not generate text."""
 
 
-def load_data(spec: RunSpec, place: DataPlace | Path | None) -> Data:
+def load_data(spec: RunSpec, place: DataLocation | Path | None) -> TaskData:
     """Load the data that ``spec`` asks for from this node's ``place``. Raises DataError.
 
     A Hugging Face task reads and tokenizes the files itself, so for it this returns just the location.
     """
-    if not isinstance(place, DataPlace):
-        place = DataPlace(place)
+    if not isinstance(place, DataLocation):
+        place = DataLocation(place)
     if isinstance(spec.model, HuggingFaceSpec):
         return place
     if isinstance(spec.model, MlpSpec):
         return LabelledData.load(place.path, inputs=spec.model.inputs, classes=spec.model.classes)
-    return Corpus.load(source_of(spec.data), place.path, without=place.without)
+    return Corpus.load(source_of(spec.data), place.path, exclude=place.exclude)
 
 
 def build_task(
     spec: RunSpec,
-    data: Data,
+    data: TaskData,
     *,
     part: tuple[int, int] | None,
     seed: bytes,
@@ -101,7 +101,7 @@ def build_task(
     adapters, the frozen weights use ``base_dtype``.
     """
     if isinstance(spec.model, HuggingFaceSpec):
-        assert isinstance(data, DataPlace), "a model with a tokenizer reads its data itself"
+        assert isinstance(data, DataLocation), "a model with a tokenizer reads its data itself"
         assert pretrained is not None, "a run of a Hugging Face model starts from its base"
         return LanguageTask(
             spec,
@@ -134,7 +134,7 @@ class TextTask:
         device: torch.device,
     ) -> None:
         assert not isinstance(spec.data, NpzDataSpec)
-        corpus = corpus.evaluated_on(spec.data.held_out_bytes)
+        corpus = corpus.limit_held_out(spec.data.held_out_bytes)
         self.model = GPT(model, generator).to(device)
         self.unit = "byte"
         self.batch_tokens = spec.train.batch * model.context
@@ -169,7 +169,7 @@ class TextTask:
         for _ in range(count):
             window_BT = torch.tensor([text[-self._context :]], device=self._device)
             logits_V = functional_call(self.model, weights, (window_BT,))[0, -1].cpu()
-            text.append(drawn_symbol(logits_V, temperature, generator))
+            text.append(sample_symbol(logits_V, temperature, generator))
         return bytes(text[len(text) - count :])
 
 
@@ -187,7 +187,7 @@ class LabelledTask:
         device: torch.device,
     ) -> None:
         assert isinstance(spec.data, NpzDataSpec)
-        data = data.evaluated_on(spec.data.held_out_examples)
+        data = data.limit_held_out(spec.data.held_out_examples)
         self.model = MLP(model, generator).to(device)
         self.unit = "example"
         self.batch_tokens = spec.train.batch

@@ -28,18 +28,18 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.windows import NOT_LEARNED, Batch
+from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has_kernels_for
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
-from gossamer.training.inner.execution import checkpoint_layers, in_one_shape, in_pieces
-from gossamer.training.inner.lazy_copy import Copyings
+from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
+from gossamer.training.inner.lazy_copy import PendingCopies
 from gossamer.training.inner.learner import SliceReport, Snapshot, check_values
-from gossamer.training.inner.memory_plan import Fit
+from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.optimizers import build_optimizer, rate_in_run
-from gossamer.training.inner.tasks import Data, Task, build_task
+from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.outer.rebasing import Anchor, Origin, rebase
-from gossamer.training.pooled_tensors import room_for
+from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
+from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -60,7 +60,7 @@ class CheckpointError(GossamerError):
     """The checkpoint is corrupt, or belongs to another run or model."""
 
 
-class _Progress(msgspec.Struct, frozen=True, kw_only=True):
+class _CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Checkpoint metadata. safetensors stores every field as a string."""
 
     format: str
@@ -76,14 +76,14 @@ class Trainer:
     def __init__(
         self,
         spec: RunSpec,
-        data: Data,
+        data: TaskData,
         *,
         run: bytes,
         peer: str,
         part: tuple[int, int] | None,
         device: str,
         task: Task | None = None,
-        fit: Fit | None = None,
+        fit: MemoryPlan | None = None,
     ) -> None:
         """With ``part = (k, n)``, train on the k-th of n parts of the data.
 
@@ -95,7 +95,7 @@ class Trainer:
         self.device = resolve_device(device)
         self.step = 0
         self.stage = (0, spec.train.steps)
-        self.is_wanted: Callable[[], bool] = lambda: False
+        self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
         self._run = run
         self.task = task or build_task(
@@ -112,7 +112,7 @@ class Trainer:
         self._gradient = torch.zeros_like(self._live)
         self._bind()
         self._optimizer = build_optimizer(spec.optimizer, self.layout, self._live, self._gradient)
-        self._pending_copies = Copyings()
+        self._pending_copies = PendingCopies()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
         self._rows = fit.rows if fit else None
         self._autocast = (
@@ -148,7 +148,7 @@ class Trainer:
         loss = torch.zeros((), device=self.device)
         targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
         taken = 0
-        while taken < steps and not (taken and self.is_wanted()):
+        while taken < steps and not (taken and self.should_yield()):
             step_loss, step_targets = self._take_step()
             loss += step_loss
             targets_count += step_targets
@@ -165,10 +165,10 @@ class Trainer:
         divisor = targets_count
         for index in range(self._accumulate):
             batch = self.task.batch(self.step * self._accumulate + index)
-            targets_count = targets_count + (batch[1] != NOT_LEARNED).sum()
+            targets_count = targets_count + (batch[1] != IGNORE_INDEX).sum()
             if index == 0:
                 divisor = targets_count.clamp(min=1)
-            for micro_batch in in_pieces(batch, self._rows):
+            for micro_batch in micro_batches(batch, self._rows):
                 loss += self._add_gradient(micro_batch, divisor)
         if self._accumulate > 1:
             self._gradient.mul_(divisor / targets_count.clamp(min=1))
@@ -191,11 +191,11 @@ class Trainer:
 
     def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
-        inputs, targets = batch if self._forward is self._model else in_one_shape(batch)
+        inputs, targets = batch if self._forward is self._model else with_dense_targets(batch)
         with torch.autocast(self.device.type, torch.bfloat16) if self._autocast else contextlib.nullcontext():
             logits = self._forward(inputs)
         loss = F.cross_entropy(
-            logits.flatten(0, -2).float(), targets.flatten(), ignore_index=NOT_LEARNED, reduction="sum"
+            logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
         )
         del logits  # Backward does not need them, and they are large.
         (loss / divisor).backward()  # type: ignore[no-untyped-call]
@@ -204,7 +204,7 @@ class Trainer:
     def _compile(self) -> None:
         """Compile the model, and fall back to eager mode if a trial forward and backward pass fails."""
         self._forward = torch.compile(self._model)
-        micro_batch = next(in_pieces(self.task.batch(0), self._rows))
+        micro_batch = next(micro_batches(self.task.batch(0), self._rows))
         try:
             self._add_gradient(micro_batch, torch.ones((), device=self.device))
         except Exception as error:  # Compilers fail in many ways, and none should stop the node.
@@ -233,12 +233,12 @@ class Trainer:
         """Return a flat fp32 CPU copy of the live weights, or of one fragment."""
         return self._slot(fragment).to("cpu", copy=True)
 
-    def reading(self) -> Callable[[], Tensor]:
+    def lazy_read(self) -> Callable[[], Tensor]:
         """Start a lazy copy of the live weights. Returns a thread-safe, repeatable callable that completes it.
 
         For a large model, each block of the copy includes the steps taken before that block was copied.
         """
-        values = room_for(self.layout.total)
+        values = pooled_empty(self.layout.total)
         copy = self._pending_copies.begin([(values, self._live)])
 
         def read() -> Tensor:
@@ -258,9 +258,9 @@ class Trainer:
         self._pending_copies.finish()
         self._live.copy_(values)
 
-    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
+    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
         self._pending_copies.finish()
-        rebase(self._live[start : start + len(anchor)], anchor, base)
+        rebase(self._live[start : start + len(global_weights)], global_weights, base)
 
     def _slot(self, fragment: int | None) -> Tensor:
         return self._live if fragment is None else self.layout.cut(self._live, fragment)
@@ -295,7 +295,7 @@ class Trainer:
         is read in place. This is safe because the state consists of moving averages and AdamW's second moment
         is read last, so it includes every gradient that the first moment does.
         """
-        progress = _Progress(
+        progress = _CheckpointMetadata(
             format=CHECKPOINT_FORMAT,
             run=self._run.hex(),
             layout=self.layout.digest.hex(),
@@ -303,7 +303,9 @@ class Trainer:
             tokens=self.tokens,
         )
         vectors = self._vectors()
-        copies = {name: room_for(len(vectors[name])) for name in (["weights"] if self._is_large else vectors)}
+        copies = {
+            name: pooled_empty(len(vectors[name])) for name in (["weights"] if self._is_large else vectors)
+        }
         copy = self._pending_copies.begin((buffer, vectors[name]) for name, buffer in copies.items())
         vectors |= copies
 
@@ -316,7 +318,7 @@ class Trainer:
     def load(self, data: bytes) -> None:
         try:
             vectors, metadata = read_safetensors(data)
-            progress = msgspec.convert(metadata, _Progress, strict=False)
+            progress = msgspec.convert(metadata, _CheckpointMetadata, strict=False)
         except (ValueError, msgspec.ValidationError) as error:
             raise bad_checkpoint(str(error)) from error
         if (progress.format, progress.run, progress.layout) != (
@@ -335,7 +337,7 @@ class Trainer:
                 check_values(vector, own[name].numel())
             except ValueError as error:
                 raise bad_checkpoint(f"{name}: {error}") from error
-        if fault := self._optimizer.fault_of(vectors):
+        if fault := self._optimizer.check_state(vectors):
             raise bad_checkpoint(fault)
         self._pending_copies.finish()
         for name, vector in vectors.items():
@@ -389,7 +391,7 @@ def init_generator(spec: RunSpec, peer: str) -> torch.Generator:
     return torch.Generator().manual_seed(int.from_bytes(seed, "little") >> 1)
 
 
-def _as_text(progress: _Progress) -> dict[str, str]:
+def _as_text(progress: _CheckpointMetadata) -> dict[str, str]:
     return {key: str(value) for key, value in msgspec.structs.asdict(progress).items()}
 
 

@@ -40,7 +40,7 @@ def base_from_bytes(data: bytes, shapes: Shapes) -> dict[str, Tensor]:
     for name in sorted(sizes):
         weights[name] = values[start : start + sizes[name]].view(shapes[name])
         start += sizes[name]
-    if fault := fault_of(weights, shapes):
+    if fault := mismatch_of(weights, shapes):
         raise _unusable(fault)
     return weights
 
@@ -53,12 +53,12 @@ def load_base(path: Path, shapes: Shapes) -> dict[str, Tensor]:
         raise _unusable(f"cannot read {path}: {error.strerror}") from error
     except ValueError as error:
         raise _unusable(f"{path} is {error}") from error
-    if fault := fault_of(weights, shapes):
+    if fault := mismatch_of(weights, shapes):
         raise _unusable(f"{path}: {fault}")
     return weights
 
 
-def fault_of(weights: Mapping[str, Tensor], shapes: Shapes) -> str:
+def mismatch_of(weights: Mapping[str, Tensor], shapes: Shapes) -> str:
     """Return why ``weights`` do not fit a model with these ``shapes``, or "" if they do."""
     for name in sorted(weights.keys() ^ shapes.keys()):
         return f"the base {'lacks' if name in shapes else 'has an unexpected tensor'} {name}"

@@ -24,7 +24,7 @@ import gossamer
 from gossamer.training.data.documents import Conversation, DataError, RefusedDocument
 from gossamer.training.models import template_process
 from gossamer.training.models.pretrained_config import unusable
-from gossamer.training.models.template_process import Refused, Rendered, Request
+from gossamer.training.models.template_process import Rendered, RenderFailure, RenderRequest
 
 TEMPLATE_FILE = "chat_template.jinja"
 
@@ -98,7 +98,7 @@ class Renderer:
 
     def _render_batch(self, conversations: Sequence[Conversation]) -> list[Rendered]:
         limit_s = TIMEOUT_S * max(1.0, sum(map(_messages_for, conversations)) / MESSAGES_AT_ONCE)
-        request = Request(
+        request = RenderRequest(
             template=self._template.text,
             special_tokens=dict(self._template.special_tokens),
             ends=self._ends,
@@ -113,8 +113,10 @@ class Renderer:
                 f"{len(conversations)} conversations",
                 fix=f"repair {TEMPLATE_FILE} in the model's directory, or train on text instead of messages",
             )
-        answer: Refused | list[Rendered] = msgspec.json.decode(reply, type=Refused | list[Rendered])
-        if isinstance(answer, Refused):
+        answer: RenderFailure | list[Rendered] = msgspec.json.decode(
+            reply, type=RenderFailure | list[Rendered]
+        )
+        if isinstance(answer, RenderFailure):
             roles = [message.role for message in conversations[answer.conversation].messages]
             raise RefusedDocument(
                 f"the model's chat template refuses a conversation: {answer.why[:300]}",

@@ -34,7 +34,7 @@ LAYERS_MAX = 512
 
 
 @dataclass(frozen=True, slots=True)
-class Sketch:
+class ModelInfo:
     """Facts about a model that follow from its config alone."""
 
     architecture: str
@@ -55,7 +55,7 @@ class Sketch:
         return self.parameters if adapters is UNSET else lora.count_trained(self._model, adapters)
 
 
-def look(config: str, context: int) -> Sketch:
+def inspect_config(config: str, context: int) -> ModelInfo:
     """Inspect the text of a config.json for a run with ``context`` tokens per sequence.
 
     Raises PretrainedError if the model is not a causal language model, needs remote code, is quantized, has
@@ -71,7 +71,7 @@ def look(config: str, context: int) -> Sketch:
             fix=f"set model.context to at most {positions} in the run spec",
         )
     embeddings = model.get_input_embeddings()
-    return Sketch(
+    return ModelInfo(
         architecture=type(model).__name__,
         parameters=sum(parameter.numel() for parameter in model.parameters()),
         layers=getattr(fields, "num_hidden_layers", 1),
@@ -120,7 +120,7 @@ def build(config: str, device: torch.device) -> Any:
     return model
 
 
-def four_bits(dtype: torch.dtype) -> Any:
+def four_bit_config(dtype: torch.dtype) -> Any:
     """Return the config that loads a frozen model in 4 bits and computes in ``dtype``. Raises PretrainedError."""
     if importlib.util.find_spec("bitsandbytes") is None:
         raise PretrainedError(

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-ASKS_FOR_MASK = {"biogpt", "falcon", "opt", "xglm"}
+NEEDS_EXPLICIT_MASK = {"biogpt", "falcon", "opt", "xglm"}
 """Model types that do not infer document boundaries from position ids."""
 
 
@@ -28,7 +28,7 @@ class PackedInputs(NamedTuple):
     """Shape (rows, length)."""
     positions: Tensor | None = None
     """Position ids of the same shape, restarting at 0 for each document. None means one document per row."""
-    places: Tensor | None = None
+    logit_indices: Tensor | None = None
     """Indices (n,) into the flattened tokens for which logits are needed. None means all."""
 
 
@@ -45,7 +45,7 @@ class _PackedInputHooks:
     def __init__(self, model: nn.Module) -> None:
         self._logit_indices: Tensor | None = None
         self._takes_positions = "position_ids" in inspect.signature(model.forward).parameters
-        self._needs_mask = cast(Any, model).config.model_type in ASKS_FOR_MASK
+        self._needs_mask = cast(Any, model).config.model_type in NEEDS_EXPLICIT_MASK
         model.register_forward_pre_hook(self._arguments, with_kwargs=True)
         head = model.get_output_embeddings()  # type: ignore[operator]
         if isinstance(head, nn.Module):
@@ -54,7 +54,7 @@ class _PackedInputHooks:
 
     def _arguments(self, model: nn.Module, args: tuple[Any, ...], _: object) -> tuple[Any, dict[str, Any]]:
         inputs = args[0] if isinstance(args[0], PackedInputs) else PackedInputs(args[0])
-        self._logit_indices = inputs.places
+        self._logit_indices = inputs.logit_indices
         kwargs = {"input_ids": inputs.tokens, "use_cache": False}
         if inputs.positions is not None and self._takes_positions:
             kwargs["position_ids"] = inputs.positions

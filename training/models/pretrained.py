@@ -40,7 +40,7 @@ from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX
 
 TOKENIZER = "tokenizer.json"
 
-BESIDE = (
+EXTRA_FILES = (
     "added_tokens.json",
     "chat_template.jinja",
     "generation_config.json",
@@ -49,10 +49,10 @@ BESIDE = (
 )
 """Optional files that are kept from a model directory, because programs need them to chat with the model."""
 
-BESIDE_KEY = "gossamer"
+EXTRA_FILES_KEY = "gossamer"
 """The config key that holds the extra files in the blob."""
 
-PIECE_BYTES = 64 << 20
+SEGMENT_BYTES = 64 << 20
 """Weight files are transferred in segments of this size, one blob each. The last may be shorter."""
 
 _MACHINE_KEYS = frozenset(
@@ -75,12 +75,12 @@ class WeightsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*\.safetensors\Z", max_length=128)]
     size: Annotated[int, Meta(ge=8, le=1 << 46)]
-    pieces: tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")], ...]
+    segments: tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")], ...] = msgspec.field(name="pieces")
     """The segments' root hashes in hex, in order."""
 
     def __post_init__(self) -> None:
-        if len(self.pieces) != -(-self.size // PIECE_BYTES):
-            raise ValueError(f"{self.name} has {self.size:,} bytes in {len(self.pieces):,} segments")
+        if len(self.segments) != -(-self.size // SEGMENT_BYTES):
+            raise ValueError(f"{self.name} has {self.size:,} bytes in {len(self.segments):,} segments")
 
 
 class _Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -97,7 +97,7 @@ class Pretrained:
 
     config: str
     tokenizer: str
-    beside: Mapping[str, str] = field(default_factory=dict)
+    extra_files: Mapping[str, str] = field(default_factory=dict)
     """The text of each of the ``EXTRA_FILES`` that the model has, by file name."""
     weights: tuple[WeightsFile, ...] = ()
     """Empty if the weights are sent as a single blob (``training.models.base_weights``)."""
@@ -125,7 +125,7 @@ class Pretrained:
                 fix="write it: AutoTokenizer.from_pretrained(DIRECTORY).save_pretrained(DIRECTORY), in Python",
             ),
         }
-        for name in BESIDE:
+        for name in EXTRA_FILES:
             if (directory / name).is_file():
                 texts[name] = _read_text(
                     directory / name, why="it belongs to the model", fix="repair it, or remove it"
@@ -143,13 +143,13 @@ class Pretrained:
     def of(cls, texts: Mapping[str, str], *, origin: str) -> Pretrained:
         """Build from file contents by name, ignoring unknown names. Raises PretrainedError."""
         config, embedded = _split_config(canonical_config(texts[CONFIG], f"{origin}/{CONFIG}"))
-        extra = embedded | {name: texts[name] for name in BESIDE if name in texts}
+        extra = embedded | {name: texts[name] for name in EXTRA_FILES if name in texts}
         cleaned = {name: _cleaned(name, text, origin) for name, text in sorted(extra.items())}
         return cls(config, texts[TOKENIZER], cleaned)
 
     def files(self) -> dict[str, bytes]:
         """Return the files, by name, that programs need in addition to the weights to load the model."""
-        texts = {CONFIG: self.config, TOKENIZER: self.tokenizer, **self.beside}
+        texts = {CONFIG: self.config, TOKENIZER: self.tokenizer, **self.extra_files}
         return {name: text.encode() for name, text in texts.items()}
 
     def weights_in(self, directory: Path) -> list[Path]:
@@ -172,7 +172,7 @@ class Pretrained:
             raise unusable("the config of this run", "it is not in canonical form", fix=ASK_MEMBERS)
         config, extra = _split_config(files.config)
         for name, text in extra.items():
-            if name not in BESIDE or _cleaned(name, text, origin) != text:
+            if name not in EXTRA_FILES or _cleaned(name, text, origin) != text:
                 reason = f"{name[:80]} is unexpected or not in canonical form"
                 raise unusable(origin, reason, fix=ASK_MEMBERS)
         weights = () if files.weights is UNSET else files.weights
@@ -183,13 +183,13 @@ class Pretrained:
     def to_bytes(self) -> bytes:
         """Return the blob whose hash is in the run spec."""
         config = self.config
-        if self.beside:
-            config = as_json(json.loads(config) | {BESIDE_KEY: dict(self.beside)})
+        if self.extra_files:
+            config = as_json(json.loads(config) | {EXTRA_FILES_KEY: dict(self.extra_files)})
         return cbor.encode(_Files(config=config, tokenizer=self.tokenizer, weights=self.weights or UNSET))
 
-    def without_beside(self) -> Pretrained:
+    def without_extra_files(self) -> Pretrained:
         """Return only the config and tokenizer, as gossamer 0.1.0 read them."""
-        return replace(self, beside={})
+        return replace(self, extra_files={})
 
     # --- the model ---------------------------------------------------------------------------------------------------
 
@@ -206,7 +206,7 @@ class Pretrained:
         """Raise PretrainedError unless the model has this parameter count, supports ``context`` and fits its
         tokenizer.
         """
-        info = huggingface.look(self.config, context)
+        info = huggingface.inspect_config(self.config, context)
         if info.parameters != parameters:
             raise unusable(
                 "the config of this run",
@@ -240,11 +240,13 @@ class Pretrained:
 def _split_config(config: str) -> tuple[str, dict[str, str]]:
     """Split a canonical config into the config proper and the extra files stored in it."""
     fields = json.loads(config)
-    extra = fields.pop(BESIDE_KEY, None)
+    extra = fields.pop(EXTRA_FILES_KEY, None)
     if extra is None:
         return config, {}
     if not isinstance(extra, dict) or not all(isinstance(text, str) for text in extra.values()):
-        raise unusable("the config", f"its key {BESIDE_KEY} is not a mapping of strings", fix=ASK_MEMBERS)
+        raise unusable(
+            "the config", f"its key {EXTRA_FILES_KEY} is not a mapping of strings", fix=ASK_MEMBERS
+        )
     return as_json(fields), extra
 
 

@@ -14,7 +14,7 @@ from gossamer.common.errors import GossamerError
 
 CONFIG = "config.json"
 
-SAVE_ANEW = "save the model again with the installed transformers, and pass that directory: --base DIRECTORY"
+SAVE_AGAIN = "save the model again with the installed transformers, and pass that directory: --base DIRECTORY"
 COPY_AGAIN = "copy or download the model again, and pass its directory: --base DIRECTORY"
 ASK_MEMBERS = "ask the members of the run which model it is    or for an invite to another run"
 """The fix for a model that came from peers instead of a local directory."""
@@ -65,7 +65,7 @@ def as_json(fields: dict[str, Any]) -> str:
     return json.dumps(fields, sort_keys=True, indent=2) + "\n"
 
 
-def unusable(what: str, reason: str, *, fix: str = SAVE_ANEW) -> PretrainedError:
+def unusable(what: str, reason: str, *, fix: str = SAVE_AGAIN) -> PretrainedError:
     """Return the error for a part of a model that is corrupt or inconsistent with the rest."""
     return PretrainedError(
         f"cannot use {what}: {reason}",

@@ -92,7 +92,7 @@ def load(
     """
     options: dict[str, Any] = {} if device == CPU else {"device_map": {"": device}}
     if quantised:
-        options["quantization_config"] = huggingface.four_bits(dtype)
+        options["quantization_config"] = huggingface.four_bit_config(dtype)
     where = f"the weights in {files[0].parent}"
     skeleton = huggingface.build(config, torch.device("meta"))
     with contextlib.ExitStack() as opened:

@@ -26,7 +26,7 @@ import msgspec
 MEMORY_BYTES = 1 << 30
 """Memory limit for a template, on systems that can enforce it."""
 
-LENGTHENED = 16
+EXPANSION_MAX = 16
 OVERHEAD_CHARS = 1 << 20
 """A template's output may be ``EXPANSION_MAX`` times as long as the messages, plus this many characters."""
 
@@ -39,7 +39,7 @@ _PLACEHOLDER = "gossamer"
 Messages = list[dict[str, str]]
 
 
-class Request(msgspec.Struct, frozen=True):
+class RenderRequest(msgspec.Struct, frozen=True):
     template: str
     special_tokens: dict[str, str]
     """Token text by template variable name, such as ``eos_token``."""
@@ -54,7 +54,7 @@ class Rendered(msgspec.Struct, frozen=True, array_like=True):
     """The character range of each answer, including its end-of-turn token."""
 
 
-class Refused(msgspec.Struct, frozen=True):
+class RenderFailure(msgspec.Struct, frozen=True):
     """The template failed on the conversation with this index."""
 
     conversation: int
@@ -71,7 +71,7 @@ def main() -> None:
     sys.stdout.buffer.write(READY)
     sys.stdout.buffer.flush()
     for line in sys.stdin.buffer:
-        request = msgspec.json.decode(line, type=Request)
+        request = msgspec.json.decode(line, type=RenderRequest)
         answer = _answer(request, chat_template_utils.render_jinja_template)
         sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
         sys.stdout.buffer.flush()
@@ -94,19 +94,19 @@ def _bound_memory() -> None:
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 
 
-def _answer(request: Request, render: Any) -> list[Rendered] | Refused:
+def _answer(request: RenderRequest, render: Any) -> list[Rendered] | RenderFailure:
     results = []
     template = _Template(request, render)
     for number, messages in enumerate(request.conversations):
         try:
             results.append(template.rendered(messages))
         except Exception as error:  # A template can raise anything.
-            return Refused(number, str(error) or type(error).__name__)
+            return RenderFailure(number, str(error) or type(error).__name__)
     return results
 
 
 class _Template:
-    def __init__(self, request: Request, render: Any) -> None:
+    def __init__(self, request: RenderRequest, render: Any) -> None:
         self._request = request
         self._render = render
         self._prompts: bool | None = None
@@ -171,7 +171,7 @@ class _Template:
         texts, marks = self._render(
             [messages], chat_template=self._request.template, **options, **self._request.special_tokens
         )
-        limit = LENGTHENED * sum(len(message["content"]) for message in messages) + OVERHEAD_CHARS
+        limit = EXPANSION_MAX * sum(len(message["content"]) for message in messages) + OVERHEAD_CHARS
         if len(texts[0]) > limit:
             raise ValueError(f"it writes {len(texts[0]):,} characters; the limit is {limit:,}")
         return texts[0], marks[0] if marks else []

@@ -34,7 +34,7 @@ WORDS_AT_ONCE = 4096
 Key = tuple[int, int]
 """The start and step of the sequence, as signed 64-bit integers. The step is odd."""
 
-Further: TypeAlias = Callable[[Tensor, int, float, Tensor], None]
+Perturb: TypeAlias = Callable[[Tensor, int, float, Tensor], None]
 """``perturb(weights, first_word, step, out)`` writes ``weights + step * direction`` to ``out``."""
 
 
@@ -84,14 +84,14 @@ def signs_of(words_RW: Tensor) -> Tensor:
     return bits.mul_(0xFE).bitwise_xor_(_LOW_BIT_OF_BYTES).view(torch.int8).flatten(-2)
 
 
-def made_in_place(device: torch.device) -> bool:
+def uses_kernels(device: torch.device) -> bool:
     """Return whether the compiled kernels handle ``device``, so that signs need not be materialized."""
     return device.type == "cpu" and kernels.available()
 
 
-def along(key: Key, words: int, device: torch.device) -> Further:
+def perturber(key: Key, words: int, device: torch.device) -> Perturb:
     """Return a function that perturbs weights on ``device`` along the first ``words`` words of ``key``'s direction."""
-    if made_in_place(device):
+    if uses_kernels(device):
         return partial(_perturb, key)
     # The words take 1/32 of the weights' memory but the signs take 1/4, so signs are expanded in chunks.
     return partial(_perturb_in_torch, direction_words([key], 0, words, device))

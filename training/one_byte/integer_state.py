@@ -28,8 +28,8 @@ from gossamer.training.one_byte.directions import (
     SIGNS_PER_WORD,
     Key,
     direction_words,
-    made_in_place,
     signs_of,
+    uses_kernels,
 )
 
 MAGNITUDE_BITS = 27
@@ -86,7 +86,7 @@ class Grid:
         self.words = -(-self.spans[-1].stop // SIGNS_PER_WORD)
 
     @classmethod
-    def under(cls, weights: Mapping[str, Tensor]) -> Grid:
+    def for_weights(cls, weights: Mapping[str, Tensor]) -> Grid:
         """Compute the grid for base ``weights``. Raises ValueError if a weight is non-finite or too large."""
         spans = []
         start = 0
@@ -141,7 +141,7 @@ class IntegerState:
     @classmethod
     def rounded(cls, weights: Mapping[str, Tensor], device: torch.device) -> IntegerState:
         """Round fp32 base weights to their grid, ties to even."""
-        grid = Grid.under(weights)
+        grid = Grid.for_weights(weights)
         state = cls(grid, torch.zeros(grid.size, dtype=torch.int32, device=device))
         views = grid.views(state.values)
         for span in grid.spans:
@@ -159,7 +159,7 @@ class IntegerState:
 
     def _move(self, moves: Sequence[Move], table: ByteTable, sign: int) -> None:
         for keys, coefficients in self._grouped(moves, table, sign):
-            if not made_in_place(self.values.device):
+            if not uses_kernels(self.values.device):
                 self._move_in_torch(keys, coefficients)
                 continue
             for first, end, exponent in self.grid.runs:
@@ -216,7 +216,7 @@ class IntegerState:
         """Return all integers, little-endian, with tensors sorted by name."""
         return b"".join(self._parts())
 
-    def take(self, data: bytes) -> None:
+    def load_bytes(self, data: bytes) -> None:
         """Load the output of ``to_bytes``. Raises ValueError if the size is wrong."""
         if len(data) != 4 * sum(span.stop - span.start for span in self.grid.spans):
             raise ValueError(f"{len(data)} bytes are not a state of this model")

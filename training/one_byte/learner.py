@@ -22,11 +22,11 @@ from safetensors.torch import save
 from torch import Tensor
 from torch.nn import functional as F
 
-from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
-from gossamer.training.inner.tasks import Data, Task, build_task
+from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.inner.trainer import Counter, bad_checkpoint, init_generator, resolve_device
-from gossamer.training.models.base_weights import fault_of, shapes_of
+from gossamer.training.models.base_weights import mismatch_of, shapes_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.byte_code import decode, encode, rate_units
 from gossamer.training.one_byte.directions import Key, KeySequence
@@ -41,10 +41,10 @@ CHECKPOINT_FORMAT = "one-byte-1"
 POOL = b"pool"
 """The log name used for the shared pool of directions. Real log names are longer."""
 
-SEQUENCES_KEPT = 4096
+SEQUENCES_CACHED = 4096
 
 
-class _Progress(msgspec.Struct, frozen=True, kw_only=True):
+class _CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """Checkpoint metadata. safetensors stores every field as a string."""
 
     format: str
@@ -56,25 +56,25 @@ class _Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class RecordRun:
+class ProbeRun:
     """Consecutive probes of one log that share a clock."""
 
     log: bytes
     first: int
     """Sequence number of the first probe."""
     clock: int
-    records: bytes
+    probes: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Probed:
+class ProbeResult:
     """The result of one step: a byte per probe, and the mean loss over the forward passes."""
 
-    records: bytes
+    probes: bytes
     loss: float
 
 
-class RecordLearner(Protocol):
+class ProbeLearner(Protocol):
     """The interface between a one-byte node and its model. ``OneByteLearner`` implements it in production."""
 
     @property
@@ -88,19 +88,19 @@ class RecordLearner(Protocol):
     def tokens(self) -> int:
         """Tokens in those minibatches."""
 
-    def probe(self, log: bytes, first: int) -> Probed:
+    def probe(self, log: bytes, first: int) -> ProbeResult:
         """Make ``one_byte.probes`` probes on the next minibatch, numbered from ``first`` in ``log``. Applies none."""
 
-    def apply(self, come: Sequence[RecordRun], gone: Sequence[RecordRun] = ()) -> None:
+    def apply(self, added: Sequence[ProbeRun], removed: Sequence[ProbeRun] = ()) -> None:
         """Apply the probes in ``added`` and undo those in ``removed``."""
 
-    def size_of(self, run: RecordRun) -> float:
+    def size_of(self, run: ProbeRun) -> float:
         """Return the total distance that ``run`` moves each weight: the sum of step size times gradient magnitude."""
 
-    def state_without(self, gone: Sequence[RecordRun]) -> bytes:
+    def state_without(self, removed: Sequence[ProbeRun]) -> bytes:
         """Return the serialized state as it would be without the probes in ``removed``."""
 
-    def take_state(self, state: bytes) -> None:
+    def load_state(self, state: bytes) -> None:
         """Load a state from ``state_without``, possibly another node's. Raises ValueError."""
 
     @property
@@ -122,7 +122,7 @@ class RecordLearner(Protocol):
     def applied_in(self, data: bytes) -> str:
         """Return the ``applied`` string of a checkpoint. Raises CheckpointError if the checkpoint is invalid."""
 
-    def count_on(self, data: bytes) -> None:
+    def load_counters(self, data: bytes) -> None:
         """Restore only the step and token counters from a checkpoint. Raises CheckpointError."""
 
     def load(self, data: bytes) -> None:
@@ -145,7 +145,7 @@ class OneByteLearner:
         self._sequences: dict[bytes, KeySequence] = {}
         self._pool = KeySequence(run, POOL)
         parameters = dict(task.model.named_parameters())
-        if fault := fault_of(base, shapes_of(task.model)):
+        if fault := mismatch_of(base, shapes_of(task.model)):
             raise ValueError(fault)
         trained = {name: base[name] for name in parameters if self._is_trained(name)}
         if not trained:
@@ -169,14 +169,14 @@ class OneByteLearner:
 
     # --- probes ------------------------------------------------------------------------------------------------------
 
-    def probe(self, log: bytes, first: int) -> Probed:
+    def probe(self, log: bytes, first: int) -> ProbeResult:
         inputs, targets = self.task.batch(self.step)
         losses: list[float] = []
 
         def loss() -> Tensor:
             logits = self.task.model(inputs)
             value = F.cross_entropy(
-                logits.flatten(0, -2).float(), targets.flatten(), ignore_index=NOT_LEARNED
+                logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX
             )
             losses.append(value.item())
             return value
@@ -188,31 +188,30 @@ class OneByteLearner:
         ]
         self.step += 1
         self.tokens += self.task.batch_tokens
-        return Probed(
+        return ProbeResult(
             bytes(encode(slope, spec.clip, spec.table) for slope in slopes), sum(losses) / len(losses)
         )
 
-    def apply(self, come: Sequence[RecordRun], gone: Sequence[RecordRun] = ()) -> None:
-        self.state.add([move for run in come for move in self._moves(run)], self._one_byte.table)
-        self.state.subtract([move for run in gone for move in self._moves(run)], self._one_byte.table)
+    def apply(self, added: Sequence[ProbeRun], removed: Sequence[ProbeRun] = ()) -> None:
+        self.state.add([move for run in added for move in self._moves(run)], self._one_byte.table)
+        self.state.subtract([move for run in removed for move in self._moves(run)], self._one_byte.table)
         self.state.derive(self._weights)
 
-    def size_of(self, run: RecordRun) -> float:
+    def size_of(self, run: ProbeRun) -> float:
         spec = self._one_byte
         halved = math.ldexp(spec.step_size, -bisect_right(spec.halvings, run.clock))
-        return halved * sum(abs(decode(byte, spec.clip, spec.table)) for byte in run.records)
+        return halved * sum(abs(decode(byte, spec.clip, spec.table)) for byte in run.probes)
 
-    def _moves(self, run: RecordRun) -> list[Move]:
+    def _moves(self, run: ProbeRun) -> list[Move]:
         rate = self._rate >> bisect_right(self._one_byte.halvings, run.clock)
         return [
-            Move(self._key(run.log, run.first + number), byte, rate)
-            for number, byte in enumerate(run.records)
+            Move(self._key(run.log, run.first + number), byte, rate) for number, byte in enumerate(run.probes)
         ]
 
     def _key(self, log: bytes, number: int) -> Key:
         sequence = self._sequences.get(log)
         if sequence is None:
-            if len(self._sequences) >= SEQUENCES_KEPT:
+            if len(self._sequences) >= SEQUENCES_CACHED:
                 self._sequences.clear()
             sequence = self._sequences[log] = KeySequence(self._run, log)
         if not self._one_byte.pool:
@@ -224,13 +223,13 @@ class OneByteLearner:
     def digest(self) -> bytes:
         return self.state.digest()
 
-    def state_without(self, gone: Sequence[RecordRun]) -> bytes:
+    def state_without(self, removed: Sequence[ProbeRun]) -> bytes:
         state = IntegerState(self.state.grid, self.state.values.clone())
-        state.subtract([move for run in gone for move in self._moves(run)], self._one_byte.table)
+        state.subtract([move for run in removed for move in self._moves(run)], self._one_byte.table)
         return state.to_bytes()
 
-    def take_state(self, state: bytes) -> None:
-        self.state.take(state)
+    def load_state(self, state: bytes) -> None:
+        self.state.load_bytes(state)
         self.state.derive(self._weights)
 
     # --- evaluation --------------------------------------------------------------------------------------------------
@@ -247,7 +246,7 @@ class OneByteLearner:
     # --- checkpoints -------------------------------------------------------------------------------------------------
 
     def save(self, applied: str) -> bytes:
-        progress = _Progress(
+        progress = _CheckpointMetadata(
             format=CHECKPOINT_FORMAT,
             run=self._run.hex(),
             grid=self.state.grid.digest.hex(),
@@ -261,7 +260,7 @@ class OneByteLearner:
     def applied_in(self, data: bytes) -> str:
         return self._read(data)[0].applied
 
-    def count_on(self, data: bytes) -> None:
+    def load_counters(self, data: bytes) -> None:
         progress, _ = self._read(data)
         self.step, self.tokens = progress.step, progress.tokens
 
@@ -271,10 +270,10 @@ class OneByteLearner:
         self.state.derive(self._weights)
         self.step, self.tokens = progress.step, progress.tokens
 
-    def _read(self, data: bytes) -> tuple[_Progress, Tensor]:
+    def _read(self, data: bytes) -> tuple[_CheckpointMetadata, Tensor]:
         try:
             tensors, metadata = read_safetensors(data)
-            progress = msgspec.convert(metadata, _Progress, strict=False)
+            progress = msgspec.convert(metadata, _CheckpointMetadata, strict=False)
         except (ValueError, msgspec.ValidationError) as error:
             raise bad_checkpoint(str(error)) from error
         expected = (CHECKPOINT_FORMAT, self._run.hex(), self.state.grid.digest.hex())
@@ -288,7 +287,7 @@ class OneByteLearner:
 
 def build_one_byte_task(
     spec: RunSpec,
-    data: Data,
+    data: TaskData,
     *,
     run: bytes,
     peer: str,

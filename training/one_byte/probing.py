@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from gossamer.training.one_byte.directions import SIGNS_PER_WORD, Further, Key, along
+from gossamer.training.one_byte.directions import SIGNS_PER_WORD, Key, Perturb, perturber
 from gossamer.training.one_byte.integer_state import Grid, GridSpan
 
 
@@ -65,11 +65,11 @@ class Prober:
     @torch.no_grad()
     def slope(self, loss: Callable[[], Tensor], key: Key, epsilon: float) -> float:
         """Return the central difference of ``loss``, which runs the model, along the direction of ``key``."""
-        shift = along(key, self._grid.words, self._weights.device)
+        shift = perturber(key, self._grid.words, self._weights.device)
         above, below = (self._loss_at(loss, shift, step) for step in (epsilon, -epsilon))
         return (above - below) / (2 * epsilon)
 
-    def _loss_at(self, loss: Callable[[], Tensor], shift: Further, step: float) -> float:
+    def _loss_at(self, loss: Callable[[], Tensor], shift: Perturb, step: float) -> float:
         """Evaluate ``loss`` with the weights shifted by ``step`` along the direction."""
         hooks = []
         try:
@@ -87,7 +87,7 @@ class Prober:
                 self._parameters[name].data = view
 
     def _perturb(
-        self, group: _Group, scratch: Tensor, shift: Further, step: float, *_hook_args: object
+        self, group: _Group, scratch: Tensor, shift: Perturb, step: float, *_hook_args: object
     ) -> None:
         weights = self._weights[group.first * SIGNS_PER_WORD : group.end * SIGNS_PER_WORD]
         shift(weights, group.first, step, scratch)

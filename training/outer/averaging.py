@@ -15,7 +15,7 @@ from blake3 import blake3
 from torch import Tensor
 
 from gossamer.training import kernels
-from gossamer.training.kernels import Values, plain
+from gossamer.training.kernels import Values, as_tensor
 
 CHUNK = 1 << 15
 """Elements averaged at a time, so that two fp64 buffers fit in the CPU cache."""
@@ -24,22 +24,24 @@ WEIGHT_SUM_MAX = 1 << 53
 """The largest total weight that fp64 represents exactly."""
 
 
-class Averaged(NamedTuple):
+class AverageResult(NamedTuple):
     """An average, with statistics on how well its inputs agree. The statistics' last digits depend on the CPU."""
 
     values: Tensor
-    along: Sequence[float]
+    dot_products: Sequence[float]
     """Each input's dot product with the factor-weighted sum of all inputs; zeros if no factors were given."""
-    square: float
+    squared_norm: float
     """The squared norm of that sum."""
 
 
 def weighted_average(inputs: Sequence[tuple[Tensor, int]]) -> Tensor:
     """Return the deterministic weighted average of tensors, which need not be contiguous."""
-    return averaged([(values.contiguous(), weight) for values, weight in inputs]).values
+    return average_with_agreement([(values.contiguous(), weight) for values, weight in inputs]).values
 
 
-def averaged(inputs: Sequence[tuple[Values, int]], factors: Sequence[float] = ()) -> Averaged:
+def average_with_agreement(
+    inputs: Sequence[tuple[Values, int]], factors: Sequence[float] = ()
+) -> AverageResult:
     """Compute sum(weight * values) / sum(weight) for flat CPU vectors, rounded once to fp32.
 
     Inputs are added in the given order, so the caller must make it canonical. Weights are positive integers:
@@ -52,9 +54,9 @@ def averaged(inputs: Sequence[tuple[Values, int]], factors: Sequence[float] = ()
     if len({kernels.count_of(values) for values, _ in inputs}) > 1:
         raise ValueError("the inputs of an average have different shapes")
     if kernels.available():
-        return Averaged(*kernels.average(inputs, weight_sum, factors))
-    parts = [(plain(values), weight) for values, weight in inputs]
-    return Averaged(_average(parts, weight_sum), *_agreement([values for values, _ in parts], factors))
+        return AverageResult(*kernels.average(inputs, weight_sum, factors))
+    parts = [(as_tensor(values), weight) for values, weight in inputs]
+    return AverageResult(_average(parts, weight_sum), *_agreement([values for values, _ in parts], factors))
 
 
 def _average(inputs: Sequence[tuple[Tensor, int]], weight_sum: int) -> Tensor:

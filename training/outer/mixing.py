@@ -39,10 +39,10 @@ RMS_FLOOR = 1e-3
 ZERO_RMS_FLOOR = 3e-2
 """The floor for zero-initialized tensors, which are still nearly zero on a node that is five times slower."""
 
-BEGINNER_RMS_FLOOR = 3.0
+WARMING_UP_RMS_FLOOR = 3.0
 """The floor for a node that is warming up. Its weights are no reference yet, so this is well above trained weights."""
 
-BEGINNER_TOKENS_SHARE = 0.1
+WARMING_UP_TOKENS_SHARE = 0.1
 """A node is warming up, relative to a peer, if it has trained on less than this fraction of the peer's tokens."""
 
 CHUNK = 1 << 16
@@ -64,7 +64,7 @@ class MixResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class RejectedValues:
     """The reason for rejecting a peer's values: a short code and a log message."""
 
     code: str
@@ -78,10 +78,10 @@ def mix(
 
     Every input must have passed ``check_peer_values``.
     """
-    return mix_measured(rule, *(Measured.of(values, spans) for values in (own, *others)))
+    return mix_measured(rule, *(MeasuredValues.of(values, spans) for values in (own, *others)))
 
 
-def mix_measured(rule: MixingRuleName, own: Measured, *others: Measured) -> MixResult:
+def mix_measured(rule: MixingRuleName, own: MeasuredValues, *others: MeasuredValues) -> MixResult:
     """Like ``mix``, but reuse the moments that were computed during validation."""
     models = (own, *others)
     values = torch.empty_like(own.values)
@@ -109,20 +109,20 @@ def mix_measured(rule: MixingRuleName, own: Measured, *others: Measured) -> MixR
     return MixResult(values, ratio_before / measured, ratio_after / measured, gain_max)
 
 
-def decoded(codec: Codec, data: bytes | memoryview, count: int) -> Tensor | Refused:
+def decode_or_reject(codec: Codec, data: bytes | memoryview, count: int) -> Tensor | RejectedValues:
     """Decode a peer's bytes into finite values, or return the reason for rejecting them."""
     try:
         return codec.decode(data, count)
     except ValueError as error:
-        return refusal(error)
+        return rejection_of(error)
 
 
-def refusal(error: ValueError) -> Refused:
-    return Refused("non-finite" if isinstance(error, NotFinite) else "shape", str(error))
+def rejection_of(error: ValueError) -> RejectedValues:
+    return RejectedValues("non-finite" if isinstance(error, NotFinite) else "shape", str(error))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Measured:
+class MeasuredValues:
     """Flat fp32 values with the moments of each tensor in ``spans``."""
 
     values: Tensor
@@ -130,10 +130,10 @@ class Measured:
     moments: Sequence[Moments]
 
     @classmethod
-    def of(cls, values: Tensor, spans: Sequence[TensorSpan]) -> Measured:
+    def of(cls, values: Tensor, spans: Sequence[TensorSpan]) -> MeasuredValues:
         return cls(values, spans, moments_of_each(values, spans))
 
-    def check(self, theirs: Tensor, *, beginner: bool = False) -> Measured | Refused:
+    def check(self, theirs: Tensor, *, warming_up: bool = False) -> MeasuredValues | RejectedValues:
         """Validate a peer's values against these local ones. Return them with their moments, or a rejection.
 
         Rejects a wrong shape, a non-finite element, and a fragment norm, tensor norm or tensor variance more
@@ -141,42 +141,46 @@ class Measured:
         constant. With ``warming_up``, the local weights are assumed to be at least as large as trained ones.
         """
         if theirs.shape != self.values.shape:
-            return Refused("shape", f"{tuple(theirs.shape)} values, expected {tuple(self.values.shape)}")
-        measured = Measured.of(theirs, self.spans)
-        refused = self.excess(measured.moments, beginner=beginner)
+            return RejectedValues(
+                "shape", f"{tuple(theirs.shape)} values, expected {tuple(self.values.shape)}"
+            )
+        measured = MeasuredValues.of(theirs, self.spans)
+        refused = self.check_moments(measured.moments, warming_up=warming_up)
         if refused is None:
             return measured
         # Non-finite values always fail the magnitude check, so only rejected values need this extra pass.
-        return refused if all_finite(theirs) else Refused("non-finite", "an element is not finite")
+        return refused if all_finite(theirs) else RejectedValues("non-finite", "an element is not finite")
 
-    def excess(self, theirs: Sequence[Moments], *, beginner: bool = False) -> Refused | None:
+    def check_moments(self, theirs: Sequence[Moments], *, warming_up: bool = False) -> RejectedValues | None:
         """Apply the magnitude checks of ``check`` to precomputed moments."""
         own_square_sum = their_square_sum = 0.0
         for span, mine, peer in zip(self.spans, self.moments, theirs, strict=True):
             size = span.stop - span.start
             floor = ZERO_RMS_FLOOR if span.kind == "bias" or ".lora_B." in span.name else RMS_FLOOR
-            floor_square = (BEGINNER_RMS_FLOOR if beginner else floor) ** 2
-            mine_square, peer_square = mine.square, peer.square
+            floor_square = (WARMING_UP_RMS_FLOOR if warming_up else floor) ** 2
+            mine_square, peer_square = mine.mean_square, peer.mean_square
             # Negated so that NaN and infinity are rejected too.
             if not peer_square <= EXCESS_MAX**2 * max(mine_square, floor_square):
-                return Refused("norm", f"the norm of {span.name} is more than {EXCESS_MAX:g} times ours")
+                return RejectedValues(
+                    "norm", f"the norm of {span.name} is more than {EXCESS_MAX:g} times ours"
+                )
             if span.kind != "norm" and not peer.variance <= EXCESS_MAX * max(mine.variance, floor_square):
-                return Refused(
+                return RejectedValues(
                     "variance", f"the variance of {span.name} is more than {EXCESS_MAX:g} times ours"
                 )
             own_square_sum += size * max(mine_square, floor_square)
             their_square_sum += size * peer_square
         if not their_square_sum <= EXCESS_MAX**2 * own_square_sum:
-            return Refused("norm", f"the fragment's norm is more than {EXCESS_MAX:g} times ours")
+            return RejectedValues("norm", f"the fragment's norm is more than {EXCESS_MAX:g} times ours")
         return None
 
 
 def check_peer_values(
-    own: Tensor, theirs: Tensor, spans: Sequence[TensorSpan], *, beginner: bool = False
-) -> Refused | None:
+    own: Tensor, theirs: Tensor, spans: Sequence[TensorSpan], *, warming_up: bool = False
+) -> RejectedValues | None:
     """Return the reason for rejecting one peer's values, or None if they can be mixed."""
-    checked = Measured.of(own, spans).check(theirs, beginner=beginner)
-    return checked if isinstance(checked, Refused) else None
+    checked = MeasuredValues.of(own, spans).check(theirs, warming_up=warming_up)
+    return checked if isinstance(checked, RejectedValues) else None
 
 
 def _average(models: Sequence[Tensor], *, out: Tensor) -> None:

@@ -21,7 +21,7 @@ from torch import Tensor
 
 
 def nesterov(
-    parent: Tensor, average: Tensor, momentum: Tensor, *, rate: float, memory: float
+    parent: Tensor, average: Tensor, momentum: Tensor, *, rate: float, momentum_factor: float
 ) -> tuple[Tensor, Tensor]:
     """Return the new global weights and momentum. ``rate`` is eta and ``momentum_factor`` is mu.
 
@@ -29,12 +29,12 @@ def nesterov(
     mu = 0.
     """
     delta = parent - average
-    momentum = (momentum * memory).add_(delta)
-    return delta.mul_(1.0 - rate).sub_(momentum * (rate * memory)).add_(average), momentum
+    momentum = (momentum * momentum_factor).add_(delta)
+    return delta.mul_(1.0 - rate).sub_(momentum * (rate * momentum_factor)).add_(average), momentum
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Side:
+class PairSide:
     """One member's weights before and after the inner steps since its last pair step."""
 
     start: Tensor
@@ -42,7 +42,7 @@ class Side:
 
 
 def pair_step(
-    own: Side, group: Sequence[Side], momentum: Tensor, *, rate: float, memory: float
+    own: PairSide, group: Sequence[PairSide], momentum: Tensor, *, rate: float, momentum_factor: float
 ) -> tuple[Tensor, Tensor]:
     """Return one member's new weights and momentum. ``rate`` is beta and gamma; ``momentum_factor`` is alpha.
 
@@ -56,11 +56,11 @@ def pair_step(
     starts.div_(float(len(group)))
     ends.div_(float(len(group)))
     # beta (mean end - mean start) - gamma (start - mean start), with beta = gamma, is beta (mean end - start).
-    momentum = (momentum * memory).add_((ends - own.start).mul_(rate))
+    momentum = (momentum * momentum_factor).add_((ends - own.start).mul_(rate))
     return own.start + momentum, momentum
 
 
-def pair_contraction(*, rate: float, memory: float, group: int = 2) -> float:
+def pair_contraction(*, rate: float, momentum_factor: float, group: int = 2) -> float:
     """Return the factor by which a ``pair_step`` in random groups scales the variance between members.
 
     Members drift apart if it exceeds 1. It is the largest eigenvalue of the gradient-free recursion for the
@@ -68,7 +68,7 @@ def pair_contraction(*, rate: float, memory: float, group: int = 2) -> float:
     0.5 up to 1.49.
     """
     retained = 1.0 - 1.0 / group
-    g, m = rate, memory
+    g, m = rate, momentum_factor
     # The rows give the next E[e^2], E[e d] and E[d^2] in terms of the current ones. Subtracting a random
     # group's mean from e leaves the fraction `retained` of its variance.
     moved = torch.tensor([g * g * retained, -2 * m * g * retained, m * m], dtype=torch.float64)

@@ -22,8 +22,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.training.outer.averaging import Averaged
-from gossamer.training.outer.mixing import Refused
+from gossamer.training.outer.averaging import AverageResult
+from gossamer.training.outer.mixing import RejectedValues
 
 NORM_MAX = 3.0
 """Limit on a contribution's norm, as a multiple of the median. It scales up for weights above the median.
@@ -49,7 +49,7 @@ cosine of 0 +- 1 / sqrt(n); small models trained separately measured up to 5.9 d
 JUDGED_MIN = 4
 """The fewest contributions that can be compared. With three, one attacker leaves no clear majority."""
 
-DISTANCES_KEPT = 15
+DISTANCE_HISTORY = 15
 FARTHER_MAX = 2.0
 """Limit on the distance of pulled weights, as a multiple of the recent median."""
 FAR_MIN = 0.5
@@ -59,7 +59,7 @@ DISTANCES_MIN = 8
 """Samples needed before the median distance is used."""
 
 
-def out_of_proportion(norms: Sequence[float], weights: Sequence[int]) -> dict[int, Refused]:
+def norm_outliers(norms: Sequence[float], weights: Sequence[int]) -> dict[int, RejectedValues]:
     """Return the contributions whose norm is far above the median, by index.
 
     ``weights`` are their merge weights. A weight of 1 marks a member that has not trained recently. Such
@@ -70,16 +70,16 @@ def out_of_proportion(norms: Sequence[float], weights: Sequence[int]) -> dict[in
         return {}
     median_norm = statistics.median(norms[index] for index in trained)
     median_weight = statistics.median(weights[index] for index in trained)
-    outliers: dict[int, Refused] = {}
+    outliers: dict[int, RejectedValues] = {}
     for index in trained:
         excess, weight_ratio = norms[index] / median_norm, max(1.0, weights[index] / median_weight)
         if excess > NORM_MAX * weight_ratio:
             code = "late" if weight_ratio >= WEIGHT_MAX else "norm"
-            outliers[index] = Refused(code, f"its norm is {excess:.1f} times the median")
+            outliers[index] = RejectedValues(code, f"its norm is {excess:.1f} times the median")
     return outliers
 
 
-class Directions:
+class DirectionCheck:
     """Compares the directions of contributions, using dot products collected while they are averaged.
 
     ``factors`` normalizes each contribution to unit length. It is empty if there are too few to compare.
@@ -94,21 +94,21 @@ class Directions:
         """The squared norm of that sum."""
         self._count = 0
 
-    def add(self, average: Averaged) -> None:
+    def add(self, average: AverageResult) -> None:
         """Accumulate the statistics of the next block of the average."""
         if self.factors:
-            self._dots = [sum(pair) for pair in zip(self._dots, average.along, strict=True)]
-            self._square += average.square
+            self._dots = [sum(pair) for pair in zip(self._dots, average.dot_products, strict=True)]
+            self._square += average.squared_norm
             self._count += len(average.values)
 
-    def opposed(self) -> dict[int, Refused]:
+    def opposed(self) -> dict[int, RejectedValues]:
         """Return the contributions that point against the others, by index. Empty unless the others agree."""
         directions = enumerate(zip(self._dots, self.factors, strict=True))
         cosines = {index: self._cosine(dot * factor) for index, (dot, factor) in directions if factor}
         if not cosines or statistics.median(cosines.values()) < AGREEMENT_MIN:
             return {}
         return {
-            index: Refused("opposed", f"it points against the others (cosine {cosine:.2f})")
+            index: RejectedValues("opposed", f"it points against the others (cosine {cosine:.2f})")
             for index, cosine in cosines.items()
             if _is_opposed(cosine, self._count)
         }
@@ -132,12 +132,12 @@ def _norm(values: Tensor) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class PullOutliers:
     """The indices of pulled weights that must not be mixed."""
 
     far: frozenset[int]
     """Unusually distant. Not misbehaviour: a new or long-disconnected member is distant too."""
-    opposed: dict[int, Refused]
+    opposed: dict[int, RejectedValues]
     """Pointing against the local weights, which an honest member's never do, however they were initialized."""
 
     @property
@@ -145,16 +145,16 @@ class Judgement:
         return self.far.union(self.opposed)
 
 
-NO_OBJECTION = Judgement(frozenset(), {})
+NO_OUTLIERS = PullOutliers(frozenset(), {})
 
 
-class Distances:
+class DistanceCheck:
     """Tracks the recent distances between pulled and local weights for one fragment."""
 
     def __init__(self) -> None:
-        self._history: deque[float] = deque(maxlen=DISTANCES_KEPT)
+        self._history: deque[float] = deque(maxlen=DISTANCE_HISTORY)
 
-    def judge(self, own: Tensor, pulled: Sequence[Tensor]) -> Judgement:
+    def judge(self, own: Tensor, pulled: Sequence[Tensor]) -> PullOutliers:
         """Find the ``pulled`` vectors that are too far from ``own`` or point against it. All must be finite.
 
         Rejected distances enter the history too, so a node that is itself far from all its peers soon accepts them.
@@ -166,8 +166,10 @@ class Distances:
         for index, values in enumerate(pulled):
             cosine = torch.dot(own, values).item() / (norm * (_norm(values) or 1.0))
             if _is_opposed(cosine, len(own)):
-                opposed[index] = Refused("opposed", f"reversed weights (cosine with ours {cosine:.2f})")
+                opposed[index] = RejectedValues(
+                    "opposed", f"reversed weights (cosine with ours {cosine:.2f})"
+                )
         if len(self._history) < DISTANCES_MIN:
-            return Judgement(frozenset(), opposed)
+            return PullOutliers(frozenset(), opposed)
         limit = max(FAR_MIN, FARTHER_MAX * statistics.median_low(self._history))
-        return Judgement(frozenset(n for n, distance in enumerate(distances) if distance > limit), opposed)
+        return PullOutliers(frozenset(n for n, distance in enumerate(distances) if distance > limit), opposed)

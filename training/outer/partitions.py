@@ -15,13 +15,13 @@ from torch import Tensor
 
 from gossamer.training.layout import ParameterLayout, TensorSpan
 
-PIECES_MAX = 8
+PARTITIONS_MAX = 8
 """The most members that sum in parallel. Each partition adds one reference per contributor to the merge record."""
-PIECES_STREAMED_MAX = 48
+PARTITIONS_STREAMED_MAX = 48
 """Limit across all fragments with streaming. The first and last merges cover all partitions, and a message
 that lists them for 1,000 contributors must fit in ``merge_frame_bytes_max``.
 """
-PIECE_VALUES_MIN = 1 << 14
+PARTITION_VALUES_MIN = 1 << 14
 """A smaller partition is not worth a separate request."""
 _ALIGNMENT = 4096
 """Partition alignment, a multiple of every codec's block size. Only a fragment's last partition is unaligned."""
@@ -30,33 +30,35 @@ STATE_VALUES_MAX = 1 << 27
 
 
 @dataclass(frozen=True, slots=True)
-class Pieces:
+class Partitions:
     """The partitions of a layout. Partition p covers ``bounds[p]`` to ``bounds[p + 1]`` of the flat vector."""
 
     bounds: tuple[int, ...]
-    turns: tuple[tuple[int, ...], ...]
+    by_fragment: tuple[tuple[int, ...], ...]
     """The partition indices of each fragment."""
     _spans: tuple[TensorSpan, ...]
 
     @classmethod
-    def of(cls, layout: ParameterLayout, *, streaming: bool, states: bool = False) -> Pieces:
+    def of(cls, layout: ParameterLayout, *, streaming: bool, states: bool = False) -> Partitions:
         """Partition ``layout``, with at least one partition per fragment.
 
         With ``streaming``, each merge covers one fragment, so each fragment gets enough partitions to share
         the work. With ``states``, merge results hold both global weights and momentum, which limits the
         partition size.
         """
-        count_max = PIECES_MAX // layout.fragments
+        count_max = PARTITIONS_MAX // layout.fragments
         if streaming:
-            count_max = min(PIECES_MAX, PIECES_STREAMED_MAX // layout.fragments)
+            count_max = min(PARTITIONS_MAX, PARTITIONS_STREAMED_MAX // layout.fragments)
         bounds = [0]
         firsts = [0]
         for fragment in range(layout.fragments):
             start, size = layout.bounds[fragment], layout.fragment_size(fragment)
-            count = max(1, min(size // PIECE_VALUES_MIN, count_max))
+            count = max(1, min(size // PARTITION_VALUES_MIN, count_max))
             if states and size > STATE_VALUES_MAX:
                 count = max(count, -(-size // (STATE_VALUES_MAX - _ALIGNMENT)))
-            bounds += [start + size * piece // count // _ALIGNMENT * _ALIGNMENT for piece in range(1, count)]
+            bounds += [
+                start + size * partition // count // _ALIGNMENT * _ALIGNMENT for partition in range(1, count)
+            ]
             bounds.append(start + size)
             firsts.append(len(bounds) - 1)
         turns = tuple(tuple(range(*ends)) for ends in pairwise(firsts))
@@ -67,28 +69,28 @@ class Pieces:
 
     @property
     def sizes(self) -> list[int]:
-        return [self.size(piece) for piece in range(len(self))]
+        return [self.size(partition) for partition in range(len(self))]
 
-    def size(self, piece: int) -> int:
-        return self.bounds[piece + 1] - self.bounds[piece]
+    def size(self, partition: int) -> int:
+        return self.bounds[partition + 1] - self.bounds[partition]
 
-    def cut(self, values: Tensor, piece: int) -> Tensor:
+    def cut(self, values: Tensor, partition: int) -> Tensor:
         """Return a view of one partition of a flat vector."""
-        return values[self.bounds[piece] : self.bounds[piece + 1]]
+        return values[self.bounds[partition] : self.bounds[partition + 1]]
 
-    def place(self, piece: int) -> tuple[int, slice]:
+    def locate(self, partition: int) -> tuple[int, slice]:
         """Return the fragment that contains the partition, and the partition's slice of that fragment."""
-        fragment = next(number for number, turn in enumerate(self.turns) if piece in turn)
-        start = self.bounds[piece] - self.bounds[self.turns[fragment][0]]
-        return fragment, slice(start, start + self.size(piece))
+        fragment = next(number for number, turn in enumerate(self.by_fragment) if partition in turn)
+        start = self.bounds[partition] - self.bounds[self.by_fragment[fragment][0]]
+        return fragment, slice(start, start + self.size(partition))
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
         assert [len(part) for part in parts] == self.sizes
         return torch.cat(list(parts))
 
-    def spans(self, piece: int) -> tuple[TensorSpan, ...]:
+    def spans(self, partition: int) -> tuple[TensorSpan, ...]:
         """Return the tensors, or parts of tensors, in the partition, flattened and relative to its start."""
-        start, stop = self.bounds[piece], self.bounds[piece + 1]
+        start, stop = self.bounds[partition], self.bounds[partition + 1]
         return tuple(
             replace(span, start=begin, stop=end, shape=(end - begin,))
             for span in self._spans

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from gossamer.training import kernels
-from gossamer.training.kernels import OuterStep, Values, without
+from gossamer.training.kernels import OuterStep, Values, subtract
 from gossamer.training.outer.state import OuterState
 
 
@@ -20,26 +20,26 @@ class Difference:
     """A lazy ``values - subtrahend``."""
 
     values: Tensor
-    less: Values
+    subtrahend: Values
 
 
-Anchor = Tensor | OuterStep
-Origin = Tensor | Difference
+LazyGlobalWeights = Tensor | OuterStep
+RebaseOrigin = Tensor | Difference
 """The weights that local progress is measured from."""
 
 
-def worked_out(weights: Anchor | Origin) -> Tensor:
+def materialize(weights: LazyGlobalWeights | RebaseOrigin) -> Tensor:
     if isinstance(weights, OuterStep):
-        return OuterState.empty(len(weights)).become(weights).anchor
-    return without(weights.values, weights.less) if isinstance(weights, Difference) else weights
+        return OuterState.empty(len(weights)).assign(weights).global_weights
+    return subtract(weights.values, weights.subtrahend) if isinstance(weights, Difference) else weights
 
 
-def rebase(live: Tensor, anchor: Anchor, base: Origin | None) -> None:
+def rebase(live: Tensor, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
     """Rebase ``live`` in place, on any device. If ``base`` is None, local progress is discarded."""
     if base is None:
-        live.copy_(worked_out(anchor))
-    elif isinstance(anchor, OuterStep) and live.is_cpu and kernels.available():
-        values, subtrahend = (base.values, base.less) if isinstance(base, Difference) else (base, None)
-        kernels.rebase(live, anchor, values, subtrahend)
+        live.copy_(materialize(global_weights))
+    elif isinstance(global_weights, OuterStep) and live.is_cpu and kernels.available():
+        values, subtrahend = (base.values, base.subtrahend) if isinstance(base, Difference) else (base, None)
+        kernels.rebase(live, global_weights, values, subtrahend)
     else:
-        live.sub_(worked_out(base).to(live.device)).add_(worked_out(anchor).to(live.device))
+        live.sub_(materialize(base).to(live.device)).add_(materialize(global_weights).to(live.device))

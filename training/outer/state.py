@@ -22,15 +22,15 @@ from gossamer.common.buffers import Data
 from gossamer.training import kernels
 from gossamer.training.codecs.codec import BlockCodec, bytes_of, memory_of
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.registry import UPDATE_WIRES
-from gossamer.training.codecs.streaming import Encoded, stretches
-from gossamer.training.kernels import OuterStep, Values, plain
+from gossamer.training.codecs.registry import UPDATE_CODECS
+from gossamer.training.codecs.streaming import EncodedValues, block_slices
+from gossamer.training.kernels import OuterStep, Values, as_tensor
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.moments import Tally
-from gossamer.training.outer.mixing import Refused, decoded
+from gossamer.training.moments import MomentAccumulator
+from gossamer.training.outer.mixing import RejectedValues, decode_or_reject
 from gossamer.training.outer.optimizers import nesterov
-from gossamer.training.outer.partitions import Pieces
-from gossamer.training.pooled_tensors import room_for
+from gossamer.training.outer.partitions import Partitions
+from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.spec.sections import NesterovSpec, OuterSpec, PairsSpec, PlainOuterSpec
 
 CHUNK = 1 << 15
@@ -41,66 +41,68 @@ CHUNK = 1 << 15
 class OuterState:
     """The global weights and outer momentum of one partition, as flat fp32 CPU tensors."""
 
-    anchor: Tensor
+    global_weights: Tensor
     momentum: Tensor
     passed: float = 0.0
     """Fraction of the run's merge points that have passed. Equal on all members, but not serialized."""
-    memory: Tensor | None = None
+    buffer: Tensor | None = None
     """The buffer that holds both vectors back to back, if they share one."""
 
     @classmethod
     def empty(cls, count: int) -> OuterState:
         """Allocate an uninitialized state of ``count`` values in one buffer."""
-        memory = room_for(2 * count)
-        return cls(memory[:count], memory[count:], memory=memory)
+        memory = pooled_empty(2 * count)
+        return cls(memory[:count], memory[count:], buffer=memory)
 
-    def become(self, step: OuterStep, tally: Tally | None = None) -> OuterState:
+    def assign(self, step: OuterStep, tally: MomentAccumulator | None = None) -> OuterState:
         """Overwrite this state with the result of ``step``, and feed the new weights to ``tally``."""
         if kernels.available():
-            kernels.nesterov(step, self.anchor, self.momentum, None if tally is None else tally.counter)
+            kernels.nesterov(
+                step, self.global_weights, self.momentum, None if tally is None else tally.counter
+            )
             return self
-        delta = plain(step.delta)
+        delta = as_tensor(step.delta)
         for start in range(0, len(delta), CHUNK):
             at = slice(start, start + CHUNK)
-            self.anchor[at], self.momentum[at] = nesterov(
+            self.global_weights[at], self.momentum[at] = nesterov(
                 step.parent[at],
                 step.parent[at] - delta[at],
                 step.momentum[at],
                 rate=step.rate,
-                memory=step.memory,
+                momentum_factor=step.momentum_factor,
             )
         if tally is not None:
-            tally.add(self.anchor)
+            tally.add(self.global_weights)
         return self
 
-    def anchor_at(self, at: slice) -> Tensor:
-        return self.anchor[at]
+    def global_weights_at(self, at: slice) -> Tensor:
+        return self.global_weights[at]
 
     def part(self, at: slice) -> OuterState:
-        return OuterState(self.anchor[at], self.momentum[at], self.passed)
+        return OuterState(self.global_weights[at], self.momentum[at], self.passed)
 
     def parts(self) -> Iterator[tuple[slice, OuterState]]:
         """Yield views of the state, block by block."""
-        return ((at, self.part(at)) for at in stretches(len(self.anchor)))
+        return ((at, self.part(at)) for at in block_slices(len(self.global_weights)))
 
-    def whole(self) -> OuterState:
+    def materialize(self) -> OuterState:
         """Return ``self``, for symmetry with ``LazyOuterState``."""
         return self
 
 
-class NextState:
+class LazyOuterState:
     """The result of applying ``update`` to ``before``, computed on demand. Thread-safe.
 
     It can be hashed, validated and rebased onto without allocating it. ``materialize`` releases ``before``,
     so advancing a whole model needs only one partition of spare memory.
     """
 
-    def __init__(self, updates: Updates, before: OuterState, update: Encoded) -> None:
+    def __init__(self, updates: OuterOptimizer, before: OuterState, update: EncodedValues) -> None:
         self._updates = updates
-        self._state: OuterState | tuple[OuterState, Encoded] = before, update
+        self._state: OuterState | tuple[OuterState, EncodedValues] = before, update
         self._lock = threading.Lock()
 
-    def parts(self, tally: Tally) -> Iterator[tuple[slice, OuterState]]:
+    def parts(self, tally: MomentAccumulator) -> Iterator[tuple[slice, OuterState]]:
         """Yield the state block by block, before it is materialized. Each block is valid only until the next.
 
         Feeds the weights to ``tally``. Raises ValueError if the update's bytes are invalid.
@@ -109,77 +111,77 @@ class NextState:
         before, update = self._state
         scratch = None
         for at, part in before.parts():
-            if scratch is None or len(scratch.anchor) != len(part.anchor):
-                scratch = OuterState.empty(len(part.anchor))
-            scratch.become(self._updates.step(part, update.part(at)), tally)
+            if scratch is None or len(scratch.global_weights) != len(part.global_weights):
+                scratch = OuterState.empty(len(part.global_weights))
+            scratch.assign(self._updates.step(part, update.part(at)), tally)
             yield at, scratch
 
-    def anchor_at(self, at: slice) -> Tensor | OuterStep:
+    def global_weights_at(self, at: slice) -> Tensor | OuterStep:
         """Return one block of the global weights, or the deferred step that yields it."""
         if isinstance(state := self._state, OuterState):
-            return state.anchor[at]
+            return state.global_weights[at]
         before, update = state
         return self._updates.step(before.part(at), update.part(at))
 
-    def whole(self) -> OuterState:
+    def materialize(self) -> OuterState:
         """Compute the state into its own buffer, once."""
         with self._lock:
             if not isinstance(self._state, OuterState):
                 before, update = self._state
-                after = OuterState.empty(len(before.anchor))
+                after = OuterState.empty(len(before.global_weights))
                 for at, part in before.parts():
-                    after.part(at).become(self._updates.step(part, update.part(at)))
+                    after.part(at).assign(self._updates.step(part, update.part(at)))
                 self._state = after
             return self._state
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class WholeState:
+class ModelOuterState:
     """The outer state of the whole model, by partition. It shares memory with the blobs that store it."""
 
-    pieces: tuple[OuterState | NextState, ...]
+    partitions: tuple[OuterState | LazyOuterState, ...]
     passed: float = 0.0
     """See ``OuterState.passed``."""
 
     @classmethod
-    def at_rest(cls, parts: Sequence[Tensor]) -> WholeState:
+    def initial(cls, parts: Sequence[Tensor]) -> ModelOuterState:
         """Return the state before any merge: the given weights and zero momentum."""
-        pieces = tuple(OuterState.empty(len(part)) for part in parts)
-        for piece, part in zip(pieces, parts, strict=True):
-            piece.anchor.copy_(part)
-            piece.momentum.zero_()
-        return cls(pieces)
+        partitions = tuple(OuterState.empty(len(part)) for part in parts)
+        for partition, part in zip(partitions, parts, strict=True):
+            partition.global_weights.copy_(part)
+            partition.momentum.zero_()
+        return cls(partitions)
 
-    def piece(self, number: int) -> OuterState:
+    def partition(self, number: int) -> OuterState:
         """Return one partition's state. May materialize it, so do not call this on the event loop."""
-        return replace(self.pieces[number].whole(), passed=self.passed)
+        return replace(self.partitions[number].materialize(), passed=self.passed)
 
-    def anchors(self) -> list[Tensor]:
+    def weights_by_partition(self) -> list[Tensor]:
         """Return the global weights of every partition, materializing them if necessary."""
-        return [piece.whole().anchor for piece in self.pieces]
+        return [partition.materialize().global_weights for partition in self.partitions]
 
     @property
-    def anchor(self) -> Tensor:
+    def global_weights(self) -> Tensor:
         """A flat copy of the whole model's global weights."""
-        return torch.cat(self.anchors())
+        return torch.cat(self.weights_by_partition())
 
 
-def updates_of(spec: OuterSpec) -> Updates | None:
+def outer_optimizer_of(spec: OuterSpec) -> OuterOptimizer | None:
     """Return the run's outer optimizer, or None if its merges just average weights."""
     match spec:
         case PlainOuterSpec() | PairsSpec():
             return None
         case NesterovSpec():
-            return Updates(UPDATE_WIRES[spec.wire], spec.rate, spec.momentum, spec.warmup)
+            return OuterOptimizer(UPDATE_CODECS[spec.wire], spec.rate, spec.momentum, spec.warmup)
 
 
-def streams(spec: OuterSpec) -> bool:
+def is_streaming(spec: OuterSpec) -> bool:
     """Return whether each merge covers only one fragment, in rotation."""
     return isinstance(spec, NesterovSpec) and spec.streaming
 
 
-def merge_pieces(layout: ParameterLayout, spec: OuterSpec) -> Pieces:
-    return Pieces.of(layout, streaming=streams(spec), states=updates_of(spec) is not None)
+def merge_partitions(layout: ParameterLayout, spec: OuterSpec) -> Partitions:
+    return Partitions.of(layout, streaming=is_streaming(spec), states=outer_optimizer_of(spec) is not None)
 
 
 def state_bytes(count: int) -> int:
@@ -189,22 +191,22 @@ def state_bytes(count: int) -> int:
 
 def encode_state(state: OuterState) -> bytes | memoryview:
     """Serialize a state, without copying if it occupies one buffer."""
-    if state.memory is None:
-        return bytes_of(state.anchor, state.momentum)
-    return memory_of(state.memory)
+    if state.buffer is None:
+        return bytes_of(state.global_weights, state.momentum)
+    return memory_of(state.buffer)
 
 
-def decode_state(data: Data, count: int) -> OuterState | Refused:
+def decode_state(data: Data, count: int) -> OuterState | RejectedValues:
     """Decode a state, or return why the bytes are invalid. Weights alone decode to a state with zero momentum."""
     weights_only = len(data) == FP32.size_bytes(count)
-    values = decoded(FP32, data, count if weights_only else 2 * count)
-    if isinstance(values, Refused):
+    values = decode_or_reject(FP32, data, count if weights_only else 2 * count)
+    if isinstance(values, RejectedValues):
         return values
     return OuterState(values[:count], torch.zeros(count) if weights_only else values[count:])
 
 
 @dataclass(frozen=True, slots=True)
-class Updates:
+class OuterOptimizer:
     """The Nesterov outer optimizer and the codec of its pseudo-gradients.
 
     ``rate`` and ``momentum_factor`` ramp up from plain averaging over the first ``warmup`` fraction of the
@@ -213,19 +215,19 @@ class Updates:
 
     codec: BlockCodec
     rate: float
-    memory: float
+    momentum_factor: float
     warmup: float = 0.0
 
-    def decode(self, data: bytes, count: int) -> Tensor | Refused:
+    def decode(self, data: bytes, count: int) -> Tensor | RejectedValues:
         """Decode an update, or return why it is invalid."""
-        return decoded(self.codec, data, count)
+        return decode_or_reject(self.codec, data, count)
 
     def apply(self, state: OuterState, delta: Values) -> OuterState:
         """Return the state after one step on the average pseudo-gradient ``delta``. The caller must set ``passed``."""
-        return OuterState.empty(len(state.anchor)).become(self.step(state, delta))
+        return OuterState.empty(len(state.global_weights)).assign(self.step(state, delta))
 
     def step(self, before: OuterState, delta: Values) -> OuterStep:
         """Return the same step as ``apply``, without computing it yet."""
         ramp = min(1.0, before.passed / self.warmup) if self.warmup else 1.0
-        rate, memory = 1.0 + (self.rate - 1.0) * ramp, self.memory * ramp
-        return OuterStep(before.anchor, delta, before.momentum, rate, memory)
+        rate, memory = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
+        return OuterStep(before.global_weights, delta, before.momentum, rate, memory)

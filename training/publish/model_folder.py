@@ -24,7 +24,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models import huggingface, lora, pretrained_weights
 from gossamer.training.models.chat_templates import PLAIN_TEMPLATE, TEMPLATE_FILE
-from gossamer.training.models.pretrained import BESIDE
+from gossamer.training.models.pretrained import EXTRA_FILES
 from gossamer.training.models.pretrained_config import CONFIG, as_json
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.model_card import TAG, ModelCard, write_card
@@ -70,13 +70,13 @@ def write_model(
             fix="pass a file: gossamer export --out model.safetensors",
         )
     _check_destination(folder)
-    check_spares_base(folder, task)
+    check_base_not_overwritten(folder, task)
     adapter = task.spec.lora is not UNSET and not merged
     staging = folder / _STAGING
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir(parents=True)
     try:
-        for name, data in files_beside(task).items():
+        for name, data in companion_files(task).items():
             if not adapter or name != CONFIG:
                 (staging / name).write_bytes(data)
         if adapter:
@@ -94,7 +94,7 @@ def write_model(
     return WrittenModel("adapter" if adapter else "model", folder, size)
 
 
-def files_beside(task: Task | TunedModel) -> dict[str, bytes]:
+def companion_files(task: Task | TunedModel) -> dict[str, bytes]:
     """Return the files, by name, that programs need next to the weights to load the model."""
     if not isinstance(task, TunedModel):
         return {}
@@ -146,7 +146,7 @@ def _write_full_model(
 # --- the directory ----------------------------------------------------------------------------------------------------
 
 
-def check_spares_base(out: Path, task: TunedModel) -> None:
+def check_base_not_overwritten(out: Path, task: TunedModel) -> None:
     """Raise ModelFolderError if writing to ``out`` would overwrite the run's base model."""
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
     if any(file.resolve().is_relative_to(out.resolve()) for file in files):
@@ -181,4 +181,11 @@ def _replace(folder: Path, staging: Path) -> None:
         file.replace(folder / file.name)
 
 
-_ALL_BUT_WEIGHTS = {*BESIDE, CONFIG, CARD, "tokenizer.json", "adapter_config.json", pretrained_weights.INDEX}
+_ALL_BUT_WEIGHTS = {
+    *EXTRA_FILES,
+    CONFIG,
+    CARD,
+    "tokenizer.json",
+    "adapter_config.json",
+    pretrained_weights.INDEX,
+}

@@ -47,7 +47,7 @@ with distilgpt2 (docs/QUALITY.md); the large-model rates are common defaults.
 ADAPTERS_RATE, SMALL_ADAPTERS_RATE = 2e-4, 1e-3
 """Learning rates for adapters, which are trained from scratch."""
 
-WHOLE_RATE, SMALL_WHOLE_RATE = 1e-5, 5e-5
+FULL_TUNING_RATE, SMALL_FULL_TUNING_RATE = 1e-5, 5e-5
 """Learning rates for full fine-tuning, low enough to preserve what the model already knows."""
 
 TUNING_EVERY_STEPS = 30
@@ -65,10 +65,10 @@ TUNING_BETA2 = 0.999
 TOKENS_PER_STEP = 2048
 """Per member with a GPU. The swarm's effective batch is several times larger."""
 
-PROCESSOR_TOKENS_PER_STEP = 512
+CPU_TOKENS_PER_STEP = 512
 """Per member without a GPU. A small model then takes seconds per step."""
 
-PROCESSOR_WORK = 3_000_000_000_000
+CPU_WORK_BUDGET = 3_000_000_000_000
 """Compute budget for a CPU, in parameters times tokens. Four members and one baseline node sharing two cores
 need about 15 minutes for it.
 """
@@ -120,7 +120,7 @@ def tuning_context(positions: int | None, *, accelerated: bool) -> int:
 
     ``positions`` is the model's maximum context, if known. ``accelerated`` is true if members have GPUs.
     """
-    context = TOKENS_PER_STEP // 2 if accelerated else PROCESSOR_TOKENS_PER_STEP
+    context = TOKENS_PER_STEP // 2 if accelerated else CPU_TOKENS_PER_STEP
     return min(context, positions or context)
 
 
@@ -138,12 +138,12 @@ def fine_tuning_run(
     """
     small = parameters < SMALL_PARAMETERS
     full_rate, adapter_rate = (
-        (SMALL_WHOLE_RATE, SMALL_ADAPTERS_RATE) if small else (WHOLE_RATE, ADAPTERS_RATE)
+        (SMALL_FULL_TUNING_RATE, SMALL_ADAPTERS_RATE) if small else (FULL_TUNING_RATE, ADAPTERS_RATE)
     )
-    tokens = TOKENS_PER_STEP if accelerated else PROCESSOR_TOKENS_PER_STEP
+    tokens = TOKENS_PER_STEP if accelerated else CPU_TOKENS_PER_STEP
     steps = TUNING_STEPS
     if not accelerated:
-        steps = min(steps, max(TUNING_STEPS_MIN, PROCESSOR_WORK // (max(1, parameters) * tokens)))
+        steps = min(steps, max(TUNING_STEPS_MIN, CPU_WORK_BUDGET // (max(1, parameters) * tokens)))
     return RunSpec(
         name=name,
         init="shared",

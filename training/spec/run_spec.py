@@ -18,7 +18,7 @@ from gossamer.common import cbor
 from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.common.schema_errors import explain, with_default_kinds
-from gossamer.common.user_text import UnreadableText, parse_toml, text_of
+from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
 from gossamer.training.spec.sections import (
     AdamWSpec,
@@ -207,7 +207,7 @@ def load_run_spec(path: Path) -> RunSpec:
     if len(data) > FILE_BYTES_MAX:
         raise _too_long(str(path))
     try:
-        toml = text_of(data)
+        toml = decode_text(data)
     except UnreadableText as error:
         raise _unusable(str(path), str(error), error.fix) from error
     return parse_run_spec(toml, origin=str(path))

@@ -22,8 +22,8 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.documents import DataError, Encoded
-from gossamer.training.data.read_report import log, shown
+from gossamer.training.data.documents import DataError, TokenizedDocument
+from gossamer.training.data.read_report import log, printable_name
 
 CHECKED_BYTES_MAX = 1 << 30
 """Only this much of each file is hashed to verify it when it is opened."""
@@ -34,7 +34,7 @@ Tokens = NDArray[np.unsignedinteger[Any]]
 Integers = NDArray[np.int64]
 
 
-class About(msgspec.Struct, frozen=True):
+class TokenStats(msgspec.Struct, frozen=True):
     vocabulary: int
     train: int
     """The number of training documents. The held-out documents follow them."""
@@ -44,17 +44,17 @@ class About(msgspec.Struct, frozen=True):
 
 
 class _Metadata(msgspec.Struct, frozen=True):
-    about: About
+    about: TokenStats
     digest: str
 
 
 class TokenFiles:
     """The concatenated tokens of all documents."""
 
-    def __init__(self, folder: Path, about: About) -> None:
+    def __init__(self, folder: Path, about: TokenStats) -> None:
         self.about = about
         self.tokens: Tokens = np.memmap(folder / "tokens", np.min_scalar_type(about.vocabulary - 1), "r")
-        self.learned: NDArray[np.bool_] = np.memmap(folder / "learned", np.bool_, "r")
+        self.loss_mask: NDArray[np.bool_] = np.memmap(folder / "learned", np.bool_, "r")
         """True for each token that is a prediction target. Always False for a document's first token."""
         self.starts, self.lengths = np.fromfile(folder / "documents", np.int64).reshape(2, -1)
 
@@ -70,9 +70,9 @@ class TokenWriter:
         self.tokens = 0
         """Tokens written so far."""
 
-    def add(self, document: Encoded) -> bool:
+    def add(self, document: TokenizedDocument) -> bool:
         """Write ``document`` and return True, or skip it and return False if it has no prediction targets."""
-        learned = document.learned.astype(np.bool_)
+        learned = document.loss_mask.astype(np.bool_)
         learned[:1] = False
         if not learned.any():
             return False
@@ -88,7 +88,7 @@ class TokenWriter:
         self.tokens += len(learned)
         return True
 
-    def close(self, order: Integers, about: About) -> None:
+    def close(self, order: Integers, about: TokenStats) -> None:
         """Finish the files, indexing the documents in ``order``."""
         # Append a sentinel, because batching reads one position past every token.
         self._tokens.write(np.zeros(1, self._dtype).tobytes())
@@ -133,7 +133,7 @@ def _open_or_make(cache: Path, names: list[str], make: Callable[[Path], None]) -
                 files = _try_open(entry)
     except OSError as error:
         raise DataError(
-            f"cannot store tokens in {shown(cache)}: {error.strerror or error}",
+            f"cannot store tokens in {printable_name(cache)}: {error.strerror or error}",
             why="they take about as much space as the text itself",
             fix="free some disk space there, or train on less text",
         ) from error

@@ -15,20 +15,20 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import OwnData, standard_library
+from gossamer.training.data.corpus import UserData, standard_library
 from gossamer.training.data.documents import (
     DataError,
     Document,
-    Encoded,
     Encoder,
     RefusedDocument,
     Text,
-    plain,
+    TokenizedDocument,
+    document_bytes,
 )
-from gossamer.training.data.held_out import HELD_OUT_SHARE, Piece, Split
-from gossamer.training.data.read_report import Account, LeftOut, Progress
+from gossamer.training.data.held_out import HELD_OUT_SHARE, Passage, Split
+from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipReason
 from gossamer.training.data.structured_files import BROKEN_SHARE
-from gossamer.training.tokens.cache import About, TokenWriter
+from gossamer.training.tokens.cache import TokenStats, TokenWriter
 
 DOCUMENTS_AT_ONCE = 1024
 BYTES_AT_ONCE = 2 << 20
@@ -45,7 +45,7 @@ class _Part(NamedTuple):
 
 
 def write_tokens(
-    own: OwnData | None, report: Account, encoder: Encoder, held_out_bytes: int, folder: Path
+    own: UserData | None, report: ReadReport, encoder: Encoder, held_out_bytes: int, folder: Path
 ) -> None:
     """Tokenize ``own``, or the standard library if it is None, into ``folder``: training documents, then held-out.
 
@@ -62,7 +62,7 @@ def write_tokens(
     tolerant = _TolerantEncoder(encoder, report, count)
     writer = TokenWriter(folder, encoder.vocabulary)
     held_out: list[_Part] = []
-    keys = _write_train(parts, held_out, tolerant, writer, Progress("making tokens", size))
+    keys = _write_train(parts, held_out, tolerant, writer, ReadProgress("making tokens", size))
     train_tokens = writer.tokens
     measured, text = _evaluated(sorted(held_out, key=lambda part: part.key), held_out_bytes)
     held_count = sum(writer.add(document) for _, document in tolerant.encode(measured))
@@ -73,7 +73,7 @@ def write_tokens(
             fix="add longer documents",
         )
     sizes = f"{train_tokens:,} tokens to learn from, {share:.0%} of the text held out"
-    about = About(
+    about = TokenStats(
         vocabulary=encoder.vocabulary,
         train=len(keys),
         held_out_bytes=len(text),
@@ -86,13 +86,13 @@ def write_tokens(
 class _TolerantEncoder:
     """An encoder that skips documents rejected by the chat template, as long as they are few."""
 
-    def __init__(self, encoder: Encoder, report: Account, count: int) -> None:
+    def __init__(self, encoder: Encoder, report: ReadReport, count: int) -> None:
         """``count`` is an upper bound on the number of documents."""
         self._encoder = encoder
         self._report = report
         self._refused_max = count // BROKEN_SHARE
 
-    def encode(self, parts: list[_Part]) -> list[tuple[_Part, Encoded]]:
+    def encode(self, parts: list[_Part]) -> list[tuple[_Part, TokenizedDocument]]:
         """Return each accepted document with its tokens. Raises DataError if too many are rejected."""
         try:
             return list(zip(parts, self._encoder.encode([part.document for part in parts]), strict=True))
@@ -103,7 +103,7 @@ class _TolerantEncoder:
             if not self._refused_max:
                 raise
         self._refused_max -= 1
-        self._report.leave_out(LeftOut.REFUSED)
+        self._report.skip(SkipReason.REFUSED)
         return []
 
 
@@ -112,7 +112,7 @@ def _write_train(
     held_out: list[_Part],
     encoder: _TolerantEncoder,
     writer: TokenWriter,
-    progress: Progress,
+    progress: ReadProgress,
 ) -> NDArray[np.uint64]:
     """Write the training documents and return their keys. Append the others to ``held_out``."""
     keys = array("Q")
@@ -141,14 +141,14 @@ def _standard_parts(train: list[bytes], held_out: list[bytes]) -> Iterator[_Part
             yield _Part(key, Text(unit.decode(errors="replace")), unit, held)
 
 
-def _own_parts(own: OwnData, split: Split, held_out_bytes: int) -> Iterator[_Part]:
+def _own_parts(own: UserData, split: Split, held_out_bytes: int) -> Iterator[_Part]:
     """Yield the user's documents, rejoining consecutive training passages of the same document."""
-    measured = split.measured(held_out_bytes)
+    measured = split.evaluated(held_out_bytes)
 
-    def group_key(numbered: tuple[int, Piece]) -> tuple[int, bool]:
+    def group_key(numbered: tuple[int, Passage]) -> tuple[int, bool]:
         return numbered[1].source, bool(split.train[numbered[0]])
 
-    for (_, is_train), group in groupby(split.pieces(own.documents(Account())), group_key):
+    for (_, is_train), group in groupby(split.passages(own.documents(ReadReport())), group_key):
         if not is_train:
             yield from (
                 _Part(passage.key, passage.document, passage.text, True)
@@ -179,7 +179,7 @@ def _evaluated(parts: list[_Part], bytes_max: int) -> tuple[list[_Part], bytes]:
 
 
 def _with_progress(documents: Iterable[Document]) -> Iterator[Document]:
-    progress = Progress("reading data")
+    progress = ReadProgress("reading data")
     for document in documents:
-        progress.add(len(plain(document)))
+        progress.add(len(document_bytes(document)))
         yield document

@@ -16,20 +16,20 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import DataPlace, OwnData, drawn, standard_library_files
+from gossamer.training.data.corpus import DataLocation, UserData, random_integers, standard_library_files
 from gossamer.training.data.documents import DataError, Encoder
-from gossamer.training.data.read_report import Account
-from gossamer.training.data.text_files import Found
-from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.text_files import DataFile
+from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.tokens.cache import TokenFiles, cached
 from gossamer.training.tokens.cache_builder import write_tokens
-from gossamer.training.tokens.packing import Integers, Rows, cut, pack, stretches
+from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated_ranges, cut, pack
 
 FORMAT = b"2"
 """Cache version. Bump it when the same data would yield different tokens."""
 
 
-class Packed(NamedTuple):
+class PackedSequences(NamedTuple):
     """Sequences of concatenated documents, padded at the end. Every array has shape (rows, context)."""
 
     tokens: NDArray[np.int32]
@@ -42,7 +42,9 @@ class Packed(NamedTuple):
 class PackedBatches:
     """Batches of packed sequences, reshuffled every epoch. Each is a pure function of ``seed`` and its number."""
 
-    def __init__(self, files: TokenFiles, rows: Rows, *, context: int, batch: int, seed: bytes) -> None:
+    def __init__(
+        self, files: TokenFiles, rows: PackingPlan, *, context: int, batch: int, seed: bytes
+    ) -> None:
         self._files = files
         self._rows = rows
         self._context = context
@@ -53,14 +55,14 @@ class PackedBatches:
     def __len__(self) -> int:
         return len(self._rows)
 
-    def at(self, number: int) -> Packed:
+    def at(self, number: int) -> PackedSequences:
         places = np.arange(number * self._batch, (number + 1) * self._batch)
         epochs, places = np.divmod(places, len(self))
         return self._packed(
             np.concatenate([self._order(e)[places[epochs == e]] for e in np.unique(epochs).tolist()])
         )
 
-    def once(self) -> Iterator[Packed]:
+    def once(self) -> Iterator[PackedSequences]:
         """Yield every sequence once. The last batch may be smaller."""
         order = self._order(0)
         for start in range(0, len(order), self._batch):
@@ -77,26 +79,26 @@ class PackedBatches:
                 if cached_epoch < epoch - 1 or cached_epoch > epoch
             ]:
                 del self._orders[cached_epoch]
-            self._orders[epoch] = np.argsort(drawn(self._key, epoch, len(self)), kind="stable")
+            self._orders[epoch] = np.argsort(random_integers(self._key, epoch, len(self)), kind="stable")
         return self._orders[epoch]
 
-    def _packed(self, rows: Integers) -> Packed:
+    def _packed(self, rows: Integers) -> PackedSequences:
         first, span_counts = self._rows.edges[rows], np.diff(self._rows.edges)[rows]
-        chosen = stretches(first, span_counts)
+        chosen = concatenated_ranges(first, span_counts)
         lengths = self._rows.lengths[chosen]
         used = np.add.reduceat(lengths, np.cumsum(span_counts) - span_counts)
-        places = np.repeat(np.arange(len(rows)), used), stretches(np.zeros_like(used), used)
-        source = stretches(self._rows.starts[chosen], lengths)
+        places = np.repeat(np.arange(len(rows)), used), concatenated_ranges(np.zeros_like(used), used)
+        source = concatenated_ranges(self._rows.starts[chosen], lengths)
 
         tokens = np.zeros((len(rows), self._context), np.int32)
         positions = (np.arange(self._context) - used[:, None]).astype(np.int32)
-        targets = np.full((len(rows), self._context), NOT_LEARNED, np.int64)
+        targets = np.full((len(rows), self._context), IGNORE_INDEX, np.int64)
         tokens[places] = self._files.tokens[source]
-        positions[places] = stretches(np.zeros_like(lengths), lengths)
+        positions[places] = concatenated_ranges(np.zeros_like(lengths), lengths)
         targets[places] = np.where(
-            self._files.learned[source + 1], self._files.tokens[source + 1].astype(np.int64), NOT_LEARNED
+            self._files.loss_mask[source + 1], self._files.tokens[source + 1].astype(np.int64), IGNORE_INDEX
         )
-        return Packed(tokens, positions, targets)
+        return PackedSequences(tokens, positions, targets)
 
 
 class TokenData:
@@ -113,7 +115,7 @@ class TokenData:
     def prepare(
         cls,
         source: Literal["stdlib", "text", "jsonl"],
-        place: DataPlace,
+        place: DataLocation,
         encoder: Encoder,
         *,
         held_out_bytes: int,
@@ -122,8 +124,8 @@ class TokenData:
 
         Evaluation uses at most about ``held_out_bytes`` of text. Raises DataError.
         """
-        report = Account()
-        own = None if source == "stdlib" else OwnData(source, place, report)
+        report = ReadReport()
+        own = None if source == "stdlib" else UserData(source, place, report)
         files = own.files if own else standard_library_files()
         options = (FORMAT, encoder.digest, encoder.vocabulary, held_out_bytes)
         return cls(
@@ -149,7 +151,7 @@ class TokenData:
             starts, lengths = _share(starts, lengths, *part)
         return self._batches(starts, lengths, context=context, batch=batch, seed=seed)
 
-    def held_out(self, *, context: int, rows: int) -> Iterator[Packed]:
+    def held_out(self, *, context: int, rows: int) -> Iterator[PackedSequences]:
         """Yield the held-out data, ``rows`` sequences at a time, shuffled so that any prefix is a fair sample."""
         documents = slice(self._files.about.train, None)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
@@ -159,9 +161,11 @@ class TokenData:
         self, starts: Integers, lengths: Integers, *, context: int, batch: int, seed: bytes
     ) -> PackedBatches:
         starts, lengths = cut(*self._truncate_prompts(starts, lengths, context), context)
-        learned = self._files.learned[starts + 1]
+        learned = self._files.loss_mask[starts + 1]
         for index in np.flatnonzero(~learned):
-            learned[index] = self._files.learned[starts[index] + 1 : starts[index] + lengths[index] + 1].any()
+            learned[index] = self._files.loss_mask[
+                starts[index] + 1 : starts[index] + lengths[index] + 1
+            ].any()
         if not learned.any():
             raise DataError(
                 "there are no tokens to train on",
@@ -180,8 +184,8 @@ class TokenData:
         the rest of the document leaves space.
         """
         starts, lengths = starts.copy(), lengths.copy()
-        for index in np.flatnonzero((lengths > context) & ~self._files.learned[starts + 1]):
-            prompt = int(self._files.learned[starts[index] : starts[index] + lengths[index]].argmax())
+        for index in np.flatnonzero((lengths > context) & ~self._files.loss_mask[starts + 1]):
+            prompt = int(self._files.loss_mask[starts[index] : starts[index] + lengths[index]].argmax())
             skipped = max(0, min(prompt - context // 2, int(lengths[index]) - context))
             starts[index] += skipped
             lengths[index] -= skipped
@@ -196,7 +200,7 @@ def _share(starts: Integers, lengths: Integers, k: int, n: int) -> tuple[Integer
     return starts[inside], lengths[inside]
 
 
-def _state_of(files: list[Found]) -> bytes:
+def _state_of(files: list[DataFile]) -> bytes:
     state = blake3()
     for file in files:
         state.update(msgspec.msgpack.encode((os.fsencode(file.name), file.size, file.changed_ns)))

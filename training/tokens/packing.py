@@ -16,7 +16,7 @@ Integers = NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Rows:
+class PackingPlan:
     """Packed sequences. Sequence r consists of the spans ``edges[r]`` to ``edges[r + 1]``."""
 
     starts: Integers
@@ -27,7 +27,7 @@ class Rows:
         return len(self.edges) - 1
 
 
-def stretches(starts: Integers, lengths: Integers) -> Integers:
+def concatenated_ranges(starts: Integers, lengths: Integers) -> Integers:
     """Return the concatenation of ``arange(start, start + length)`` over all spans."""
     before = np.cumsum(lengths) - lengths
     return np.repeat(starts - before, lengths) + np.arange(lengths.sum())
@@ -36,16 +36,18 @@ def stretches(starts: Integers, lengths: Integers) -> Integers:
 def cut(starts: Integers, lengths: Integers, context: int) -> tuple[Integers, Integers]:
     """Cut spans into spans of at most ``context`` tokens, and return their starts and lengths."""
     counts = -(-lengths // context)
-    offsets = stretches(np.zeros_like(counts), counts) * context
+    offsets = concatenated_ranges(np.zeros_like(counts), counts) * context
     return np.repeat(starts, counts) + offsets, np.minimum(np.repeat(lengths, counts) - offsets, context)
 
 
-def pack(starts: Integers, lengths: Integers, context: int) -> Rows:
+def pack(starts: Integers, lengths: Integers, context: int) -> PackingPlan:
     """Pack spans of 1 to ``context`` tokens into sequences of ``context`` tokens."""
     row_of = _rows_of(lengths, context)
     order = np.argsort(row_of, kind="stable")
     sizes = np.bincount(row_of)
-    return Rows(starts[order], lengths[order], np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64))
+    return PackingPlan(
+        starts[order], lengths[order], np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
+    )
 
 
 def _rows_of(lengths: Integers, context: int) -> Integers:

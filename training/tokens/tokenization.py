@@ -17,7 +17,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.documents import Completion, Conversation, Document, Encoded, Text
+from gossamer.training.data.documents import Completion, Conversation, Document, Text, TokenizedDocument
 from gossamer.training.models.chat_templates import ChatTemplate, Renderer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.template_process import Rendered
@@ -36,7 +36,7 @@ class _Marked(NamedTuple):
     """A text and the character ranges that the loss covers."""
 
     text: str
-    learned: Sequence[tuple[int, int]]
+    loss_ranges: Sequence[tuple[int, int]]
     begins: bool
     """True to prepend the tokenizer's prefix tokens. A chat template writes them itself."""
     ends: bool
@@ -49,7 +49,9 @@ class ModelEncoder:
     def __init__(self, pretrained: Pretrained) -> None:
         """Raises PretrainedError if the tokenizer or template is unusable."""
         self.tokenizer = pretrained.open_tokenizer()
-        self.template = ChatTemplate.of(pretrained.beside, end=_named_end(pretrained.config, self.tokenizer))
+        self.template = ChatTemplate.of(
+            pretrained.extra_files, end=_named_end(pretrained.config, self.tokenizer)
+        )
         self._begin = self._tokens_before_text()
         self._end = self._token_after_text()
         added = self.tokenizer.get_added_tokens_decoder().values()
@@ -70,7 +72,7 @@ class ModelEncoder:
     def vocabulary(self) -> int:
         return 1 + max(self.tokenizer.get_vocab().values(), default=-1)
 
-    def encode(self, documents: Sequence[Document]) -> list[Encoded]:
+    def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
         conversations = [document for document in documents if isinstance(document, Conversation)]
         rendered = iter(self._renderer.render(conversations))
         marked = [
@@ -79,7 +81,7 @@ class ModelEncoder:
         ]
         return list(self._encoded(marked))
 
-    def _encoded(self, texts: Sequence[_Marked]) -> Iterator[Encoded]:
+    def _encoded(self, texts: Sequence[_Marked]) -> Iterator[TokenizedDocument]:
         chunks = [(text, start, end) for text in texts for start, end in _chunks(text.text)]
         encoded = self._encode_chunks(chunks)
         for text in texts:
@@ -88,19 +90,19 @@ class ModelEncoder:
                 parts.insert(0, _all(self._begin, learned=False))
             if text.ends:
                 parts.append(_all(self._end, learned=True))
-            yield Encoded(
+            yield TokenizedDocument(
                 np.concatenate([part.tokens for part in parts] or [np.empty(0, np.int32)]),
-                np.concatenate([part.learned for part in parts] or [np.empty(0, np.bool_)]),
+                np.concatenate([part.loss_mask for part in parts] or [np.empty(0, np.bool_)]),
             )
 
-    def _encode_chunks(self, chunks: Sequence[tuple[_Marked, int, int]]) -> Iterator[Encoded]:
+    def _encode_chunks(self, chunks: Sequence[tuple[_Marked, int, int]]) -> Iterator[TokenizedDocument]:
         for first in range(0, len(chunks), CHUNKS_AT_ONCE):
             batch = chunks[first : first + CHUNKS_AT_ONCE]
             encodings = self.tokenizer.encode_batch(
                 [marked.text[start:end] for marked, start, end in batch], add_special_tokens=False
             )
             for (marked, start, _), chunk in zip(batch, encodings, strict=True):
-                yield Encoded(np.array(chunk.ids, np.int32), _loss_mask(marked, start, chunk))
+                yield TokenizedDocument(np.array(chunk.ids, np.int32), _loss_mask(marked, start, chunk))
 
     def _tokens_before_text(self) -> Tokens:
         """Return the tokens that the tokenizer prepends to every text, such as ``<s>``."""
@@ -140,17 +142,17 @@ def _conversation(rendered: Rendered) -> _Marked:
 
 def _loss_mask(marked: _Marked, start: int, chunk: Any) -> NDArray[np.bool_]:
     """Return the loss mask of a chunk at offset ``start``: True for tokens that overlap a covered range."""
-    if marked.learned == [(0, len(marked.text))]:
+    if marked.loss_ranges == [(0, len(marked.text))]:
         return np.ones(len(chunk.ids), np.bool_)
     begins, ends = (np.array(chunk.offsets, np.int64).reshape(-1, 2) + start).T
     learned = np.zeros(len(begins), np.bool_)
-    for first, last in marked.learned:
+    for first, last in marked.loss_ranges:
         learned |= (begins < last) & (ends > first)
     return learned
 
 
-def _all(tokens: Tokens, *, learned: bool) -> Encoded:
-    return Encoded(tokens, np.full(len(tokens), learned))
+def _all(tokens: Tokens, *, learned: bool) -> TokenizedDocument:
+    return TokenizedDocument(tokens, np.full(len(tokens), learned))
 
 
 def _chunks(text: str) -> Iterator[tuple[int, int]]:

@@ -20,16 +20,23 @@ from gossamer.common.errors import MalformedMessage, TransportError
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.address_book import can_be_dialled
 from gossamer.gossip.discovery.dht.lookup import ALPHA, Lookup
-from gossamer.gossip.discovery.dht.lookup_driver import look_up
+from gossamer.gossip.discovery.dht.lookup_driver import run_lookup
 from gossamer.gossip.discovery.dht.provider_records import RecordRefused, check_record
 from gossamer.gossip.discovery.dht.routing_table import RoutingTable
-from gossamer.gossip.discovery.messages import DHT_PROTOCOL, DhtContact, Find, Found, Provide, ProviderRecord
-from gossamer.gossip.discovery.transient_connections import Visits
-from gossamer.gossip.messages import Message, Noted
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.discovery.messages import (
+    DHT_PROTOCOL,
+    DhtContact,
+    Find,
+    FindReply,
+    Provide,
+    ProviderRecord,
+)
+from gossamer.gossip.discovery.transient_connections import TransientConnections
+from gossamer.gossip.messages import Ack, GossipMessage
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.identity.keys import Signer, is_peer_id
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 CALL_TIMEOUT_S = 5.0
 """The timeout of one call, including the dial."""
@@ -39,12 +46,12 @@ LOOKUP_TIMEOUT_S = 30.0
 ANSWER_BYTES_MAX = 64 << 10
 SEEDS_MAX = 8
 
-T = TypeVar("T", bound=Message)
+T = TypeVar("T", bound=GossipMessage)
 
 log = structlog.get_logger()
 
 
-class DhtSearch:
+class DhtClient:
     """Queries the DHT for one node.
 
     ``seeds()`` returns the peers to query while ``table`` is nearly empty. ``addresses()`` returns the
@@ -55,57 +62,57 @@ class DhtSearch:
         self,
         *,
         transport: Transport,
-        visits: Visits,
+        transient: TransientConnections,
         signer: Signer,
-        ledger: PeerLedger,
+        reputation: PeerReputation,
         limits: Limits,
         wall_time_s: Callable[[], float],
-        seeds: Callable[[], Iterable[PeerRecord]],
+        seeds: Callable[[], Iterable[PeerInfo]],
         addresses: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self.table = RoutingTable(signer.peer)
         self._transport = transport
-        self._transient = visits
+        self._transient = transient
         self._signer = signer
-        self._reputation = ledger
+        self._reputation = reputation
         self._limits = limits
         self._wall_time_s = wall_time_s
         self._seeds = seeds
         self._addresses = addresses
         self._calls = trio.Semaphore(CALLS_MAX)
 
-    async def find(self, key: bytes, found: Callable[[ProviderRecord], None]) -> list[PeerRecord]:
+    async def find(self, key: bytes, on_provider: Callable[[ProviderRecord], None]) -> list[PeerInfo]:
         """Look up ``key``, calling ``on_provider`` once per provider. Return the closest peers that answered."""
         lookup = Lookup(key, self._initial_peers(key), local=self._signer.peer)
         known: set[str] = {self._signer.peer}
 
-        async def ask(record: PeerRecord) -> list[PeerRecord] | None:
+        async def ask(record: PeerInfo) -> list[PeerInfo] | None:
             answer = await self.ask(record, key)
             if answer is None:
                 return None
             for provider in answer.records:
                 if provider.peer not in known and self._is_valid(provider, key, record.peer):
                     known.add(provider.peer)
-                    found(provider)
-            return contacts(answer.closer, self._limits)
+                    on_provider(provider)
+            return usable_contacts(answer.closer, self._limits)
 
-        return await look_up(lookup, ask, timeout_s=LOOKUP_TIMEOUT_S)
+        return await run_lookup(lookup, ask, timeout_s=LOOKUP_TIMEOUT_S)
 
-    async def ask(self, record: PeerRecord, key: bytes) -> Found | None:
+    async def ask(self, record: PeerInfo, key: bytes) -> FindReply | None:
         """Query one peer for ``key`` and update the routing table. Return None if the peer does not answer."""
-        answer = await self._call(record, Find(key=key, addresses=list(self._addresses())), Found)
+        answer = await self._call(record, Find(key=key, addresses=list(self._addresses())), FindReply)
         if answer is None:
             self.table.failed(record.peer)
         else:
             self.table.answered(record, trio.current_time())
         return answer
 
-    async def provide(self, record: ProviderRecord, holders: Iterable[PeerRecord]) -> list[PeerRecord]:
+    async def provide(self, record: ProviderRecord, holders: Iterable[PeerInfo]) -> list[PeerInfo]:
         """Send this node's provider record to ``holders``, and return those that accepted it."""
         accepted = []
 
-        async def ask(holder: PeerRecord) -> None:
-            if await self._call(holder, Provide(record=record), Noted) is not None:
+        async def ask(holder: PeerInfo) -> None:
+            if await self._call(holder, Provide(record=record), Ack) is not None:
                 accepted.append(holder)
 
         async with trio.open_nursery() as nursery:
@@ -113,19 +120,19 @@ class DhtSearch:
                 nursery.start_soon(ask, holder)
         return accepted
 
-    def _initial_peers(self, key: bytes) -> list[PeerRecord]:
+    def _initial_peers(self, key: bytes) -> list[PeerInfo]:
         known = self.table.closest(key)
         if len(known) < ALPHA:
             known += [seed for seed in self._seeds() if seed.peer not in self.table][:SEEDS_MAX]
         return known
 
-    async def _call(self, record: PeerRecord, request: Message, reply_type: type[T]) -> T | None:
-        if self._reputation.shuns(record.peer):
+    async def _call(self, record: PeerInfo, request: GossipMessage, reply_type: type[T]) -> T | None:
+        if self._reputation.is_blocked(record.peer):
             return None
         async with self._calls:
             with trio.move_on_after(CALL_TIMEOUT_S):
                 try:
-                    async with self._transient.visit(record):
+                    async with self._transient.connect(record):
                         return await call(
                             self._transport,
                             record.peer,
@@ -136,7 +143,7 @@ class DhtSearch:
                             bytes_max=ANSWER_BYTES_MAX,
                         )
                 except MalformedMessage as error:
-                    self._reputation.note(record.peer, "malformed", error.what)
+                    self._reputation.penalize(record.peer, "malformed", error.what)
                 except TransportError as error:
                     log.debug("DHT call failed", peer=record.peer, error=error.what)
         return None
@@ -149,16 +156,16 @@ class DhtSearch:
         except RecordRefused as refused:
             # An expired record is no offence, since clocks differ.
             if refused.reason != "expired":
-                self._reputation.note(sender, refused.reason, "a provider record that does not hold")
+                self._reputation.penalize(sender, refused.reason, "a provider record that does not hold")
             return False
         return True
 
 
-def contacts(named: Iterable[DhtContact], limits: Limits) -> list[PeerRecord]:
+def usable_contacts(named: Iterable[DhtContact], limits: Limits) -> list[PeerInfo]:
     """Return the contacts that have a valid peer id and at least one dialable address."""
     records = []
     for contact in named:
         usable = tuple(a for a in contact.addresses if can_be_dialled(a, chars_max=limits.address_chars_max))
         if usable and is_peer_id(contact.peer):
-            records.append(PeerRecord(PeerId(contact.peer), usable))
+            records.append(PeerInfo(PeerId(contact.peer), usable))
     return records

@@ -17,35 +17,35 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gossamer.gossip.discovery.dht.routing_table import BUCKET_MAX, closest, distance, peer_key
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 ALPHA = 3
 """The number of concurrent queries."""
-ASKED_MAX = 64
-NAMED_MAX = 512
-TURN = BUCKET_MAX
+QUERIES_MAX = 64
+CANDIDATES_MAX = 512
+BRANCH_QUERIES = BUCKET_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class DhtParameters:
     """The parameters of a Kademlia network. The defaults are those of Gossamer's own DHT."""
 
     point: Callable[[PeerId], bytes] = peer_key
     """Maps a peer to its position in the key space."""
-    holders: int = BUCKET_MAX
+    replication: int = BUCKET_MAX
     """The replication factor: how many of the peers closest to a key store its records."""
-    at_once: int = ALPHA
-    asked_max: int = ASKED_MAX
+    concurrency: int = ALPHA
+    queries_max: int = QUERIES_MAX
 
 
-OURS = Table()
+GOSSAMER_DHT = DhtParameters()
 
 _State = Literal["named", "asked", "answered", "failed"]
 
 
 @dataclass(slots=True)
 class _Candidate:
-    record: PeerRecord
+    record: PeerInfo
     distance: int
     branch: PeerId
     state: _State = "named"
@@ -53,9 +53,14 @@ class _Candidate:
 
 class Lookup:
     def __init__(
-        self, key: bytes, seeds: Iterable[PeerRecord], *, local: PeerId, table: Table = OURS
+        self,
+        key: bytes,
+        seeds: Iterable[PeerInfo],
+        *,
+        local: PeerId,
+        parameters: DhtParameters = GOSSAMER_DHT,
     ) -> None:
-        self._parameters = table
+        self._parameters = parameters
         self._key = key
         self._local = local
         self._candidates: dict[PeerId, _Candidate] = {}
@@ -65,15 +70,15 @@ class Lookup:
             self._add(record, branch=record.peer)
         self._root = next(iter(self._candidates)) if len(self._candidates) == 1 else None
 
-    def next(self) -> PeerRecord | None:
+    def next(self) -> PeerInfo | None:
         """Return the next peer to query, or None if the lookup must wait for replies or has no candidates left."""
         in_flight = sum(each.state == "asked" for each in self._candidates.values())
-        if in_flight >= self._parameters.at_once or self._queries.total() >= self._parameters.asked_max:
+        if in_flight >= self._parameters.concurrency or self._queries.total() >= self._parameters.queries_max:
             return None
         pending = [each for each in self._candidates.values() if each.state == "named"]
         answered = self.closest()
         for candidate in sorted(pending, key=self._order):
-            if len(answered) < self._parameters.holders or candidate.record in self._closest(
+            if len(answered) < self._parameters.replication or candidate.record in self._closest(
                 [*answered, candidate.record]
             ):
                 candidate.state = "asked"
@@ -81,11 +86,11 @@ class Lookup:
                 return candidate.record
         return None
 
-    def answered(self, peer: PeerId, contacts: Iterable[PeerRecord]) -> None:
+    def answered(self, peer: PeerId, contacts: Iterable[PeerInfo]) -> None:
         """Record a reply from ``peer`` and the contacts that it returned."""
         candidate = self._candidates[peer]
         candidate.state = "answered"
-        for record in list(contacts)[: self._parameters.holders]:
+        for record in list(contacts)[: self._parameters.replication]:
             self._add(record, branch=record.peer if peer == self._root else candidate.branch)
 
     def failed(self, peer: PeerId) -> None:
@@ -94,20 +99,20 @@ class Lookup:
         candidate.state = "failed"
         self._failures[candidate.branch] += 1
 
-    def closest(self) -> list[PeerRecord]:
+    def closest(self) -> list[PeerInfo]:
         """Return the closest peers that have answered, nearest first."""
         return self._closest(each.record for each in self._candidates.values() if each.state == "answered")
 
-    def _closest(self, records: Iterable[PeerRecord]) -> list[PeerRecord]:
-        return closest(records, self._key, self._parameters.holders, self._parameters.point)
+    def _closest(self, records: Iterable[PeerInfo]) -> list[PeerInfo]:
+        return closest(records, self._key, self._parameters.replication, self._parameters.point)
 
     def _order(self, candidate: _Candidate) -> tuple[int, int]:
         branch = candidate.branch
-        return self._failures[branch] + self._queries[branch] // TURN, candidate.distance
+        return self._failures[branch] + self._queries[branch] // BRANCH_QUERIES, candidate.distance
 
-    def _add(self, record: PeerRecord, *, branch: PeerId) -> None:
+    def _add(self, record: PeerInfo, *, branch: PeerId) -> None:
         if record.peer == self._local or record.peer in self._candidates or not record.addresses:
             return
-        if len(self._candidates) < NAMED_MAX:
+        if len(self._candidates) < CANDIDATES_MAX:
             key_distance = distance(self._parameters.point(record.peer), self._key)
             self._candidates[record.peer] = _Candidate(record, key_distance, branch)

@@ -7,18 +7,18 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from gossamer.gossip.discovery.dht.lookup import Lookup
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 
 
-async def look_up(
-    lookup: Lookup, ask: Callable[[PeerRecord], Awaitable[Sequence[PeerRecord] | None]], *, timeout_s: float
-) -> list[PeerRecord]:
+async def run_lookup(
+    lookup: Lookup, ask: Callable[[PeerInfo], Awaitable[Sequence[PeerInfo] | None]], *, timeout_s: float
+) -> list[PeerInfo]:
     """Run ``lookup`` for at most ``timeout_s``, and return the closest peers that answered.
 
     ``ask(record)`` queries one node and returns its contacts, or None if it did not answer.
     """
 
-    async def ask_one(record: PeerRecord) -> None:
+    async def ask_one(record: PeerInfo) -> None:
         contacts = await ask(record)
         if contacts is None:
             lookup.failed(record.peer)

@@ -17,14 +17,14 @@ from gossamer.common.cbor import encode
 from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import range_of
 from gossamer.gossip.discovery.address_book import can_be_dialled
-from gossamer.gossip.discovery.messages import DHT_RECORDS_TOLD_MAX, ProviderClaim, ProviderRecord
+from gossamer.gossip.discovery.messages import DHT_RECORDS_PER_REPLY_MAX, ProviderClaim, ProviderRecord
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 PURPOSE = "gossamer/provider/1"
-RECORD_S = 3600
+RECORD_LIFETIME_S = 3600
 """The lifetime of a record, and thus the longest time for which a departed provider is listed."""
-CLOCK_OFF_S = 600
+CLOCK_SKEW_S = 600
 RENEWED_S_MIN = 60
 """A record with the same addresses that extends the expiry by less than this is ignored, to save a signature check."""
 RECORDS_MAX = 4096
@@ -43,7 +43,10 @@ class RecordRefused(Exception):
 
 def sign_record(signer: Signer, key: bytes, addresses: Sequence[str], *, now_unix_s: float) -> ProviderRecord:
     claim = ProviderClaim(
-        key=key, peer=signer.peer, addresses=list(addresses), expires_unix_s=int(now_unix_s) + RECORD_S
+        key=key,
+        peer=signer.peer,
+        addresses=list(addresses),
+        expires_unix_s=int(now_unix_s) + RECORD_LIFETIME_S,
     )
     return ProviderRecord(
         key=claim.key,
@@ -60,7 +63,7 @@ def check_record(
     """Raise RecordRefused unless ``record`` is a valid, unexpired record for ``key``."""
     if record.key != key:
         raise RecordRefused("malformed")
-    if not now_unix_s < record.expires_unix_s <= now_unix_s + RECORD_S + CLOCK_OFF_S:
+    if not now_unix_s < record.expires_unix_s <= now_unix_s + RECORD_LIFETIME_S + CLOCK_SKEW_S:
         raise RecordRefused("expired")
     if not all(can_be_dialled(each, chars_max=limits.address_chars_max) for each in record.addresses):
         raise RecordRefused("malformed")
@@ -71,7 +74,7 @@ def check_record(
         raise RecordRefused("signature")
 
 
-class RecordStore:
+class ProviderStore:
     """A bounded store of provider records, each received directly from its provider."""
 
     def __init__(self, *, signer: Signer, limits: Limits, rng: random.Random) -> None:
@@ -103,11 +106,11 @@ class RecordStore:
             self._keys.setdefault(record.key, {})[record.peer] = record
             self._count(record, 1)
 
-    def of(self, key: bytes, *, now_unix_s: float) -> list[ProviderRecord]:
+    def sample(self, key: bytes, *, now_unix_s: float) -> list[ProviderRecord]:
         """Return a random sample of the unexpired records for ``key``, as many as fit in one reply."""
         self._drop_where(lambda each: each.expires_unix_s <= now_unix_s, self._of_key(key))
         stored = self._of_key(key)
-        return self._rng.sample(stored, min(DHT_RECORDS_TOLD_MAX, len(stored)))
+        return self._rng.sample(stored, min(DHT_RECORDS_PER_REPLY_MAX, len(stored)))
 
     def _evict_for(self, record: ProviderRecord, now_unix_s: float) -> bool:
         """Return whether ``record`` fits, evicting another record of its key if justified."""

@@ -21,7 +21,7 @@ from blake3 import blake3
 
 from gossamer.gossip.address_ranges import range_of
 from gossamer.gossip.discovery.messages import DHT_BUCKET_MAX
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 KEY_BYTES = 32
 BUCKET_MAX = DHT_BUCKET_MAX
@@ -47,11 +47,11 @@ def distance(left: bytes, right: bytes) -> int:
 
 
 def closest(
-    records: Iterable[PeerRecord],
+    records: Iterable[PeerInfo],
     key: bytes,
     count: int = BUCKET_MAX,
     point: Callable[[PeerId], bytes] = peer_key,
-) -> list[PeerRecord]:
+) -> list[PeerInfo]:
     """Return the ``count`` records closest to ``key``, nearest first. ``point`` maps a peer to its position.
 
     At most half come from one address range unless there are too few others. An attacker can generate ids
@@ -59,8 +59,8 @@ def closest(
     """
     ordered = sorted(records, key=lambda record: distance(point(record.peer), key))
     range_counts: Counter[str] = Counter()
-    preferred: list[PeerRecord] = []
-    others: list[PeerRecord] = []
+    preferred: list[PeerInfo] = []
+    others: list[PeerInfo] = []
     for record in ordered:
         ranges = _ranges(record)
         (preferred if all(range_counts[each] < count // 2 for each in ranges) else others).append(record)
@@ -69,13 +69,13 @@ def closest(
     return [record for record in ordered if record.peer in chosen]
 
 
-def _ranges(record: PeerRecord) -> set[str]:
+def _ranges(record: PeerInfo) -> set[str]:
     return {range_of(address) for address in record.addresses}
 
 
 @dataclass(slots=True)
 class _Contact:
-    record: PeerRecord
+    record: PeerInfo
     answered_s: float
     failures: int = 0
 
@@ -92,14 +92,14 @@ class RoutingTable:
     def __contains__(self, peer: PeerId) -> bool:
         return peer in self._buckets.get(self._index(peer), {})
 
-    def has_room_for(self, record: PeerRecord) -> bool:
+    def would_accept(self, record: PeerInfo) -> bool:
         """Return whether ``record`` is a new peer that would be added if it answered."""
         bucket = self._buckets.get(self._index(record.peer), {})
         if record.peer == self._local or record.peer in bucket:
             return False
         return len(bucket) < BUCKET_MAX or self._eviction_candidate(bucket, record) is not None
 
-    def answered(self, record: PeerRecord, now_s: float) -> None:
+    def answered(self, record: PeerInfo, now_s: float) -> None:
         """Add or refresh a peer that has answered a call."""
         if record.peer == self._local:
             return
@@ -119,10 +119,10 @@ class RoutingTable:
             if contact.failures >= FAILURES_MAX:
                 del bucket[peer]
 
-    def closest(self, key: bytes, *, exclude: PeerId | None = None) -> list[PeerRecord]:
+    def closest(self, key: bytes, *, exclude: PeerId | None = None) -> list[PeerInfo]:
         return closest((each.record for each in self._contacts() if each.record.peer != exclude), key)
 
-    def stalest(self, *, before_s: float) -> PeerRecord | None:
+    def stalest(self, *, before_s: float) -> PeerInfo | None:
         """Return the contact that has been silent longest, if its last reply was before ``before_s``."""
         contact = min(self._contacts(), key=lambda each: each.answered_s, default=None)
         return contact.record if contact is not None and contact.answered_s < before_s else None
@@ -137,11 +137,11 @@ class RoutingTable:
     def _index(self, peer: PeerId) -> int:
         return max(0, distance(self._key, peer_key(peer)).bit_length() - 1)
 
-    def _eviction_candidate(self, bucket: Mapping[PeerId, _Contact], record: PeerRecord) -> PeerId | None:
+    def _eviction_candidate(self, bucket: Mapping[PeerId, _Contact], record: PeerInfo) -> PeerId | None:
         """Return the contact of a full bucket that ``record`` may replace, or None."""
         range_counts = Counter(each for contact in bucket.values() for each in _ranges(contact.record))
 
-        def crowding(other: PeerRecord) -> int:
+        def crowding(other: PeerInfo) -> int:
             return max(range_counts[each] for each in _ranges(other))
 
         # Among equally crowded contacts, evict the newest: long-lived contacts are more valuable.

@@ -19,19 +19,26 @@ import trio
 
 from gossamer.common.errors import CallRefused
 from gossamer.gossip.discovery.address_book import has_foreign_relay
-from gossamer.gossip.discovery.dht.client import DhtSearch, contacts
-from gossamer.gossip.discovery.dht.provider_records import RecordRefused, RecordStore, sign_record
+from gossamer.gossip.discovery.dht.client import DhtClient, usable_contacts
+from gossamer.gossip.discovery.dht.provider_records import ProviderStore, RecordRefused, sign_record
 from gossamer.gossip.discovery.dht.routing_table import BUCKET_MAX, peer_key
-from gossamer.gossip.discovery.messages import DHT_PROTOCOL, DhtContact, Find, Found, Provide, ProviderRecord
+from gossamer.gossip.discovery.messages import (
+    DHT_PROTOCOL,
+    DhtContact,
+    Find,
+    FindReply,
+    Provide,
+    ProviderRecord,
+)
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.messages import Noted
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.gossip.messages import Ack
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 SETTLE_S = 2.0
 """The delay before the first announcement, so that it can reuse the connections to neighbours made meanwhile."""
 ANNOUNCE_S_MIN, ANNOUNCE_S_MAX, ANNOUNCE_GROWTH = 5.0, 900.0, 3.0
 """The announcement interval and its growth. Four announcements fit in a record's lifetime, so one may be missed."""
-TELL_AGAIN_S = 450.0
+REPUBLISH_S = 450.0
 """The minimum time before the record is sent again to a peer that accepted it."""
 ALONE_S_MAX = 60.0
 """The longest announcement interval for a node without neighbours, which has no other way to find them."""
@@ -39,13 +46,13 @@ TRIALS_WAITING_MAX = 64
 TRIAL_PAUSE_S = 1.0
 STALE_S = 600.0
 """A contact that has been silent for this long is queried."""
-FRESHEN_PAUSE_S = 30.0
+REFRESH_PAUSE_S = 30.0
 HINTS_MAX = 32
 """The most providers that one lookup passes to the address book."""
 JITTER = 0.25
 
 
-class Dht:
+class DhtService:
     """Runs the DHT for one node, which announces itself under ``key``.
 
     ``hint(record)`` is called for each possible member of the run. While ``is_alone()`` is true, lookups are
@@ -56,25 +63,25 @@ class Dht:
         self,
         swarm: Swarm,
         *,
-        search: DhtSearch,
+        client: DhtClient,
         wall_time_s: Callable[[], float],
         key: bytes,
-        hint: Callable[[PeerRecord], None],
+        hint: Callable[[PeerInfo], None],
         is_alone: Callable[[], bool],
     ) -> None:
-        self.search = search
-        self.store = RecordStore(signer=swarm.signer, limits=swarm.limits, rng=swarm.rng)
+        self.client = client
+        self.store = ProviderStore(signer=swarm.signer, limits=swarm.limits, rng=swarm.rng)
         self._swarm = swarm
         self._transport = swarm.transport
         self._signer = swarm.signer
-        self._reputation = swarm.ledger
+        self._reputation = swarm.reputation
         self._limits = swarm.limits
         self._rng = swarm.rng
         self._wall_time_s = wall_time_s
         self._key = key
         self._hint = hint
         self._is_alone = is_alone
-        self._trials: dict[PeerId, PeerRecord] = {}
+        self._trials: dict[PeerId, PeerInfo] = {}
         """Contacts that have not been verified by a dial yet, oldest first."""
         self._published_s: dict[PeerId, float] = {}
         """When each peer recently accepted this node's record."""
@@ -93,20 +100,20 @@ class Dht:
 
     # --- answering ----------------------------------------------------------------------------------------------------
 
-    async def _answer(self, peer: PeerId, request: Find | Provide) -> Found | Noted:
-        self._reputation.admit(peer)
+    async def _answer(self, peer: PeerId, request: Find | Provide) -> FindReply | Ack:
+        self._reputation.check_not_blocked(peer)
         match request:
             case Find(key=key, addresses=addresses):
                 if addresses:
                     self._queue_trials([DhtContact(peer=peer, addresses=addresses)])
-                closer = self.search.table.closest(key, exclude=peer)
-                return Found(
-                    records=self.store.of(key, now_unix_s=self._wall_time_s()),
+                closer = self.client.table.closest(key, exclude=peer)
+                return FindReply(
+                    records=self.store.sample(key, now_unix_s=self._wall_time_s()),
                     closer=[DhtContact(peer=each.peer, addresses=list(each.addresses)) for each in closer],
                 )
             case Provide(record=record):
                 self._store_record(record, peer)
-                return Noted()
+                return Ack()
 
     def _store_record(self, record: ProviderRecord, peer: PeerId) -> None:
         """Store a record that ``peer`` sent for itself. Raises CallRefused if it is invalid."""
@@ -116,21 +123,21 @@ class Dht:
             self.store.put(record, now_unix_s=self._wall_time_s())
         except RecordRefused as refused:
             if refused.reason != "expired":
-                self._reputation.note(peer, refused.reason, "a provider record that does not hold")
+                self._reputation.penalize(peer, refused.reason, "a provider record that does not hold")
             raise CallRefused(refused.reason, "this record does not hold here and now") from refused
 
     # --- routing table maintenance
     # ------------------------------------------------------------------------------------
 
     def _queue_trials(self, named: Sequence[DhtContact]) -> None:
-        for record in contacts(named, self._limits):
-            if len(self._trials) < TRIALS_WAITING_MAX and self.search.table.has_room_for(record):
+        for record in usable_contacts(named, self._limits):
+            if len(self._trials) < TRIALS_WAITING_MAX and self.client.table.would_accept(record):
                 self._trials.setdefault(record.peer, record)
 
     async def _try_contacts(self) -> None:
         while True:
             await trio.sleep(TRIAL_PAUSE_S)
-            if self._reputation.resting:
+            if self._reputation.pause_reason:
                 continue
             # An inbound connection does not prove that the peer can be dialled.
             connected = self._transport.peers()
@@ -148,15 +155,15 @@ class Dht:
 
     async def _refresh_buckets(self) -> None:
         while True:
-            await trio.sleep(FRESHEN_PAUSE_S * self._jitter())
-            if self._reputation.resting:
+            await trio.sleep(REFRESH_PAUSE_S * self._jitter())
+            if self._reputation.pause_reason:
                 continue
-            stale = self.search.table.stalest(before_s=trio.current_time() - STALE_S)
+            stale = self.client.table.stalest(before_s=trio.current_time() - STALE_S)
             if stale is not None:
-                await self._ask(stale, self.search.table.key_near(stale.peer, self._rng))
+                await self._ask(stale, self.client.table.key_near(stale.peer, self._rng))
 
-    async def _ask(self, record: PeerRecord, key: bytes) -> None:
-        answer = await self.search.ask(record, key)
+    async def _ask(self, record: PeerInfo, key: bytes) -> None:
+        answer = await self.client.ask(record, key)
         if answer is not None:
             self._queue_trials(answer.closer)
 
@@ -167,9 +174,9 @@ class Dht:
         await trio.sleep(SETTLE_S * self._jitter())
         pause_s = ANNOUNCE_S_MIN
         while True:
-            if not self._reputation.resting:
-                if len(self.search.table) < BUCKET_MAX or pause_s == ANNOUNCE_S_MAX:
-                    await self.search.find(peer_key(self._signer.peer), lambda record: None)
+            if not self._reputation.pause_reason:
+                if len(self.client.table) < BUCKET_MAX or pause_s == ANNOUNCE_S_MAX:
+                    await self.client.find(peer_key(self._signer.peer), lambda record: None)
                 await self._announce()
             due_s = trio.current_time() + pause_s * self._jitter()
             with trio.move_on_at(due_s):
@@ -187,9 +194,9 @@ class Dht:
             nonlocal hints
             hints += 1
             if hints <= HINTS_MAX:
-                self._hint(PeerRecord(PeerId(record.peer), tuple(record.addresses)))
+                self._hint(PeerInfo(PeerId(record.peer), tuple(record.addresses)))
 
-        holders = await self.search.find(self._key, on_provider)
+        holders = await self.client.find(self._key, on_provider)
         native = [each for each in self._transport.local.addresses if not has_foreign_relay(each)]
         addresses = native[: self._limits.addresses_per_peer_max]
         if addresses:
@@ -198,9 +205,9 @@ class Dht:
             # Most of the closest peers were also closest last time, and still hold the record.
             now_s = trio.current_time()
             self._published_s = {
-                peer: at_s for peer, at_s in self._published_s.items() if at_s > now_s - TELL_AGAIN_S
+                peer: at_s for peer, at_s in self._published_s.items() if at_s > now_s - REPUBLISH_S
             }
-            accepted = await self.search.provide(
+            accepted = await self.client.provide(
                 own, [each for each in holders if each.peer not in self._published_s]
             )
             self._published_s |= {holder.peer: now_s for holder in accepted}

@@ -12,10 +12,10 @@ import trio
 
 from gossamer.common.errors import AddressError
 from gossamer.gossip.discovery.address_book import can_be_dialled
-from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX, normal
+from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX, normalize_address
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
-from gossamer.p2p.libp2p.tcp.dnsaddr import TextRecords, addresses_behind, text_records
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.libp2p.tcp.dnsaddr import TextRecords, resolve_dnsaddr, text_records
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 LIBP2P_BOOTSTRAP = (
     "/dnsaddr/bootstrap.libp2p.io/p2p/QmNnooDu7bfjPFoTZYxMNLWUQJyrVwtbZg5gBMjTezGAJN",
@@ -26,19 +26,19 @@ LIBP2P_BOOTSTRAP = (
 )
 
 
-def entrances(named: Sequence[str]) -> tuple[str, ...]:
+def bootstrap_peers_or_default(named: Sequence[str]) -> tuple[str, ...]:
     """Return the validated ``named`` bootstrap peers, or the defaults if there are none. Raises AddressError."""
-    return tuple(map(check_entrance, named)) or LIBP2P_BOOTSTRAP
+    return tuple(map(check_bootstrap_peer, named)) or LIBP2P_BOOTSTRAP
 
 
-def check_entrance(text: str) -> str:
+def check_bootstrap_peer(text: str) -> str:
     """Return ``text`` normalized if it is a libp2p peer's TCP or ``/dnsaddr/`` address. Raises AddressError."""
     address = text.rpartition("/p2p/")[0]
     host = address.removeprefix("/dnsaddr/")
     try:
         if can_be_dialled(address, chars_max=PACKED_BYTES_MAX) or (host != address and "/" not in host):
-            id_bytes(PeerId(normal(text).rpartition("/p2p/")[2]))
-            return normal(text)
+            id_bytes(PeerId(normalize_address(text).rpartition("/p2p/")[2]))
+            return normalize_address(text)
     except ValueError:
         pass
     raise AddressError(
@@ -48,17 +48,19 @@ def check_entrance(text: str) -> str:
     )
 
 
-async def look_up_entrances(texts: Iterable[str], look_up: TextRecords = text_records) -> list[PeerRecord]:
+async def resolve_bootstrap_peers(
+    texts: Iterable[str], look_up: TextRecords = text_records
+) -> list[PeerInfo]:
     """Resolve bootstrap addresses to peers with their dialable addresses."""
     resolved: dict[PeerId, set[str]] = {}
 
     async def add(text: str) -> None:
         peer = PeerId(text.rpartition("/p2p/")[2])
-        addresses = [each.rpartition("/p2p/")[0] for each in await addresses_behind(text, look_up)]
+        addresses = [each.rpartition("/p2p/")[0] for each in await resolve_dnsaddr(text, look_up)]
         usable = {each for each in addresses if can_be_dialled(each, chars_max=PACKED_BYTES_MAX)}
         resolved[peer] = resolved.get(peer, set()) | usable
 
     async with trio.open_nursery() as nursery:
         for text in texts:
             nursery.start_soon(add, text)
-    return [PeerRecord(peer, tuple(sorted(addresses))) for peer, addresses in resolved.items() if addresses]
+    return [PeerInfo(peer, tuple(sorted(addresses))) for peer, addresses in resolved.items() if addresses]

@@ -16,23 +16,23 @@ from collections.abc import Callable, Iterable, Sequence
 import trio
 
 from gossamer.common.errors import GossamerError, ProtocolUnsupported
-from gossamer.gossip.address_ranges import is_routed
+from gossamer.gossip.address_ranges import is_public_host
 from gossamer.gossip.discovery.address_book import can_be_dialled
-from gossamer.gossip.discovery.dht.lookup import Lookup, Table
-from gossamer.gossip.discovery.dht.lookup_driver import look_up
+from gossamer.gossip.discovery.dht.lookup import DhtParameters, Lookup
+from gossamer.gossip.discovery.dht.lookup_driver import run_lookup
 from gossamer.gossip.discovery.dht.routing_table import closest
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
 from gossamer.p2p.libp2p.protocols.kad_messages import (
-    ask_providers,
+    add_provider,
+    get_providers,
     point_of_key,
     point_of_peer,
-    tell_provider,
 )
 from gossamer.p2p.libp2p.relay.client import split_circuit
-from gossamer.p2p.transport import PeerId, PeerRecord, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
-PUBLIC = Table(point=point_of_peer, holders=20, at_once=10, asked_max=64)
+PUBLIC_DHT = DhtParameters(point=point_of_peer, replication=20, concurrency=10, queries_max=64)
 LOOKUP_TIMEOUT_S = 30.0
 PROVIDERS_MAX = 256
 KNOWN_MAX = 128
@@ -42,60 +42,60 @@ _log = logging.getLogger(__name__)
 """A standard library logger, because it stays silent in commands that do not configure logging."""
 
 
-class PublicTable:
+class PublicDhtClient:
     """Queries the public DHT. ``on_non_dht_peer(record)`` is called for bootstrap peers that do not serve the DHT."""
 
-    def __init__(self, stranger: Callable[[PeerRecord], None]) -> None:
-        self._on_non_dht_peer = stranger
-        self._known: dict[PeerId, PeerRecord] = {}
+    def __init__(self, on_non_dht_peer: Callable[[PeerInfo], None]) -> None:
+        self._on_non_dht_peer = on_non_dht_peer
+        self._known: dict[PeerId, PeerInfo] = {}
 
     async def find(
         self,
         transport: Transport,
-        entrances: Sequence[PeerRecord],
+        bootstrap_peers: Sequence[PeerInfo],
         key: bytes,
-        found: Callable[[PeerRecord], None],
+        on_provider: Callable[[PeerInfo], None],
         *,
         timeout_s: float = LOOKUP_TIMEOUT_S,
-    ) -> list[PeerRecord]:
+    ) -> list[PeerInfo]:
         """Look up ``key``, calling ``on_provider`` once per provider. Return the closest nodes that answered."""
         local, point, seen = transport.local.peer, point_of_key(key), set[PeerId]()
 
-        async def ask(record: PeerRecord) -> list[PeerRecord] | None:
+        async def ask(record: PeerInfo) -> list[PeerInfo] | None:
             try:
                 await transport.connect(record)
-                reply = await ask_providers(transport, record.peer, key)
+                reply = await get_providers(transport, record.peer, key)
             except GossamerError as error:
                 _log.debug("no answer from %s: %s", record.peer, error.what)
                 self._known.pop(record.peer, None)
-                if isinstance(error, ProtocolUnsupported) and record in entrances:
+                if isinstance(error, ProtocolUnsupported) and record in bootstrap_peers:
                     # A Gossamer node would send its calls over this connection, which does not answer them.
                     await transport.disconnect(record.peer, "not a DHT node")
                     self._on_non_dht_peer(record)
                 return None
             self._remember(record)
-            routed = is_routed(transport.host_of(record.peer) or "")
-            for each in members(reply.providers, routed=routed):
+            routed = is_public_host(transport.host_of(record.peer) or "")
+            for each in usable_members(reply.providers, routed=routed):
                 if each.peer != local and each.peer not in seen and len(seen) < PROVIDERS_MAX:
                     seen.add(each.peer)
-                    found(each)
-            return nodes(reply.closer, routed=routed)
+                    on_provider(each)
+            return usable_nodes(reply.closer, routed=routed)
 
-        known = closest(self._known.values(), point, PUBLIC.holders, PUBLIC.point)
-        lookup = Lookup(point, [*known, *entrances], local=local, table=PUBLIC)
-        return await look_up(lookup, ask, timeout_s=timeout_s)
+        known = closest(self._known.values(), point, PUBLIC_DHT.replication, PUBLIC_DHT.point)
+        lookup = Lookup(point, [*known, *bootstrap_peers], local=local, parameters=PUBLIC_DHT)
+        return await run_lookup(lookup, ask, timeout_s=timeout_s)
 
     async def provide(
-        self, transport: Transport, key: bytes, holders: Iterable[PeerRecord], addresses: Sequence[str]
+        self, transport: Transport, key: bytes, holders: Iterable[PeerInfo], addresses: Sequence[str]
     ) -> int:
         """Send ``holders`` a provider record for ``key`` with our ``addresses``. Return how many received it."""
-        own, sent = PeerRecord(transport.local.peer, tuple(addresses)), 0
+        own, sent = PeerInfo(transport.local.peer, tuple(addresses)), 0
 
-        async def send(holder: PeerRecord) -> None:
+        async def send(holder: PeerInfo) -> None:
             nonlocal sent
             try:
                 await transport.connect(holder)
-                await tell_provider(transport, holder.peer, key, own)
+                await add_provider(transport, holder.peer, key, own)
                 sent += 1
             except GossamerError as error:
                 _log.debug("provider record not sent to %s: %s", holder.peer, error.what)
@@ -105,24 +105,24 @@ class PublicTable:
                 nursery.start_soon(send, holder)
         return sent
 
-    def _remember(self, record: PeerRecord) -> None:
+    def _remember(self, record: PeerInfo) -> None:
         self._known.pop(record.peer, None)
         self._known[record.peer] = record
         if len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]
 
 
-def nodes(named: Iterable[PeerRecord], *, routed: bool) -> list[PeerRecord]:
+def usable_nodes(named: Iterable[PeerInfo], *, routed: bool) -> list[PeerInfo]:
     """Return the DHT nodes in ``named`` that may be dialled. ``routed`` is true if the sender is on the internet."""
     return _usable(named, lambda text: _is_ip(text) and split_circuit(text) is None, routed=routed)
 
 
-def members(named: Iterable[PeerRecord], *, routed: bool) -> list[PeerRecord]:
+def usable_members(named: Iterable[PeerInfo], *, routed: bool) -> list[PeerInfo]:
     """Return the providers in ``named`` that may be Gossamer nodes. These may also use DNS names and relays."""
     return _usable((each for each in named if is_peer_id(each.peer)), lambda text: True, routed=routed)
 
 
-def _usable(named: Iterable[PeerRecord], wanted: Callable[[str], bool], *, routed: bool) -> list[PeerRecord]:
+def _usable(named: Iterable[PeerInfo], wanted: Callable[[str], bool], *, routed: bool) -> list[PeerInfo]:
     records = []
     for record in named:
         addresses = (text.removesuffix(f"/p2p/{record.peer}") for text in record.addresses)
@@ -131,16 +131,16 @@ def _usable(named: Iterable[PeerRecord], wanted: Callable[[str], bool], *, route
             for text in addresses
             if can_be_dialled(text, chars_max=PACKED_BYTES_MAX)
             and wanted(text)
-            and (leads_there(text) or not routed)
+            and (is_global_address(text) or not routed)
         )
         if usable:
-            records.append(PeerRecord(record.peer, usable))
+            records.append(PeerInfo(record.peer, usable))
     return records
 
 
-def leads_there(address: str) -> bool:
+def is_global_address(address: str) -> bool:
     """Return whether ``address``, or its relay's address, has a DNS name or a public IP address."""
-    return not _is_ip(address) or is_routed(address.split("/")[2])
+    return not _is_ip(address) or is_public_host(address.split("/")[2])
 
 
 def _is_ip(address: str) -> bool:

@@ -24,19 +24,19 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.address_ranges import most_diverse
 from gossamer.gossip.discovery.address_book import can_be_dialled
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
-from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
-from gossamer.gossip.discovery.public.dht_client import PublicTable, leads_there
+from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
+from gossamer.gossip.discovery.public.dht_client import PublicDhtClient, is_global_address
 from gossamer.gossip.disk import Disk
 from gossamer.p2p.identity.keys import Identity, is_peer_id
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
-from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
 from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.libp2p.tcp.metered import Meter
 from gossamer.p2p.libp2p.transport import Libp2pTransport
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 SOURCE = "public relays"
 """The name under which ``OwnAddresses`` and ``invite`` refer to this source of addresses."""
@@ -79,24 +79,24 @@ class Backoff:
 
 
 async def find_relays(
-    dht_peers: Sequence[str], rng: random.Random, meter: Meter, member: Callable[[PeerRecord], None]
-) -> list[PeerRecord]:
+    dht_peers: Sequence[str], rng: random.Random, meter: Meter, member: Callable[[PeerInfo], None]
+) -> list[PeerInfo]:
     """Find DHT nodes near a random key that offer to relay, with one address each. Uses a throwaway identity.
 
     ``member`` is called for each of the ``dht_peers`` that is not a DHT node, and so may be a Gossamer node.
     """
     relays: list[tuple[PeerId, str]] = []
 
-    async def check(node: PeerRecord) -> None:
+    async def check(node: PeerInfo) -> None:
         with contextlib.suppress(GossamerError):
             if HOP_PROTOCOL in (await public_transport.identify.ask(node.peer)).protocols:
                 # Prefer IPv4: every home network has it, and hole punching needs both peers in one address family.
                 addresses = (public_transport.dialled(node.peer) or node.addresses[0], *node.addresses)
                 relays.append((node.peer, max(addresses, key=lambda each: each.startswith("/ip4/"))))
 
-    async with open_abroad(Identity.generate(), meter=meter) as public_transport:
-        known, key = await look_up_entrances(dht_peers), content_key(rng.randbytes(32))
-        nodes = await PublicTable(member).find(
+    async with open_public_transport(Identity.generate(), meter=meter) as public_transport:
+        known, key = await resolve_bootstrap_peers(dht_peers), content_key(rng.randbytes(32))
+        nodes = await PublicDhtClient(member).find(
             public_transport, known, key, lambda provider: None, timeout_s=SEARCH_S
         )
         async with trio.open_nursery() as nursery:
@@ -104,14 +104,12 @@ async def find_relays(
                 nursery.start_soon(check, node)
     # Earlier releases accept only relays with Ed25519 ids. Otherwise the fastest to answer, probably near, come first.
     relays.sort(key=lambda relay: not is_peer_id(relay[0]))
-    return [PeerRecord(peer, (address,)) for peer, address in most_diverse(relays, len(relays)).items()]
+    return [PeerInfo(peer, (address,)) for peer, address in most_diverse(relays, len(relays)).items()]
 
 
-def relays_in(addresses: Iterable[str]) -> list[PeerRecord]:
+def relays_in(addresses: Iterable[str]) -> list[PeerInfo]:
     circuits = (split_circuit(each) for each in addresses if can_be_dialled(each, chars_max=PACKED_BYTES_MAX))
-    return [
-        PeerRecord(circuit[1], (circuit[0],)) for circuit in dict.fromkeys(circuits) if circuit is not None
-    ]
+    return [PeerInfo(circuit[1], (circuit[0],)) for circuit in dict.fromkeys(circuits) if circuit is not None]
 
 
 class PublicRelays:
@@ -131,8 +129,8 @@ class PublicRelays:
         disk: Disk,
         rng: random.Random,
         dht_peers: Sequence[str],
-        invited: Sequence[PeerRecord] = (),
-        manual: Sequence[PeerRecord] = (),
+        invited: Sequence[PeerInfo] = (),
+        manual: Sequence[PeerInfo] = (),
     ) -> None:
         self.needed: Callable[[], bool] = lambda: True
         """While this returns False, no slots are held."""
@@ -146,7 +144,7 @@ class PublicRelays:
         self._dht_peers = list(dht_peers)
         self._invited = invited
         self._excluded = {relay.peer for relay in manual}
-        self._candidates: list[PeerRecord] = []
+        self._candidates: list[PeerInfo] = []
         """Relays that were saved or found, and have not been tried yet."""
         self._tasks: dict[PeerId, trio.CancelScope] = {}
         self._circuits: dict[PeerId, str] = {}
@@ -154,8 +152,8 @@ class PublicRelays:
         self._retries: dict[PeerId, Backoff] = {}
         self._search = Backoff()
         self._none_found = False
-        self._members: set[PeerRecord] = set()
-        self._on_member: Callable[[PeerRecord], None] = lambda record: None
+        self._members: set[PeerInfo] = set()
+        self._on_member: Callable[[PeerInfo], None] = lambda record: None
         if dht_peers:
             addresses.pending.add(SOURCE)
 
@@ -166,19 +164,19 @@ class PublicRelays:
         named = relay in self._excluded or any(relay == each.peer for each in self._invited)
         return named or self.is_member(relay)
 
-    def on_member(self, callback: Callable[[PeerRecord], None]) -> None:
+    def on_member(self, callback: Callable[[PeerInfo], None]) -> None:
         """Call ``callback`` for each bootstrap peer found to be a Gossamer node, including those found earlier."""
         self._on_member = callback
         for record in self._members:
             callback(record)
 
-    def _met_member(self, record: PeerRecord) -> None:
+    def _met_member(self, record: PeerInfo) -> None:
         self._members.add(record)
         self._on_member(record)
 
     def problem(self) -> str:
         """Explain why this node is unreachable. Return an empty string if it is reachable or still searching."""
-        reachable = self._transport.peers() or any(map(leads_there, self._transport.local.addresses))
+        reachable = self._transport.peers() or any(map(is_global_address, self._transport.local.addresses))
         if reachable or not self._none_found:
             return ""
         return (
@@ -220,7 +218,7 @@ class PublicRelays:
         if len(self._tasks) == len(self._circuits):
             self._addresses.pending.discard(SOURCE)
 
-    def _next_candidate(self) -> PeerRecord | None:
+    def _next_candidate(self) -> PeerInfo | None:
         used = [relay for relay in self._access.public_relays if relay.peer not in self._excluded]
         known = [*used, *self._invited] if used else []
         self._retries = {relay.peer: self._retries.get(relay.peer) or Backoff() for relay in known}
@@ -233,10 +231,10 @@ class PublicRelays:
                 return relay
         return self._candidates.pop(0) if self._candidates else next(iter(due), None)
 
-    def _is_free(self, relay: PeerRecord) -> bool:
+    def _is_free(self, relay: PeerInfo) -> bool:
         return relay.peer not in self._tasks and relay.peer not in self._excluded
 
-    async def _hold(self, relay: PeerRecord) -> None:
+    async def _hold(self, relay: PeerInfo) -> None:
         started_s = trio.current_time()
         try:
             with self._tasks[relay.peer]:
@@ -254,7 +252,7 @@ class PublicRelays:
             if self._circuits.pop(relay.peer, None) is not None:
                 self._announce()
 
-    async def _reserve(self, relay: PeerRecord) -> None:
+    async def _reserve(self, relay: PeerInfo) -> None:
         """Hold a slot until it fails. Return only if the relay is a member, which ``reachability`` handles."""
         public = self._access.public
         with trio.fail_after(SEARCH_S):
@@ -266,7 +264,7 @@ class PublicRelays:
         observed = await public.observed_by(relay.peer)
         await public.hold_reservation(relay.peer, partial(self._on_reserved, relay, observed))
 
-    def _on_reserved(self, relay: PeerRecord, observed: str | None) -> None:
+    def _on_reserved(self, relay: PeerInfo, observed: str | None) -> None:
         log.info("reachable through a public relay", relay=relay.addresses[0])
         self._circuits[relay.peer] = circuit_address(relay.addresses[0], relay.peer)
         self._none_found = False
@@ -277,7 +275,7 @@ class PublicRelays:
             self._search = Backoff(trio.current_time() + RETRY_S_MIN)
             self._addresses.pending.discard(SOURCE)
 
-    def _report_failure(self, relay: PeerRecord, error: Exception) -> None:
+    def _report_failure(self, relay: PeerInfo, error: Exception) -> None:
         reason = error.what if isinstance(error, GossamerError) else str(error) or "no answer in time"
         if relay.peer not in self._circuits:
             log.debug("no slot at a public relay", relay=relay.addresses[0], reason=reason)

@@ -16,24 +16,24 @@ import trio
 from gossamer.common.errors import GossamerError, PeerUnreachable
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.address_book import parse_peer_address
-from gossamer.gossip.discovery.advert_table import ADVERTS_PER_GIVER_MAX
+from gossamer.gossip.discovery.advert_table import ADVERTS_PER_SOURCE_MAX
 from gossamer.gossip.discovery.adverts import fetch_adverts
-from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
-from gossamer.gossip.discovery.public.dht_client import PublicTable
+from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
+from gossamer.gossip.discovery.public.dht_client import PublicDhtClient
 from gossamer.p2p.identity.advert import Advert, AdvertRefused, read_advert
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
-from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerRecord, Transport
+from gossamer.p2p.transport import PeerInfo, Transport
 
 PUBLIC_RUNS = content_key(b"gossamer/public-runs/1")
 """The key that the members of all public runs provide."""
 SEARCH_S = 40.0
-ASKED_AT_ONCE = 32
+CONCURRENT_REQUESTS = 32
 ASK_S = 8.0
 """The timeout for fetching one provider's adverts, including the dial."""
-HELD_MAX = 512
+ADVERTS_MAX = 512
 TRIED_PER_RUN = 4
 """The number of members dialled before a run counts as finished."""
 LIMITS = Limits(dial_timeout_s=5.0)
@@ -44,49 +44,52 @@ def key_of_run(run: bytes) -> bytes:
     return content_key(b"gossamer/public-run/1\0" + run)
 
 
-async def find_members(entrances: Sequence[str], run: bytes, count: int) -> list[str]:
+async def find_members(bootstrap_peers: Sequence[str], run: bytes, count: int) -> list[str]:
     """Return up to ``count`` ``ADDRESS/p2p/PEER`` addresses of members of ``run``. Raises PeerUnreachable."""
-    providers: list[PeerRecord] = []
-    async with open_abroad(Identity.generate()) as public_transport:
-        table = PublicTable(providers.append)
+    providers: list[PeerInfo] = []
+    async with open_public_transport(Identity.generate()) as public_transport:
+        table = PublicDhtClient(providers.append)
         nodes = await table.find(
-            public_transport, await look_up_entrances(entrances), key_of_run(run), providers.append
+            public_transport,
+            await resolve_bootstrap_peers(bootstrap_peers),
+            key_of_run(run),
+            providers.append,
         )
-    _check_answered([*nodes, *providers], entrances)
+    _check_answered([*nodes, *providers], bootstrap_peers)
     return [f"{address}/p2p/{record.peer}" for record in providers for address in record.addresses][:count]
 
 
-async def find_adverts(entrances: Sequence[str], *, now_unix_s: float) -> list[Advert]:
+async def find_adverts(bootstrap_peers: Sequence[str], *, now_unix_s: float) -> list[Advert]:
     """Return the adverts of live public runs. Raises PeerUnreachable if no bootstrap peer answers."""
     async with (
-        open_abroad(Identity.generate()) as public_transport,
+        open_public_transport(Identity.generate()) as public_transport,
         open_libp2p(Identity.generate(), listen=[], limits=LIMITS) as transport,
     ):
         search = _AdvertSearch(transport, now_unix_s)
-        others: list[PeerRecord] = []
-        nodes: list[PeerRecord] = []
+        others: list[PeerInfo] = []
+        nodes: list[PeerInfo] = []
         with trio.move_on_after(SEARCH_S):
             async with trio.open_nursery() as nursery:
 
-                def ask(record: PeerRecord) -> None:
+                def ask(record: PeerInfo) -> None:
                     nursery.start_soon(search.ask, record)
 
-                def ask_other(record: PeerRecord) -> None:
+                def ask_other(record: PeerInfo) -> None:
                     others.append(record)
                     ask(record)
 
-                known = await look_up_entrances(entrances)
-                nodes += await PublicTable(ask_other).find(public_transport, known, PUBLIC_RUNS, ask)
+                known = await resolve_bootstrap_peers(bootstrap_peers)
+                nodes += await PublicDhtClient(ask_other).find(public_transport, known, PUBLIC_RUNS, ask)
             await search.probe_unconfirmed_runs()
-    _check_answered([*nodes, *others], entrances)
+    _check_answered([*nodes, *others], bootstrap_peers)
     return search.result()
 
 
-def _check_answered(answered: Sequence[PeerRecord], entrances: Sequence[str]) -> None:
+def _check_answered(answered: Sequence[PeerInfo], bootstrap_peers: Sequence[str]) -> None:
     if not answered:
         raise PeerUnreachable(
             "no node of the public DHT answers",
-            why=f"tried: {', '.join(entrances[:3])}",
+            why=f"tried: {', '.join(bootstrap_peers[:3])}",
             fix="check this machine's internet connection: gossamer doctor    or join with an invite",
         )
 
@@ -97,28 +100,28 @@ class _AdvertSearch:
     def __init__(self, transport: Transport, now_unix_s: float) -> None:
         self._transport = transport
         self._now_unix_s = now_unix_s
-        self._asking = trio.Semaphore(ASKED_AT_ONCE)
+        self._asking = trio.Semaphore(CONCURRENT_REQUESTS)
         self._adverts: dict[tuple[str, str], Advert] = {}
         """Keyed by (run, peer)."""
         self._live_runs: set[str] = set()
 
-    async def ask(self, provider: PeerRecord) -> None:
+    async def ask(self, provider: PeerInfo) -> None:
         """Fetch and store the adverts of one provider, ignoring failures."""
         async with self._asking:
             with trio.move_on_after(ASK_S):
                 try:
                     await self._transport.connect(provider)
-                    lines = await fetch_adverts(self._transport, provider.peer, ADVERTS_PER_GIVER_MAX)
+                    lines = await fetch_adverts(self._transport, provider.peer, ADVERTS_PER_SOURCE_MAX)
                     for line in lines:
                         self._add(read_advert(line, self._now_unix_s), provider)
                 except (GossamerError, AdvertRefused):
                     pass  # After an invalid or expired advert, the provider's remaining ones are ignored.
             await self._transport.disconnect(provider.peer, "asked")
 
-    def _add(self, advert: Advert, provider: PeerRecord) -> None:
+    def _add(self, advert: Advert, provider: PeerInfo) -> None:
         if advert.peer == provider.peer:
             self._live_runs.add(advert.claim.run)
-        elif len(self._adverts) >= HELD_MAX:
+        elif len(self._adverts) >= ADVERTS_MAX:
             return
         self._adverts[advert.claim.run, advert.peer] = advert
 
@@ -135,7 +138,7 @@ class _AdvertSearch:
             async with self._asking:
                 try:
                     peer, address = parse_peer_address(text, chars_max=LIMITS.address_chars_max)
-                    await self._transport.connect(PeerRecord(peer, (address,)))
+                    await self._transport.connect(PeerInfo(peer, (address,)))
                 except GossamerError:
                     continue
                 await self._transport.disconnect(peer, "it is there")

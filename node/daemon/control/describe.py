@@ -11,7 +11,7 @@ from gossamer.gossip.membership.members import Member
 from gossamer.node.daemon.control.replies import describe_member
 from gossamer.node.node import Node
 from gossamer.node.one_byte.one_byte_node import OneByteNode
-from gossamer.node.status import LogStatus, NodeStatus, PeerStatus, RecordStatus
+from gossamer.node.status import LogStatus, NodeStatus, PeerStatus, ProbeStatus
 from gossamer.node.version import VERSION
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.spec.schedules import Schedule
@@ -74,7 +74,7 @@ def describe(
         last_merge_s_ago=_merged_s_ago(gossip) if gossip else None,
         merges=gossip.merges.count if gossip else 0,
         arrival=gossip.merges.arrival if gossip else None,
-        records=_describe_probes(node) if isinstance(node, OneByteNode) and node.remembers else None,
+        records=_describe_probes(node) if isinstance(node, OneByteNode) and node.is_loaded else None,
         bytes_sent=traffic.bytes_sent,
         bytes_received=traffic.bytes_received,
         bytes_sent_today=node.bytes_sent_today,
@@ -88,7 +88,7 @@ def describe(
 
 def _is_measuring(node: GossipNode) -> bool:
     head = node.merger.head_record
-    is_final = head is not None and head.record.point >= len(node.rounds.merge_points)
+    is_final = head is not None and head.record.point >= len(node.schedule.merge_points)
     return node.phase == "merging" and is_final and node.merges.arrival is None and not node.merges.problem
 
 
@@ -96,16 +96,16 @@ def _merged_s_ago(node: GossipNode) -> float | None:
     return None if node.merges.last_s is None else trio.current_time() - node.merges.last_s
 
 
-def _describe_probes(node: OneByteNode) -> RecordStatus:
+def _describe_probes(node: OneByteNode) -> ProbeStatus:
     heads = node.logs.heads()
     state = node.keeper.state_hash
     beats = [beat for _, beat, _ in node.members.latest_heartbeats(trio.current_time())]
     vector = node.logs.digest()
-    return RecordStatus(
-        applied=node.applied.records,
+    return ProbeStatus(
+        applied=node.applied.probes,
         waiting=node.logs.waiting,
-        unsent=node.author.open,
-        duplicates=node.spread.duplicates,
+        unsent=node.author.unsealed,
+        duplicates=node.broadcast.duplicates,
         logs=len(heads),
         forked=sum(head.forked for head in heads),
         log=node.author.log.hex(),
@@ -150,7 +150,7 @@ def _has_finished(node: Node, member: Member) -> bool:
 def _describe_peer(node: Node, member: Member, vector: bytes) -> PeerStatus:
     """Describe ``member``. ``vector`` is the digest of this node's version vector."""
     beat = member.heartbeat
-    described = describe_member(node, member, bytes_pulled=node.fetcher.bytes_pulled[member.peer])
+    described = describe_member(node, member, bytes_pulled=node.fetcher.bytes_fetched[member.peer])
     if _has_finished(node, member):
         described = msgspec.structs.replace(described, phase="finished")
     if not isinstance(node, OneByteNode):
@@ -158,8 +158,8 @@ def _describe_peer(node: Node, member: Member, vector: bytes) -> PeerStatus:
     same = beat.vector == vector and bool(beat.state) and node.keeper.state_hash is not None
     return msgspec.structs.replace(
         described,
-        records=node.applied.records_of(member.peer),
-        behind=node.logs.records - beat.records,
+        records=node.applied.probes_of(member.peer),
+        behind=node.logs.probes - beat.records,
         influence=node.applied.influence_of(member.peer),
         agrees=beat.state == node.keeper.state_hash if same else None,
     )

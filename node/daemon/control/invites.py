@@ -23,7 +23,7 @@ ADDRESS_CHARS_MAX = 256
 _HOST_AND_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:/]+))(?::(?P<port>[0-9]+))?")
 
 
-class Network(msgspec.Struct, frozen=True, kw_only=True):
+class NetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Facts about a node's network, from which ``gossamer invite`` derives its advice."""
 
     local_host: str | None = None
@@ -64,11 +64,11 @@ def audience_of(own: OwnAddresses, invited: Sequence[str]) -> Scope:
     return widest_scope(each for each in map(_without_peer, invited) if not own.is_doubtful(each))
 
 
-def describe_network(own: OwnAddresses, invited: Sequence[str]) -> Network:
+def describe_network(own: OwnAddresses, invited: Sequence[str]) -> NetworkFacts:
     """Return the facts that explain the audience of an invite with the full addresses ``invited``."""
     local = (each for each in _direct(own) if each.startswith("/ip4/") and scope_of(each) == "local-network")
     host, port = next(map(host_and_port, local), (None, None))
-    return Network(
+    return NetworkFacts(
         local_host=host,
         port=port or _own_port(own),
         router_host=own.router_host or None,

@@ -27,7 +27,7 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
     beat = member.heartbeat
     return PeerStatus(
         peer=member.peer,
-        state="banned" if contact.ledger.banned(member.peer) else member.state,
+        state="banned" if contact.reputation.is_banned(member.peer) else member.state,
         connected=member.peer in contact.transport.peers(),
         relay=contact.transport.relay_of(member.peer),
         addresses=beat.addresses,
@@ -35,8 +35,8 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
         loss=beat.loss or None,  # 0 until the member's first step since it started.
         heard_s_ago=member.unheard_s,
         head_height=beat.head_height,
-        standing=contact.ledger.standing(member.peer),
-        last_problem=contact.ledger.last_problem(member.peer),
+        standing=contact.reputation.score(member.peer),
+        last_problem=contact.reputation.last_problem(member.peer),
         bytes_pulled=bytes_pulled,
     )
 
@@ -99,9 +99,9 @@ def make_advert(contact: Contact, request: MakeAdvert, wall_time_s: Callable[[],
     return {"advert": contact.advert(request.about, int(wall_time_s()) + request.expires_s).line()}
 
 
-def tell_adverts(contact: Contact) -> dict[str, Any]:
+def list_adverts(contact: Contact) -> dict[str, Any]:
     """Return the adverts that this node serves to peers, as text. The list is empty if advert exchange is off."""
-    lines = contact.adverts.told() if contact.adverts is not None else []
+    lines = contact.adverts.sample() if contact.adverts is not None else []
     return {"adverts": [line.decode() for line in lines]}
 
 

@@ -75,8 +75,8 @@ class MergeNow(Params, frozen=True):
     """``merge_now`` -> MergeReport, once the merge is committed."""
 
 
-class ForetellMerge(Params, frozen=True):
-    """``foretell_merge`` -> MergePreview: fetch all members' weights and evaluate their merge without adopting it."""
+class PreviewMerge(Params, frozen=True):
+    """``preview_merge`` -> MergePreview: fetch all members' weights and evaluate their merge without adopting it."""
 
     bytes_max: Annotated[int, Meta(ge=1)] = 1 << 16
 
@@ -145,7 +145,7 @@ METHODS: Mapping[str, type[Params]] = {
     "stop": Stop,
     "hand_over": HandOver,
     "merge_now": MergeNow,
-    "foretell_merge": ForetellMerge,
+    "foretell_merge": PreviewMerge,
     "export": Export,
     "evaluate": Evaluate,
     "sample": Sample,

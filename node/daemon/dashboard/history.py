@@ -48,7 +48,7 @@ class Curve:
         )
 
 
-class Merge(msgspec.Struct, frozen=True):
+class MergeMark(msgspec.Struct, frozen=True):
     """A merge, and the time at which it was adopted here."""
 
     at_s: float
@@ -60,15 +60,15 @@ class MergeMarks:
     """The merges of one run, without duplicates if several nodes report them."""
 
     def __init__(self) -> None:
-        self.kept: list[Merge] = []
+        self.marks: list[MergeMark] = []
         self._height = 0
 
-    def add(self, merge: Merge) -> bool:
+    def add(self, merge: MergeMark) -> bool:
         """Add ``merge`` and return True, unless it is already known."""
         if merge.height <= self._height:
             return False
         self._height = merge.height
-        self.kept.append(merge)
-        if len(self.kept) == MERGES_MAX:
-            del self.kept[1::2]
+        self.marks.append(merge)
+        if len(self.marks) == MERGES_MAX:
+            del self.marks[1::2]
         return True

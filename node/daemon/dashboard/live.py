@@ -15,10 +15,10 @@ import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.progress import Progress
-from gossamer.node.daemon.dashboard.history import Curve, Merge, MergeMarks, Points
-from gossamer.node.daemon.dashboard.samples import Allowance, Written
-from gossamer.node.daemon.dashboard.scene import Scene, Watched, scene_of
+from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.node.daemon.dashboard.history import Curve, MergeMark, MergeMarks, Points
+from gossamer.node.daemon.dashboard.samples import GeneratedSample, SampleBudget
+from gossamer.node.daemon.dashboard.scene import MonitoredNode, Scene, scene_of
 
 POLL_S = 1.0
 POLL_S_PER_MEMBER = 0.005
@@ -33,17 +33,17 @@ FAULT_PAUSE_S = 60.0
 log = structlog.get_logger()
 
 
-class Subject(Protocol):
+class DashboardSource(Protocol):
     """The node or nodes that a dashboard shows."""
 
-    async def look(self) -> Sequence[Watched]:
+    async def poll(self) -> Sequence[MonitoredNode]:
         """Return the current state of the nodes."""
 
-    async def write(self, count: int) -> Written | None:
+    async def write(self, count: int) -> GeneratedSample | None:
         """Generate about ``count`` bytes of sample text, or return None if there is nothing to show."""
 
 
-class Text(msgspec.Struct, frozen=True):
+class SampleText(msgspec.Struct, frozen=True):
     """Sample text, the node that generated it, and when."""
 
     at_s: float
@@ -51,7 +51,7 @@ class Text(msgspec.Struct, frozen=True):
     text: str
 
 
-class Message(msgspec.Struct, frozen=True, kw_only=True):
+class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
     """One server-sent event."""
 
     everything: bool
@@ -59,22 +59,22 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
     scene: Scene
     curves: dict[str, Points]
-    merges: list[Merge]
-    text: Text | None
+    merges: list[MergeMark]
+    text: SampleText | None
 
 
 class Dashboard:
     """Polls ``subject`` and feeds the open windows."""
 
-    def __init__(self, subject: Subject) -> None:
+    def __init__(self, subject: DashboardSource) -> None:
         self._subject = subject
         self._began_s = trio.current_time()
-        self._nodes: Sequence[Watched] = ()
+        self._nodes: Sequence[MonitoredNode] = ()
         self._curves: dict[str, Curve] = {}
         self._merges = MergeMarks()
-        self._text: Text | None = None
+        self._text: SampleText | None = None
         self._windows: set[trio.MemorySendChannel[bytes]] = set()
-        self._opened = Progress()
+        self._opened = ChangeNotifier()
 
     async def run(self) -> None:
         """Poll and generate samples until cancelled. Exceptions are logged and never reach the node."""
@@ -88,14 +88,14 @@ class Dashboard:
             return None
         send, receive = trio.open_memory_channel[bytes](MESSAGES_BEHIND_MAX)
         curves = {key: curve.points() for key, curve in self._curves.items()}
-        send.send_nowait(self._message(curves, self._merges.kept, everything=True))
+        send.send_nowait(self._message(curves, self._merges.marks, everything=True))
         self._windows.add(send)
-        self._opened.made()
+        self._opened.notify()
         return receive
 
     async def _poll_forever(self) -> None:
         while True:
-            self._nodes = await self._subject.look()
+            self._nodes = await self._subject.poll()
             curves, merges = self._update_history()
             if self._windows:
                 self._broadcast(self._message(curves, merges))
@@ -109,7 +109,7 @@ class Dashboard:
             pause_s if self._windows else max(pause_s, min(IDLE_POLL_S_MAX, IDLE_POLL_SHARE * self._now_s()))
         )
 
-    def _update_history(self) -> tuple[dict[str, Points], list[Merge]]:
+    def _update_history(self) -> tuple[dict[str, Points], list[MergeMark]]:
         """Add the last poll to the history, and return the new points and merges."""
         at_s, points, merges = self._now_s(), {}, []
         for watched in self._nodes:
@@ -122,13 +122,15 @@ class Dashboard:
                     points[watched.key] = Points([round(at_s, 2)], [status.step], [round(status.loss, 4)])
             last, ago_s = status.last_merge, status.last_merge_s_ago
             if last is not None and ago_s is not None and not watched.alone:
-                merge = Merge(round(at_s - ago_s, 2), last.height, len(last.contributors))
+                merge = MergeMark(round(at_s - ago_s, 2), last.height, len(last.contributors))
                 if self._merges.add(merge):
                     merges.append(merge)
         return points, merges
 
-    def _message(self, curves: dict[str, Points], merges: list[Merge], *, everything: bool = False) -> bytes:
-        message = Message(
+    def _message(
+        self, curves: dict[str, Points], merges: list[MergeMark], *, everything: bool = False
+    ) -> bytes:
+        message = DashboardEvent(
             everything=everything,
             at_s=round(self._now_s(), 2),
             scene=scene_of(self._nodes),
@@ -147,7 +149,7 @@ class Dashboard:
                 self._windows.remove(window)
 
     async def _generate_samples(self) -> None:
-        budget = Allowance()
+        budget = SampleBudget()
         while True:
             while not self._windows:
                 await self._opened.wait()
@@ -156,7 +158,7 @@ class Dashboard:
             with contextlib.suppress(GossamerError):
                 sample = await self._subject.write(budget.bytes)
             if sample is not None:
-                self._text = Text(round(self._now_s(), 2), sample.name, sample.text)
+                self._text = SampleText(round(self._now_s(), 2), sample.name, sample.text)
             await trio.sleep(budget.pause_s(sample))
 
     def _now_s(self) -> float:

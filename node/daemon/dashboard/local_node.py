@@ -8,8 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from gossamer.node.daemon.control.socket import GetStatus, Sample
-from gossamer.node.daemon.dashboard.samples import Written, prompt_of
-from gossamer.node.daemon.dashboard.scene import Watched
+from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of
+from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.status import WAIT_ADVICE, phase_text
 
@@ -20,23 +20,23 @@ class LocalNodeSource:
     ``adapt_commands`` rewrites the commands in a message so that they refer to this home.
     """
 
-    def __init__(self, startup: Startup, typed: Callable[[str], str]) -> None:
+    def __init__(self, startup: Startup, adapt_commands: Callable[[str], str]) -> None:
         self._startup = startup
-        self._adapt_commands = typed
+        self._adapt_commands = adapt_commands
 
-    async def look(self) -> Sequence[Watched]:
+    async def poll(self) -> Sequence[MonitoredNode]:
         status: Any = await self._startup.handlers["status"](GetStatus())
         status = replace(status, problems=[self._adapt_commands(problem) for problem in status.problems])
         advice = ""
         if status.waiting is not None:
             ready = f"{len(status.waiting.ready)} of {status.waiting.wanted} members are ready"
             advice = f"{ready}; {self._adapt_commands(WAIT_ADVICE)}"
-        return [Watched(status.display_name or status.name, phase_text(status), status, advice=advice)]
+        return [MonitoredNode(status.display_name or status.name, phase_text(status), status, advice=advice)]
 
-    async def write(self, count: int) -> Written | None:
+    async def write(self, count: int) -> GeneratedSample | None:
         spec = self._startup.spec
         prompt = "" if spec is None else prompt_of(spec)
         if prompt is None:
             return None
         answer: Any = await self._startup.handlers["sample"](Sample(prompt=prompt, count=count))
-        return Written("", prompt + answer["text"], answer["cpu_s"])
+        return GeneratedSample("", prompt + answer["text"], answer["cpu_s"])

@@ -19,7 +19,7 @@ WORK_S = 0.25
 BYTES_MIN, BYTES_MAX = 16, 200
 
 
-class Written(NamedTuple):
+class GeneratedSample(NamedTuple):
     name: str
     """The node's name; empty if there is only one node."""
     text: str
@@ -37,13 +37,13 @@ def prompt_of(spec: RunSpec) -> str | None:
     return "def " if isinstance(spec.data, StdlibDataSpec) else ""
 
 
-class Allowance:
+class SampleBudget:
     """Chooses the length and timing of the next sample."""
 
     def __init__(self) -> None:
         self.bytes = BYTES_MIN
 
-    def pause_s(self, written: Written | None) -> float:
+    def pause_s(self, written: GeneratedSample | None) -> float:
         """Return how long to wait after this sample (None if there was none), and set the next sample's length."""
         if written is None:
             return PAUSE_S_MIN

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import member_label
-from gossamer.node.status import Newcomer, NodeStatus, PeerStatus, steps_text
+from gossamer.node.status import JoiningPeer, NodeStatus, PeerStatus, steps_text
 
 NODES_MAX = 200
 """The most nodes drawn. In a larger swarm, those that are up and furthest ahead are drawn and the rest are counted."""
@@ -20,7 +20,7 @@ GONE = ("gone", "left", "banned", "killed", "died")
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class MonitoredNode:
     """A monitored node and its last status."""
 
     name: str
@@ -63,7 +63,7 @@ class Dot(msgspec.Struct, frozen=True, kw_only=True):
     received: int = 0
 
 
-class Link(msgspec.Struct, frozen=True, omit_defaults=True):
+class SceneEdge(msgspec.Struct, frozen=True, omit_defaults=True):
     """A connection between two nodes, by their keys."""
 
     a: str
@@ -72,7 +72,7 @@ class Link(msgspec.Struct, frozen=True, omit_defaults=True):
     """The relay that carries the connection; empty if it is direct."""
 
 
-class Problem(msgspec.Struct, frozen=True):
+class NodeProblem(msgspec.Struct, frozen=True):
     name: str
     text: str
 
@@ -84,8 +84,8 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     dots: list[Dot]
     left_out: int
     """The number of nodes that are not drawn."""
-    links: list[Link]
-    problems: list[Problem]
+    links: list[SceneEdge]
+    problems: list[NodeProblem]
     run: str = ""
     doing: str = ""
     """The current activity of a node that is starting."""
@@ -105,7 +105,7 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     received_today: int = 0
 
 
-def scene_of(nodes: Sequence[Watched]) -> Scene:
+def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
     others = sorted(_others(nodes), key=lambda dot: (dot.health != "up", -dot.step, dot.key))
     dots = [*map(_dot, nodes), *others]
     shown = {dot.key for dot in dots[:NODES_MAX]}
@@ -145,7 +145,7 @@ def _model(status: NodeStatus) -> str:
     return f"{part}{status.parameters:,} parameters" if status.parameters else ""
 
 
-def _dot(watched: Watched) -> Dot:
+def _dot(watched: MonitoredNode) -> Dot:
     status = watched.status
     if status is None:
         return Dot(key=watched.key, name=watched.name, state=watched.state, health="silent", watched=True)
@@ -164,7 +164,7 @@ def _dot(watched: Watched) -> Dot:
     )
 
 
-def _others(nodes: Sequence[Watched]) -> Iterable[Dot]:
+def _others(nodes: Sequence[MonitoredNode]) -> Iterable[Dot]:
     """Return dots for the members that are not monitored, each from the most recent report about it."""
     monitored = {watched.key for watched in nodes}
     latest: dict[str, PeerStatus] = {}
@@ -181,7 +181,7 @@ def _others(nodes: Sequence[Watched]) -> Iterable[Dot]:
     return dots.values()
 
 
-def _newcomers(nodes: Sequence[Watched]) -> Iterator[tuple[str, Newcomer]]:
+def _newcomers(nodes: Sequence[MonitoredNode]) -> Iterator[tuple[str, JoiningPeer]]:
     for watched in nodes:
         if watched.up and watched.status is not None:
             for newcomer in watched.status.newcomers:
@@ -202,19 +202,19 @@ def _peer_dot(peer: PeerStatus) -> Dot:
     )
 
 
-def _links(nodes: Sequence[Watched]) -> Iterable[Link]:
+def _links(nodes: Sequence[MonitoredNode]) -> Iterable[SceneEdge]:
     """Return each connection once, even if both ends report it."""
     gone = {watched.key for watched in nodes if not watched.up}
-    links: dict[frozenset[str], Link] = {}
+    links: dict[frozenset[str], SceneEdge] = {}
     for key, peer in _reported_peers(nodes):
         if peer.connected and peer.peer not in gone:
-            links.setdefault(frozenset((key, peer.peer)), Link(key, peer.peer, peer.relay or ""))
+            links.setdefault(frozenset((key, peer.peer)), SceneEdge(key, peer.peer, peer.relay or ""))
     for key, newcomer in _newcomers(nodes):
-        links.setdefault(frozenset((key, newcomer.peer)), Link(key, newcomer.peer))
+        links.setdefault(frozenset((key, newcomer.peer)), SceneEdge(key, newcomer.peer))
     return links.values()
 
 
-def _reported_peers(nodes: Sequence[Watched]) -> Iterator[tuple[str, PeerStatus]]:
+def _reported_peers(nodes: Sequence[MonitoredNode]) -> Iterator[tuple[str, PeerStatus]]:
     """Yield (key of the reporting node, peer status) pairs."""
     for watched in nodes:
         if watched.up and watched.status is not None:
@@ -222,8 +222,8 @@ def _reported_peers(nodes: Sequence[Watched]) -> Iterator[tuple[str, PeerStatus]
                 yield watched.key, peer
 
 
-def _problems(nodes: Sequence[Watched]) -> Iterator[Problem]:
+def _problems(nodes: Sequence[MonitoredNode]) -> Iterator[NodeProblem]:
     for watched in nodes:
         if watched.up and watched.status is not None:
             for text in watched.status.problems:
-                yield Problem(watched.name, text)
+                yield NodeProblem(watched.name, text)

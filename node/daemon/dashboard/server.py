@@ -2,7 +2,7 @@
 
 It listens on loopback only. Every path starts with a secret key that is available only through the control
 socket, which keeps out other local users and other web sites. As a second defence against web sites, it
-checks ``Host`` (DNS rebinding) and ``Origin`` (cross-site scripts).
+checks ``Host`` (DNS rebinding) and ``RebaseOrigin`` (cross-site scripts).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import h11
 import structlog
 import trio
 
-from gossamer.node.daemon.dashboard.live import Dashboard, Subject
-from gossamer.node.daemon.monitoring.http_server import BACKLOG, Reply, serve_http
+from gossamer.node.daemon.dashboard.live import Dashboard, DashboardSource
+from gossamer.node.daemon.monitoring.http_server import BACKLOG, HttpReply, serve_http
 
 HOST = "127.0.0.1"
 NAMES = (b"127.0.0.1", b"localhost", b"[::1]")
@@ -39,8 +39,8 @@ FILES = {file.name: file for file in files("gossamer.node.daemon.dashboard").joi
 log = structlog.get_logger()
 
 
-async def serve_page(
-    subject: Subject, *, port: int, key: str, task_status: Any = trio.TASK_STATUS_IGNORED
+async def serve_dashboard(
+    subject: DashboardSource, *, port: int, key: str, task_status: Any = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve the dashboard until cancelled, and pass its URL to ``task_status.started``.
 
@@ -80,7 +80,7 @@ class Site:
         self._key = key.encode()
         self._dashboard = dashboard
 
-    async def answer(self, request: h11.Request) -> Reply:
+    async def answer(self, request: h11.Request) -> HttpReply:
         if request.method != b"GET":
             return _refusal(405, "")
         if not _is_same_origin(request):
@@ -95,24 +95,24 @@ class Site:
             return _refusal(404, "not found")
         return _reply(200, TYPES[file.name.partition(".")[2]], file.read_bytes())
 
-    def _events(self) -> Reply:
+    def _events(self) -> HttpReply:
         events = self._dashboard.open_window()
         if events is None:
             return _refusal(503, "the dashboard is open in too many windows")
-        return Reply(200, headers=(("Content-Type", "text/event-stream"), *HEADERS), events=events)
+        return HttpReply(200, headers=(("Content-Type", "text/event-stream"), *HEADERS), events=events)
 
 
 def _is_same_origin(request: h11.Request) -> bool:
-    """Return whether ``Host`` is a loopback name and ``Origin``, if present, matches it."""
+    """Return whether ``Host`` is a loopback name and ``RebaseOrigin``, if present, matches it."""
     headers = dict(request.headers)
     host = headers.get(b"host", b"")
     name = host if host.endswith(b"]") else host.rpartition(b":")[0] or host
     return name in NAMES and headers.get(b"origin", b"http://" + host) == b"http://" + host
 
 
-def _refusal(status: int, text: str) -> Reply:
+def _refusal(status: int, text: str) -> HttpReply:
     return _reply(status, "text/plain", text.encode() + b"\n")
 
 
-def _reply(status: int, kind: str, body: bytes) -> Reply:
-    return Reply(status, body, (("Content-Type", f"{kind}; charset=utf-8"), *HEADERS))
+def _reply(status: int, kind: str, body: bytes) -> HttpReply:
+    return HttpReply(status, body, (("Content-Type", f"{kind}; charset=utf-8"), *HEADERS))

@@ -25,7 +25,7 @@ LONG_WAIT_S, LONG_WAIT_SILENCE_S = 120.0, 30.0
 """An activity that has lasted this long is reported less often: some last for hours."""
 CLEAR_LINE = "\r\x1b[K"
 
-Report = Callable[[str, int], None]
+ActivityReporter = Callable[[str, int], None]
 """Takes the activity's text, and the seconds that it has lasted."""
 
 
@@ -59,7 +59,7 @@ class Activity:
         is_brief = self.follows_log and lasted_s < FIRST_DRAW_S
         return "" if is_brief else f"[{duration(lasted_s)}] {self.text}"
 
-    def report_if_due(self, report: Report) -> None:
+    def report_if_due(self, report: ActivityReporter) -> None:
         """Call ``report`` if there has been no output for a while."""
         now_s = self._clock()
         silence_s = SILENCE_S if now_s - self._began_s < LONG_WAIT_S else LONG_WAIT_SILENCE_S
@@ -68,7 +68,7 @@ class Activity:
             report(self.text, round(now_s - self._began_s))
 
     @contextlib.contextmanager
-    def shown(self, kind: str, report: Report, *, in_place: bool) -> Iterator[None]:
+    def shown(self, kind: str, report: ActivityReporter, *, in_place: bool) -> Iterator[None]:
         """Set the activity to ``kind``, and show the current activity during the block.
 
         With ``in_place``, it is redrawn on standard error, which must be a terminal. Otherwise ``report`` is
@@ -96,7 +96,7 @@ class Activity:
             stack.callback(done.set)
             yield
 
-    def _show(self, line: StatusLine | None, report: Report, done: threading.Event) -> None:
+    def _show(self, line: StatusLine | None, report: ActivityReporter, done: threading.Event) -> None:
         while not done.wait(TICK_S):
             if line is not None and line.is_in_foreground():
                 line.draw(self.line())

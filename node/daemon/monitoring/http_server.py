@@ -29,7 +29,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class HttpReply:
     status: int
     body: bytes = b""
     headers: tuple[tuple[str, str], ...] = ()
@@ -37,10 +37,10 @@ class Reply:
     """If set, these events are streamed instead of the body until the channel or the connection closes."""
 
 
-Answer = Callable[[h11.Request], Awaitable[Reply]]
+RequestHandler = Callable[[h11.Request], Awaitable[HttpReply]]
 
 
-async def serve_http(listener: trio.SocketListener, answer: Answer, *, served: str) -> None:
+async def serve_http(listener: trio.SocketListener, answer: RequestHandler, *, served: str) -> None:
     """Answer requests with ``answer`` until cancelled. ``served`` names the service in the log."""
     clients: deque[trio.CancelScope] = deque()
 
@@ -72,7 +72,7 @@ async def serve_http(listener: trio.SocketListener, answer: Answer, *, served: s
 
 
 async def _serve(
-    connection: h11.Connection, stream: trio.abc.Stream, answer: Answer
+    connection: h11.Connection, stream: trio.abc.Stream, answer: RequestHandler
 ) -> trio.MemoryReceiveChannel[bytes] | None:
     """Serve one request and return its event stream, if any. Errors affect only this connection."""
     try:
@@ -84,7 +84,7 @@ async def _serve(
         return reply.events
     except h11.RemoteProtocolError as error:
         with contextlib.suppress(trio.BrokenResourceError):
-            await _send(connection, stream, Reply(error.error_status_hint, b"not a request\n"))
+            await _send(connection, stream, HttpReply(error.error_status_hint, b"not a request\n"))
     except trio.BrokenResourceError:
         pass
     except Exception:
@@ -99,7 +99,7 @@ async def _read_request(connection: h11.Connection, stream: trio.abc.Stream) -> 
     return event if isinstance(event, h11.Request) else None
 
 
-async def _send(connection: h11.Connection, stream: trio.abc.Stream, reply: Reply) -> None:
+async def _send(connection: h11.Connection, stream: trio.abc.Stream, reply: HttpReply) -> None:
     headers = [*reply.headers, ("Connection", "close")]
     events: list[h11.Event] = []
     if reply.events is None:

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry, Histogram, ProcessCollector, ge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from gossamer.node.status import PHASES, MergeReport, NodeStatus, RecordStatus, members_by_state
+from gossamer.node.status import PHASES, MergeReport, NodeStatus, ProbeStatus, members_by_state
 
 PAGE_S_MAX = 1.0
 """The page is cached for this long, so that frequent scrapes are cheap."""
@@ -91,7 +91,7 @@ GOSSIP_COUNTERS: tuple[tuple[str, str, Read], ...] = (
 )
 
 
-def _of_probes(read: Callable[[RecordStatus], float | None]) -> Read:
+def _of_probes(read: Callable[[ProbeStatus], float | None]) -> Read:
     return lambda status: None if status.records is None else read(status.records)
 
 

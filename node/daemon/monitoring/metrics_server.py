@@ -14,9 +14,9 @@ import trio
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
 from gossamer.common.errors import AddressError, PortInUse
-from gossamer.node.daemon.monitoring.http_server import BACKLOG, Reply, serve_http
+from gossamer.node.daemon.monitoring.http_server import BACKLOG, HttpReply, serve_http
 from gossamer.node.home.config import parse_host_and_port
-from gossamer.p2p.libp2p.tcp.listening import who_listens
+from gossamer.p2p.libp2p.tcp.listening import port_owner_command
 
 PATH = b"/metrics"
 HEADERS = (("Content-Type", CONTENT_TYPE_PLAIN_0_0_4),)
@@ -34,7 +34,7 @@ async def listen_for_metrics(address: str) -> trio.SocketListener:
             raise PortInUse(
                 f"cannot serve metrics: port {port} on {host} is in use",
                 why="another program, or another node, is listening there",
-                fix=f"see what it is: {who_listens(port)}    or choose another port: --metrics-listen IP:PORT",
+                fix=f"see what it is: {port_owner_command(port)}    or choose another port: --metrics-listen IP:PORT",
             ) from error
         raise AddressError(
             f"cannot serve metrics on {address}: {error.strerror}",
@@ -47,11 +47,11 @@ async def listen_for_metrics(address: str) -> trio.SocketListener:
 async def serve_metrics(listener: trio.SocketListener, page: Page) -> None:
     """Answer ``GET /metrics`` with ``page()`` until cancelled."""
 
-    async def answer(request: h11.Request) -> Reply:
+    async def answer(request: h11.Request) -> HttpReply:
         if request.method != b"GET":
-            return Reply(405, headers=HEADERS)
+            return HttpReply(405, headers=HEADERS)
         if request.target.partition(b"?")[0] != PATH:
-            return Reply(404, b"metrics are at /metrics\n", HEADERS)
-        return Reply(200, await page(), HEADERS)
+            return HttpReply(404, b"metrics are at /metrics\n", HEADERS)
+        return HttpReply(200, await page(), HEADERS)
 
     await serve_http(listener, answer, served="metrics")

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
-from gossamer.node.status import NodeStatus, counted, phase_text, steps_text
+from gossamer.node.status import NodeStatus, phase_text, pluralize, steps_text
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -38,15 +38,15 @@ def progress_text(status: NodeStatus) -> str:
     return f"{status.phase}, {steps}"
 
 
-class Summary:
+class RunSummary:
     """Announces how a node's part in a run ended. ``adapt_commands`` adapts suggested commands to the
     node's home.
     """
 
-    def __init__(self, spec: RunSpec, config: NodeConfig, typed: Callable[[str], str]) -> None:
+    def __init__(self, spec: RunSpec, config: NodeConfig, adapt_commands: Callable[[str], str]) -> None:
         self._spec = spec
         self._config = config
-        self._adapt_commands = typed
+        self._adapt_commands = adapt_commands
         self.announced = False
 
     def finished(
@@ -54,8 +54,8 @@ class Summary:
     ) -> None:
         """Announce that the run is complete. ``before`` and ``after`` are the held-out losses, if known."""
         members, merge = _members(status), status.last_merge
-        done = [f"{counted(min(status.step, status.steps_total), 'step')} here"]
-        done += [] if merge is None else [counted(merge.height, "merge")]
+        done = [f"{pluralize(min(status.step, status.steps_total), 'step')} here"]
+        done += [] if merge is None else [pluralize(merge.height, "merge")]
         rows = [("finished", f'the run "{status.run_name}" is complete: {", ".join(done)}')]
         losses = {"before": before, "after": after}
         if known := [f"{value:.4f} {when}" for when, value in losses.items() if value is not None]:
@@ -86,7 +86,9 @@ class Summary:
             state = "is complete"
         else:
             lost = status.step - status.checkpoint_step if status.records is None else 0
-            outcome = f"the last {counted(lost, 'step')} will be repeated" if lost > 0 else "nothing is lost"
+            outcome = (
+                f"the last {pluralize(lost, 'step')} will be repeated" if lost > 0 else "nothing is lost"
+            )
             state = f"is at {steps_text(status.step, status.steps_total)}; {outcome}"
             commands["resume"] = f"repeat the command, or: {self._resume_command()}"
         # In one-byte mode only a running node can export.

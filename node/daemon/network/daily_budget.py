@@ -154,10 +154,10 @@ class BudgetKeeper:
 
     async def _poll(self) -> None:
         self._count()
-        paused, problem = bool(self._contact.ledger.resting), self.budget.problem
+        paused, problem = bool(self._contact.reputation.pause_reason), self.budget.problem
         if problem and not paused:
             log.warning("disconnecting from the swarm", problem=problem)
-            await self._contact.rest(problem)
+            await self._contact.pause(problem)
         elif paused and not problem:
             log.info("daily data budget reset; reconnecting")
             self._contact.resume()

@@ -42,7 +42,7 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.p2p.identity.keys import public_key_of
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 SERVICE = "_gossamer._tcp.local."
 TAG_CHARS = 16
@@ -76,7 +76,7 @@ class LanSearch:
         self._listening = listening
         self._names: queue.Queue[str] = queue.Queue(NAMES_WAITING_MAX)
         self._named = trio.Event()
-        self._send, self.found = trio.open_memory_channel[PeerRecord](CANDIDATES_WAITING_MAX)
+        self._send, self.found = trio.open_memory_channel[PeerInfo](CANDIDATES_WAITING_MAX)
         """``found`` yields the announced peers. They are dropped if the channel is full."""
 
     async def run(self) -> None:
@@ -126,7 +126,7 @@ class LanSearch:
                 SERVICE,
                 self._name,
                 port=port,
-                properties={"peer": self._names_of.told(self._peer)},
+                properties={"peer": self._names_of.encode_peer(self._peer)},
                 server=f"{self._name.partition('.')[0]}.local.",
                 parsed_addresses=addresses,
             )
@@ -170,7 +170,7 @@ class LanSearch:
                 yield self._names.get_nowait()
 
     def _emit_candidate(self, info: ServiceInfo, interfaces: Sequence[Interface]) -> None:
-        peer = self._names_of.heard(info.properties.get(b"peer") or b"")
+        peer = self._names_of.decode_peer(info.properties.get(b"peer") or b"")
         record = None
         if peer is not None:
             record = candidate(peer, info.port, info.ip_addresses_by_version(IPVersion.All), interfaces)
@@ -189,8 +189,8 @@ class LanNames:
     """Encodes the names and peer ids in announcements. With a swarm key, only key holders can read them."""
 
     def __init__(self, run: bytes, swarm_key: SwarmKey | None) -> None:
-        self._hash_key = None if swarm_key is None else swarm_key.derived(HASH_KEY_USE)
-        self._cipher = None if swarm_key is None else ChaCha20Poly1305(swarm_key.derived(SEAL_KEY_USE))
+        self._hash_key = None if swarm_key is None else swarm_key.derive(HASH_KEY_USE)
+        self._cipher = None if swarm_key is None else ChaCha20Poly1305(swarm_key.derive(SEAL_KEY_USE))
         self.tag = self._hash(b"gossamer/lan/1\0" + run)
         """The prefix by which members recognize each other's announcements."""
 
@@ -198,13 +198,13 @@ class LanNames:
         """Return the DNS-SD service name of ``peer``."""
         return f"{self.tag}-{self._hash(peer.encode())}.{SERVICE}"
 
-    def told(self, peer: PeerId) -> bytes:
+    def encode_peer(self, peer: PeerId) -> bytes:
         if self._cipher is None:
             return peer.encode()
         nonce = secrets.token_bytes(NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, peer.encode(), self.tag.encode())
 
-    def heard(self, data: bytes) -> PeerId | None:
+    def decode_peer(self, data: bytes) -> PeerId | None:
         """Decode an announced peer id, or return None if it is invalid."""
         if len(data) > ENCODED_PEER_BYTES_MAX:
             return None
@@ -261,7 +261,7 @@ def candidate(
     port: int | None,
     addresses: Iterable[ipaddress.IPv4Address | ipaddress.IPv6Address],
     interfaces: Sequence[Interface],
-) -> PeerRecord | None:
+) -> PeerInfo | None:
     """Return the record for an announced peer, or None if it has no valid address on our networks."""
     if port is None or not 0 < port < 1 << 16:
         return None
@@ -270,4 +270,4 @@ def candidate(
         for address in addresses
         if any(address in interface.network for interface in interfaces)
     ]
-    return PeerRecord(peer, tuple(near[: DEFAULT_LIMITS.addresses_per_peer_max])) if near else None
+    return PeerInfo(peer, tuple(near[: DEFAULT_LIMITS.addresses_per_peer_max])) if near else None

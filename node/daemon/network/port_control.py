@@ -22,7 +22,7 @@ from gossamer.node.daemon.network.port_control_messages import (
     DATAGRAM_BYTES_MAX,
     SUCCESS,
     UNSUPPORTED_VERSION,
-    Answer,
+    RouterReply,
     pcp_answer,
     pcp_hello,
     pcp_map,
@@ -44,7 +44,7 @@ ROUTE_COMMAND_S_MAX = 5.0
 NONCE_BYTES = 12
 _GATEWAY_FLAG = 2
 
-Read = Callable[[bytes, bytes], Answer | None]
+Read = Callable[[bytes, bytes], RouterReply | None]
 
 
 class GatewayRouter:
@@ -82,7 +82,7 @@ class GatewayRouter:
             raise RouterError(f"cannot contact the router by {self.name}: {error.strerror}") from error
         return str(socket.getsockname()[0])
 
-    async def _ask(self, request: bytes, read: Read) -> Answer:
+    async def _ask(self, request: bytes, read: Read) -> RouterReply:
         """Send ``request`` and return the reply, whatever its result code. Raises RouterError on timeout."""
         with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
             await self._connect(socket)
@@ -97,7 +97,7 @@ class GatewayRouter:
                         break
         raise RouterError(f"no router answers by {self.name}")
 
-    async def _ask_successfully(self, request: bytes, read: Read) -> Answer:
+    async def _ask_successfully(self, request: bytes, read: Read) -> RouterReply:
         """Like ``_ask``, but raise RouterError unless the result is SUCCESS."""
         answer = await self._ask(request, read)
         if answer.result != SUCCESS:
@@ -140,7 +140,7 @@ class PcpRouter(GatewayRouter):
             raise RouterError("by PCP a router reports its address only with a mapping")
         return self._external
 
-    async def _map(self, external_port: int, lease_s: int) -> Answer:
+    async def _map(self, external_port: int, lease_s: int) -> RouterReply:
         nonce = blake3(self._secret + self._gateway.encode()).digest(NONCE_BYTES)
         return await self._ask_successfully(
             pcp_map(self.host, nonce, self._port, external_port, lease_s), pcp_answer

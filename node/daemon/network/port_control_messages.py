@@ -31,7 +31,7 @@ _PMP_MAPPING = struct.Struct(">HHI")  # internal port, external port, lifetime
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class RouterReply:
     """A router's reply. Fields that the reply type lacks are zero or empty."""
 
     result: int
@@ -56,24 +56,24 @@ def pcp_map(client: str, nonce: bytes, port: int, external_port: int, lease_s: i
     return header + _PCP_MAPPING.pack(nonce, _TCP, port, external_port, _ANY_ADDRESS)
 
 
-def pcp_answer(request: bytes, data: bytes) -> Answer | None:
+def pcp_answer(request: bytes, data: bytes) -> RouterReply | None:
     """Decode ``data``, or return None if it is not a reply to ``request``."""
     if len(data) >= _PMP_ANSWER.size and data[0] == _PMP_VERSION:
-        return Answer(UNSUPPORTED_VERSION)  # The router supports only NAT-PMP.
+        return RouterReply(UNSUPPORTED_VERSION)  # The router supports only NAT-PMP.
     if len(data) < _PCP_ANSWER.size:
         return None
     version, operation, _, result, lease_s, _ = _PCP_ANSWER.unpack_from(data)
     if (version, operation) != (_PCP_VERSION, request[1] | _REPLY_BIT):
         return None
     if result != SUCCESS or request[1] != _PCP_MAP:
-        return Answer(result)
+        return RouterReply(result)
     if len(data) < _PCP_ANSWER.size + _PCP_MAPPING.size:
         return None
     *mapping, external_port, address = _PCP_MAPPING.unpack_from(data, _PCP_ANSWER.size)
     if mapping != list(_PCP_MAPPING.unpack_from(request, _PCP_REQUEST.size)[:3]):
         return None
     ip = ipaddress.IPv6Address(address)
-    return Answer(result, external_port, lease_s, str(ip.ipv4_mapped or ip))
+    return RouterReply(result, external_port, lease_s, str(ip.ipv4_mapped or ip))
 
 
 def _mapped(client: str) -> bytes:
@@ -95,7 +95,7 @@ def pmp_map(port: int, external_port: int, lease_s: int) -> bytes:
     return _PMP_MAP.pack(_PMP_VERSION, _PMP_MAP_TCP, 0, port, external_port, lease_s)
 
 
-def pmp_answer(request: bytes, data: bytes) -> Answer | None:
+def pmp_answer(request: bytes, data: bytes) -> RouterReply | None:
     """Decode ``data``, or return None if it is not a reply to ``request``."""
     if len(data) < _PMP_ANSWER.size:
         return None
@@ -104,12 +104,14 @@ def pmp_answer(request: bytes, data: bytes) -> Answer | None:
         return None
     body = data[_PMP_ANSWER.size :]
     if result != SUCCESS:
-        return Answer(result)
+        return RouterReply(result)
     if request[1] == _PMP_ADDRESS:
         return (
-            Answer(result, external_address=str(ipaddress.IPv4Address(body[:4]))) if len(body) >= 4 else None
+            RouterReply(result, external_address=str(ipaddress.IPv4Address(body[:4])))
+            if len(body) >= 4
+            else None
         )
     if len(body) < _PMP_MAPPING.size:
         return None
     port, external_port, lease_s = _PMP_MAPPING.unpack_from(body)
-    return Answer(result, external_port, lease_s) if port == _PMP_MAP.unpack(request)[3] else None
+    return RouterReply(result, external_port, lease_s) if port == _PMP_MAP.unpack(request)[3] else None

@@ -28,7 +28,7 @@ import structlog
 import trio
 from miniupnpc import UPnP
 
-from gossamer.gossip.address_ranges import is_routed
+from gossamer.gossip.address_ranges import is_public_host
 from gossamer.gossip.discovery.own_addresses import NO_HOST, ROUTER, OwnAddresses
 from gossamer.gossip.disk import Disk
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
@@ -76,7 +76,7 @@ class LeaseRefused(RouterError):
     """The router refused a lease, but may accept a permanent mapping."""
 
 
-class Endless(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PermanentMapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A mapping that the router keeps until it is deleted."""
 
     external_port: int
@@ -167,7 +167,7 @@ class PortMapping:
                     deadline.shield = True
                     await self._router.delete(self._granted)
                     log.info("port mapping removed", port=self._granted)
-                    await self._forget(Endless(self._granted, self._router.host, self._port))
+                    await self._forget(PermanentMapping(self._granted, self._router.host, self._port))
 
     async def _keep_mapped_with(self, router: Router) -> str:
         """Keep the port mapped with ``router`` for as long as possible, and return the reason for the failure."""
@@ -221,7 +221,7 @@ class PortMapping:
                 return await self._router.add(external_port, self._port, self._lease_s)
             except LeaseRefused:
                 self._lease_s = PERMANENT
-        permanent = Endless(external_port, self._router.host, self._port)
+        permanent = PermanentMapping(external_port, self._router.host, self._port)
         # Record it first, so that a crash cannot leave an untracked mapping.
         await self._save_permanent(
             [permanent, *(each for each in await self._load_permanent() if each != permanent)]
@@ -246,13 +246,13 @@ class PortMapping:
                     log.info("leftover port mapping removed", port=permanent.external_port)
                     await self._forget(permanent)
 
-    async def _load_permanent(self) -> list[Endless]:
+    async def _load_permanent(self) -> list[PermanentMapping]:
         try:
-            return msgspec.json.decode(await self._disk.read(PATH), type=list[Endless])
+            return msgspec.json.decode(await self._disk.read(PATH), type=list[PermanentMapping])
         except (OSError, ValueError):
             return []
 
-    async def _save_permanent(self, permanent: list[Endless]) -> None:
+    async def _save_permanent(self, permanent: list[PermanentMapping]) -> None:
         try:
             if permanent:
                 await self._disk.write_atomic(PATH, msgspec.json.encode(permanent[:LEFT_OVER_MAX]))
@@ -261,7 +261,7 @@ class PortMapping:
         except OSError as error:
             raise RouterError(f"cannot record a permanent mapping in {PATH}: {error.strerror}") from error
 
-    async def _forget(self, permanent: Endless) -> None:
+    async def _forget(self, permanent: PermanentMapping) -> None:
         before = await self._load_permanent()
         if permanent in before:
             await self._save_permanent([each for each in before if each != permanent])
@@ -297,7 +297,7 @@ def mapped_address(external: str, port: int) -> str | None:
         ip = ipaddress.IPv4Address(external)
     except ValueError:
         return None
-    return multiaddr_of(external, port) if is_routed(external) and not ip.is_multicast else None
+    return multiaddr_of(external, port) if is_public_host(external) and not ip.is_multicast else None
 
 
 def worth_mapping(listening: Sequence[str], own: Sequence[str]) -> tuple[str, int] | None:
@@ -305,7 +305,7 @@ def worth_mapping(listening: Sequence[str], own: Sequence[str]) -> tuple[str, in
 
     Returns None if all sockets are on loopback, or if one of our ``own`` addresses is already public.
     """
-    if any(is_routed(address.split("/")[2]) for address in own if address.startswith("/ip4/")):
+    if any(is_public_host(address.split("/")[2]) for address in own if address.startswith("/ip4/")):
         return None
     for address in listening:
         _, family, host, _, port = address.split("/")

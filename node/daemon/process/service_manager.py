@@ -27,7 +27,7 @@ class ServiceManager:
         interval = environ.get("WATCHDOG_USEC", "")
         self._watchdog_s = int(interval) / 1e6 if watched and interval.isdecimal() and int(interval) else None
 
-    async def keep_told(self, status: Callable[[], str]) -> None:
+    async def run(self, status: Callable[[], str]) -> None:
         """Report readiness, then send the status and watchdog pings until cancelled."""
         if not self._address:
             return

@@ -8,11 +8,11 @@ DEBOUNCE_S = 1.0
 """Signals within this time count as one. GNU timeout sends two at once, and a closing terminal sends several."""
 
 
-class EndSignals:
+class StopSignals:
     def __init__(self) -> None:
         self._first_s: float | None = None
 
-    def heard(self, now_s: float) -> Literal["stop", "duplicate", "at once"]:
+    def classify(self, now_s: float) -> Literal["stop", "duplicate", "at once"]:
         if self._first_s is None:
             self._first_s = now_s
             return "stop"

@@ -16,7 +16,7 @@ from typing import Protocol
 import trio
 from cryptography.exceptions import InvalidTag
 
-from gossamer.common.buffers import Data, buffer_of
+from gossamer.common.buffers import Data, allocate_buffer
 from gossamer.p2p.flow import FlowStream, FrameSink
 from gossamer.p2p.libp2p.security.bulk_cipher import Sealed
 
@@ -67,7 +67,7 @@ class BulkStream(FlowStream):
             self._sealed.append(sealed)
             self.deliver(sealed.ciphertext)
 
-    def expect_much(self) -> None:
+    def expect_bulk(self) -> None:
         """Request bulk frames if the link is known to be fast."""
         if not (self.accepts_bulk or self._closed or self._broken) and self._sink.is_fast:
             self.accepts_bulk = True
@@ -86,7 +86,7 @@ class BulkStream(FlowStream):
 
     def _next(self, max_bytes: int | None) -> Data:
         if self._next_is_sealed():
-            self._decrypt_next(plaintext := buffer_of(len(self._sealed[0])))
+            self._decrypt_next(plaintext := allocate_buffer(len(self._sealed[0])))
             self._unread.appendleft(plaintext)
         return super()._next(max_bytes)
 

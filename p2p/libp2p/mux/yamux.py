@@ -124,7 +124,7 @@ class YamuxSession:
             self.reason, self.broken = reason, broken
         self._scope.cancel()
         for stream in self._streams.values():
-            stream.break_off(self.reason)
+            stream.mark_broken(self.reason)
         self._streams.clear()
         self._outbox_drained.unpark_all()
 
@@ -366,7 +366,7 @@ class YamuxSession:
             return
         if flags & RST:
             self.forget(stream)
-            stream.break_off("the peer reset the stream")
+            stream.mark_broken("the peer reset the stream")
         elif flags & FIN:
             stream.deliver_eof()
 

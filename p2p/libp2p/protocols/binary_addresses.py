@@ -12,7 +12,7 @@ PACKED_BYTES_MAX = 256
 """Maximum size of one binary multiaddr. The longest in use, relay addresses with certificate hashes, have 200 bytes."""
 
 
-def packed(address: str) -> bytes:
+def pack_address(address: str) -> bytes:
     """Return the binary form of a valid multiaddr."""
     data: bytes = Multiaddr(address).to_bytes()
     return data
@@ -28,6 +28,6 @@ def unpack_addresses(addresses: Iterable[bytes], count: int) -> tuple[str, ...]:
     return tuple(texts)
 
 
-def normal(address: str) -> str:
+def normalize_address(address: str) -> str:
     """Return ``address`` with its peer ids in base58. Raises ValueError if it is not a multiaddr."""
     return str(Multiaddr(address))

@@ -16,7 +16,7 @@ from gossamer.common.errors import CallTimeout
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import public_key_of
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpack_addresses
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address, unpack_addresses
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 from gossamer.p2p.streams.frames import receive_exactly
@@ -43,7 +43,7 @@ class Identification:
 
     agent: str
     protocols: frozenset[str]
-    listens: tuple[str, ...]
+    listen_addresses: tuple[str, ...]
     """The peer's listen multiaddrs, of any transport and without its id."""
     observed: str | None
     """Our IP address and port as the peer observes them, after any NAT."""
@@ -84,7 +84,7 @@ class Identify:
             return Identification(
                 agent=reply.agent_version,
                 protocols=frozenset(reply.protocols[:PROTOCOLS_MAX]),
-                listens=unpack_addresses(reply.listen_addrs, ADDRESSES_MAX),
+                listen_addresses=unpack_addresses(reply.listen_addrs, ADDRESSES_MAX),
                 observed=next(iter(observed), None),
             )
         raise CallTimeout(f"{peer} did not answer identify within {self._limits.call_timeout_s:g} s")
@@ -95,11 +95,11 @@ class Identify:
             protocol_version=PROTOCOL_VERSION,
             agent_version=AGENT,
             public_key=KEY_PREFIX + public_key_of(local.peer),
-            listen_addrs=map(packed, local.addresses),
+            listen_addrs=map(pack_address, local.addresses),
             protocols=self._served(),
         )
         if seen is not None:
-            reply.observed_addr = packed(multiaddr_of(*seen))
+            reply.observed_addr = pack_address(multiaddr_of(*seen))
         await send(stream, reply)
         await stream.send_eof()
         # Closing now would reset the stream, and the peer could lose the part of the reply that it has not read.

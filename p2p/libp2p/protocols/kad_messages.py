@@ -16,10 +16,10 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message
 
 from gossamer.common.errors import CallTimeout, StreamBroken
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpack_addresses
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address, unpack_addresses
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
 from gossamer.p2p.libp2p.security.foreign_keys import SHA2_256, id_bytes, is_id, peer_from_bytes
-from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
 
 KAD_PROTOCOL = ProtocolName("/ipfs/kad/1.0.0")
 ANSWER_BYTES_MAX = 256 << 10
@@ -35,8 +35,8 @@ CALL_TIMEOUT_S = 8.0
 class ProvidersReply:
     """A GET_PROVIDERS reply. The addresses are multiaddrs of any transport."""
 
-    providers: list[PeerRecord]
-    closer: list[PeerRecord]
+    providers: list[PeerInfo]
+    closer: list[PeerInfo]
 
 
 def content_key(content: bytes) -> bytes:
@@ -54,7 +54,7 @@ def point_of_peer(peer: PeerId) -> bytes:
     return hashlib.sha256(id_bytes(peer)).digest()
 
 
-async def ask_providers(transport: Transport, peer: PeerId, key: bytes) -> ProvidersReply:
+async def get_providers(transport: Transport, peer: PeerId, key: bytes) -> ProvidersReply:
     """Ask a connected node for providers of ``key`` and closer peers. Raises TransportError or MalformedMessage."""
     answer = await _call(transport, peer, Message(type=Message.GET_PROVIDERS, key=key), _receive_reply)
     return ProvidersReply(
@@ -62,10 +62,10 @@ async def ask_providers(transport: Transport, peer: PeerId, key: bytes) -> Provi
     )
 
 
-async def tell_provider(transport: Transport, peer: PeerId, key: bytes, own: PeerRecord) -> None:
+async def add_provider(transport: Transport, peer: PeerId, key: bytes, own: PeerInfo) -> None:
     """Store a provider record for ``key`` at a connected node. ``own`` is this node. Raises TransportError."""
     message = Message(type=Message.ADD_PROVIDER, key=key)
-    message.providerPeers.add(id=id_bytes(own.peer), addrs=map(packed, own.addresses))
+    message.providerPeers.add(id=id_bytes(own.peer), addrs=map(pack_address, own.addresses))
     await _call(transport, peer, message, _wait_closed)
 
 
@@ -96,9 +96,9 @@ async def _call(
     raise CallTimeout(f"{peer} did not answer within {CALL_TIMEOUT_S:g} s")
 
 
-def _parse_peers(peers: Iterable[Any], count: int) -> list[PeerRecord]:
+def _parse_peers(peers: Iterable[Any], count: int) -> list[PeerInfo]:
     return [
-        PeerRecord(peer_from_bytes(entry.id), unpack_addresses(entry.addrs, ADDRESSES_MAX))
+        PeerInfo(peer_from_bytes(entry.id), unpack_addresses(entry.addrs, ADDRESSES_MAX))
         for entry in list(peers)[:count]
         if is_id(entry.id)
     ]

@@ -21,8 +21,8 @@ import trio
 from gossamer.common.errors import AddressError, GossamerError, MalformedMessage, StreamBroken, TransportError
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.libp2p.connections import Connections
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpack_addresses
+from gossamer.p2p.libp2p.connections import ConnectionTable
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address, unpack_addresses
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
 from gossamer.p2p.libp2p.relay.messages import HolePunch
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
@@ -57,7 +57,7 @@ class HolePuncher:
     def __init__(
         self,
         transport: Transport,
-        connections: Connections,
+        connections: ConnectionTable,
         limits: Limits,
         *,
         relay_endpoints: RelayEndpoints,
@@ -111,7 +111,7 @@ class HolePuncher:
 
     async def _initiate(self, peer: PeerId, stream: FlowStream, own: Endpoint, observed: str) -> bool:
         began_s = trio.current_time()
-        await send(stream, HolePunch(type=HolePunch.CONNECT, ObsAddrs=[packed(observed)]))
+        await send(stream, HolePunch(type=HolePunch.CONNECT, ObsAddrs=[pack_address(observed)]))
         theirs = await self._receive_addresses(stream)
         round_trip_s = trio.current_time() - began_s
         await send(stream, HolePunch(type=HolePunch.SYNC))
@@ -127,7 +127,7 @@ class HolePuncher:
             theirs = await self._receive_addresses(stream)
             if attempt == 0 and not self._may_initiate(peer):
                 return
-            await send(stream, HolePunch(type=HolePunch.CONNECT, ObsAddrs=[packed(observed)]))
+            await send(stream, HolePunch(type=HolePunch.CONNECT, ObsAddrs=[pack_address(observed)]))
             if (await self._receive(stream)).type != HolePunch.SYNC:
                 raise MalformedMessage("expected a DCUtR SYNC message")
             if await self._simultaneous_open(peer, own, theirs, self._dial):

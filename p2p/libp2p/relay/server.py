@@ -24,7 +24,7 @@ import trio
 
 from gossamer.common.errors import GossamerError, MalformedMessage, StreamBroken, TransportError
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
+from gossamer.common.rate_limiter import RateLimiter
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p.relay.messages import (
     HOP_PROTOCOL,
@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RelayTerms:
+class RelayConfig:
     """The settings of a node's relay service."""
 
     bytes_per_s_max: float
@@ -60,13 +60,13 @@ class RelayTerms:
 class RelayService:
     """The relay service of one transport."""
 
-    def __init__(self, transport: Transport, terms: RelayTerms, *, limits: Limits) -> None:
+    def __init__(self, transport: Transport, terms: RelayConfig, *, limits: Limits) -> None:
         self.offered = False
         """True if reservations are accepted. Only set this when other peers can dial this node."""
         self.bytes_relayed = 0
         self._transport = transport
         self._limits = limits
-        self._pacer = Pacer(terms.bytes_per_s_max)
+        self._pacer = RateLimiter(terms.bytes_per_s_max)
         self._wall_time_s = terms.wall_time_s
         self._reserved_until_s: dict[PeerId, float] = {}
         self._circuits: Counter[PeerId] = Counter()
@@ -194,7 +194,7 @@ class RelayService:
                     data = data[:remaining]
                     remaining -= len(data)
                     self.bytes_relayed += len(data)
-                    await self._pacer.wait_to_spend(len(data))
+                    await self._pacer.acquire(len(data))
                     await sink.send_all(data)
                     if not remaining:
                         return nursery.cancel_scope.cancel()

@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.p2p.libp2p.connections import Connections
+from gossamer.p2p.libp2p.connections import ConnectionTable
 from gossamer.p2p.libp2p.protocols.identify import Identify
 from gossamer.p2p.libp2p.relay.hole_punching import ADDRESSES_MAX, RETRY_S, HolePuncher, is_public_address
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 PAUSES_S = (1.0, 2.0, RETRY_S)
 """Pauses between attempts; the last repeats. The short ones cover a circuit that closed during the exchange."""
@@ -28,10 +28,10 @@ class CircuitUpgrader:
 
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTable,
         identify: Identify,
         hole_puncher: HolePuncher,
-        dial: Callable[[PeerRecord], Awaitable[None]],
+        dial: Callable[[PeerInfo], Awaitable[None]],
     ) -> None:
         self._connections = connections
         self._identify = identify
@@ -64,6 +64,6 @@ class CircuitUpgrader:
 
     async def _dial_announced(self, peer: PeerId) -> None:
         with contextlib.suppress(GossamerError):
-            announced = (await self._identify.ask(peer)).listens
+            announced = (await self._identify.ask(peer)).listen_addresses
             addresses = tuple(filter(is_public_address, announced))[:ADDRESSES_MAX]
-            await self._dial(PeerRecord(peer, addresses))
+            await self._dial(PeerInfo(peer, addresses))

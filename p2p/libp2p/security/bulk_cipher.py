@@ -15,7 +15,7 @@ from pathlib import Path
 from blake3 import blake3
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from gossamer.common.buffers import buffer_of
+from gossamer.common.buffers import allocate_buffer
 
 KEY_USE = "gossamer 2026-12-25 bulk frame"
 TAG_BYTES = 16
@@ -47,7 +47,7 @@ class BulkCipher:
 
     def seal(self, payload: memoryview) -> memoryview:
         """Encrypt the next frame."""
-        ciphertext = buffer_of(len(payload) + TAG_BYTES)
+        ciphertext = allocate_buffer(len(payload) + TAG_BYTES)
         next(self._ciphers).encrypt_into(NONCE, payload, None, ciphertext)
         return ciphertext
 

@@ -51,7 +51,7 @@ class ForeignHandshake(NoiseHandshake):
         if (actual := peer_of_key(payload.identity_key)) != peer:
             raise TransportError(f"a different node answered, or its key has changed: {actual}")
         await _send(socket, noise.write_message(pattern.make_handshake_payload().serialize()))
-        return NoiseStream.after(socket, noise)
+        return NoiseStream.from_handshake(socket, noise)
 
 
 async def _send(socket: trio.abc.Stream, message: bytes) -> None:

@@ -67,7 +67,7 @@ class NoiseHandshake:
             keys.private_key,
             create_new_noise_key_pair().private_key,
         )
-        self._psk = None if swarm_key is None else swarm_key.derived(KEY_USE)
+        self._psk = None if swarm_key is None else swarm_key.derive(KEY_USE)
 
     async def dial(self, socket: trio.abc.Stream, peer: PeerId) -> NoiseStream:
         """Authenticate ``peer``, then prove our own id to it.
@@ -234,7 +234,7 @@ def _stream(socket: trio.abc.Stream, secure: Any, pattern: _Pattern) -> tuple[No
         )
     if isinstance(socket, MeteredStream):
         return BulkNoiseStream(socket, secure.conn.noise_state), peer
-    return NoiseStream.after(socket, secure.conn.noise_state), peer
+    return NoiseStream.from_handshake(socket, secure.conn.noise_state), peer
 
 
 def _failed(error: Exception) -> GossamerError:

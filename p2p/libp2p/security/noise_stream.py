@@ -18,7 +18,7 @@ from typing import Any
 import trio
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-from gossamer.common.buffers import Data, buffer_of
+from gossamer.common.buffers import Data, allocate_buffer
 from gossamer.p2p.libp2p.security.bulk_cipher import BulkCipher, Sealed
 from gossamer.p2p.libp2p.tcp.metered import UNSENT_BYTES, MeteredStream
 from gossamer.p2p.libp2p.tcp.throughput import LinkSpeed
@@ -70,7 +70,7 @@ class NoiseStream(trio.abc.Stream):
         self._plaintext = b""
 
     @classmethod
-    def after(cls, socket: trio.abc.Stream, noise: Any) -> NoiseStream:
+    def from_handshake(cls, socket: trio.abc.Stream, noise: Any) -> NoiseStream:
         """Create a stream with the keys of a completed handshake. ``noise`` must not be used afterwards."""
         return cls(socket, *_ciphers(noise))
 
@@ -173,7 +173,7 @@ class BulkNoiseStream(NoiseStream):
         """Receive a bulk payload of ``size`` plaintext bytes. A cancelled call leaves the stream unusable."""
         await trio.lowlevel.checkpoint()
         end = size + TAG_BYTES
-        buffer, buffered = buffer_of(end + READ_AHEAD_BYTES), self._take(end)
+        buffer, buffered = allocate_buffer(end + READ_AHEAD_BYTES), self._take(end)
         buffer[: len(buffered)], filled = buffered, len(buffered)
         self.speed.frame_begins(trio.current_time())
         while filled < end:

@@ -32,7 +32,7 @@ async def text_records(name: str) -> list[str]:
     return [b"".join(record.strings).decode(errors="replace") for record in answer]
 
 
-async def addresses_behind(address: str, look_up: TextRecords = text_records) -> list[str]:
+async def resolve_dnsaddr(address: str, look_up: TextRecords = text_records) -> list[str]:
     """Resolve a dnsaddr recursively. Any other address is returned unchanged.
 
     If ``address`` ends in ``/p2p/<peer id>``, only that peer's addresses are returned.

@@ -29,7 +29,7 @@ async def listen_on(address: str) -> trio.SocketListener:
             raise PortInUse(
                 f"port {port} on {host} is taken",
                 why="another program, or another node, is listening there",
-                fix=f"see what it is: {who_listens(port)}    or take another port:"
+                fix=f"see what it is: {port_owner_command(port)}    or take another port:"
                 f" --listen {_with_adjacent_port(address, port)}",
             ) from error
         raise AddressError(
@@ -39,7 +39,7 @@ async def listen_on(address: str) -> trio.SocketListener:
         ) from error
 
 
-def who_listens(port: int) -> str:
+def port_owner_command(port: int) -> str:
     """Return a shell command that shows which program listens on ``port``."""
     if sys.platform == "darwin":
         return f"lsof -nP -iTCP:{port} -sTCP:LISTEN"

@@ -15,7 +15,14 @@ import trio
 from numpy.typing import NDArray
 
 from benchmarks.mixing.epidemic import ELLocal, ELOracle
-from benchmarks.mixing.lockstep import MemberFactory, Model, Outcome, Seat, lockstep, run_lockstep
+from benchmarks.mixing.lockstep import (
+    LockstepResult,
+    MemberContext,
+    MemberFactory,
+    Model,
+    lockstep,
+    run_lockstep,
+)
 from benchmarks.mixing.pairs import RandomMatching
 from benchmarks.mixing.pulling import GraphGossip, RandomPull
 from benchmarks.mixing.push_sum import PushSum
@@ -31,7 +38,7 @@ def start(members: int, seed: int = 1) -> NDArray[np.float64]:
 
 def run(
     factory: MemberFactory, members: int = 16, *, rounds: int, seed: int = 1, loss: float = 0.0
-) -> Outcome:
+) -> LockstepResult:
     return run_lockstep(factory, start(members, seed), rounds=rounds, seed=seed, loss=loss)
 
 
@@ -158,7 +165,7 @@ def test_loss_slows_averaging_but_does_not_stop_it(name: str) -> None:
 async def test_call_from_another_round_is_refused() -> None:
     late = Model(round=3, values=start(1).tobytes())
     for exchange in (RandomMatching, functools.partial(ELLocal, s=1)):
-        member = exchange(Seat(0, cast(Transport, None), {}, seed=1, loss=0.0), start(1)[0])
+        member = exchange(MemberContext(0, cast(Transport, None), {}, seed=1, loss=0.0), start(1)[0])
         member.begin(4)
         with pytest.raises(CallRefused, match="round 3"):
             await member.answer(1, late)
@@ -199,7 +206,7 @@ print(hashlib.sha256(outcome.estimates.tobytes()).hexdigest(), outcome.lost)
 
 
 def test_an_exchange_can_be_part_of_a_longer_simulation() -> None:
-    async def main() -> Outcome:
+    async def main() -> LockstepResult:
         await trio.sleep(12.5)
         outcome = await lockstep(RandomMatching, start(8), rounds=3, seed=1)
         assert trio.current_time() == pytest.approx(15.5, abs=0.2)

@@ -19,7 +19,7 @@ import trio
 
 from gossamer.cli.checks import accelerator, registry, running, software
 from gossamer.cli.checks.bundle import LOG_BYTES_MAX, REMOVED, without_secrets, write_bundle
-from gossamer.cli.checks.finding import Finding, Subject, examine, in_thread
+from gossamer.cli.checks.finding import CheckContext, Finding, in_thread, run_checks
 from gossamer.cli.checks.network import (
     CLOCK_TOLERANCE_S,
     check_addresses,
@@ -44,7 +44,7 @@ Gossamer = Any
 NOW_S = 1_800_000_000.0
 
 
-def subject_of(home: Home, **changes: Any) -> Subject:
+def subject_of(home: Home, **changes: Any) -> CheckContext:
     """Return a Subject for ``home`` with a free listen port."""
     (port,) = free_ports(1)
     values: dict[str, Any] = {
@@ -55,11 +55,11 @@ def subject_of(home: Home, **changes: Any) -> Subject:
         "bootstrap": [],
         "now_unix_s": NOW_S,
     }
-    return Subject(**values | changes)
+    return CheckContext(**values | changes)
 
 
-async def run_check(subject: Subject, name: str) -> list[Finding]:
-    return await examine(subject, {name: registry.CHECKS[name]})
+async def run_check(subject: CheckContext, name: str) -> list[Finding]:
+    return await run_checks(subject, {name: registry.CHECKS[name]})
 
 
 @pytest.fixture
@@ -101,16 +101,16 @@ def test_failure_has_reason_fix_and_exit_code(
 
 
 async def test_hanging_or_raising_check_does_not_affect_others(healthy: Home) -> None:
-    def hang(_: Subject) -> list[Finding]:
+    def hang(_: CheckContext) -> list[Finding]:
         time.sleep(20)
         return []
 
-    async def break_down(_: Subject) -> list[Finding]:
+    async def break_down(_: CheckContext) -> list[Finding]:
         raise ZeroDivisionError("oh")
 
     checks = {"hangs": in_thread(hang), "breaks": break_down, "key": registry.CHECKS["key"]}
     with trio.fail_after(10):
-        hangs, breaks, key = await examine(subject_of(healthy), checks, timeout_s=1.0)
+        hangs, breaks, key = await run_checks(subject_of(healthy), checks, timeout_s=1.0)
     assert (hangs.level, "no answer within 1 s" in hangs.found) == ("fail", True)
     assert (breaks.level, "ZeroDivisionError: oh" in breaks.found) == ("fail", True)
     assert key.level == "ok"

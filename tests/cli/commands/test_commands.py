@@ -22,7 +22,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Evaluate, HandOver, MakeInvite, Sample, Stop
 from gossamer.node.home.folder import Home
 from gossamer.node.model.export_request import Export
-from gossamer.node.status import Arrival
+from gossamer.node.status import WeightsDownload
 from tests.cli.fake_node import MERGE, PEERS, FakeNode, status_of
 
 pytestmark = pytest.mark.usefixtures("home")
@@ -188,7 +188,7 @@ def test_hand_over_waits_for_the_process_to_exit(
     gone = gossamer("stop", "--hand-over")
     assert (gone.code, "gossamer run " in gone.out) == (ExitCode.OK, True)
     assert "unfinished merge" in gone.out
-    assert [type(request) for request in node.asked] == [HandOver]
+    assert [type(request) for request in node.requests] == [HandOver]
     monkeypatch.setattr(control, "EXIT_S_MAX", 0.3)
     node.status = status_of(0, pid=os.getpid())
     still_there = gossamer("stop", "--hand-over")
@@ -197,7 +197,7 @@ def test_hand_over_waits_for_the_process_to_exit(
 
 def test_now_and_hand_over_are_mutually_exclusive(gossamer: Gossamer, node: FakeNode) -> None:
     assert gossamer("stop", "--now", "--hand-over").code == ExitCode.USAGE
-    assert node.asked == []
+    assert node.requests == []
 
 
 def test_merge_export_eval_sample_invite_stop(gossamer: Gossamer, node: FakeNode, tmp_path: Path) -> None:
@@ -207,7 +207,7 @@ def test_merge_export_eval_sample_invite_stop(gossamer: Gossamer, node: FakeNode
     assert gossamer("invite", "--expires", "7d").out.startswith("gossamer:join/1/abc?peer=/ip4/")
     assert gossamer("export", "--out", "m.safetensors", "--which", "live").code == 0
     assert gossamer("stop", "--now").code == 0
-    assert node.asked == [
+    assert node.requests == [
         Evaluate(which="live", bytes_max=1000),
         Sample(prompt="def ", count=9),
         MakeInvite(peers=6, expires_s=7 * 86400),
@@ -271,7 +271,7 @@ def test_merge_preview_reports_the_gain(gossamer: Gossamer, node: FakeNode) -> N
     assert "2.2500" in shown
     assert "2.5000, the mean of 2 models" in shown
     assert "+0.2500: a merge would lower" in shown
-    node.foretold = msgspec.structs.replace(node.foretold, merged=3.0)
+    node.preview = msgspec.structs.replace(node.preview, merged=3.0)
     assert "-0.5000: the models have drifted too far apart" in gossamer("merge", "foretell").out
     assert json.loads(gossamer("merge", "foretell", "--json").out)["merged"] == 3.0
 
@@ -323,7 +323,7 @@ def test_init_can_be_retried_after_a_full_disk(
 def test_unencodable_characters_are_replaced(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, encoding: str
 ) -> None:
-    node.status = status_of(0, name="größe", arrival=Arrival(received=5, total=10, holders=["x"]))
+    node.status = status_of(0, name="größe", arrival=WeightsDownload(received=5, total=10, holders=["x"]))
 
     def shown(*arguments: str) -> bytes:
         with io.TextIOWrapper(io.BytesIO(), encoding=encoding) as stdout:

@@ -11,13 +11,13 @@ import pytest
 import trio
 
 from gossamer.cli.checks import network
-from gossamer.cli.checks.finding import Subject
+from gossamer.cli.checks.finding import CheckContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.cbor import encode
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, SpecBytes, WantPeers, WantSpec
-from gossamer.gossip.membership.messages import Notices
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.messages import Registers
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.p2p.identity.keys import Identity
@@ -81,17 +81,17 @@ async def test_doctor_detects_a_running_copy(
     monkeypatch.setattr(network, "KEY_POLL_PAUSES_S", (0.02, 0.02))
     home.create()
     identity, spec = Identity.create(home.identity_file), parse_run_spec('name = "copied"')
-    copy = NoticeTable(signer=identity, run=run_id(spec), incarnation=7, limits=DEFAULT_LIMITS)
+    copy = RegisterTable(signer=identity, run=run_id(spec), incarnation=7, limits=DEFAULT_LIMITS)
     heartbeats = [encode(copy.publish("heartbeat", heartbeat(leaving=leaving), 0.0))]
 
-    async def answer(_: PeerId, request: WantSpec | WantPeers) -> SpecBytes | Notices:
+    async def answer(_: PeerId, request: WantSpec | WantPeers) -> SpecBytes | Registers:
         if isinstance(request, WantSpec):
             return SpecBytes(spec=canonical_bytes(spec))
         if is_alive:
             heartbeats.append(
                 encode(copy.publish("heartbeat", heartbeat(leaving=leaving), trio.current_time()))
             )
-        return Notices(notices=heartbeats[-1:])
+        return Registers(registers=heartbeats[-1:])
 
     async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as third:
         serve_calls(
@@ -102,7 +102,7 @@ async def test_doctor_detects_a_running_copy(
             limits=DEFAULT_LIMITS,
             on_malformed=lambda peer, error: None,
         )
-        subject = Subject(
+        subject = CheckContext(
             home=home,
             config=NodeConfig(),
             environ={},

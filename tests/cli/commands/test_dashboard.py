@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from gossamer.cli.commands import dashboard
-from gossamer.cli.common import Common
-from gossamer.node.daemon.context import open_surroundings
+from gossamer.cli.common import CommandContext
+from gossamer.node.daemon.context import open_daemon_context
 from gossamer.node.daemon.control.socket import ControlError, ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
@@ -39,9 +39,9 @@ def test_url_is_printed_without_a_terminal(gossamer: Gossamer, node: FakeNode, o
 def test_terminal_opens_a_browser_or_suggests_a_tunnel(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], opened: list[str], screen: bool
 ) -> None:
-    monkeypatch.setattr(Common, "out", lambda _: Console(force_terminal=True))
+    monkeypatch.setattr(CommandContext, "out", lambda _: Console(force_terminal=True))
     monkeypatch.setattr(dashboard, "has_browser", lambda *_: screen)
-    dashboard.show_page(Common(), PAGE)
+    dashboard.show_page(CommandContext(), PAGE)
     assert opened == ([PAGE] if screen else [])
     assert ("ssh -L 4180:127.0.0.1:4180" in capfd.readouterr().err) is not screen
 
@@ -60,7 +60,7 @@ async def test_node_reports_its_dashboard_url(tmp_path: Path, port: int) -> None
     Identity.create(home.identity_file)
     config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), upnp=False, dashboard_port=port)
     spec = parse_run_spec('name = "seen"')
-    opened = partial(open_surroundings, home, config, spec=spec, run=None, bootstrap=())
+    opened = partial(open_daemon_context, home, config, spec=spec, run=None, bootstrap=())
     urls = []
     for _ in range(2 if port else 1):
         async with opened():

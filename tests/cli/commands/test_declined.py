@@ -10,24 +10,24 @@ import pytest
 import trio
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.views.top import History, snapshot_line
-from gossamer.node.daemon.handlers import Commands
-from gossamer.node.daemon.rendezvous_daemon import RendezvousCommands
+from gossamer.cli.views.top import TopHistory, snapshot_line
+from gossamer.node.daemon.handlers import NodeHandlers
+from gossamer.node.daemon.rendezvous_daemon import RendezvousHandlers
 from gossamer.node.home.folder import Home
 from gossamer.node.one_byte.one_byte_node import OneByteNode
 from gossamer.node.weights.gossip_node import GossipNode
 from tests.cli import fake_node
-from tests.texts.commands import commands_in, fault_of
+from tests.texts.commands import command_problem, commands_in
 
 Gossamer = Any
 
 
-def commands_of(kind: type, **attributes: object) -> Commands:
+def commands_of(kind: type, **attributes: object) -> NodeHandlers:
     """Return the handlers of a stub node that has only ``attributes``."""
     node: Any = kind.__new__(kind)
     for name, value in attributes.items():
         setattr(node, name, value)
-    return Commands(node, SimpleNamespace(), SimpleNamespace(), "")  # type: ignore[arg-type]
+    return NodeHandlers(node, SimpleNamespace(), SimpleNamespace(), "")  # type: ignore[arg-type]
 
 
 def declined(gossamer: Gossamer, home: Home, method: str, handler: Any, *arguments: str) -> str:
@@ -36,7 +36,11 @@ def declined(gossamer: Gossamer, home: Home, method: str, handler: Any, *argumen
         result = gossamer(*arguments)
     assert result.code != ExitCode.OK
     assert [line.split()[0] for line in result.err.splitlines()[-3:]] == ["error", "why", "fix"], result.err
-    assert [fault_of(command) for command in commands_in(result.err.splitlines()[-1])] in ([""], ["", ""], [])
+    assert [command_problem(command) for command in commands_in(result.err.splitlines()[-1])] in (
+        [""],
+        ["", ""],
+        [],
+    )
     return result.err
 
 
@@ -47,22 +51,22 @@ def test_commands_of_the_other_mode_are_rejected(gossamer: Gossamer, home: Home)
     )
     gossip = commands_of(GossipNode)
     assert "no probe logs" in declined(gossamer, home, "logs", gossip.logs, "log", "show")
-    one_byte = commands_of(OneByteNode, remembers=False)
+    one_byte = commands_of(OneByteNode, is_loaded=False)
     assert "still loading" in declined(gossamer, home, "logs", one_byte.logs, "log", "show")
 
 
 def test_rendezvous_rejects_model_commands(gossamer: Gossamer, home: Home) -> None:
-    rendezvous = RendezvousCommands.__new__(RendezvousCommands)
+    rendezvous = RendezvousHandlers.__new__(RendezvousHandlers)
     assert "it holds no model" in declined(gossamer, home, "sample", rendezvous.decline, "sample")
 
 
 def test_merge_now_times_out_without_a_quorum(
     gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from gossamer.node.weights.merges import Merges
+    from gossamer.node.weights.merges import MergeTracker
 
     monkeypatch.setattr("gossamer.node.daemon.handlers.MERGE_NOW_TIMEOUT_S", 0.01)
-    merges = Merges.__new__(Merges)
+    merges = MergeTracker.__new__(MergeTracker)
     merges.last = None
     merges._merger = SimpleNamespace(head_height=0, merge_now=lambda: None, problem="", waiting="")  # type: ignore[assignment]
     merges._progress = SimpleNamespace(wait=trio.sleep_forever)  # type: ignore[assignment]
@@ -75,8 +79,8 @@ def test_merge_now_times_out_without_a_quorum(
 def test_merged_weights_are_unavailable_before_the_first_merge(gossamer: Gossamer, home: Home) -> None:
     node = commands_of(
         GossipNode,
-        merge_host=SimpleNamespace(anchor=None),
-        live=SimpleNamespace(beside=trio.to_thread.run_sync),
+        merge_host=SimpleNamespace(global_weights=None),
+        live=SimpleNamespace(in_background=trio.to_thread.run_sync),
     )
     error = declined(gossamer, home, "evaluate", node.evaluate, "eval", "--which", "anchor")
     assert "there is no merged model yet" in error
@@ -93,7 +97,7 @@ def test_incomparable_runs_are_rejected(gossamer: Gossamer, tmp_path: Path) -> N
 
 
 def test_top_line_includes_the_problem() -> None:
-    moment = History().add(fake_node.status_of(0, problem="the disk is full"))
+    moment = TopHistory().add(fake_node.status_of(0, problem="the disk is full"))
     assert snapshot_line(moment).endswith("! the disk is full")
 
 

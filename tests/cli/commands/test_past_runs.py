@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from gossamer.cli.commands.node import _check_past_runs
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.model.past_runs import past_run
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
@@ -29,7 +29,7 @@ def store_run(home: Home, spec: RunSpec, *steps: int) -> None:
 
 
 def hints(folder: Path, spec: RunSpec, capfd: pytest.CaptureFixture[str]) -> str:
-    _check_past_runs(Common(home_path=folder), spec)
+    _check_past_runs(CommandContext(home_path=folder), spec)
     return capfd.readouterr().err
 
 

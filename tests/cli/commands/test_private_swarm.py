@@ -153,7 +153,7 @@ def test_private_invite_is_marked_as_secret(gossamer: Gossamer, node: FakeNode) 
         assert "expires  2030-03-17 17:46 UTC" in result.err
         assert ("private" in gossamer("status").out) == private
     assert "expires  never" in gossamer("invite", "--expires", "never").err
-    assert [request.expires_s for request in node.asked] == [7 * 86400, 7 * 86400, None]
+    assert [request.expires_s for request in node.requests] == [7 * 86400, 7 * 86400, None]
 
 
 def test_swarm_key_is_not_in_bundle_or_settings(

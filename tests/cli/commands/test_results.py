@@ -15,16 +15,16 @@ from safetensors.torch import load_file
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.chain import MergeChain
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.model.base import pack_model, spec_based_on
 from gossamer.node.model.files import ModelFolder
 from gossamer.node.model.last_result import _model_of, live_weights
-from gossamer.node.model.past_runs import PastRun, bring_along
+from gossamer.node.model.past_runs import PastRun, copy_base_from_past_runs
 from gossamer.node.persistent_state import NodeState, save_state
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
@@ -110,7 +110,7 @@ def test_export_fails_for_bad_path_or_incomplete_model(
     assert "No such file or directory" in nowhere.err
     (home.run_folder(run_id(SPEC)) / "node.json").unlink()
     missing = SimpleNamespace(
-        record=SimpleNamespace(results=[ShardRef(root=bytes(32), size=4)], updates=[], parent=bytes(32))
+        record=SimpleNamespace(results=[BlobRef(root=bytes(32), size=4)], updates=[], parent=bytes(32))
     )
     monkeypatch.setattr(MergeChain, "head_record", missing)
     refused = gossamer("export", "--out", "model.safetensors")
@@ -126,9 +126,9 @@ async def test_a_pretrained_model_may_be_in_several_files(
     spec = await spec_based_on(parse_run_spec(TUNED), tmp_path / "model")
     folder = home.run_folder(run_id(spec))
     folder.mkdir(parents=True)
-    store = ShardStore(LocalDisk(folder), quota_bytes=1 << 30)
+    store = BlobStore(LocalDisk(folder), quota_bytes=1 << 30)
     packed = await pack_model(tmp_path / "model", Pretrained.read(tmp_path / "model"))
-    await ModelFolder(folder, store).take(packed, own=tmp_path / "model", elsewhere=[])
+    await ModelFolder(folder, store).fill_from_local(packed, own=tmp_path / "model", elsewhere=[])
     await store.put(packed.to_bytes(), owner="base", sync=True)
     model, layout = await _model_of(home, PastRun(run_id(spec), spec, step=1))
     assert model is not None
@@ -170,11 +170,11 @@ def test_continue_starts_from_the_last_weights(
     spec = load_run_spec(tmp_path / "more.toml")
     assert (spec.name, spec.train.steps, spec.optimizer.learning_rate) == ("notes", 9, 0.001)
     assert spec.init == "shared"
-    bring_along(home, spec)
-    (shard,) = (home.run_folder(run_id(spec)) / "shards").iterdir()
-    assert shard.name.startswith(str(spec.start))
-    assert shard.read_bytes() == stored_weights.numpy().tobytes()
-    bring_along(home, spec)
+    copy_base_from_past_runs(home, spec)
+    (blob,) = (home.run_folder(run_id(spec)) / "shards").iterdir()
+    assert blob.name.startswith(str(spec.start))
+    assert blob.read_bytes() == stored_weights.numpy().tobytes()
+    copy_base_from_past_runs(home, spec)
 
 
 def test_continue_does_not_overwrite_a_file(
@@ -204,9 +204,9 @@ def test_continue_needs_a_checkpoint(gossamer: Gossamer, home: Home) -> None:
 
 
 def test_adamw_rate_scales_with_the_muon_rate() -> None:
-    from gossamer.node.model.continuation import at_rate
+    from gossamer.node.model.continuation import with_learning_rate
 
     before = MuonSpec()
-    after = at_rate(before, before.learning_rate / 2)
+    after = with_learning_rate(before, before.learning_rate / 2)
     assert isinstance(after, MuonSpec)
     assert after.adamw_learning_rate == before.adamw_learning_rate / 2

@@ -7,16 +7,16 @@ import threading
 import pytest
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.node.home.startup_marker import Starting, StartNote, remove_start_note
+from gossamer.node.home.startup_marker import StartupInfo, StartupMarker, remove_startup_marker
 from tests.cli import fake_node
 
-STARTING = Starting(pid=0, name="laptop", doing="loading the model", began_unix_s=0.0)
+STARTING = StartupInfo(pid=0, name="laptop", doing="loading the model", began_unix_s=0.0)
 
 
 @pytest.fixture
 def note(home):
     home.create()
-    with contextlib.closing(StartNote(home)) as note:
+    with contextlib.closing(StartupMarker(home)) as note:
         note.write(STARTING)
         yield note
 
@@ -43,7 +43,7 @@ def test_other_commands_wait_until_the_node_listens(gossamer, home, note, monkey
     def listen_later():
         waiting.wait(60)
         with fake_node.running(home):
-            remove_start_note(home)
+            remove_startup_marker(home)
             done.wait(60)
 
     thread = threading.Thread(target=listen_later)

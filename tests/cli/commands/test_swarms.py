@@ -17,7 +17,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.gossip.discovery.public import runs
 from gossamer.node.daemon.control.socket import MakeAdvert
 from gossamer.node.home.folder import Home
-from gossamer.p2p.identity.advert import Claim, read_advert, sign_advert
+from gossamer.p2p.identity.advert import AdvertClaim, read_advert, sign_advert
 from gossamer.p2p.identity.keys import Identity
 from tests.cli.conftest import Gossamer
 from tests.cli.fake_node import FakeNode
@@ -28,7 +28,7 @@ SOON, LONG_AGO = 4_000_000_000, 1_000_000_000
 
 
 def line(name: str, run: str, signer: Identity = ALICE, expires_unix_s: int = SOON) -> str:
-    claim = Claim(
+    claim = AdvertClaim(
         name=name,
         about="learns \x1b[31mPython",
         run=run,
@@ -172,7 +172,7 @@ def test_address_without_peer_id_is_rejected(gossamer: Gossamer) -> None:
 def test_a_running_node_advertises_its_swarm(gossamer: Gossamer, node: FakeNode) -> None:
     made = gossamer("advertise", "--about", "for everyone", "--expires", "2d")
     assert made.out.strip() == '{"claim":{"name":"fake"}}'
-    assert node.asked == [MakeAdvert(about="for everyone", expires_s=172_800)]
+    assert node.requests == [MakeAdvert(about="for everyone", expires_s=172_800)]
 
 
 NODE = f"/ip4/127.0.0.1/tcp/1/p2p/{ALICE.peer}"

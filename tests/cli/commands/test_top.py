@@ -22,7 +22,7 @@ import pytest
 from rich.console import Console
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.views.top import BARS, SAMPLES_MAX, SPEED_SAMPLES, History, curve, screen, snapshot_line
+from gossamer.cli.views.top import BARS, SAMPLES_MAX, SPEED_SAMPLES, TopHistory, curve, screen, snapshot_line
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus, PeerStatus
 from tests.cli import fake_node
@@ -35,7 +35,7 @@ ENTER_SCREEN, LEAVE_SCREEN = b"\x1b[?1049h", b"\x1b[?1049l"
 
 def drawn(statuses: list[NodeStatus], *, width: int = 110, height: int = 30, remark: str = "") -> list[str]:
     """Return the screen's lines after ``statuses``, on a terminal of the given size."""
-    history = History()
+    history = TopHistory()
     moments = [history.add(status) for status in statuses]
     console = Console(width=width, height=height, record=True, file=io.StringIO(), emoji=False)
     console.print(screen(moments[-1], history, width=width, height=height, remark=remark))
@@ -76,7 +76,7 @@ def test_long_curve_is_compressed_to_fit() -> None:
 
 
 def test_traffic_is_averaged_over_recent_samples() -> None:
-    history = History()
+    history = TopHistory()
     for status in statuses_over(SPEED_SAMPLES + 10):
         moment = history.add(status)
     assert moment.bytes_sent_per_s == pytest.approx(1 << 20)
@@ -84,11 +84,11 @@ def test_traffic_is_averaged_over_recent_samples() -> None:
     assert history.speeds(3) == ([1 << 20] * 3, [1 << 19] * 3)
     # Two samples with the same uptime must not cause a division by zero.
     assert history.add(status).bytes_sent_per_s > 0
-    assert History().add(status).bytes_sent_per_s == 0
+    assert TopHistory().add(status).bytes_sent_per_s == 0
 
 
 def test_restart_clears_the_history() -> None:
-    history = History()
+    history = TopHistory()
     for status in statuses_over(10):
         history.add(status)
     moment = history.add(status_of(0, uptime_s=1.0, bytes_sent=5, loss=3.0))
@@ -96,7 +96,7 @@ def test_restart_clears_the_history() -> None:
 
 
 def test_history_is_bounded() -> None:
-    history = History()
+    history = TopHistory()
     for status in statuses_over(SAMPLES_MAX + 5):
         history.add(status)
     assert len(history.losses()) == SAMPLES_MAX
@@ -164,7 +164,7 @@ def test_stale_screen_shows_the_reason() -> None:
 
 
 def test_plain_line_format() -> None:
-    history = History()
+    history = TopHistory()
     for status in statuses_over(3):
         moment = history.add(status)
     assert snapshot_line(moment) == (

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossamer.cli.commands.node import based_on
+from gossamer.cli.commands.node import resolve_base_model
 from gossamer.cli.commands.train import DEFERRED_KEYS
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
@@ -116,7 +116,7 @@ def test_hub_model_is_pinned_without_downloading_weights(
     with open_hub(model, tmp_path / "cache", monkeypatch) as hub:
         code, out, err = new(capsys, file, "--model", NAME, "--lora", "--data", chats)
     assert code == ExitCode.OK, err
-    assert not any("GET" in line and "safetensors" in line for line in hub.asked)
+    assert not any("GET" in line and "safetensors" in line for line in hub.requests)
     spec = load_run_spec(file)
     assert isinstance(spec.model, HuggingFaceSpec)
     assert (spec.model.name, spec.model.revision) == (NAME, COMMIT)
@@ -171,7 +171,7 @@ def test_local_model_is_passed_as_base_at_startup(
     assert not spec.model.name
     assert not spec.model.lora
     assert spec.model.context == 64, "the model's maximum context"
-    based = based_on(spec, NodeConfig(base_path=model), explicit=True)
+    based = resolve_base_model(spec, NodeConfig(base_path=model), explicit=True)
     assert isinstance(based.model, HuggingFaceSpec)
     assert based.model.files
 

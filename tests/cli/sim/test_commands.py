@@ -12,7 +12,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.sim import commands as sim_commands
 from gossamer.cli.sim.views import machines_text
 from gossamer.netsim import experiments
-from gossamer.netsim.experiments import Verdict
+from gossamer.netsim.experiments import ExperimentVerdict
 from gossamer.netsim.plan.registry import builtin_names, parse_scenario
 from gossamer.netsim.results import SeedResult, read_header, read_lines
 
@@ -63,9 +63,9 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    def judge(results: Any) -> Verdict:
+    def judge(results: Any) -> ExperimentVerdict:
         table = (("variant", "seed"), *((result.variant, str(result.seed)) for result in results))
-        return Verdict(passed=len(results) == 4, table=table, sentence="four results, as published")
+        return ExperimentVerdict(passed=len(results) == 4, table=table, sentence="four results, as published")
 
     monkeypatch.setitem(experiments.CRITERIA, "made-up", judge)
     file = tmp_path / "compare.toml"

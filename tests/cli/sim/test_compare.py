@@ -9,14 +9,20 @@ import pytest
 import torch
 import trio
 
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.netsim.run import comparison, trained_swarm
-from gossamer.netsim.run.comparison import Compared, Comparison, Place, recommended, schedules_of
-from gossamer.netsim.run.trained_swarm import Line
+from gossamer.netsim.run.comparison import (
+    Comparison,
+    ComparisonRow,
+    ComparisonSetup,
+    recommended,
+    schedules_of,
+)
+from gossamer.netsim.run.trained_swarm import LinkSpec
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.data.corpus import DataPlace
+from gossamer.training.data.corpus import DataLocation
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import ScheduleSpec
@@ -119,18 +125,18 @@ def test_continued_run_starts_from_its_weights(gossamer: Gossamer, run: Path, ho
     weights = torch.full((load_run_spec(run).model.parameters,), 0.01)
 
     async def store() -> str:
-        store = ShardStore(LocalDisk(home.run_folder(bytes(32))), quota_bytes=1 << 30)
+        store = BlobStore(LocalDisk(home.run_folder(bytes(32))), quota_bytes=1 << 30)
         return (await store.put(FP32.encode(weights))).root.hex()
 
     from_scratch = load_run_spec(run)
     run.write_text(f'start = "{trio.run(store)}"\n{RUN}')
     continued = load_run_spec(run)
-    place = Place(DataPlace(run.parent / "text"), None, 2, Line(1e6, 0.03), home)
+    place = ComparisonSetup(DataLocation(run.parent / "text"), None, 2, LinkSpec(1e6, 0.03), home)
     uniform_loss = pytest.approx(math.log(256), abs=1e-3)
     for first in (continued, from_scratch):
         both = Comparison(place, first, step_s=1.0)
-        assert both.trainer(continued, 0).examine() == uniform_loss
-        assert both.trainer(from_scratch, 0).examine() != uniform_loss
+        assert both.trainer(continued, 0).evaluate_fully() == uniform_loss
+        assert both.trainer(from_scratch, 0).evaluate_fully() != uniform_loss
     done = gossamer("sim", "compare", str(run), "--data", str(run.parent / "text"), "--home", "elsewhere")
     assert "weights that this run" in done.err
     assert "--home PATH" in done.err
@@ -151,8 +157,8 @@ def test_runs_of_different_models_are_not_compared(gossamer: Gossamer, run: Path
 
 
 def test_network_bound_run_is_not_recommended() -> None:
-    def row(name: str, loss: float, time_s: float) -> Compared:
-        return Compared(
+    def row(name: str, loss: float, time_s: float) -> ComparisonRow:
+        return ComparisonRow(
             name=name,
             loss=loss,
             time_s=time_s,

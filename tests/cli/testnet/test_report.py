@@ -13,12 +13,12 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
 from gossamer.cli.testnet.commands import _ask, _detach, _spec, _wait_until
 from gossamer.cli.testnet.folder import (
-    Plan,
+    LaunchPlan,
     TestnetError,
     claim_folder,
     prepare_nodes,
@@ -29,14 +29,14 @@ from gossamer.cli.testnet.folder import (
 from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, view_for
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.cli.testnet.report import (
-    Report,
+    FinalReport,
     WeightsDiffer,
     build_report,
     check_weights,
     report_view,
     with_merged_loss,
 )
-from gossamer.cli.testnet.stall_detector import SAMPLE_EVERY_S, Patience
+from gossamer.cli.testnet.stall_detector import SAMPLE_EVERY_S, StallDetector
 from gossamer.cli.testnet.supervisor import best_sample, sample_requests
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, Sample
@@ -143,7 +143,7 @@ def test_equal_weights_are_reported_with_the_gain() -> None:
         "[bold]def\N{REPLACEMENT CHARACTER}[2J",
     ):
         assert part in text
-    assert msgspec.json.decode(msgspec.json.encode(report), type=Report) == report
+    assert msgspec.json.decode(msgspec.json.encode(report), type=FinalReport) == report
 
 
 def test_initial_loss_is_shown_for_a_pretrained_model() -> None:
@@ -193,7 +193,7 @@ class Worker:
 
 def test_cpu_use_counts_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossamer.cli.testnet.stall_detector.BUSY_SHARE", 0.001)
-    detector = Patience([Worker(None), Worker(os.getpid())], 0.0)  # type: ignore[list-item]
+    detector = StallDetector([Worker(None), Worker(os.getpid())], 0.0)  # type: ignore[list-item]
     detector.idle_s(0.0)
     # The first sample counts all of this process's CPU time so far. After that it is idle.
     assert detector.idle_s(SAMPLE_EVERY_S) == 0.0
@@ -202,7 +202,7 @@ def test_cpu_use_counts_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_state_change_counts_as_activity() -> None:
     worker = Worker(None)
-    detector = Patience([worker], 0.0)  # type: ignore[list-item]
+    detector = StallDetector([worker], 0.0)  # type: ignore[list-item]
     detector.idle_s(0.0)
     assert detector.idle_s(500.0) == 500.0
     worker.state = "training"
@@ -230,7 +230,9 @@ def test_the_default_testnet_of_an_earlier_release_is_resumed(tmp_path: Path) ->
     released = "be8c7944efd6aa0ed51110ed754a79b83038b645718f1ae44c1169cd5f21804a"
     (tmp_path / "testnet.json").write_text(json.dumps({"run_id": released, "nodes": 4, "alone": 0}))
     claim_folder(
-        Plan(tmp_path, with_legacy_defaults(tmp_path, spec), 4, 0, keep=False, kill_demo=False, fresh=False)
+        LaunchPlan(
+            tmp_path, with_legacy_defaults(tmp_path, spec), 4, 0, keep=False, kill_demo=False, fresh=False
+        )
     )
 
 
@@ -265,7 +267,7 @@ def test_killed_node_does_not_affect_agreement() -> None:
     assert "node-3 (killed)" in drawn(report_view(report))
 
 
-def plan(folder: Path, **changes: object) -> Plan:
+def plan(folder: Path, **changes: object) -> LaunchPlan:
     folder.mkdir(exist_ok=True)
     values: dict[str, object] = {
         "folder": folder,
@@ -276,7 +278,7 @@ def plan(folder: Path, **changes: object) -> Plan:
         "kill_demo": False,
         "fresh": False,
     }
-    return Plan(**(values | changes))  # type: ignore[arg-type]
+    return LaunchPlan(**(values | changes))  # type: ignore[arg-type]
 
 
 def test_only_the_same_testnet_resumes_in_a_folder(tmp_path: Path) -> None:
@@ -334,7 +336,7 @@ def test_detached_testnet_reports_its_startup_error(tmp_path: Path, monkeypatch:
 
         monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
         with pytest.raises(GossamerError) as caught:
-            _detach(Common(), tmp_path, [])
+            _detach(CommandContext(), tmp_path, [])
         return caught.value
 
     error = ended("node-1 starting\nerror there is no text\nwhy   an error: none is there\nfix   add some\n")
@@ -353,7 +355,7 @@ def test_detached_testnet_suggests_status_and_down(
 
     monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
     (tmp_path / "mine").mkdir()
-    _detach(Common(), tmp_path / "mine", [])
+    _detach(CommandContext(), tmp_path / "mine", [])
     output = capsys.readouterr().out
     assert "gossamer testnet status --dir mine" in output
     assert "gossamer testnet down --dir mine" in output

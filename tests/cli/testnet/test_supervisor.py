@@ -11,7 +11,7 @@ import trio
 from rich.console import Console
 
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
-from gossamer.cli.testnet.folder import Plan, TestnetError, held, prepare_nodes
+from gossamer.cli.testnet.folder import LaunchPlan, TestnetError, lock_folder, prepare_nodes
 from gossamer.cli.testnet.live_view import PlainView
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.cli.testnet.report import build_report
@@ -19,23 +19,23 @@ from gossamer.cli.testnet.supervisor import STALL_S_MAX, STARTUP_S_MAX, PickNode
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import RunSpec
-from tests.bare import returning
+from tests.bare import async_returning
 from tests.cli.fake_node import status_of
 
 
-class Process(NodeProcess):
+class FakeProcess(NodeProcess):
     """A node without a real process."""
 
     runs = True
-    says: NodeStatus | None = None
+    reported_status: NodeStatus | None = None
 
     @property
     def up(self) -> bool:
         return self.runs
 
-    async def look(self) -> None:
-        if self.says is not None:
-            self.status, self._answered = self.says, True
+    async def refresh(self) -> None:
+        if self.reported_status is not None:
+            self.status, self._answered = self.reported_status, True
 
     def start(self, bootstrap: object) -> None:
         self.starts += 1
@@ -48,7 +48,7 @@ class RecordingView(PlainView):
         super().__init__(Console(quiet=True))
         self.lines: list[str] = []
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         self.lines.append(text)
 
 
@@ -56,10 +56,10 @@ class RecordingView(PlainView):
 def supervisor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Supervisor:
     """A supervisor of two fake nodes."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("gossamer.cli.testnet.folder.NodeProcess", Process)
+    monkeypatch.setattr("gossamer.cli.testnet.folder.NodeProcess", FakeProcess)
     folder = tmp_path / "mine"
     folder.mkdir()
-    plan = Plan(folder, RunSpec(name="demo"), 2, 0, keep=False, kill_demo=False, fresh=False)
+    plan = LaunchPlan(folder, RunSpec(name="demo"), 2, 0, keep=False, kill_demo=False, fresh=False)
     supervisor = Supervisor(plan, RecordingView(), reported=lambda _: None)
     supervisor._swarm, supervisor._alone = prepare_nodes(plan)
     return supervisor
@@ -92,7 +92,7 @@ async def test_exit_of_the_last_starting_node_is_detected(
     supervisor: Supervisor, autojump_clock: object
 ) -> None:
     first, last = supervisor._swarm
-    first.says = status_of(1)  # type: ignore[attr-defined]
+    first.reported_status = status_of(1)  # type: ignore[attr-defined]
 
     async def end() -> None:
         await trio.sleep(0.1)  # Between two polls.
@@ -117,11 +117,11 @@ async def test_stall_error_lists_the_problems_of_the_nodes(
     supervisor: Supervisor, autojump_clock: object
 ) -> None:
     for number, node in enumerate(supervisor._swarm):
-        node.says = status_of(number)  # type: ignore[attr-defined]
+        node.reported_status = status_of(number)  # type: ignore[attr-defined]
     with pytest.raises(TestnetError, match=f"stalled.* {STALL_S_MAX:.0f} s") as raised:
         await supervisor._watch_until_finished()
     assert raised.value.why == "no node reports a problem"
-    node.says = msgspec.structs.replace(status_of(1), problem="the disk is full")  # type: ignore[attr-defined]
+    node.reported_status = msgspec.structs.replace(status_of(1), problem="the disk is full")  # type: ignore[attr-defined]
     with pytest.raises(TestnetError) as raised:
         await supervisor._watch_until_finished()
     assert raised.value.why == "node-2: the disk is full"
@@ -146,10 +146,10 @@ async def test_keep_suggests_the_down_command_for_this_folder(
     plan = dataclasses.replace(supervisor._plan, keep=True, fresh=True)
     view = RecordingView()
     keeping = Supervisor(plan, view, reported=lambda _: keeping._down.set())
-    monkeypatch.setattr(keeping, "_start_all", returning(None))
-    monkeypatch.setattr(keeping, "_watch_until_finished", returning(None))
-    monkeypatch.setattr(keeping, "_collect", returning(report))
-    monkeypatch.setattr(Process, "runs", False)
+    monkeypatch.setattr(keeping, "_start_all", async_returning(None))
+    monkeypatch.setattr(keeping, "_watch_until_finished", async_returning(None))
+    monkeypatch.setattr(keeping, "_collect", async_returning(report))
+    monkeypatch.setattr(FakeProcess, "runs", False)
     with trio.fail_after(10):
         await keeping.run()
     assert any("gossamer testnet down --dir mine" in text for text in view.lines)
@@ -157,10 +157,10 @@ async def test_keep_suggests_the_down_command_for_this_folder(
 
 def test_folder_is_locked_by_one_testnet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with held(tmp_path / "mine"):
+    with lock_folder(tmp_path / "mine"):
         with (
             pytest.raises(AlreadyRunning, match="a testnet is already running in mine") as raised,
-            held(tmp_path / "mine"),
+            lock_folder(tmp_path / "mine"),
         ):
             pass
         assert exit_code_of(raised.value) == ExitCode.TAKEN

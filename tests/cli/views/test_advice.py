@@ -13,7 +13,7 @@ import typer.main
 import gossamer
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import app
-from gossamer.cli.views.advice import COMMANDS, GROUPS, Place, pip, program
+from gossamer.cli.views.advice import COMMANDS, GROUPS, CommandTarget, pip, program
 from gossamer.node.home.folder import Home
 
 Gossamer = Any
@@ -22,43 +22,47 @@ Gossamer = Any
 @pytest.mark.parametrize(
     ("place", "text", "typed"),
     [
-        (Place(), "start it: gossamer run    or not", "start it: gossamer run    or not"),
-        (Place("here"), "see it: gossamer status", "see it: gossamer status --home here"),
-        (Place("a b"), "gossamer merge now, then more", "gossamer merge now --home 'a b', then more"),
+        (CommandTarget(), "start it: gossamer run    or not", "start it: gossamer run    or not"),
+        (CommandTarget("here"), "see it: gossamer status", "see it: gossamer status --home here"),
+        (CommandTarget("a b"), "gossamer merge now, then more", "gossamer merge now --home 'a b', then more"),
         (
-            Place("h"),
+            CommandTarget("h"),
             "gossamer stop    gossamer run --run x",
             "gossamer stop --home h    gossamer run --home h --run x",
         ),
-        (Place("h"), "gossamer run --home other", "gossamer run --home other"),
+        (CommandTarget("h"), "gossamer run --home other", "gossamer run --home other"),
         (
-            Place("h"),
+            CommandTarget("h"),
             "ask for a new one; there: gossamer invite",
             "ask for a new one; there: gossamer invite",
         ),
         (
-            Place("h"),
+            CommandTarget("h"),
             "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
             "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
         ),
-        (Place("h"), "usage: gossamer eval [OPTIONS]", "usage: gossamer eval [OPTIONS]"),
-        (Place("h"), "gossamer fills them in, as gossamer does", "gossamer fills them in, as gossamer does"),
-        (Place(testnet=""), "gossamer testnet logs", "gossamer testnet logs"),
-        (Place(testnet="t"), "gossamer testnet logs -f", "gossamer testnet logs --dir t -f"),
-        (Place(testnet="t"), "see it: gossamer status", "see it: gossamer testnet status --dir t"),
-        (Place(testnet=""), "gossamer stop --now    or wait", "gossamer testnet down    or wait"),
+        (CommandTarget("h"), "usage: gossamer eval [OPTIONS]", "usage: gossamer eval [OPTIONS]"),
         (
-            Place(testnet=""),
+            CommandTarget("h"),
+            "gossamer fills them in, as gossamer does",
+            "gossamer fills them in, as gossamer does",
+        ),
+        (CommandTarget(testnet=""), "gossamer testnet logs", "gossamer testnet logs"),
+        (CommandTarget(testnet="t"), "gossamer testnet logs -f", "gossamer testnet logs --dir t -f"),
+        (CommandTarget(testnet="t"), "see it: gossamer status", "see it: gossamer testnet status --dir t"),
+        (CommandTarget(testnet=""), "gossamer stop --now    or wait", "gossamer testnet down    or wait"),
+        (
+            CommandTarget(testnet=""),
             "name another folder: --home PATH, or GOSSAMER_HOME",
             "name another folder: --dir FOLDER",
         ),
-        (Place(settings=Path("/h/config.toml")), "set it in config.toml", "set it in /h/config.toml"),
-        (Place(settings=Path("/h/config.toml")), "see /x/config.toml", "see /x/config.toml"),
+        (CommandTarget(settings=Path("/h/config.toml")), "set it in config.toml", "set it in /h/config.toml"),
+        (CommandTarget(settings=Path("/h/config.toml")), "see /x/config.toml", "see /x/config.toml"),
     ],
 )
-def test_commands_are_adapted_to_home_or_testnet(place: Place, text: str, typed: str) -> None:
-    assert place.typed(text) == typed
-    assert place.typed(typed) == typed, "adapting must be idempotent"
+def test_commands_are_adapted_to_home_or_testnet(place: CommandTarget, text: str, typed: str) -> None:
+    assert place.adapt(text) == typed
+    assert place.adapt(typed) == typed, "adapting must be idempotent"
 
 
 def test_command_lists_match_the_cli() -> None:
@@ -70,16 +74,16 @@ def test_command_lists_match_the_cli() -> None:
 @pytest.mark.parametrize(
     ("arguments", "place"),
     [
-        (["status", "--home", "x"], Place("x")),
-        (["--home=x", "--json", "merge", "now"], Place("x")),
-        (["testnet", "logs"], Place(testnet="")),
-        (["testnet", "logs", "--dir=x"], Place(testnet="x")),
-        (["run", "--home", "/t/node-1", "--parent", "7"], Place(testnet="/t")),
-        (["run", "--home"], Place()),
+        (["status", "--home", "x"], CommandTarget("x")),
+        (["--home=x", "--json", "merge", "now"], CommandTarget("x")),
+        (["testnet", "logs"], CommandTarget(testnet="")),
+        (["testnet", "logs", "--dir=x"], CommandTarget(testnet="x")),
+        (["run", "--home", "/t/node-1", "--parent", "7"], CommandTarget(testnet="/t")),
+        (["run", "--home"], CommandTarget()),
     ],
 )
-def test_home_or_testnet_is_parsed_from_arguments(arguments: list[str], place: Place) -> None:
-    assert Place.named_in(arguments) == place
+def test_home_or_testnet_is_parsed_from_arguments(arguments: list[str], place: CommandTarget) -> None:
+    assert CommandTarget.from_arguments(arguments) == place
 
 
 def test_error_repeats_the_home_option(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
@@ -105,7 +109,7 @@ def test_program_is_named_as_the_shell_can_find_it(tmp_path: Path, monkeypatch: 
         monkeypatch.setenv("PATH", str(path))
         program.cache_clear()
         pip.cache_clear()
-        return program(), Place().typed("pip install x")
+        return program(), CommandTarget().adapt("pip install x")
 
     try:
         assert typed("bin/gossamer", tmp_path) == ("bin/gossamer", f"{sys.executable} -m pip install x")
@@ -116,7 +120,7 @@ def test_program_is_named_as_the_shell_can_find_it(tmp_path: Path, monkeypatch: 
         assert typed(str(tmp_path / "link" / "gossamer"), tmp_path / "link")[0] == "gossamer"
         monkeypatch.setitem(sys.modules, "pip", None)  # uv tool install
         with_uv = f"uv pip install --python {sys.executable} x"
-        assert typed("bin/gossamer", tmp_path)[1] == Place().typed(with_uv) == with_uv
+        assert typed("bin/gossamer", tmp_path)[1] == CommandTarget().adapt(with_uv) == with_uv
     finally:
         program.cache_clear()
         pip.cache_clear()

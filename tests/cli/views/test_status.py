@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from gossamer.cli.views.status import peers_table, status_text
-from gossamer.node.status import Arrival, NodeStatus
+from gossamer.node.status import NodeStatus, WeightsDownload
 from tests.cli.fake_node import MERGE, status_of
 
 
@@ -38,7 +38,7 @@ def test_reachability_is_shown(
 
 
 def test_weight_download_is_shown_as_a_bar() -> None:
-    arrival = Arrival(received=12_500_000, total=50_000_000, holders=["a", "b", "c"])
+    arrival = WeightsDownload(received=12_500_000, total=50_000_000, holders=["a", "b", "c"])
     text = status_text(status_of(0, arrival=arrival))
     assert "█████" + 15 * "░" + "  11.9 MiB of 47.7 MiB, from 3 members" in text
     assert "fetch" not in status_text(status_of(0))

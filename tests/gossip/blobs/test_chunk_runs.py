@@ -14,43 +14,47 @@ import trio
 
 from gossamer.common.errors import StreamBroken
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import FetchFailed, ShardFetcher
-from gossamer.gossip.blobs.manifests import Shard
-from gossamer.gossip.blobs.messages import CHUNK_BYTES, ChunksFollow, WantChunk, WantOutline
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
+from gossamer.gossip.blobs.manifests import Blob
+from gossamer.gossip.blobs.messages import CHUNK_BYTES, ChunksFollow, WantChunk, WantManifest
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.streams.frames import frame_of, receive_exactly, receive_message, send_message
+from gossamer.p2p.streams.frames import encode_frame, receive_exactly, receive_message, send_message
 from gossamer.p2p.transport import PeerId
 from tests.gossip.world import IDENTITIES, MemoryDisk
-from tests.p2p.libp2p.mux.bulk_sessions import Line, connected
+from tests.p2p.libp2p.mux.bulk_sessions import SessionPair, connected
 
 pytestmark = pytest.mark.usefixtures("mock_clock")
 
 HOLDER, SEEKER = (identity.peer for identity in IDENTITIES[:2])
 DATA = random.Random(0).randbytes(9 * CHUNK_BYTES + 100_000)
-SHARD = Shard.of(DATA)
+BLOB = Blob.of(DATA)
 Holder = Callable[[PeerId, FlowStream], Awaitable[None]]
 
 
 async def honest(*, cache_bytes: int = 1 << 30) -> Holder:
-    store = ShardStore(MemoryDisk(), quota_bytes=1 << 30, cache_bytes=cache_bytes)
-    await store.put(SHARD)
+    store = BlobStore(MemoryDisk(), quota_bytes=1 << 30, cache_bytes=cache_bytes)
+    await store.put(BLOB)
     transport: Any = SimpleNamespace(host_of=lambda _: None)
-    return ShardServer(transport=transport, store=store, ledger=PeerLedger())._answer_stream
+    return BlobServer(transport=transport, store=store, reputation=PeerReputation())._answer_stream
 
 
-async def fetched(line: Line, holder: Holder, pacer: Pacer | None = None) -> bytes | FetchFailed:
-    await line.quick_stream()
+async def fetched(line: SessionPair, holder: Holder, pacer: RateLimiter | None = None) -> bytes | FetchFailed:
+    await line.fast_stream()
     line.sending.bulk_frames = 0
     outward, inward = await line.stream()
     transport: Any = SimpleNamespace(
-        open_stream=AsyncMock(return_value=inward), portion=AsyncMock(return_value=None)
+        open_stream=AsyncMock(return_value=inward), request_size=AsyncMock(return_value=None)
     )
-    fetcher = ShardFetcher(
-        transport=transport, ledger=PeerLedger(), limits=Limits(), rng=random.Random(1), reach=AsyncMock()
+    fetcher = BlobFetcher(
+        transport=transport,
+        reputation=PeerReputation(),
+        limits=Limits(),
+        rng=random.Random(1),
+        reach=AsyncMock(),
     )
 
     async def serve() -> None:
@@ -60,7 +64,7 @@ async def fetched(line: Line, holder: Holder, pacer: Pacer | None = None) -> byt
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve)
         try:
-            return await fetcher.fetch(SHARD.ref, [HOLDER], timeout_s=60, pacer=pacer)
+            return await fetcher.fetch(BLOB.ref, [HOLDER], timeout_s=60, pacer=pacer)
         except FetchFailed as failure:
             return failure
         finally:
@@ -70,7 +74,7 @@ async def fetched(line: Line, holder: Holder, pacer: Pacer | None = None) -> byt
 @pytest.mark.parametrize("cap", [None, 100e6])
 async def test_blob_in_memory_is_sent_four_chunks_at_a_time(cap: float | None) -> None:
     async with connected() as line:
-        assert await fetched(line, await honest(), cap and Pacer(cap)) == DATA
+        assert await fetched(line, await honest(), cap and RateLimiter(cap)) == DATA
         assert line.sending.bulk_frames == 3
 
 
@@ -89,10 +93,10 @@ async def test_chunks_are_not_coalesced_for_a_reader_without_support(monkeypatch
 
 async def test_only_consecutive_requests_are_coalesced() -> None:
     async with connected() as line, trio.open_nursery() as nursery:
-        outward, inward = await line.quick_stream()
+        outward, inward = await line.fast_stream()
         nursery.start_soon(await honest(), SEEKER, outward)
         await inward.send_all(
-            b"".join(frame_of(WantChunk(shard=SHARD.ref, index=n)) for n in (1, 2, 8, 9, 10))
+            b"".join(encode_frame(WantChunk(blob=BLOB.ref, index=n)) for n in (1, 2, 8, 9, 10))
         )
         for first in (1, 8):
             assert await receive_message(inward, ChunksFollow, bytes_max=100) == ChunksFollow(count=2)
@@ -110,8 +114,8 @@ async def test_coalesced_chunks_must_be_valid_and_requested(wrong: int | None, w
         data[wrong] ^= 1
 
     async def always_four(_: PeerId, stream: FlowStream) -> None:
-        await receive_message(stream, WantOutline, bytes_max=1024)
-        await send_message(stream, SHARD.outline)
+        await receive_message(stream, WantManifest, bytes_max=1024)
+        await send_message(stream, BLOB.manifest)
         for start in range(0, len(data), 4 * CHUNK_BYTES):
             await send_message(stream, ChunksFollow(count=4))
             await stream.send_all(data[start : start + 4 * CHUNK_BYTES])

@@ -11,20 +11,20 @@ import trio
 from blake3 import blake3
 
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import FetchFailed, ShardFetcher
-from gossamer.gossip.blobs.manifests import outline_of
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
+from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.blobs.messages import (
     CHUNK_BYTES,
-    PARTS_PROTOCOL,
+    RANGE_PROTOCOL,
     REQUEST_BYTES_MAX,
     ChunkFollows,
-    WantOutline,
-    WantPart,
+    WantManifest,
+    WantRange,
 )
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import LinkModel, SimHost, SimNetwork, open_sim_network
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import receive_message, send_message
@@ -44,11 +44,15 @@ class LimitedSeeker:
         self.network, self.host, self.cut_after = network, host, cut_after
         self.cuts = 0
         self.limited = True
-        self.reputation = PeerLedger()
-        self.fetcher = ShardFetcher(
-            transport=host, ledger=self.reputation, limits=Limits(), rng=random.Random(5), reach=self._reach
+        self.reputation = PeerReputation()
+        self.fetcher = BlobFetcher(
+            transport=host,
+            reputation=self.reputation,
+            limits=Limits(),
+            rng=random.Random(5),
+            reach=self._reach,
         )
-        host.portion = self._portion  # type: ignore[method-assign]
+        host.request_size = self._portion  # type: ignore[method-assign]
 
     async def _portion(self, peer: PeerId) -> int | None:
         return PORTION if self.limited else None
@@ -76,10 +80,10 @@ async def limited_world(*, cut_after: int = 60_000) -> AsyncIterator[LimitedSeek
         network.open_host(HOLDER) as holder,
         trio.open_nursery() as nursery,
     ):
-        store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+        store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
         await store.put(SMALL)
         await store.put(LARGE)
-        ShardServer(transport=holder, store=store, ledger=PeerLedger()).serve()
+        BlobServer(transport=holder, store=store, reputation=PeerReputation()).serve()
         seeker = LimitedSeeker(network, host, cut_after)
         nursery.start_soon(seeker.cut)
         yield seeker
@@ -90,7 +94,7 @@ async def limited_world(*, cut_after: int = 60_000) -> AsyncIterator[LimitedSeek
 async def test_blob_is_fetched_over_many_short_connections(
     autojump_clock: trio.abc.Clock, data: bytes
 ) -> None:
-    ref, _ = await outline_of(data)
+    ref, _ = await manifest_of(data)
     async with limited_world() as seeker:
         assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600) == data
         assert seeker.cuts >= len(data) // (60_000 + 2 * PORTION)
@@ -101,7 +105,7 @@ async def test_blob_is_fetched_over_many_short_connections(
 
 
 async def test_partial_chunk_survives_a_failed_fetch(autojump_clock: trio.abc.Clock) -> None:
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with limited_world(cut_after=1 << 30) as seeker:
         with pytest.raises(FetchFailed):
             await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=0.25)
@@ -112,7 +116,7 @@ async def test_partial_chunk_survives_a_failed_fetch(autojump_clock: trio.abc.Cl
 
 
 async def test_concurrent_fetches_use_one_stream_at_a_time(autojump_clock: trio.abc.Clock) -> None:
-    refs = [(await outline_of(data))[0] for data in (SMALL, LARGE)]
+    refs = [(await manifest_of(data))[0] for data in (SMALL, LARGE)]
     opened, most_open = 0, 0
     async with limited_world() as seeker:
         open_stream = seeker.host.open_stream
@@ -121,7 +125,7 @@ async def test_concurrent_fetches_use_one_stream_at_a_time(autojump_clock: trio.
             nonlocal opened, most_open
             stream = await open_stream(peer, protocol)  # type: ignore[arg-type]
             opened += 1
-            most_open = max(most_open, sum(len(side.streams) for side in seeker.host.sides()))
+            most_open = max(most_open, sum(len(side.streams) for side in seeker.host.endpoints()))
             return stream
 
         seeker.host.open_stream = counted  # type: ignore[method-assign]
@@ -133,14 +137,14 @@ async def test_concurrent_fetches_use_one_stream_at_a_time(autojump_clock: trio.
 
 
 async def test_fetch_falls_back_to_chunks_without_range_support(autojump_clock: trio.abc.Clock) -> None:
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with limited_world(cut_after=1 << 30) as seeker:
-        del seeker.network.hosts[HOLDER].protocols._handlers[PARTS_PROTOCOL]
+        del seeker.network.hosts[HOLDER].protocols._handlers[RANGE_PROTOCOL]
         assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=60) == SMALL
 
 
 async def test_fetch_switches_to_an_unlimited_connection(autojump_clock: trio.abc.Clock) -> None:
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with limited_world(cut_after=1 << 30) as seeker, trio.open_nursery() as nursery:
 
         async def widen() -> None:
@@ -152,20 +156,20 @@ async def test_fetch_switches_to_an_unlimited_connection(autojump_clock: trio.ab
 
 
 async def test_range_requests_respect_the_rate_limit(autojump_clock: trio.abc.Clock) -> None:
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with limited_world(cut_after=1 << 30) as seeker:
         began_s = trio.current_time()
-        assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600, pacer=Pacer(50_000)) == SMALL
+        assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600, pacer=RateLimiter(50_000)) == SMALL
         assert trio.current_time() - began_s == pytest.approx(len(SMALL) / 50_000, rel=0.15)
 
 
 @pytest.mark.parametrize("cut", ["stream", "connection"])
 async def test_half_received_range_is_not_requested_again(autojump_clock: trio.abc.Clock, cut: str) -> None:
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     offsets: list[int] = []
 
     async def answer(_: PeerId, stream: FlowStream) -> None:
-        request = await receive_message(stream, WantPart, bytes_max=REQUEST_BYTES_MAX)
+        request = await receive_message(stream, WantRange, bytes_max=REQUEST_BYTES_MAX)
         assert request is not None
         offsets.append(request.offset)
         await send_message(stream, ChunkFollows(size=request.size))
@@ -175,7 +179,7 @@ async def test_half_received_range_is_not_requested_again(autojump_clock: trio.a
             seeker.network.break_all(SEEKER)
 
     async with limited_world(cut_after=1 << 30) as seeker, seeker.network.open_host(OTHER) as host:
-        host.serve(PARTS_PROTOCOL, answer)
+        host.serve(RANGE_PROTOCOL, answer)
         assert await seeker.fetcher.fetch(ref, [OTHER], timeout_s=600) == SMALL
         assert offsets == sorted(set(offsets))
         assert not seeker.reputation.refusals
@@ -185,11 +189,11 @@ async def test_half_received_range_is_not_requested_again(autojump_clock: trio.a
 async def test_bad_holder_is_dropped_and_penalized_only_for_invalid_replies(
     autojump_clock: trio.abc.Clock, lie: str
 ) -> None:
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
 
     async def answer(_: PeerId, stream: FlowStream) -> None:
-        request = await receive_message(stream, WantOutline | WantPart, bytes_max=REQUEST_BYTES_MAX)
-        assert isinstance(request, WantPart)
+        request = await receive_message(stream, WantManifest | WantRange, bytes_max=REQUEST_BYTES_MAX)
+        assert isinstance(request, WantRange)
         if lie == "silence":
             await trio.sleep_forever()
         if lie == "an end":
@@ -198,7 +202,7 @@ async def test_bad_holder_is_dropped_and_penalized_only_for_invalid_replies(
         await stream.send_all(bytes(request.size))
 
     async with limited_world(cut_after=1 << 30) as seeker, seeker.network.open_host(OTHER) as host:
-        host.serve(PARTS_PROTOCOL, answer)
+        host.serve(RANGE_PROTOCOL, answer)
         began_s = trio.current_time()
         with pytest.raises(FetchFailed):
             await seeker.fetcher.fetch(ref, [OTHER], timeout_s=600)

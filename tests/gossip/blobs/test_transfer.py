@@ -16,26 +16,26 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
-from gossamer.common.rate_limiter import Pacer
-from gossamer.gossip.blobs.fetcher import FetchFailed, ShardFetcher
-from gossamer.gossip.blobs.manifests import outline_of
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
+from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.blobs.messages import (
+    BLOB_PROTOCOL,
     CHUNK_BYTES,
-    SHARD_PROTOCOL,
     ChunkFollows,
+    Manifest,
     NotHeld,
-    Outline,
     WantChunk,
-    WantOutline,
+    WantManifest,
 )
-from gossamer.gossip.blobs.partial_downloads import KeptChunks
-from gossamer.gossip.blobs.server import STREAM_IDLE_S, ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.partial_downloads import PartialDownloadCache
+from gossamer.gossip.blobs.server import STREAM_IDLE_S, BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.streams.frames import receive_message, send_message
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES, MemoryDisk
 
 SEEKER, *HOLDERS = (identity.peer for identity in IDENTITIES)
@@ -51,11 +51,11 @@ class Seeker:
     def __init__(self, network, host):
         self.network = network
         self.host = host
-        self.reputation = PeerLedger()
+        self.reputation = PeerReputation()
         self.holder_reputations = {}
         """The reputation table of each real server."""
-        self.fetcher = ShardFetcher(
-            transport=host, ledger=self.reputation, limits=LIMITS, rng=random.Random(5), reach=self._reach
+        self.fetcher = BlobFetcher(
+            transport=host, reputation=self.reputation, limits=LIMITS, rng=random.Random(5), reach=self._reach
         )
 
     async def _reach(self, peer):
@@ -78,13 +78,13 @@ async def world(*handlers, link=LINK):
         for peer, handler in zip(HOLDERS, handlers, strict=False):
             host = await stack.enter_async_context(network.open_host(peer))
             if handler is None:
-                store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+                store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
                 await store.put(SMALL)
                 await store.put(LARGE)
-                reputation = seeker.holder_reputations[peer] = PeerLedger()
-                ShardServer(transport=host, store=store, ledger=reputation).serve()
+                reputation = seeker.holder_reputations[peer] = PeerReputation()
+                BlobServer(transport=host, store=store, reputation=reputation).serve()
             else:
-                host.serve(SHARD_PROTOCOL, handler)
+                host.serve(BLOB_PROTOCOL, handler)
         yield seeker
 
 
@@ -103,14 +103,14 @@ def count_streams(seeker):
 # --- faulty holders ---------------------------------------------------------------------------------------------
 
 
-async def serve_faithfully(stream, *, chunk=lambda index, data: data, outline=lambda o: o, before=None):
+async def serve_faithfully(stream, *, chunk=lambda index, data: data, manifest=lambda o: o, before=None):
     """Serve LARGE with hooks on what is sent."""
-    _, honest = await outline_of(LARGE)
-    while (request := await receive_message(stream, WantOutline | WantChunk, bytes_max=1024)) is not None:
+    _, honest = await manifest_of(LARGE)
+    while (request := await receive_message(stream, WantManifest | WantChunk, bytes_max=1024)) is not None:
         if before is not None:
             await before(request)
-        if isinstance(request, WantOutline):
-            await send_message(stream, outline(honest))
+        if isinstance(request, WantManifest):
+            await send_message(stream, manifest(honest))
         else:
             data = chunk(request.index, LARGE[request.index * CHUNK_BYTES :][:CHUNK_BYTES])
             await send_message(stream, ChunkFollows(size=len(data)))
@@ -121,8 +121,10 @@ async def lies_about_a_chunk(peer, stream):
     await serve_faithfully(stream, chunk=lambda index, data: data[:-1] + bytes([data[-1] ^ (index == 2)]))
 
 
-async def lies_about_the_outline(peer, stream):
-    await serve_faithfully(stream, outline=lambda o: Outline(size=o.size, chunks=[*o.chunks[:-1], bytes(32)]))
+async def lies_about_the_manifest(peer, stream):
+    await serve_faithfully(
+        stream, manifest=lambda o: Manifest(size=o.size, chunks=[*o.chunks[:-1], bytes(32)])
+    )
 
 
 async def sends_a_short_chunk(peer, stream):
@@ -151,13 +153,13 @@ async def sends_garbage(peer, stream):
 
 
 async def holds_nothing(peer, stream):
-    while await receive_message(stream, WantOutline | WantChunk, bytes_max=1024) is not None:
+    while await receive_message(stream, WantManifest | WantChunk, bytes_max=1024) is not None:
         await send_message(stream, NotHeld())
 
 
 BAD_HOLDERS = {
     lies_about_a_chunk: "hash",
-    lies_about_the_outline: "hash",
+    lies_about_the_manifest: "hash",
     sends_a_short_chunk: "malformed",
     stalls: "stall",
     breaks: "broken",
@@ -173,21 +175,23 @@ BAD_HOLDERS = {
     "data", [SMALL, LARGE, LARGE[:CHUNK_BYTES], b"x"], ids=["small", "large", "chunk", "byte"]
 )
 async def test_fetch_from_honest_holders(autojump_clock, data):
-    ref, _ = await outline_of(data)
+    ref, _ = await manifest_of(data)
     async with world(None, None, None) as seeker:
         for peer in HOLDERS[:3]:
             if data in (b"x", LARGE[:CHUNK_BYTES]):
-                store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+                store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
                 await store.put(data)
                 seeker.network.hosts[peer].protocols._handlers.clear()
-                ShardServer(transport=seeker.network.hosts[peer], store=store, ledger=PeerLedger()).serve()
+                BlobServer(
+                    transport=seeker.network.hosts[peer], store=store, reputation=PeerReputation()
+                ).serve()
         assert await seeker.fetch(ref, HOLDERS[:3]) == data
-        assert sum(seeker.fetcher.bytes_pulled.values()) == len(data)
+        assert sum(seeker.fetcher.bytes_fetched.values()) == len(data)
         assert not seeker.reputation.refusals
 
 
 async def test_several_holders_share_the_work(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(None, None, None) as seeker:
         began_s = trio.current_time()
         await seeker.fetch(ref, HOLDERS[:1])
@@ -196,7 +200,7 @@ async def test_several_holders_share_the_work(autojump_clock):
         await seeker.fetch(ref, HOLDERS[:3])
         together_s = trio.current_time() - began_s
     assert together_s < 0.65 * alone_s
-    assert all(seeker.fetcher.bytes_pulled[peer] for peer in HOLDERS[:3])
+    assert all(seeker.fetcher.bytes_fetched[peer] for peer in HOLDERS[:3])
 
 
 async def test_small_blobs_use_one_holder_each_and_are_spread_over_all_holders(autojump_clock):
@@ -204,23 +208,23 @@ async def test_small_blobs_use_one_holder_each_and_are_spread_over_all_holders(a
     async with world(None, None, None) as seeker:
         servers = [seeker.network.hosts[peer] for peer in HOLDERS[:3]]
         for host in servers:
-            store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+            store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
             for payload in payloads:
                 await store.put(payload)
             host.protocols._handlers.clear()
-            ShardServer(transport=host, store=store, ledger=PeerLedger()).serve()
+            BlobServer(transport=host, store=store, reputation=PeerReputation()).serve()
             await seeker.host.connect(host.local)
         opened = count_streams(seeker)
         async with trio.open_nursery() as nursery:
             for payload in payloads:
-                ref, _ = await outline_of(payload)
+                ref, _ = await manifest_of(payload)
                 nursery.start_soon(seeker.fetch, ref, HOLDERS[:3])
         assert opened == dict.fromkeys(HOLDERS[:3], 3)
         assert not seeker.fetcher._open_streams
 
 
 async def test_pipelining_hides_the_round_trips(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(None, link=LinkModel(latency_s=0.025, bytes_per_s=8e6)) as seeker:
         began_s = trio.current_time()
         await seeker.fetch(ref, HOLDERS[:1])
@@ -230,7 +234,7 @@ async def test_pipelining_hides_the_round_trips(autojump_clock):
 
 
 async def test_chunk_from_the_only_holder_takes_one_round_trip(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world(None, link=LinkModel(latency_s=0.25)) as seeker:
         await seeker.host.connect(seeker.network.hosts[HOLDERS[0]].local)
         began_s = trio.current_time()
@@ -239,7 +243,7 @@ async def test_chunk_from_the_only_holder_takes_one_round_trip(autojump_clock):
 
 
 async def test_silent_holder_does_not_block_the_others(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world(None, None) as seeker:
         for silent in HOLDERS[:2]:  # whichever is asked first
             for peer in HOLDERS[:2]:
@@ -253,12 +257,12 @@ async def test_silent_holder_does_not_block_the_others(autojump_clock):
 
 
 async def test_holder_that_accepts_no_stream_fails_the_fetch_without_penalty(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world(None) as seeker:
         host = seeker.network.hosts[HOLDERS[0]]
         await seeker.host.connect(host.local)
         streams = [
-            await seeker.host.open_stream(HOLDERS[0], SHARD_PROTOCOL)
+            await seeker.host.open_stream(HOLDERS[0], BLOB_PROTOCOL)
             for _ in range(LIMITS.streams_per_peer_max)
         ]
         with pytest.raises(FetchFailed) as caught:
@@ -267,11 +271,11 @@ async def test_holder_that_accepts_no_stream_fails_the_fetch_without_penalty(aut
         for stream in streams:
             stream.close()
         await trio.sleep(1)
-        handler = host.protocols._handlers.pop(SHARD_PROTOCOL)
+        handler = host.protocols._handlers.pop(BLOB_PROTOCOL)
         with pytest.raises(FetchFailed) as caught:
             await seeker.fetch(ref, HOLDERS[:1])
         assert "does not speak" in caught.value.why
-        host.serve(SHARD_PROTOCOL, handler)
+        host.serve(BLOB_PROTOCOL, handler)
         seeker.network.set_link(HOLDERS[0], SEEKER, LinkModel(latency_s=60))
         with pytest.raises(FetchFailed) as caught:
             await seeker.fetch(ref, HOLDERS[:1])
@@ -281,7 +285,7 @@ async def test_holder_that_accepts_no_stream_fails_the_fetch_without_penalty(aut
 
 @pytest.mark.parametrize("bad", BAD_HOLDERS)
 async def test_bad_holder_alone_fails_the_fetch_and_is_penalized(autojump_clock, bad):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(bad) as seeker:
         with pytest.raises(FetchFailed) as caught:
             await seeker.fetch(ref, HOLDERS[:1])
@@ -291,39 +295,39 @@ async def test_bad_holder_alone_fails_the_fetch_and_is_penalized(autojump_clock,
 
 @pytest.mark.parametrize("bad", BAD_HOLDERS)
 async def test_one_honest_holder_among_bad_ones_suffices(autojump_clock, bad):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(bad, bad, None) as seeker:
         assert await seeker.fetch(ref, HOLDERS[:3]) == LARGE
-        assert seeker.reputation.standing(HOLDERS[2]) == 100.0
+        assert seeker.reputation.score(HOLDERS[2]) == 100.0
 
 
 async def test_fallback_holders_are_used_when_the_first_four_fail(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(*[holds_nothing] * 4, None) as seeker:
         assert await seeker.fetch(ref, HOLDERS) == LARGE
 
 
 async def test_holder_that_dies_is_replaced_and_its_chunks_are_kept(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(None, None) as seeker:
         async with trio.open_nursery() as nursery:
 
             async def kill_one():
-                while seeker.fetcher.bytes_pulled[HOLDERS[0]] < 2 * CHUNK_BYTES:
+                while seeker.fetcher.bytes_fetched[HOLDERS[0]] < 2 * CHUNK_BYTES:
                     await trio.sleep(0.05)
                 seeker.network.crash(HOLDERS[0])
 
             nursery.start_soon(kill_one)
             assert await seeker.fetch(ref, HOLDERS[:2]) == LARGE
-        assert sum(seeker.fetcher.bytes_pulled.values()) == len(LARGE), "no chunk was accepted twice"
+        assert sum(seeker.fetcher.bytes_fetched.values()) == len(LARGE), "no chunk was accepted twice"
 
 
 async def test_failed_fetch_is_resumed_without_repeating_chunks(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(None) as seeker:
 
         async def break_off(after_chunks):
-            while seeker.fetcher.bytes_pulled[HOLDERS[0]] < after_chunks * CHUNK_BYTES:
+            while seeker.fetcher.bytes_fetched[HOLDERS[0]] < after_chunks * CHUNK_BYTES:
                 await trio.sleep(0.01)
             await seeker.host.disconnect(HOLDERS[0], "the line broke")
 
@@ -332,31 +336,31 @@ async def test_failed_fetch_is_resumed_without_repeating_chunks(autojump_clock):
                 nursery.start_soon(break_off, after_chunks)
                 with pytest.raises(FetchFailed):
                     await seeker.fetch(ref, HOLDERS[:1])
-            assert seeker.fetcher.progress_of(ref)[0] == seeker.fetcher.bytes_pulled[HOLDERS[0]]
+            assert seeker.fetcher.progress_of(ref)[0] == seeker.fetcher.bytes_fetched[HOLDERS[0]]
         with trio.move_on_after(0.1):  # A cancelled fetch keeps its chunks too.
             await seeker.fetch(ref, HOLDERS[:1])
         assert await seeker.fetch(ref, HOLDERS[:1]) == LARGE
-        assert seeker.fetcher.bytes_pulled[HOLDERS[0]] == len(LARGE), "no chunk came twice"
+        assert seeker.fetcher.bytes_fetched[HOLDERS[0]] == len(LARGE), "no chunk came twice"
         assert seeker.fetcher.progress_of(ref)[0] == 0
 
 
 async def test_partial_download_cache_is_bounded_in_size_and_time(autojump_clock):
     limits = Limits(kept_chunks_bytes_max=1000, kept_chunks_s=60.0)
-    cache = KeptChunks(limits)
-    refs = [(await outline_of(bytes([number]) * 900))[0] for number in range(4)]
+    cache = PartialDownloadCache(limits)
+    refs = [(await manifest_of(bytes([number]) * 900))[0] for number in range(4)]
     for ref in refs[:3]:
-        cache.keep(ref, [b"", b""], [bytes(400), b""], {})
+        cache.put(ref, [b"", b""], [bytes(400), b""], {})
     assert [cache.size_of(ref) for ref in refs] == [0, 400, 400, 0]
     await trio.sleep(61)
     assert cache.take(refs[1]) is None
-    cache.keep(refs[3], [b"", b""], [b"", bytes(400)], {})
+    cache.put(refs[3], [b"", b""], [b"", bytes(400)], {})
     assert [cache.size_of(ref) for ref in refs] == [0, 0, 0, 400]
     assert cache.take(refs[3]).chunks == [b"", bytes(400)]
     assert cache.take(refs[3]) is None
 
 
 async def test_fetch_fails_without_a_reachable_holder(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world() as seeker:
         for holders in ([], [HOLDERS[0]]):
             with pytest.raises(FetchFailed):
@@ -364,7 +368,7 @@ async def test_fetch_fails_without_a_reachable_holder(autojump_clock):
 
 
 async def test_fetch_respects_its_timeout(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(stalls) as seeker:
         began_s = trio.current_time()
         with pytest.raises(FetchFailed, match="could not be fetched") as caught:
@@ -374,7 +378,7 @@ async def test_fetch_respects_its_timeout(autojump_clock):
 
 
 async def test_blob_above_the_size_limit_is_not_requested(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world(None) as seeker:
         seeker.fetcher.limits = Limits(shard_bytes_max=len(SMALL) - 1)
         with pytest.raises(FetchFailed, match="limit"):
@@ -382,29 +386,29 @@ async def test_blob_above_the_size_limit_is_not_requested(autojump_clock):
 
 
 async def test_banned_holder_is_not_dialled(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world(None) as seeker:
         for _ in range(2):
-            seeker.reputation.note(HOLDERS[0], "hash")
+            seeker.reputation.penalize(HOLDERS[0], "hash")
         with pytest.raises(FetchFailed, match="could not be fetched"):
             await seeker.fetch(ref, HOLDERS[:1])
         assert HOLDERS[0] not in seeker.host.peers()
 
 
 async def test_paused_node_serves_no_blobs(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world(None) as seeker:
-        seeker.holder_reputations[HOLDERS[0]].resting = "enough for today"
+        seeker.holder_reputations[HOLDERS[0]].pause_reason = "enough for today"
         with pytest.raises(FetchFailed, match="could not be fetched"):
             await seeker.fetch(ref, HOLDERS[:1])
-        seeker.holder_reputations[HOLDERS[0]].resting = ""
+        seeker.holder_reputations[HOLDERS[0]].pause_reason = ""
         assert await seeker.fetch(ref, HOLDERS[:1]) == SMALL
 
 
 async def test_pacer_limits_the_combined_rate_of_its_fetches(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world(None, None) as seeker:
-        pacer = Pacer(2e6)
+        pacer = RateLimiter(2e6)
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
             for _ in range(2):
@@ -415,11 +419,11 @@ async def test_pacer_limits_the_combined_rate_of_its_fetches(autojump_clock):
 
 
 async def test_rate_limited_server_is_slow_but_not_stalled(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with world() as seeker, seeker.network.open_host(HOLDERS[0]) as host:
-        store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+        store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
         await store.put(LARGE)
-        ShardServer(transport=host, store=store, ledger=PeerLedger(), pacer=Pacer(100e3)).serve()
+        BlobServer(transport=host, store=store, reputation=PeerReputation(), pacer=RateLimiter(100e3)).serve()
         began_s = trio.current_time()
         assert await seeker.fetch(ref, HOLDERS[:1]) == LARGE
         assert trio.current_time() - began_s == pytest.approx(len(LARGE) / 100e3, rel=0.1)
@@ -427,17 +431,17 @@ async def test_rate_limited_server_is_slow_but_not_stalled(autojump_clock):
 
 
 async def test_server_survives_invalid_requests_and_closes_idle_streams(autojump_clock):
-    ref, _ = await outline_of(SMALL)
+    ref, _ = await manifest_of(SMALL)
     async with world(None) as seeker:
-        await seeker.host.connect(PeerRecord(HOLDERS[0], seeker.network.hosts[HOLDERS[0]].local.addresses))
-        stream = await seeker.host.open_stream(HOLDERS[0], SHARD_PROTOCOL)
-        await send_message(stream, WantChunk(shard=ref, index=1))
+        await seeker.host.connect(PeerInfo(HOLDERS[0], seeker.network.hosts[HOLDERS[0]].local.addresses))
+        stream = await seeker.host.open_stream(HOLDERS[0], BLOB_PROTOCOL)
+        await send_message(stream, WantChunk(blob=ref, index=1))
         assert await receive_message(stream, NotHeld, bytes_max=64) == NotHeld()
-        await send_message(stream, WantChunk(shard=ref, index=2**53))
+        await send_message(stream, WantChunk(blob=ref, index=2**53))
         assert await receive_message(stream, NotHeld, bytes_max=64) == NotHeld()
         with trio.fail_after(STREAM_IDLE_S + 1):
             assert await receive_message(stream, NotHeld, bytes_max=64) is None
-        oversized = await seeker.host.open_stream(HOLDERS[0], SHARD_PROTOCOL)
+        oversized = await seeker.host.open_stream(HOLDERS[0], BLOB_PROTOCOL)
         await oversized.send_all(b"\xff\xff\xff\xff")
         with pytest.raises(trio.BrokenResourceError):
             await oversized.receive_some(1)
@@ -445,14 +449,14 @@ async def test_server_survives_invalid_requests_and_closes_idle_streams(autojump
 
 
 async def test_corrupt_blob_is_not_served_and_can_be_repaired_from_a_peer(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     disk = MemoryDisk()
-    await ShardStore(disk, quota_bytes=1 << 30).put(LARGE)
+    await BlobStore(disk, quota_bytes=1 << 30).put(LARGE)
     disk.flip_bit(next(iter(disk.files)), 5 * CHUNK_BYTES)
-    store = ShardStore(disk, quota_bytes=1 << 30)
+    store = BlobStore(disk, quota_bytes=1 << 30)
     await store.load()
     async with world(None) as seeker, seeker.network.open_host(HOLDERS[1]) as host:
-        ShardServer(transport=host, store=store, ledger=PeerLedger()).serve()
+        BlobServer(transport=host, store=store, reputation=PeerReputation()).serve()
         assert await seeker.fetch(ref, HOLDERS[:2]) == LARGE
         assert store.statistics().damaged == 1
         assert not store.holds(ref)
@@ -474,21 +478,21 @@ async def crowd(*, up_bytes_per_s, data):
         network.open_host(HOLDERS[0]) as holder,
         contextlib.AsyncExitStack() as stack,
     ):
-        network.set_line(HOLDERS[0], up_bytes_per_s=up_bytes_per_s)
-        store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+        network.set_bandwidth(HOLDERS[0], up_bytes_per_s=up_bytes_per_s)
+        store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
         await store.put(data)
-        ShardServer(transport=holder, store=store, ledger=PeerLedger()).serve()
+        BlobServer(transport=holder, store=store, reputation=PeerReputation()).serve()
 
         async def join(peer):
             host = await stack.enter_async_context(network.open_host(peer))
-            reputation = PeerLedger()
+            reputation = PeerReputation()
 
             async def reach(peer):
                 await host.connect(holder.local)
 
             await reach(HOLDERS[0])
-            return host, ShardFetcher(
-                transport=host, ledger=reputation, limits=LIMITS, rng=random.Random(5), reach=reach
+            return host, BlobFetcher(
+                transport=host, reputation=reputation, limits=LIMITS, rng=random.Random(5), reach=reach
             )
 
         yield holder, join
@@ -502,7 +506,7 @@ async def test_readers_that_share_a_slow_uplink_get_every_byte_once(
 ):
     """In the second case each reader needs less than half a window, and all would time out if served at once."""
     data = LARGE[:size]
-    ref, _ = await outline_of(data)
+    ref, _ = await manifest_of(data)
     async with crowd(up_bytes_per_s=up_bytes_per_s, data=data) as (holder, join):
         joined = [await join(peer) for peer in MANY]
         async with trio.open_nursery() as nursery:
@@ -516,15 +520,15 @@ async def test_readers_that_share_a_slow_uplink_get_every_byte_once(
 async def test_slow_readers_do_not_starve_others(autojump_clock):
     """Ten peers each request 16 chunks and read almost nothing."""
     data = LARGE
-    ref, _ = await outline_of(data)
+    ref, _ = await manifest_of(data)
     async with crowd(up_bytes_per_s=10e6, data=data) as (_, join):
 
         async def read_slowly(host):
             while True:
-                stream = await host.open_stream(HOLDERS[0], SHARD_PROTOCOL)
+                stream = await host.open_stream(HOLDERS[0], BLOB_PROTOCOL)
                 with contextlib.suppress(trio.BrokenResourceError):
                     for index in range(2):
-                        await send_message(stream, WantChunk(shard=ref, index=index))
+                        await send_message(stream, WantChunk(blob=ref, index=index))
                     while await stream.receive_some(1):
                         await trio.sleep(1)
 
@@ -542,15 +546,15 @@ async def test_slow_readers_do_not_starve_others(autojump_clock):
 async def test_lan_reader_does_not_queue_behind_internet_readers(
     autojump_clock,
 ):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with crowd(up_bytes_per_s=20e6, data=LARGE) as (holder, join):
         near, *far = MANY[:5]
         for number, peer in enumerate(far):
             holder.network.addresses[peer] = f"/ip4/20.{number}.0.1/tcp/4100"
         for host in [(await join(peer))[0] for peer in far]:  # They request chunks but never read.
-            stream = await host.open_stream(HOLDERS[0], SHARD_PROTOCOL)
+            stream = await host.open_stream(HOLDERS[0], BLOB_PROTOCOL)
             for index in range(2):
-                await send_message(stream, WantChunk(shard=ref, index=index))
+                await send_message(stream, WantChunk(blob=ref, index=index))
         await trio.sleep(1)
         _, fetcher = await join(near)
         with trio.fail_after(2):
@@ -558,13 +562,13 @@ async def test_lan_reader_does_not_queue_behind_internet_readers(
 
 
 async def test_fast_uplink_serves_slow_readers_concurrently(autojump_clock):
-    ref, _ = await outline_of(LARGE)
+    ref, _ = await manifest_of(LARGE)
     async with crowd(up_bytes_per_s=20e6, data=LARGE) as (_, join):
         joined = [await join(peer) for peer in MANY]
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
             for host, fetcher in joined:
-                host.network.set_line(host.local.peer, down_bytes_per_s=1e6)
+                host.network.set_bandwidth(host.local.peer, down_bytes_per_s=1e6)
                 nursery.start_soon(lambda fetcher=fetcher: fetcher.fetch(ref, HOLDERS[:1], timeout_s=300))
         alone_s = len(LARGE) / 1e6
         assert trio.current_time() - began_s < 2 * alone_s
@@ -575,7 +579,7 @@ async def test_wide_window_is_kept_full(window_chunks, asked_ahead, autojump_clo
     requests = []
 
     async def listen(_, stream):
-        while request := await receive_message(stream, WantOutline | WantChunk, bytes_max=1024):
+        while request := await receive_message(stream, WantManifest | WantChunk, bytes_max=1024):
             requests.append(request)
 
     async with world(listen, None) as seeker:
@@ -587,7 +591,7 @@ async def test_wide_window_is_kept_full(window_chunks, asked_ahead, autojump_clo
             return stream
 
         seeker.host.open_stream = open_wide
-        ref, _ = await outline_of(LARGE)
+        ref, _ = await manifest_of(LARGE)
         with pytest.raises(FetchFailed):
             await seeker.fetch(ref, HOLDERS[:1])
         assert sum(isinstance(request, WantChunk) for request in requests) == asked_ahead

@@ -9,9 +9,9 @@ import pytest
 from gossamer.common.errors import AddressError
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.gossip.discovery.address_book import (
-    BACK_OFF_GONE_MAX_S,
-    BACK_OFF_MAX_S,
-    BACK_OFF_PERMANENT_MAX_S,
+    BACKOFF_GONE_MAX_S,
+    BACKOFF_MAX_S,
+    BACKOFF_PERMANENT_MAX_S,
     FAILURES_MAX,
     PATH,
     AddressBook,
@@ -79,7 +79,7 @@ def test_heartbeat_replaces_earlier_addresses_except_the_bootstrap_address():
     known.add(ALICE, [HOME], "bootstrap")
     known.add(ALICE, ["/ip4/192.0.2.8/tcp/1", "/ip4/0.0.0.0/tcp/1"], "heartbeat")
     known.add(ALICE, ["/ip4/192.0.2.9/tcp/1"], "heartbeat")
-    record = known.record(ALICE)
+    record = known.get(ALICE)
     assert record is not None
     assert record.addresses == ("/ip4/192.0.2.9/tcp/1", HOME)
 
@@ -87,14 +87,14 @@ def test_heartbeat_replaces_earlier_addresses_except_the_bootstrap_address():
 def test_book_is_bounded_per_peer_and_in_total():
     known = book(limits=Limits(addresses_per_peer_max=2, address_book_max=2))
     known.add(ALICE, [f"/ip4/192.0.2.{n}/tcp/1" for n in range(9)], "hello")
-    record = known.record(ALICE)
+    record = known.get(ALICE)
     assert record is not None
     assert len(record.addresses) == 2
     known.add(BOB, [HOME], "heartbeat")
     assert not known.add(CAROL, [HOME], "heartbeat"), "no peer has failed, so none is evicted"
     known.failed(BOB, "no answer", 0.0)
     assert known.add(CAROL, [HOME], "heartbeat")
-    assert known.record(BOB) is None
+    assert known.get(BOB) is None
     assert len(known) == 2
 
 
@@ -109,10 +109,10 @@ def test_backoff_is_capped_and_permanent_peers_are_dialled_first_and_more_often(
         known.failed(BOB, "no answer", 0.0)
         waits.append((known._entries[ALICE].retry_s, known._entries[BOB].retry_s))
     assert waits[0][0] <= 1.0
-    assert BACK_OFF_MAX_S / 2 <= waits[-1][0] <= BACK_OFF_MAX_S
-    assert BACK_OFF_PERMANENT_MAX_S / 2 <= waits[-1][1] <= BACK_OFF_PERMANENT_MAX_S
+    assert BACKOFF_MAX_S / 2 <= waits[-1][0] <= BACKOFF_MAX_S
+    assert BACKOFF_PERMANENT_MAX_S / 2 <= waits[-1][1] <= BACKOFF_PERMANENT_MAX_S
     assert known.due(2, exclude=(), now_s=0.0) == []
-    assert [r.peer for r in known.due(2, exclude=(), now_s=BACK_OFF_PERMANENT_MAX_S)] == [BOB]
+    assert [r.peer for r in known.due(2, exclude=(), now_s=BACKOFF_PERMANENT_MAX_S)] == [BOB]
     assert known.failing() == [(BOB, "no answer")]
     known.succeeded(BOB)
     assert known.failing() == []
@@ -128,11 +128,11 @@ def test_long_gone_peer_is_rarely_dialled_while_others_answer():
             known.failed(ALICE, "no answer", 0.0)
         return known._entries[ALICE].retry_s
 
-    assert pause_s() <= BACK_OFF_MAX_S
+    assert pause_s() <= BACKOFF_MAX_S
     known.succeeded(BOB)
-    assert pause_s() > BACK_OFF_GONE_MAX_S / 2 > BACK_OFF_MAX_S
+    assert pause_s() > BACKOFF_GONE_MAX_S / 2 > BACKOFF_MAX_S
     known.failed(BOB, "no answer", 0.0)
-    assert pause_s() <= BACK_OFF_MAX_S
+    assert pause_s() <= BACKOFF_MAX_S
 
 
 def test_excluded_peers_and_the_local_node_are_never_due():
@@ -178,6 +178,6 @@ def test_address_of_a_successful_dial_is_kept_even_if_not_announced() -> None:
     """A peer behind a forwarded port announces only its private address until it learns the public one."""
     known, inner = book(), "/ip4/192.168.1.7/tcp/4100"
     known.add(ALICE, [HOME], "heartbeat")
-    known.greeted(ALICE, [inner], reached_at=HOME)
+    known.record_handshake(ALICE, [inner], reached_at=HOME)
     known.add(ALICE, [inner], "heartbeat")
-    assert set(known.record(ALICE).addresses) == {HOME, inner}
+    assert set(known.get(ALICE).addresses) == {HOME, inner}

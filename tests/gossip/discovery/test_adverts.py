@@ -15,37 +15,37 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.discovery.advert_table import (
-    ADVERT_S,
-    ADVERT_S_MAX,
+    ADVERT_LIFETIME_S,
+    ADVERT_LIFETIME_S_MAX,
     ADVERTS_HELD_MAX,
-    ADVERTS_PER_GIVER_MAX,
     ADVERTS_PER_RUN_MAX,
-    TOLD_BYTES_MAX,
+    ADVERTS_PER_SOURCE_MAX,
+    REPLY_BYTES_MAX,
     AdvertTable,
-    giver_of,
+    source_of,
 )
 from gossamer.gossip.discovery.adverts import ASK_S, FIRST_ASK_S, RENEW_S, AdvertExchange, fetch_adverts
 from gossamer.gossip.discovery.messages import (
     ADVERT_BYTES_MAX,
+    ADVERTS_PER_REPLY_MAX,
     ADVERTS_PROTOCOL,
-    ADVERTS_TOLD_MAX,
     Adverts,
     WantAdverts,
 )
-from gossamer.gossip.discovery.transient_connections import Visits
-from gossamer.gossip.reputation import STANDING_MAX
+from gossamer.gossip.discovery.transient_connections import TransientConnections
+from gossamer.gossip.reputation import SCORE_MAX
 from gossamer.netsim.world.network import SimHost, address_of, open_sim_network
 from gossamer.p2p.identity.advert import (
     ABOUT_CHARS_MAX,
     ADDRESSES_MAX,
     Advert,
+    AdvertClaim,
     AdvertRefused,
-    Claim,
     sign_advert,
 )
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.streams.rpc import serve_calls
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES, swarm_of
 
 ALICE, BOB, CAROL = IDENTITIES[:3]
@@ -53,7 +53,9 @@ NOW_S = 1_700_000_000.0
 LOCAL = Identity.generate()
 
 
-def advert_of(run: int = 0, signer: Identity = ALICE, expires_s: float = ADVERT_S, **more: object) -> Advert:
+def advert_of(
+    run: int = 0, signer: Identity = ALICE, expires_s: float = ADVERT_LIFETIME_S, **more: object
+) -> Advert:
     fields = {
         "name": f"run-{run}",
         "about": "",
@@ -62,7 +64,7 @@ def advert_of(run: int = 0, signer: Identity = ALICE, expires_s: float = ADVERT_
         "addresses": [f"{address_of(signer.peer)}/p2p/{signer.peer}"],
         "expires_unix_s": int(NOW_S + expires_s),
     }
-    return sign_advert(signer, Claim(**fields | more))  # type: ignore[arg-type]
+    return sign_advert(signer, AdvertClaim(**fields | more))  # type: ignore[arg-type]
 
 
 def line_of(*given: object, **more: object) -> bytes:
@@ -77,8 +79,8 @@ def put(table: AdvertTable, line: bytes, source: str = "a", *, now_s: float = NO
     table.put(line, source, now_unix_s=now_s)
 
 
-def stored(table: AdvertTable, count: int = ADVERTS_TOLD_MAX, *, now_s: float = NOW_S) -> set[bytes]:
-    return set(table.told(None, count, now_unix_s=now_s))
+def stored(table: AdvertTable, count: int = ADVERTS_PER_REPLY_MAX, *, now_s: float = NOW_S) -> set[bytes]:
+    return set(table.sample(None, count, now_unix_s=now_s))
 
 
 def test_latest_advert_per_peer_and_run_is_stored_until_it_expires() -> None:
@@ -99,7 +101,7 @@ def test_latest_advert_per_peer_and_run_is_stored_until_it_expires() -> None:
         (line_of().replace(b"run-0", b"run-1"), "signature"),
         (line_of().replace(ALICE.peer.encode(), BOB.peer.encode()), "signature"),
         (line_of(expires_s=0), "expired"),
-        (line_of(expires_s=ADVERT_S_MAX + 3600), "expired"),
+        (line_of(expires_s=ADVERT_LIFETIME_S_MAX + 3600), "expired"),
         (line_of(addresses=[f"/ip4/0.0.0.0/tcp/4100/p2p/{ALICE.peer}"]), "malformed"),
         (line_of(addresses=[f"/ip4/45.1.0.7/tcp/4100/p2p/{'Q' * 46}"]), "malformed"),
     ],
@@ -119,14 +121,14 @@ def test_own_advert_is_not_stored() -> None:
 
 def test_source_fills_at_most_a_quarter_and_large_sources_yield_to_others() -> None:
     table = new_table()
-    for run in range(ADVERTS_PER_GIVER_MAX + 5):
+    for run in range(ADVERTS_PER_SOURCE_MAX + 5):
         put(table, line_of(run), "flood")
-    assert len(table) == ADVERTS_PER_GIVER_MAX
+    assert len(table) == ADVERTS_PER_SOURCE_MAX
     # A newer version of a stored advert is accepted, and still counts against the original source.
-    put(table, line_of(0, expires_s=ADVERT_S + 60), "honest")
+    put(table, line_of(0, expires_s=ADVERT_LIFETIME_S + 60), "honest")
     put(table, line_of(999), "flood")
-    assert line_of(0, expires_s=ADVERT_S + 60) in stored(table)
-    assert len(table) == ADVERTS_PER_GIVER_MAX
+    assert line_of(0, expires_s=ADVERT_LIFETIME_S + 60) in stored(table)
+    assert len(table) == ADVERTS_PER_SOURCE_MAX
     for run in range(1000, 1000 + ADVERTS_HELD_MAX):
         put(table, line_of(run), f"flood-{run % 3}")
     assert len(table) == ADVERTS_HELD_MAX
@@ -156,21 +158,21 @@ def test_reply_starts_with_the_own_advert_and_is_bounded() -> None:
     for run in range(ADVERTS_HELD_MAX):
         put(table, line_of(run, name=f"{run:048}", **large), f"{run % 8}")
     own = line_of(signer=LOCAL)
-    assert table.told(advert_of(signer=LOCAL), 1, now_unix_s=NOW_S) == [own]
-    few = [table.told(advert_of(signer=LOCAL), 4, now_unix_s=NOW_S) for _ in range(2)]
+    assert table.sample(advert_of(signer=LOCAL), 1, now_unix_s=NOW_S) == [own]
+    few = [table.sample(advert_of(signer=LOCAL), 4, now_unix_s=NOW_S) for _ in range(2)]
     assert [len(lines) for lines in few] == [4, 4]
     assert few[0][1:] != few[1][1:]
-    lines = table.told(advert_of(signer=LOCAL), ADVERTS_TOLD_MAX, now_unix_s=NOW_S)
+    lines = table.sample(advert_of(signer=LOCAL), ADVERTS_PER_REPLY_MAX, now_unix_s=NOW_S)
     assert lines[0] == own
     assert max(map(len, lines)) <= ADVERT_BYTES_MAX
-    assert TOLD_BYTES_MAX - ADVERT_BYTES_MAX < sum(map(len, lines)) <= TOLD_BYTES_MAX
+    assert REPLY_BYTES_MAX - ADVERT_BYTES_MAX < sum(map(len, lines)) <= REPLY_BYTES_MAX
 
 
 def test_peers_in_one_address_range_are_one_source() -> None:
-    assert giver_of(ALICE.peer, "45.1.0.7") == giver_of(BOB.peer, "45.1.9.9")
-    assert giver_of(ALICE.peer, "45.2.0.7") != giver_of(BOB.peer, "45.1.9.9")
-    assert giver_of(ALICE.peer, "192.168.1.7") != giver_of(BOB.peer, "192.168.1.8")
-    assert giver_of(ALICE.peer, None) == giver_of(BOB.peer, None)
+    assert source_of(ALICE.peer, "45.1.0.7") == source_of(BOB.peer, "45.1.9.9")
+    assert source_of(ALICE.peer, "45.2.0.7") != source_of(BOB.peer, "45.1.9.9")
+    assert source_of(ALICE.peer, "192.168.1.7") != source_of(BOB.peer, "192.168.1.8")
+    assert source_of(ALICE.peer, None) == source_of(BOB.peer, None)
 
 
 # --- between nodes --------------------------------------------------------------------------------------------
@@ -179,10 +181,10 @@ def test_peers_in_one_address_range_are_one_source() -> None:
 def exchange_on(
     host: SimHost, signer: Identity, own: Callable[[], Advert | None] = lambda: None, *known: Identity
 ) -> AdvertExchange:
-    records = [PeerRecord(each.peer, (address_of(each.peer),)) for each in known]
+    records = [PeerInfo(each.peer, (address_of(each.peer),)) for each in known]
     return AdvertExchange(
         swarm_of(host, signer, rng=random.Random(2)),
-        visits=Visits(host, guests_max=0),
+        transient=TransientConnections(host, inbound_max=0),
         wall_time_s=lambda: NOW_S + trio.current_time(),
         own=own,
         known=lambda: records,
@@ -191,7 +193,7 @@ def exchange_on(
 
 async def test_adverts_spread_by_requests_and_are_renewed(autojump_clock: MockClock) -> None:
     def own() -> Advert:
-        return advert_of(expires_s=ADVERT_S + trio.current_time())
+        return advert_of(expires_s=ADVERT_LIFETIME_S + trio.current_time())
 
     async with (
         open_sim_network(random.Random(1)) as network,
@@ -209,12 +211,12 @@ async def test_adverts_spread_by_requests_and_are_renewed(autojump_clock: MockCl
             nursery.start_soon(exchange.run)
         await trio.sleep(FIRST_ASK_S * 2 + ASK_S * 2)
         # The third node never connected to the first, and no connection stays open.
-        (line,) = exchanges[2].told()
+        (line,) = exchanges[2].sample()
         before = msgspec.json.decode(line, type=Advert)
         assert before.peer == ALICE.peer
         assert third.peers() == second.peers() == frozenset()
         await trio.sleep(RENEW_S + 3 * ASK_S)
-        (line,) = exchanges[2].told()
+        (line,) = exchanges[2].sample()
         assert msgspec.json.decode(line, type=Advert).claim.expires_unix_s > before.claim.expires_unix_s
 
 
@@ -244,10 +246,10 @@ async def test_forged_advert_is_penalized_and_the_rest_of_the_reply_ignored(
         exchange = exchange_on(host, BOB, lambda: None, ALICE)
         nursery.start_soon(exchange.run)
         await trio.sleep(FIRST_ASK_S * 2)
-        assert exchange.told() == [line_of(0)]
+        assert exchange.sample() == [line_of(0)]
         assert exchange._reputation.refusals == {"signature": 1}
-        assert 0 < exchange._reputation.standing(ALICE.peer) < STANDING_MAX
+        assert 0 < exchange._reputation.score(ALICE.peer) < SCORE_MAX
         # A reply with more adverts than requested is rejected.
-        await host.connect(PeerRecord(ALICE.peer, (address_of(ALICE.peer),)))
+        await host.connect(PeerInfo(ALICE.peer, (address_of(ALICE.peer),)))
         with pytest.raises(MalformedMessage, match="were asked for"):
             await fetch_adverts(host, ALICE.peer, 4)

@@ -14,18 +14,18 @@ from gossamer.common.cbor import decode
 from gossamer.common.errors import AddressError, CallRefused, GossamerError, PeerUnreachable
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.address_book import AddressBook
-from gossamer.gossip.discovery.connection_manager import HELLO_WAIT_S, RESTING_WAIT_S, Links
+from gossamer.gossip.discovery.connection_manager import HELLO_WAIT_S, PAUSED_HELLO_WAIT_S, ConnectionManager
 from gossamer.gossip.discovery.join_queries import fetch_spec
 from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, PROTOCOL_VERSION, Hello, WantPeers, WantSpec
 from gossamer.gossip.membership.anti_entropy import AntiEntropy
-from gossamer.gossip.membership.messages import Notice, Notices
-from gossamer.gossip.membership.register_table import NoticeTable
-from gossamer.gossip.reputation import BAN_S, PeerLedger
+from gossamer.gossip.membership.messages import Registers, SignedRegister
+from gossamer.gossip.membership.register_table import RegisterTable
+from gossamer.gossip.reputation import BAN_S, PeerReputation
 from gossamer.netsim.world.network import address_of, open_sim_network
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.streams.frames import send_message
 from gossamer.p2p.streams.rpc import call, serve_calls
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES, MemoryDisk, heartbeat, swarm_of
 
 SPEC = b"what is trained, and how"
@@ -51,7 +51,7 @@ class World:
         rng = random.Random(identity.peer)
         async with open_service_nursery() as nursery, self.network.open_host(identity.peer) as host:
             node = Node()
-            node.peer, node.host, node.reputation = identity.peer, host, PeerLedger(allowed)
+            node.peer, node.host, node.reputation = identity.peer, host, PeerReputation(allowed)
             node.book = AddressBook(
                 self.disks.setdefault(identity.peer, MemoryDisk()),
                 local=identity.peer,
@@ -59,13 +59,13 @@ class World:
                 rng=rng,
             )
             await node.book.load()
-            node.table = NoticeTable(signer=identity, run=run, incarnation=1, limits=limits)
-            node.swarm = swarm_of(host, identity, run=run, ledger=node.reputation, limits=limits, rng=rng)
+            node.table = RegisterTable(signer=identity, run=run, incarnation=1, limits=limits)
+            node.swarm = swarm_of(host, identity, run=run, reputation=node.reputation, limits=limits, rng=rng)
             sync = AntiEntropy(node.swarm, node.table)
-            node.connections = Links(
+            node.connections = ConnectionManager(
                 node.swarm,
                 book=node.book,
-                notices=node.table,
+                registers=node.table,
                 spec=spec,
                 agent="test/1",
                 bootstrap=bootstrap,
@@ -228,7 +228,7 @@ async def test_peers_of_another_run_disconnect_without_a_ban(world, autojump_clo
         assert home.table.authors() == [ours.peer]
         assert "run" in stranger.connections.problem
         assert stranger.reputation.refusals["wrong-run"] > 0
-        assert not home.reputation.banned(theirs.peer)
+        assert not home.reputation.is_banned(theirs.peer)
 
 
 async def test_peer_without_a_handshake_is_reported(world, autojump_clock):
@@ -248,7 +248,7 @@ async def test_peer_that_leaves_during_its_handshake_is_not_a_neighbour(world, a
     async with world.node(ours) as node:
         for other in others:
             async with world.network.open_host(other.peer) as host:
-                await host.connect(PeerRecord(ours.peer, node.host.local.addresses))
+                await host.connect(PeerInfo(ours.peer, node.host.local.addresses))
                 stream = await host.open_stream(ours.peer, HELLO_PROTOCOL)
                 hello = Hello(run=RUN, version=PROTOCOL_VERSION, agent="test/1", addresses=[])
                 await send_message(stream, hello)
@@ -295,7 +295,7 @@ async def test_banned_peers_are_disconnected_refused_and_forgiven(world, autojum
     ):
         await wait_for(lambda: judge.connections.neighbours == [second.peer])
         for _ in range(4):
-            judge.reputation.note(second.peer, "malformed")
+            judge.reputation.penalize(second.peer, "malformed")
         await wait_for(lambda: second.peer not in judge.host.peers(), timeout_s=1)
         with pytest.raises(PeerUnreachable, match="banned"):
             await judge.connections.reach(second.peer)
@@ -339,7 +339,7 @@ async def test_lan_hint_is_dialled_immediately(world, autojump_clock):
     async with world.node(first) as node, world.node(second):
         await trio.sleep(60)
         assert node.connections.neighbours == []
-        node.connections.try_soon(PeerRecord(second.peer, (address_of(second.peer),)), "lan")
+        node.connections.add_hint(PeerInfo(second.peer, (address_of(second.peer),)), "lan")
         await wait_for(lambda: node.connections.neighbours == [second.peer], timeout_s=1)
 
 
@@ -353,12 +353,12 @@ async def test_newcomer_fetches_the_spec_and_verifies_its_hash(world, autojump_c
         member.connections._handshake._spec = b"something else"
         with pytest.raises(GossamerError, match="does not match"):
             await fetch_spec(host, first.peer, RUN, timeout_s=5)
-        peers = await call(host, first.peer, HELLO_PROTOCOL, WantPeers(count=9), Notices, timeout_s=5)
-        [packed] = peers.notices
-        assert decode(packed, Notice, bytes_max=1 << 14).author == first.peer
+        peers = await call(host, first.peer, HELLO_PROTOCOL, WantPeers(count=9), Registers, timeout_s=5)
+        [packed] = peers.registers
+        assert decode(packed, SignedRegister, bytes_max=1 << 14).author == first.peer
         # The newcomer never sends a hello, so it is eventually disconnected, but not penalized.
         await wait_for(lambda: newcomer.peer not in member.host.peers(), timeout_s=HELLO_WAIT_S + 2)
-        assert member.reputation.standing(newcomer.peer) == 100.0
+        assert member.reputation.score(newcomer.peer) == 100.0
 
 
 @pytest.mark.parametrize("apart", [-1, 1])
@@ -400,17 +400,17 @@ async def test_paused_node_disconnects_gracefully_is_rarely_dialled_and_resumes(
         active.book.add(second.peer, [address_of(second.peer)], "bootstrap")
         await wait_for(lambda: paused.connections.neighbours == [first.peer])
         events = active.host.peer_events()
-        paused.connections.rest("enough for today")
+        paused.connections.pause("enough for today")
         # Still connected, so that it can announce its departure.
         assert paused.connections.neighbours == [first.peer]
-        await paused.connections.part_with_all("resting")
+        await paused.connections.disconnect_all("resting")
         assert not (await events.receive()).broken
         with pytest.raises(PeerUnreachable, match="paused"):
             await paused.connections.reach(first.peer)
         # A bootstrap peer that does not answer would be tried three times a minute.
         await trio.sleep(1200)
         assert 1200 / 300 - 2 < active.reputation.refusals["resting"] < 1200 / 150 + 2
-        assert active.reputation.standing(second.peer) == paused.reputation.standing(first.peer) == 100.0
+        assert active.reputation.score(second.peer) == paused.reputation.score(first.peer) == 100.0
         assert paused.connections.problem == "enough for today"
         assert "comes back by itself" in active.connections.problem
         # A peer that stays connected has all its requests refused and is soon disconnected.
@@ -423,7 +423,7 @@ async def test_paused_node_disconnects_gracefully_is_rarely_dialled_and_resumes(
             with pytest.raises(CallRefused) as refused:
                 await call(host, second.peer, HELLO_PROTOCOL, request, Hello, timeout_s=5)
             assert refused.value.code == "resting"
-        await wait_for(lambda: paused.host.peers() == set(), timeout_s=RESTING_WAIT_S + 2)
+        await wait_for(lambda: paused.host.peers() == set(), timeout_s=PAUSED_HELLO_WAIT_S + 2)
         paused.connections.resume()
         await wait_for(lambda: active.connections.neighbours == [second.peer], timeout_s=2)
         assert paused.connections.problem == active.connections.problem == ""

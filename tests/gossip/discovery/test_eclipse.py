@@ -16,13 +16,13 @@ from trio.testing import MockClock
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import range_of
-from gossamer.gossip.discovery.connection_manager import ANCHOR_AFTER_S
+from gossamer.gossip.discovery.connection_manager import RECONNECT_PEER_AFTER_S
 from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, PROTOCOL_VERSION, Hello, WantPeers, WantSpec
-from gossamer.gossip.membership.messages import Notices
+from gossamer.gossip.membership.messages import Registers
 from gossamer.netsim.world.network import SimHost, SimNetwork, open_sim_network
 from gossamer.netsim.world.world import ed25519_signer
 from gossamer.p2p.streams.rpc import serve_calls
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.gossip.discovery.test_connection_manager import RUN, Node, World, wait_for
 from tests.gossip.test_address_ranges import at
 
@@ -61,18 +61,18 @@ async def besiege(network: SimNetwork, peer: PeerId) -> None:
         serve_hello(host)
         while True:
             with contextlib.suppress(GossamerError):
-                await host.connect(PeerRecord(VICTIM.peer, (at(1, 1),)))
+                await host.connect(PeerInfo(VICTIM.peer, (at(1, 1),)))
                 # A stream that stays open keeps the connection from counting as idle.
                 await host.open_stream(VICTIM.peer, HELLO_PROTOCOL)
             await trio.sleep(PAUSE_S)
 
 
 def serve_hello(host: SimHost) -> None:
-    async def answer(_: PeerId, request: Hello | WantSpec | WantPeers) -> Hello | Notices:
+    async def answer(_: PeerId, request: Hello | WantSpec | WantPeers) -> Hello | Registers:
         if isinstance(request, Hello):
             addresses = list(host.local.addresses)
             return Hello(run=RUN, version=PROTOCOL_VERSION, agent="sybil", addresses=addresses)
-        return Notices(notices=[])
+        return Registers(registers=[])
 
     serve_calls(
         host,
@@ -132,7 +132,7 @@ async def test_restarted_node_dials_its_reconnect_peers_first(autojump_clock: Mo
             VICTIM, bootstrap=[f"{honest_address(0)}/p2p/{HONEST[0].peer}"], limits=LIMITS
         ) as victim:
             await wait_for(lambda: len(honest_neighbours(victim)) == len(HONEST))
-            await trio.sleep(ANCHOR_AFTER_S + 60)
+            await trio.sleep(RECONNECT_PEER_AFTER_S + 60)
             flood(victim)
             await trio.sleep(60)
         for peer in SYBILS:

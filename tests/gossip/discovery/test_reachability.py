@@ -13,22 +13,22 @@ from hypothesis import strategies as st
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import CallRefused, PeerUnreachable
 from gossamer.common.limits import Limits
-from gossamer.gossip.address_ranges import best_for_strangers
+from gossamer.gossip.address_ranges import best_public_address
 from gossamer.gossip.discovery.messages import REACH_PROTOCOL, DialBack, WantDialBack
 from gossamer.gossip.discovery.reachability import (
-    ASKED_AGAIN_S,
-    CALM_LOOK_S,
+    IDLE_POLL_S,
     PORTS_MAX,
+    RECHECK_S,
     Reachability,
-    Verdict,
-    judge,
+    ReachabilityResult,
+    combine_dial_backs,
+    dial_back_targets,
     unanswered,
-    where_to_dial,
 )
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.discovery.test_connection_manager import World, bootstrap_address, wait_for
 from tests.gossip.world import IDENTITIES
 
@@ -44,35 +44,38 @@ def reply(host="45.1.0.7", *answered):
 @pytest.mark.parametrize(
     ("replies", "verdict"),
     [
-        ([], Verdict("unknown", ())),
-        ([reply("192.168.1.9", "/ip4/192.168.1.9/tcp/4100"), reply("127.0.0.1")], Verdict("unknown", ())),
-        ([reply("no address at all", HERE)], Verdict("unknown", ())),
-        ([reply("224.0.0.7", "/ip4/224.0.0.7/tcp/4100")], Verdict("unknown", ())),
-        ([reply("ff0e::7", "/ip6/ff0e::7/tcp/4100")], Verdict("unknown", ())),
-        ([reply("2600::7%x", "/ip6/2600::7%x/tcp/4100")], Verdict("unknown", ())),
-        ([reply()], Verdict("private", ())),
-        ([reply("45.1.0.7", HERE)], Verdict("public", (HERE,))),
-        ([reply("45.1.0.7", HERE), reply(), reply()], Verdict("private", ())),
-        ([reply("45.1.0.7", HERE), reply("45.1.0.7", HERE), reply()], Verdict("public", (HERE,))),
-        ([reply("45.1.0.7", HERE), reply("10.0.0.1")], Verdict("public", (HERE,))),
-        ([reply("45.1.0.7", HERE, HERE, HERE), reply(), reply()], Verdict("private", ())),
+        ([], ReachabilityResult("unknown", ())),
+        (
+            [reply("192.168.1.9", "/ip4/192.168.1.9/tcp/4100"), reply("127.0.0.1")],
+            ReachabilityResult("unknown", ()),
+        ),
+        ([reply("no address at all", HERE)], ReachabilityResult("unknown", ())),
+        ([reply("224.0.0.7", "/ip4/224.0.0.7/tcp/4100")], ReachabilityResult("unknown", ())),
+        ([reply("ff0e::7", "/ip6/ff0e::7/tcp/4100")], ReachabilityResult("unknown", ())),
+        ([reply("2600::7%x", "/ip6/2600::7%x/tcp/4100")], ReachabilityResult("unknown", ())),
+        ([reply()], ReachabilityResult("private", ())),
+        ([reply("45.1.0.7", HERE)], ReachabilityResult("public", (HERE,))),
+        ([reply("45.1.0.7", HERE), reply(), reply()], ReachabilityResult("private", ())),
+        ([reply("45.1.0.7", HERE), reply("45.1.0.7", HERE), reply()], ReachabilityResult("public", (HERE,))),
+        ([reply("45.1.0.7", HERE), reply("10.0.0.1")], ReachabilityResult("public", (HERE,))),
+        ([reply("45.1.0.7", HERE, HERE, HERE), reply(), reply()], ReachabilityResult("private", ())),
     ],
 )
 def test_half_of_the_conclusive_replies_decide(replies, verdict):
-    assert judge(replies, [HERE]) == verdict
+    assert combine_dial_backs(replies, [HERE]) == verdict
 
 
 def test_reported_addresses_that_were_not_requested_are_ignored():
     lies = ("/ip4/203.0.113.9/tcp/4100", "/ip4/45.1.0.7/tcp/22", "nonsense", "/dns/example.org/tcp/4100")
-    assert judge([reply("45.1.0.7", *lies)], [HERE]) == Verdict("private", ())
+    assert combine_dial_backs([reply("45.1.0.7", *lies)], [HERE]) == ReachabilityResult("private", ())
     # The claimed port, at the address of a router that forwards it.
     seen = [reply("45.1.0.7", HERE, *lies)]
-    assert judge(seen, ["/ip4/192.168.1.5/tcp/4100"]) == Verdict("public", (HERE,))
+    assert combine_dial_backs(seen, ["/ip4/192.168.1.5/tcp/4100"]) == ReachabilityResult("public", (HERE,))
 
 
 @given(st.lists(st.builds(DialBack, host=st.text(max_size=20), answered=st.lists(st.text(), max_size=8))))
 def test_arbitrary_replies_yield_a_result(replies):
-    verdict = judge(replies, [HERE])
+    verdict = combine_dial_backs(replies, [HERE])
     assert set(verdict.addresses) <= {address for each in replies for address in each.answered}
 
 
@@ -84,20 +87,20 @@ def test_request_cannot_target_a_third_party():
         "/dns/example.org/tcp/443",
         circuit_address("/ip4/203.0.113.9/tcp/80", RELAY),
     ]
-    assert where_to_dial("45.1.0.7", claimed) == [HERE, "/ip4/45.1.0.7/tcp/22"]
-    assert where_to_dial("2001:db8::7", ["/ip6/fe80::1/tcp/4100"]) == ["/ip6/2001:db8::7/tcp/4100"]
+    assert dial_back_targets("45.1.0.7", claimed) == [HERE, "/ip4/45.1.0.7/tcp/22"]
+    assert dial_back_targets("2001:db8::7", ["/ip6/fe80::1/tcp/4100"]) == ["/ip6/2001:db8::7/tcp/4100"]
     many = [f"/ip4/45.1.0.7/tcp/{port}" for port in range(1, 9)]
-    assert where_to_dial("45.1.0.7", many) == many[:PORTS_MAX]
+    assert dial_back_targets("45.1.0.7", many) == many[:PORTS_MAX]
 
 
 def test_best_public_address_is_the_most_widely_reachable():
     local, routed, name = "/ip4/192.168.1.5/tcp/4100", "/ip4/45.1.0.9/tcp/4100", "/dns/example.org/tcp/4100"
     circuit = circuit_address(routed, RELAY)
-    assert best_for_strangers([local, circuit, routed]) == routed
-    assert best_for_strangers([local, circuit]) == circuit
-    assert best_for_strangers([local, name, circuit]) == name
-    assert best_for_strangers([local, "/ip4/10.0.0.1/tcp/1"]) == local
-    assert best_for_strangers([circuit_address(local, RELAY), local]) == circuit_address(local, RELAY)
+    assert best_public_address([local, circuit, routed]) == routed
+    assert best_public_address([local, circuit]) == circuit
+    assert best_public_address([local, name, circuit]) == name
+    assert best_public_address([local, "/ip4/10.0.0.1/tcp/1"]) == local
+    assert best_public_address([circuit_address(local, RELAY), local]) == circuit_address(local, RELAY)
 
 
 # --- over the simulated network -----------------------------------------------------------------------------------
@@ -116,7 +119,7 @@ class Named:
         return getattr(self._host, attribute)
 
     def announce(self, addresses, relayed=()):
-        self.local = PeerRecord(self._host.local.peer, (*addresses, self._name, *relayed))
+        self.local = PeerInfo(self._host.local.peer, (*addresses, self._name, *relayed))
 
     def offer_relay(self, offered):
         self.relays_for_others = offered
@@ -149,7 +152,7 @@ async def swarm(*, hidden=(), routed=True, names=None):
             node.changes = []
             if names and number in names:
                 node.swarm.transport = node.host = Named(node.host, names[number])
-            node.reachability = Reachability(node.swarm, links=node.connections, book=node.book)
+            node.reachability = Reachability(node.swarm, connections=node.connections, book=node.book)
             node.reachability.on_change(lambda node=node: node.changes.append(node.host.local.addresses))
             nursery.start_soon(node.reachability.run)
             nodes.append(node)
@@ -183,7 +186,7 @@ async def test_node_that_announces_only_a_dns_name_is_checked_by_port(autojump_c
 
 async def test_no_dial_backs_on_a_local_network(autojump_clock):
     async with swarm(hidden=(2,), routed=False) as (nodes, _):
-        await trio.sleep(10 * CALM_LOOK_S)
+        await trio.sleep(10 * IDLE_POLL_S)
         assert all(node.connections.neighbours for node in nodes)
         assert all(node.reachability.reach == "unknown" for node in nodes)
 
@@ -192,7 +195,7 @@ async def test_change_of_reachability_is_detected(autojump_clock):
     async with swarm() as (nodes, network):
         await wait_for(lambda: all(node.reachability.reach == "public" for node in nodes))
         network.undiallable.add(nodes[3].peer)
-        await trio.sleep(ASKED_AGAIN_S + 60)
+        await trio.sleep(RECHECK_S + 60)
         assert nodes[3].reachability.reach == "private"
         network.undiallable.clear()
         # The node moves to another network. It checks again as soon as it has reconnected.
@@ -224,13 +227,13 @@ async def test_new_port_mapping_is_checked_immediately_and_announced_first(autoj
         await asked.wait()
         opened.add(mapped)
         hidden.mapped_at([mapped])
-        await trio.sleep(3 * CALM_LOOK_S)
+        await trio.sleep(3 * IDLE_POLL_S)
         assert hidden.reach == "public"
         assert nodes[3].host.local.addresses[0] == mapped
         assert "/ip4/45.3.0.1/tcp/4102" not in nodes[3].host.local.addresses
         opened.clear()
         hidden.mapped_at([])
-        await trio.sleep(3 * CALM_LOOK_S)
+        await trio.sleep(3 * IDLE_POLL_S)
         assert hidden.reach == "private"
 
 

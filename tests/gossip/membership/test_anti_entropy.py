@@ -13,10 +13,10 @@ import trio
 from gossamer.common.cbor import encode
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.gossip.membership.anti_entropy import AntiEntropy
-from gossamer.gossip.membership.envelopes import open_notice
-from gossamer.gossip.membership.messages import SYNC_PROTOCOL, Notices, Swap, Versions
-from gossamer.gossip.membership.register_table import NoticeTable
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.membership.envelopes import decode_envelope
+from gossamer.gossip.membership.messages import SYNC_PROTOCOL, Registers, Swap, Versions
+from gossamer.gossip.membership.register_table import RegisterTable
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.streams.frames import receive_message, send_message
@@ -29,9 +29,11 @@ class Member:
     def __init__(self, identity, host, limits, seed):
         self.peer = identity.peer
         self.host = host
-        self.table = NoticeTable(signer=identity, run=RUN, incarnation=1, limits=limits)
-        self.reputation = PeerLedger()
-        self.swarm = swarm_of(host, identity, ledger=self.reputation, limits=limits, rng=random.Random(seed))
+        self.table = RegisterTable(signer=identity, run=RUN, incarnation=1, limits=limits)
+        self.reputation = PeerReputation()
+        self.swarm = swarm_of(
+            host, identity, reputation=self.reputation, limits=limits, rng=random.Random(seed)
+        )
         self.sync = AntiEntropy(self.swarm, self.table)
 
     async def settled(self, others):
@@ -89,11 +91,11 @@ async def test_only_important_heartbeat_changes_trigger_an_early_sync(autojump_c
         left.table.publish("heartbeat", heartbeat(), 0.0)
         await left.settled([right])
         await trio.sleep(5)
-        rounds = left.sync.rounds + right.sync.rounds
+        rounds = left.sync.syncs + right.sync.syncs
         for step in range(100):
             left.table.publish("heartbeat", heartbeat(step=step), 0.0)
             await trio.sleep(0.05)
-        assert left.sync.rounds + right.sync.rounds - rounds <= 2 * 5 / 0.8 + 1
+        assert left.sync.syncs + right.sync.syncs - rounds <= 2 * 5 / 0.8 + 1
         # A member that starts training is urgent, because merges wait only for members that train.
         for news in (heartbeat(steps_per_s=2.0), heartbeat(leaving=True)):
             left.table.publish("heartbeat", news, 0.0)
@@ -132,7 +134,7 @@ async def test_sync_with_all_announces_a_departure_immediately(autojump_clock):
     async with swarm(4) as (_, members):
         await trio.sleep(3)
         members[0].table.publish("heartbeat", heartbeat(leaving=True), 0.0)
-        await members[0].sync.reconcile_with_all()
+        await members[0].sync.sync_with_all()
         assert all(member.table.get(members[0].peer, "heartbeat") for member in members)
 
 
@@ -141,7 +143,7 @@ async def test_large_difference_converges_over_several_syncs(autojump_clock):
     crowd = [Identity.generate() for _ in range(30)]
     async with swarm(2, connected=False, limits=limits) as (_, (left, right)):
         for identity in crowd:
-            stranger = NoticeTable(signer=identity, run=RUN, incarnation=1, limits=limits)
+            stranger = RegisterTable(signer=identity, run=RUN, incarnation=1, limits=limits)
             left.table.offer(encode(stranger.publish("heartbeat", heartbeat(), 0.0)), 0.0)
         await left.host.connect(right.host.local)
         await left.settled([right])
@@ -153,11 +155,11 @@ async def test_full_swap_of_the_largest_registers_fits_a_frame(autojump_clock):
     async with swarm(2, connected=False) as (_, (left, right)):
         largest = heartbeat(addresses=["/dns4/" + "a" * 240 + "/tcp/4100"] * 8, agent="x" * 64)
         for identity in crowd:
-            stranger = NoticeTable(signer=identity, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
+            stranger = RegisterTable(signer=identity, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
             left.table.offer(encode(stranger.publish("heartbeat", largest, 0.0)), 0.0)
         await left.host.connect(right.host.local)
         await left.settled([right])
-        assert left.sync.rounds_failed == right.sync.rounds_failed == 0
+        assert left.sync.syncs_failed == right.sync.syncs_failed == 0
 
 
 # --- hostile neighbours -----------------------------------------------------------------------------------------
@@ -166,19 +168,19 @@ async def test_full_swap_of_the_largest_registers_fits_a_frame(autojump_clock):
 @pytest.mark.parametrize("run", [OTHER_RUN, RUN])
 async def test_register_with_a_wrong_run_or_author_is_penalized(autojump_clock, run):
     async with swarm(2) as (_, (honest, hostile)):
-        forger = NoticeTable(signer=IDENTITIES[2], run=run, incarnation=1, limits=DEFAULT_LIMITS)
-        notice = forger.publish("heartbeat", heartbeat(), 0.0)
+        forger = RegisterTable(signer=IDENTITIES[2], run=run, incarnation=1, limits=DEFAULT_LIMITS)
+        register = forger.publish("heartbeat", heartbeat(), 0.0)
         if run == RUN:
-            notice = msgspec.structs.replace(notice, author=IDENTITIES[3].peer)
+            register = msgspec.structs.replace(register, author=IDENTITIES[3].peer)
         stream = await hostile.host.open_stream(honest.peer, SYNC_PROTOCOL)
-        await send_message(stream, Versions(registers=open_notice(encode(notice)).row))
+        await send_message(stream, Versions(registers=decode_envelope(encode(register)).row))
         swap = await receive_message(stream, Swap, bytes_max=1 << 20)
-        assert (swap.notices, len(swap.want)) == ([], 16)
-        await send_message(stream, Notices(notices=[encode(notice)]))
+        assert (swap.registers, len(swap.want)) == ([], 16)
+        await send_message(stream, Registers(registers=[encode(register)]))
         await trio.sleep(1)
         assert honest.table.authors() == []
         assert honest.reputation.refusals == {"signature": 1}
-        assert honest.reputation.standing(hostile.peer) < 100
+        assert honest.reputation.score(hostile.peer) < 100
 
 
 async def test_request_for_unknown_keys_gets_an_empty_reply(autojump_clock):
@@ -187,16 +189,16 @@ async def test_request_for_unknown_keys_gets_an_empty_reply(autojump_clock):
 
         async def answer(_, stream):
             await receive_message(stream, Versions, bytes_max=1 << 20)
-            await send_message(stream, Swap(notices=[], want=bytes(16) * 256))
-            replies.append(await receive_message(stream, Notices, bytes_max=1 << 20))
+            await send_message(stream, Swap(registers=[], want=bytes(16) * 256))
+            replies.append(await receive_message(stream, Registers, bytes_max=1 << 20))
 
         asker.serve(SYNC_PROTOCOL, answer)
         await honest.host.connect(asker.local)
         with trio.fail_after(10):
             while not replies:
                 await trio.sleep(0.1)
-        assert replies[0] == Notices(notices=[])
-        assert honest.reputation.standing(asker.local.peer) == 100
+        assert replies[0] == Registers(registers=[])
+        assert honest.reputation.score(asker.local.peer) == 100
 
 
 @pytest.mark.parametrize(
@@ -218,7 +220,7 @@ async def test_truncated_wanted_keys_are_penalized(autojump_clock):
 
         async def answer(_, stream):
             await receive_message(stream, Versions, bytes_max=1 << 20)
-            await send_message(stream, Swap(notices=[], want=bytes(17)))
+            await send_message(stream, Swap(registers=[], want=bytes(17)))
             await stream.receive_some()
 
         hostile.serve(SYNC_PROTOCOL, answer)
@@ -257,4 +259,4 @@ async def test_silent_neighbour_does_not_delay_the_others(autojump_clock):
         await first.settled([second, third])
         assert trio.current_time() - began_s < 3
         await trio.sleep(60)
-        assert first.sync.rounds_failed > 0
+        assert first.sync.syncs_failed > 0

@@ -12,12 +12,12 @@ import trio
 
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.membership.duplicate_key import OVER_AFTER_S, OWN_KEY, KeyUse
-from gossamer.gossip.membership.register_table import ANSWERED_AT_ONCE, NoticeTable
+from gossamer.gossip.membership.duplicate_key import CLEAR_AFTER_S, OWN_KEY, DuplicateKeyDetector
+from gossamer.gossip.membership.register_table import IMMEDIATE_REPUBLISHES_MAX, RegisterTable
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.p2p.transport import PeerId, Traffic
-from tests.conftest import Entries
+from tests.conftest import LogEntries
 from tests.gossip.world import RUN, heartbeat
 
 SIGNERS = [StubSigner(machine_peer(0, number), world_key(0)) for number in range(6)]
@@ -48,9 +48,9 @@ class Node:
     """A register table with a duplicate key detector."""
 
     def __init__(self, identity: Any = ALICE, *, incarnation: int = 1, silent: bool = False) -> None:
-        self.table = NoticeTable(signer=identity, run=RUN, incarnation=incarnation, limits=DEFAULT_LIMITS)
-        self.detector = KeyUse(Connections())  # type: ignore[arg-type]
-        self.table.on_answer(self.detector.answered)
+        self.table = RegisterTable(signer=identity, run=RUN, incarnation=incarnation, limits=DEFAULT_LIMITS)
+        self.detector = DuplicateKeyDetector(Connections())  # type: ignore[arg-type]
+        self.table.on_conflict(self.detector.record_conflict)
         self.silent = silent
         self.beat()
 
@@ -64,7 +64,7 @@ class Node:
                 two.offer(packed, trio.current_time())
 
 
-def warned(watching: Node | KeyUse) -> bool:
+def warned(watching: Node | DuplicateKeyDetector) -> bool:
     """Return whether the user would see the duplicate key warning."""
     problem = (watching.detector if isinstance(watching, Node) else watching).problem
     assert not problem or ("in use twice" in problem and "gossamer keys renew" in problem)
@@ -83,18 +83,18 @@ async def run_swarm(nodes: Sequence[Node], *, seconds: float, every_s: float = 2
 
 @pytest.mark.parametrize(("every_s", "seconds"), [(0.2, 20), (2.0, 60), (10.0, 240)])
 async def test_both_copies_warn_soon_and_a_third_node_does_not(
-    autojump_clock: SimClock, told: Entries, every_s: float, seconds: float
+    autojump_clock: SimClock, log_entries: LogEntries, every_s: float, seconds: float
 ) -> None:
     one, copy, third = Node(), Node(), Node(BOB)
     await run_swarm([one, copy, third], seconds=seconds, every_s=every_s)
     assert [warned(node) for node in (one, copy, third)] == [True, True, False]
-    assert len(told) == 2, "each logs it once"
+    assert len(log_entries) == 2, "each logs it once"
 
 
 async def test_warning_clears_after_one_copy_gets_a_new_key(autojump_clock: SimClock) -> None:
     one, copy, third = Node(), Node(), Node(BOB)
     await run_swarm([one, copy, third], seconds=60)
-    await run_swarm([one, Node(CAROL), third], seconds=OVER_AFTER_S + 4)
+    await run_swarm([one, Node(CAROL), third], seconds=CLEAR_AFTER_S + 4)
     assert not warned(one)
 
 
@@ -124,23 +124,23 @@ async def test_two_copies_do_not_flood_the_swarm(autojump_clock: SimClock) -> No
     one, copy = Node(), Node()
     for _ in range(1_000):
         one.sync_with(copy)
-    assert one.table.incarnation <= 2 + 2 * ANSWERED_AT_ONCE
+    assert one.table.incarnation <= 2 + 2 * IMMEDIATE_REPUBLISHES_MAX
 
 
 async def test_copy_at_a_named_address_is_detected(autojump_clock: SimClock) -> None:
     for copies, expected in (([], False), ([THERE], True)):
-        detector = KeyUse(Connections(copies), [HERE, THERE])  # type: ignore[arg-type]
+        detector = DuplicateKeyDetector(Connections(copies), [HERE, THERE])  # type: ignore[arg-type]
         with trio.move_on_after(1):
-            await detector.visit_named()
+            await detector.probe_addresses()
         assert warned(detector) == expected
 
 
 async def test_inbound_connection_with_our_key_is_detected(autojump_clock: SimClock) -> None:
     connections = Connections()
-    detector = KeyUse(connections)  # type: ignore[arg-type]
+    detector = DuplicateKeyDetector(connections)  # type: ignore[arg-type]
     connections.refused_s = {"not-allowed": trio.current_time()}
     assert not warned(detector)
     connections.refused_s[OWN_KEY] = trio.current_time()
     assert warned(detector)
-    await trio.sleep(OVER_AFTER_S + 1)
+    await trio.sleep(CLEAR_AFTER_S + 1)
     assert not warned(detector)

@@ -20,7 +20,7 @@ ME, PEER = PeerId("me"), PeerId("peer")
 
 def hear(members, now_s, *, late_s=0.0, clock_s=0.0, **fields):
     """Deliver a heartbeat ``late_s`` after its creation, from a member whose clock is ``clock_s`` ahead."""
-    members.heard(PEER, heartbeat(**fields), now_s, said_s=now_s - late_s + clock_s)
+    members.record_heartbeat(PEER, heartbeat(**fields), now_s, sent_s=now_s - late_s + clock_s)
 
 
 def heartbeat_age_s(members, now_s):
@@ -86,7 +86,7 @@ def test_departure_and_return_take_effect_immediately():
 
 def test_unknown_peers_and_the_local_node_are_not_members():
     members, last_s = after_beats(1.0)
-    members.heard(ME, heartbeat(), 0.0, said_s=0.0)
+    members.record_heartbeat(ME, heartbeat(), 0.0, sent_s=0.0)
     members.forget(PEER)
     assert members.members(last_s) == []
     assert members.get(PEER, last_s) is None
@@ -120,9 +120,9 @@ def test_clock_drift_is_tracked():
 def test_deadline_grows_with_the_number_of_active_members():
     members = MemberTable(local=ME)
     for number in range(100):
-        members.heard(PeerId(str(number)), heartbeat(), 0.0, said_s=0.0)
+        members.record_heartbeat(PeerId(str(number)), heartbeat(), 0.0, sent_s=0.0)
     deadline_s = 3 * heartbeat_interval_s(100)
     for peer, now_s, state in ((PEER, 0.0, "alive"), (PeerId("late"), 1000.0, "gone")):
         for beat_s in (now_s, now_s + HEARTBEAT_S_MIN):
-            members.heard(peer, heartbeat(), beat_s, said_s=beat_s)
+            members.record_heartbeat(peer, heartbeat(), beat_s, sent_s=beat_s)
         assert members.state(peer, now_s + deadline_s) == state

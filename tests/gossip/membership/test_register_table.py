@@ -10,17 +10,17 @@ from hypothesis import strategies as st
 from gossamer.common.cbor import encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
-from gossamer.gossip.membership.envelopes import Verdict, claim_of
-from gossamer.gossip.membership.messages import Notice
+from gossamer.gossip.membership.envelopes import OfferResult, claim_of
+from gossamer.gossip.membership.messages import SignedRegister
 from gossamer.gossip.membership.register_table import (
     AUTHOR_SILENCE_S,
-    DROPPED_S,
     GONE_KEPT,
     GONE_S,
     HEARD_ONCE_S,
     PURPOSE,
-    Difference,
-    NoticeTable,
+    TOMBSTONE_S,
+    RegisterTable,
+    TableDifference,
     _Versions,
 )
 from gossamer.p2p.identity.keys import Identity
@@ -30,20 +30,20 @@ ALICE, BOB, CAROL = IDENTITIES[:3]
 
 
 def table(identity=ALICE, *, run=RUN, incarnation=1, limits=DEFAULT_LIMITS):
-    return NoticeTable(signer=identity, run=run, incarnation=incarnation, limits=limits)
+    return RegisterTable(signer=identity, run=run, incarnation=incarnation, limits=limits)
 
 
 def _history():
     """Return registers of three authors with two incarnations each, including equivocations."""
-    notices = []
+    registers = []
     for author in (ALICE, BOB, CAROL):
         for incarnation in (1, 2):
             author_table = table(author, incarnation=incarnation)
-            notices += [author_table.publish("heartbeat", heartbeat(step=step), 0.0) for step in range(3)]
-            notices.append(author_table.publish("heartbeat", heartbeat(leaving=True), 0.0))
+            registers += [author_table.publish("heartbeat", heartbeat(step=step), 0.0) for step in range(3)]
+            registers.append(author_table.publish("heartbeat", heartbeat(leaving=True), 0.0))
         twin = table(author, incarnation=2)
-        notices.append(twin.publish("heartbeat", heartbeat(agent="twin"), 0.0))
-    return notices
+        registers.append(twin.publish("heartbeat", heartbeat(agent="twin"), 0.0))
+    return registers
 
 
 HISTORY = _history()
@@ -67,14 +67,14 @@ def test_one_exchange_of_differences_makes_two_tables_equal(left_seen, right_see
             side.offer(encode(HISTORY[index]), 0.0)
     of_left, of_right = left.compare(right.versions()), right.compare(left.versions())
     for_left, for_right = of_right.missing, of_left.missing
-    assert sorted(right.held(of_left.wanted)) == sorted(for_left)
-    assert sorted(left.held(of_right.wanted)) == sorted(for_right)
+    assert sorted(right.packed_for(of_left.wanted)) == sorted(for_left)
+    assert sorted(left.packed_for(of_right.wanted)) == sorted(for_right)
     for packed in for_left:
-        assert left.offer(packed, 0.0) is Verdict.ACCEPTED
+        assert left.offer(packed, 0.0) is OfferResult.ACCEPTED
     for packed in for_right:
         right.offer(packed, 0.0)
     assert left.versions() == right.versions()
-    assert left.compare(right.versions()) == Difference(missing=[], wanted=[])
+    assert left.compare(right.versions()) == TableDifference(missing=[], wanted=[])
 
 
 @pytest.mark.parametrize(
@@ -88,41 +88,44 @@ def test_malformed_versions_are_rejected(registers):
 
 
 def test_bytes_that_are_not_a_register_are_malformed():
-    assert table().offer(b"\xff" * 8, 0.0) is Verdict.MALFORMED
-    assert table().offer(encode(heartbeat()), 0.0) is Verdict.MALFORMED
+    assert table().offer(b"\xff" * 8, 0.0) is OfferResult.MALFORMED
+    assert table().offer(encode(heartbeat()), 0.0) is OfferResult.MALFORMED
 
 
 def _forgeries():
     """Return forged variants of a genuine register of BOB, each with its expected result."""
     genuine = table(BOB).publish("heartbeat", heartbeat(), 0.0)
 
-    def signed(**changes: object) -> Notice:
+    def signed(**changes: object) -> SignedRegister:
         changed = msgspec.structs.replace(genuine, **changes)
         return msgspec.structs.replace(changed, signature=BOB.sign(PURPOSE, claim_of(RUN, changed)))
 
     return {
-        "someone else's name": (msgspec.structs.replace(genuine, author=CAROL.peer), Verdict.SIGNATURE),
-        "a later sequence": (msgspec.structs.replace(genuine, sequence=9), Verdict.SIGNATURE),
-        "a later incarnation": (msgspec.structs.replace(genuine, incarnation=9), Verdict.SIGNATURE),
+        "someone else's name": (msgspec.structs.replace(genuine, author=CAROL.peer), OfferResult.SIGNATURE),
+        "a later sequence": (msgspec.structs.replace(genuine, sequence=9), OfferResult.SIGNATURE),
+        "a later incarnation": (msgspec.structs.replace(genuine, incarnation=9), OfferResult.SIGNATURE),
         "another body": (
             msgspec.structs.replace(genuine, body=encode(heartbeat(step=7))),
-            Verdict.SIGNATURE,
+            OfferResult.SIGNATURE,
         ),
-        "another run": (table(BOB, run=OTHER_RUN).publish("heartbeat", heartbeat(), 0.0), Verdict.SIGNATURE),
-        "not a peer id": (msgspec.structs.replace(genuine, author="0" * 52), Verdict.SIGNATURE),
-        "garbage for a body": (signed(body=b"\xff" * 8), Verdict.MALFORMED),
-        "a body of another type": (signed(body=encode(genuine)), Verdict.MALFORMED),
-        "an unknown kind": (signed(kind="rumour"), Verdict.UNKNOWN_KIND),
-        "too large": (signed(body=bytes(12 << 10)), Verdict.OVERSIZED),
+        "another run": (
+            table(BOB, run=OTHER_RUN).publish("heartbeat", heartbeat(), 0.0),
+            OfferResult.SIGNATURE,
+        ),
+        "not a peer id": (msgspec.structs.replace(genuine, author="0" * 52), OfferResult.SIGNATURE),
+        "garbage for a body": (signed(body=b"\xff" * 8), OfferResult.MALFORMED),
+        "a body of another type": (signed(body=encode(genuine)), OfferResult.MALFORMED),
+        "an unknown kind": (signed(kind="rumour"), OfferResult.UNKNOWN_KIND),
+        "too large": (signed(body=bytes(12 << 10)), OfferResult.OVERSIZED),
     }
 
 
 @pytest.mark.parametrize("forgery", _forgeries())
 def test_forged_registers_leave_the_table_unchanged(forgery):
-    notice, expected = _forgeries()[forgery]
+    register, expected = _forgeries()[forgery]
     local = table(limits=Limits(notice_bytes_max=8 << 10))
     before = local.versions()
-    assert local.offer(encode(notice), 0.0) is expected
+    assert local.offer(encode(register), 0.0) is expected
     assert local.versions() == before
     assert local.authors() == []
 
@@ -132,9 +135,9 @@ def test_replays_are_reported_as_known():
     first, second = (bob.publish("heartbeat", heartbeat(step=step), 0.0) for step in (1, 2))
     local = table()
     assert [local.offer(encode(n), 0.0) for n in (second, first, second)] == [
-        Verdict.ACCEPTED,
-        Verdict.KNOWN,
-        Verdict.KNOWN,
+        OfferResult.ACCEPTED,
+        OfferResult.KNOWN,
+        OfferResult.KNOWN,
     ]
     assert local.get(BOB.peer, "heartbeat") == second
 
@@ -147,13 +150,13 @@ def test_own_register_from_a_higher_incarnation_makes_the_incarnation_jump():
     other = table(BOB)
     other.offer(encode(returned), 0.0)
 
-    assert restored.offer(encode(returned), 0.0) is Verdict.ACCEPTED
+    assert restored.offer(encode(returned), 0.0) is OfferResult.ACCEPTED
 
     assert restored.incarnation == 41
     assert restored.statistics().incarnation_jumps == 1
     republished = restored.get(ALICE.peer, "heartbeat")
     assert republished is not None
-    assert other.offer(encode(republished), 0.0) is Verdict.ACCEPTED
+    assert other.offer(encode(republished), 0.0) is OfferResult.ACCEPTED
     assert other.body_of(ALICE.peer, "heartbeat", type(heartbeat())).step == 3
 
 
@@ -162,11 +165,11 @@ def test_full_table_keeps_active_authors_and_drops_silent_ones():
     tables = [table(identity) for identity in IDENTITIES[1:4]]
     bob, carol, dave = (encode(each.publish("heartbeat", heartbeat(), 0.0)) for each in tables)
     active = tables[1]
-    assert local.offer(bob, 0.0) is Verdict.ACCEPTED
-    assert local.offer(carol, 4.0) is Verdict.ACCEPTED
-    assert local.offer(encode(active.publish("heartbeat", heartbeat(), 5.0)), 5.0) is Verdict.ACCEPTED
-    assert local.offer(dave, 10.0) is Verdict.TABLE_FULL
-    assert local.offer(dave, AUTHOR_SILENCE_S) is Verdict.ACCEPTED
+    assert local.offer(bob, 0.0) is OfferResult.ACCEPTED
+    assert local.offer(carol, 4.0) is OfferResult.ACCEPTED
+    assert local.offer(encode(active.publish("heartbeat", heartbeat(), 5.0)), 5.0) is OfferResult.ACCEPTED
+    assert local.offer(dave, 10.0) is OfferResult.TABLE_FULL
+    assert local.offer(dave, AUTHOR_SILENCE_S) is OfferResult.ACCEPTED
     assert local.authors() == [CAROL.peer, IDENTITIES[3].peer]
 
 
@@ -176,7 +179,7 @@ def test_long_silent_authors_are_dropped_only_when_there_are_many():
         author = table(Identity.generate())
         for at_s in (-2.0, 0.0 if number else 1.0):
             packed = encode(author.publish("heartbeat", heartbeat(), at_s))
-            assert local.offer(packed, at_s) is Verdict.ACCEPTED
+            assert local.offer(packed, at_s) is OfferResult.ACCEPTED
     active = table(BOB)
     for at_s in (598.0, 600.0):
         local.offer(encode(active.publish("heartbeat", heartbeat(), at_s)), at_s)
@@ -206,14 +209,14 @@ def test_dropped_author_returns_only_with_a_newer_register():
     author, local, other = table(BOB), table(limits=Limits(members_max=2)), table(CAROL)
     packed = encode(author.publish("heartbeat", heartbeat(), 0.0))
     for each in (local, other):
-        assert each.offer(packed, 0.0) is Verdict.ACCEPTED
+        assert each.offer(packed, 0.0) is OfferResult.ACCEPTED
     newcomer = encode(table(IDENTITIES[3]).publish("heartbeat", heartbeat(), 0.0))
-    assert local.offer(newcomer, AUTHOR_SILENCE_S) is Verdict.ACCEPTED
+    assert local.offer(newcomer, AUTHOR_SILENCE_S) is OfferResult.ACCEPTED
     assert local.compare(other.versions()).wanted == []
-    assert local.offer(packed, 2 * AUTHOR_SILENCE_S) is Verdict.KNOWN
+    assert local.offer(packed, 2 * AUTHOR_SILENCE_S) is OfferResult.KNOWN
     assert local.authors() == [IDENTITIES[3].peer]
     news = encode(author.publish("heartbeat", heartbeat(step=1), 2 * AUTHOR_SILENCE_S))
-    assert local.offer(news, 2 * AUTHOR_SILENCE_S) is Verdict.ACCEPTED
+    assert local.offer(news, 2 * AUTHOR_SILENCE_S) is OfferResult.ACCEPTED
     assert local.authors() == [BOB.peer]
 
 
@@ -225,8 +228,8 @@ def test_tombstone_expires():
     )
     local.offer(packed, 0.0)
     local.offer(newcomer, AUTHOR_SILENCE_S)
-    assert local.offer(packed, AUTHOR_SILENCE_S + DROPPED_S - 1) is Verdict.KNOWN
-    assert local.offer(packed, AUTHOR_SILENCE_S + DROPPED_S) is Verdict.ACCEPTED
+    assert local.offer(packed, AUTHOR_SILENCE_S + TOMBSTONE_S - 1) is OfferResult.KNOWN
+    assert local.offer(packed, AUTHOR_SILENCE_S + TOMBSTONE_S) is OfferResult.ACCEPTED
 
 
 def test_listener_gets_stored_registers_then_changes_and_drops():
@@ -235,7 +238,7 @@ def test_listener_gets_stored_registers_then_changes_and_drops():
     changes = []
     local.on_change(lambda author, kind, body: changes.append((author, kind, body)))
     bob = encode(table(BOB).publish("heartbeat", heartbeat(), 0.0))
-    assert [local.offer(bob, 0.0) for _ in range(2)] == [Verdict.ACCEPTED, Verdict.KNOWN]
+    assert [local.offer(bob, 0.0) for _ in range(2)] == [OfferResult.ACCEPTED, OfferResult.KNOWN]
     local.publish("heartbeat", heartbeat(step=1), 0.0)
     local.offer(encode(table(CAROL).publish("heartbeat", heartbeat(), 0.0)), AUTHOR_SILENCE_S)
     assert changes == [
@@ -251,7 +254,7 @@ def test_largest_valid_register_is_accepted():
     address = "/dns4/" + "a" * 240 + "/tcp/4100"
     author_table, local = table(BOB), table()
     largest = heartbeat(addresses=[address] * 8, agent="x" * 64)
-    assert local.offer(encode(author_table.publish("heartbeat", largest, 0.0)), 0.0) is Verdict.ACCEPTED
+    assert local.offer(encode(author_table.publish("heartbeat", largest, 0.0)), 0.0) is OfferResult.ACCEPTED
 
 
 def test_publishing_an_oversized_register_is_rejected():

@@ -21,7 +21,7 @@ RETRY_S = 1.5 * LIMITS.merge_retry_s_max + MERGE_S
 def accepted_by(world: World, number: int) -> MergeRecord | None:
     """Return the record that a member has accepted in the current round."""
     member = world[number].merger.member
-    accepted = member._acceptor(world[number].merger.chain.link).accepted
+    accepted = member._acceptor(world[number].merger.chain.current_round).accepted
     return accepted.record if accepted is not None else None
 
 

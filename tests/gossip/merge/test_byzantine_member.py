@@ -24,14 +24,14 @@ from gossamer.gossip.merge.messages import (
     MergeReply,
 )
 from gossamer.gossip.merge.record import (
-    Link,
+    MergeRound,
     next_roster,
     record_hash,
     sign_acknowledgement,
     sign_contribution,
 )
 from gossamer.p2p.streams.rpc import call
-from tests.gossip.merge.world import PIECES, POINTS, CheapSigner, Member, World, open_world
+from tests.gossip.merge.world import PARTITIONS, POINTS, CheapSigner, Member, World, open_world
 
 LAST_ATTEMPT = 2**40
 NO_BALLOT = Ballot(attempt=0, proposer="0" * 40)
@@ -39,9 +39,9 @@ NO_BALLOT = Ballot(attempt=0, proposer="0" * 40)
 
 def own_record(liar: Member, ballot: Ballot) -> MergeRecord:
     """Return a valid record whose only contributor is ``liar``."""
-    round_: Link = liar.merger.chain.link
-    inputs = [liar.numbers.keep(666) for _ in range(PIECES)]
-    bare = Contribution(peer=liar.peer, weight=1, moved=list(range(PIECES)), inputs=inputs)
+    round_: MergeRound = liar.merger.chain.current_round
+    inputs = [liar.numbers.keep(666) for _ in range(PARTITIONS)]
+    bare = Contribution(peer=liar.peer, weight=1, moved=list(range(PARTITIONS)), inputs=inputs)
     return MergeRecord(
         run=round_.run,
         parent=round_.parent,
@@ -63,7 +63,7 @@ async def begin(world: World) -> tuple[Member, list[Member]]:
     world.due(1)
     await world.committed(1, within_s=10)
     *honest, liar = world.up
-    liar.merger._turns.turn_s = lambda *_, **__: math.inf
+    liar.merger._rotation.turn_s = lambda *_, **__: math.inf
     return liar, honest
 
 
@@ -162,7 +162,7 @@ async def test_false_acceptance_does_not_block_merges(accepted_before, autojump_
             if not isinstance(request, MergeCall):
                 return await answer(peer, request)
             forged = own_record(liar, Ballot(attempt=0, proposer="0" * 40))
-            liar.shards.clear()
+            liar.blobs.clear()
             newest = replace(request.ballot, attempt=max(request.ballot.attempt - 1, 0), proposer="0" * 40)
             return MergeOffer(contribution=None, accepted=AcceptedRecord(ballot=newest, record=forged))
 
@@ -183,7 +183,7 @@ async def test_proposer_that_keeps_calling_delays_only_one_merge(every_s, autoju
 
         async def keep_calling():
             while True:
-                round_ = honest[0].merger.chain.link
+                round_ = honest[0].merger.chain.current_round
                 attempt = 1 + max((m.merger.member.promised or NO_BALLOT).attempt for m in honest)
                 request = MergeCall(
                     parent=round_.parent,

@@ -14,15 +14,15 @@ from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, MergeReply
 from gossamer.gossip.merge.record import (
-    Link,
+    MergeRound,
     next_roster,
     record_hash,
     sign_acknowledgement,
     sign_contribution,
 )
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.p2p.transport import PeerId
-from tests.gossip.merge.world import LIMITS, PERIOD_S, PIECES, CheapSigner, Member, open_world, peer_named
+from tests.gossip.merge.world import LIMITS, PARTITIONS, PERIOD_S, CheapSigner, Member, open_world, peer_named
 from tests.gossip.world import RUN, MemoryDisk
 
 KEPT = 8
@@ -52,11 +52,11 @@ async def test_chains_reunite_after_a_network_partition_of_any_length(apart, aut
 def forged_record(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
     """Return a record with an unknown parent, signed by one member alone, that outranks all others."""
     signer = CheapSigner(by.peer)
-    round_ = Link(
+    round_ = MergeRound(
         RUN, parent=bytes(32), height=height, point=height, roster=(), participants_total=participants
     )
-    results = [by.numbers.keep(666 + piece) for piece in range(PIECES)]
-    moved = list(range(PIECES))
+    results = [by.numbers.keep(666 + partition) for partition in range(PARTITIONS)]
+    moved = list(range(PARTITIONS))
     contribution = Contribution(peer=by.peer, weight=1, moved=moved, inputs=results)
     ballot = Ballot(attempt=0, proposer=by.peer)
     record = MergeRecord(
@@ -125,7 +125,7 @@ async def test_slow_peer_delays_catch_up_for_a_bounded_time(autojump_clock):
             parent = slow.merger.head
         answer = slow.merger.member.answer
 
-        async def answer_late(peer: PeerId, request: Message) -> MergeReply:
+        async def answer_late(peer: PeerId, request: GossipMessage) -> MergeReply:
             await trio.sleep(0.9 * limits.call_timeout_s)
             return await answer(peer, request)
 
@@ -191,7 +191,7 @@ async def test_hints_from_dead_members_are_skipped(autojump_clock):
     alive, dead = peer_named(0), [peer_named(number) for number in range(1, 21)]
     asked: list[PeerId] = []
 
-    async def ask(peer: PeerId, request: Message) -> MergeReply:
+    async def ask(peer: PeerId, request: GossipMessage) -> MergeReply:
         asked.append(peer)
         if peer != alive:
             await trio.sleep(LIMITS.call_timeout_s)

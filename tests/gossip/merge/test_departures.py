@@ -7,7 +7,7 @@ import pytest
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.messages import RosterEntry, VotingStatus
-from gossamer.gossip.merge.record import Link, quorum
+from gossamer.gossip.merge.record import MergeRound, quorum
 from gossamer.gossip.merge.waiting import quorum_wait_text, seconds_until_quorum
 from tests.gossip.merge.world import RUN, MemoryDisk, peer_named
 
@@ -16,7 +16,7 @@ LOCAL, B, C, NEWCOMER = map(peer_named, range(4))
 
 def round_at(height, roster=(LOCAL, B, C), last_height=4):
     entries = tuple(RosterEntry(peer=peer, last_height=last_height) for peer in roster)
-    return Link(RUN, bytes(32), height, 0, entries, 0)
+    return MergeRound(RUN, bytes(32), height, 0, entries, 0)
 
 
 def status(sequence, departure, incarnation=1):
@@ -39,7 +39,7 @@ def test_a_departure_counts_from_its_height_until_its_author_contributes_again()
 async def test_stale_departure_after_a_rejoin_is_ignored_even_after_a_restart():
     disk = MemoryDisk()
     departures = table(disk)
-    departures.returns(B, status(1, 0, incarnation=2))
+    departures.note_rejoin(B, status(1, 0, incarnation=2))
     await departures.save()
     restarted = table(disk)
     await restarted.load(round_at(5))
@@ -53,7 +53,7 @@ async def test_only_members_that_departed_earlier_need_not_confirm_a_return():
     await departures.depart(round_, height=5, alive=[LOCAL, C])
     departures.update(C, status(1, 5))
     assert departures.must_confirm(round_) == {C}
-    departures.returns(B, status(2, 0))
+    departures.note_rejoin(B, status(2, 0))
     departures.update(B, status(3, 5))
     assert departures.must_confirm(round_) == {B, C}
     assert departures.must_confirm(round_at(9, roster=[B, C])) == set()

@@ -20,33 +20,33 @@ from gossamer.gossip.merge.messages import (
     MergeCommit,
     MergePlan,
     MergeReply,
-    Outbid,
+    Nack,
     PrefetchResults,
 )
-from gossamer.gossip.merge.record import Link, genesis_hash, owners, sign_acknowledgement
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.merge.record import MergeRound, genesis_hash, owners, sign_acknowledgement
+from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.streams.rpc import call
 from tests.gossip.merge.test_record import FIRST
-from tests.gossip.merge.world import PIECES, CheapSigner, open_world, peer_named, proposer_of
+from tests.gossip.merge.world import PARTITIONS, CheapSigner, open_world, peer_named, proposer_of
 from tests.gossip.world import RUN
 
 
 async def test_wrong_sum_is_caught_by_recomputing_it(autojump_clock):
     async with open_world(4, replicas=2) as world:
         liar = next(n for n in range(4) if n != proposer_of(world))
-        world[liar].numbers.lies_about = set(range(PIECES))
+        world[liar].numbers.lies_about = set(range(PARTITIONS))
         world.due(1)
         await world.committed(1, within_s=10)
         world.check_agreement()
-        anchor = world[0].numbers.adoptions[0][1]
-        assert anchor == [sum((n + 1) * (1000 * n + f) for n in range(4)) for f in range(PIECES)]
+        global_weights = world[0].numbers.adoptions[0][1]
+        assert global_weights == [sum((n + 1) * (1000 * n + f) for n in range(4)) for f in range(PARTITIONS)]
         assert (peer_named(liar), "equivocation") in world[proposer_of(world, genesis_hash(RUN))].offences
 
 
 @pytest.mark.parametrize("liar", range(4))
 async def test_inputs_of_the_wrong_size_exclude_only_their_author(liar, autojump_clock):
     async with open_world(4) as world:
-        world[liar].numbers.shard_bytes = 17
+        world[liar].numbers.blob_bytes = 17
         honest = [n for n in range(4) if n != liar]
         # If the liar proposes first, it refuses the others' inputs and its attempt fails.
         is_reported = liar != proposer_of(world)
@@ -73,7 +73,7 @@ async def test_owner_of_an_invalid_sum_is_dropped_from_the_plan(liar, autojump_c
                 if n != liar:
                     await world[n].merger.wait_committed(1)
         record = world[(liar + 1) % 4].merger.head_record.record
-        summed_by = {peer for per_piece in owners_of(record) for peer in per_piece}
+        summed_by = {peer for per_partition in owners_of(record) for peer in per_partition}
         assert peer_named(liar) not in summed_by
         for n in range(4):
             if n != liar:
@@ -84,7 +84,7 @@ async def test_owner_of_an_invalid_sum_is_dropped_from_the_plan(liar, autojump_c
 
 def owners_of(record):
     names = [contribution.peer for contribution in record.contributors]
-    return owners(record.parent, names, PIECES, 1)
+    return owners(record.parent, names, PARTITIONS, 1)
 
 
 async def test_inputs_that_the_host_refuses_are_left_out(autojump_clock):
@@ -188,7 +188,7 @@ async def test_damaged_record_does_not_allow_a_second_vote(autojump_clock):
         reply = await world[0].merger._answer(
             peer_named(1), replace(promise, ballot=Ballot(attempt=6, proposer=peer_named(1)))
         )
-        assert reply == Outbid(ballot=promise.ballot)
+        assert reply == Nack(ballot=promise.ballot)
         world.check_agreement()
 
 
@@ -239,7 +239,7 @@ HOSTILE = {
     ),
     "a record of an oversized model": lambda round_: MergeAccept(
         ballot=Ballot(attempt=9, proposer=peer_named(1)),
-        record=replace(FIRST, results=[ShardRef(root=bytes(32), size=1 << 30)] * PIECES),
+        record=replace(FIRST, results=[BlobRef(root=bytes(32), size=1 << 30)] * PARTITIONS),
         holders=[],
         disputed=[],
         timeout_s=1.0,
@@ -257,7 +257,7 @@ HOSTILE = {
 @pytest.mark.parametrize("attack", HOSTILE)
 async def test_a_hostile_request_is_refused_counted_and_changes_nothing(attack, autojump_clock):
     async with open_world(2) as world:
-        request = HOSTILE[attack](Link.genesis(RUN))
+        request = HOSTILE[attack](MergeRound.genesis(RUN))
         with pytest.raises(CallRefused):
             await call(world[1].host, peer_named(0), MERGE_PROTOCOL, request, MergeReply, timeout_s=5)
         assert world[0].offences[0][0] == peer_named(1)
@@ -278,10 +278,10 @@ async def test_nack_with_a_huge_ballot_gets_no_honest_member_reported(
             higher = replace(request.ballot, attempt=request.ballot.attempt + 1, proposer=liar.peer)
             for member in honest:
                 await member.merger.member.answer(liar.peer, replace(request, ballot=higher, absent=[]))
-            return Outbid(ballot=replace(higher, attempt=2**40))
+            return Nack(ballot=replace(higher, attempt=2**40))
 
         liar.merger.member.answer = lie
-        liar.merger._turns.turn_s = lambda *_, **__: math.inf
+        liar.merger._rotation.turn_s = lambda *_, **__: math.inf
         world.due(1)
         await trio.sleep(60)
         liar.merger.member.answer = answer
@@ -303,7 +303,7 @@ async def test_recently_heard_members_cannot_be_declared_absent(autojump_clock):
     async with open_world(3) as world:
         world.due(1)
         await world.committed(1, within_s=5)
-        round_ = Link.after(world[0].merger.head_record.record)
+        round_ = MergeRound.after(world[0].merger.head_record.record)
         grab = MergeCall(
             parent=round_.parent,
             height=2,

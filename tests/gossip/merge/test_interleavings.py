@@ -21,7 +21,7 @@ from gossamer.common.errors import CallRefused
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, promise
 from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
-from gossamer.gossip.merge.effects import Ask, Concluded, Failed, Inspect, Presence
+from gossamer.gossip.merge.effects import AttemptFailed, InspectResults, Liveness, RoundDecided, SendRequest
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
     Ballot,
@@ -32,12 +32,12 @@ from gossamer.gossip.merge.messages import (
     MergePlan,
     MergeRecord,
     MergeResults,
-    Outbid,
-    PieceResult,
+    Nack,
+    PartitionResult,
 )
 from gossamer.gossip.merge.proposer import Proposal
 from gossamer.gossip.merge.record import (
-    Link,
+    MergeRound,
     can_decide,
     check_committed,
     check_record,
@@ -48,20 +48,23 @@ from gossamer.gossip.merge.record import (
     sign_acknowledgement,
     sign_contribution,
 )
-from gossamer.gossip.merge.sums import cover
-from gossamer.gossip.merge.timeouts import MergePace
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.merge.sums import vertex_cover
+from gossamer.gossip.merge.timeouts import MergeTimeouts
+from gossamer.gossip.messages import BlobRef
 from tests.gossip.merge.test_record import FIRST, PEERS, record_on
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import RUN
 
-PIECES = 2
-SHAPE = MergeShape((8,) * PIECES)
-ROUNDS = {"genesis": Link.genesis(RUN), "later": Link.after(record_on(Link.genesis(RUN), PEERS, PEERS))}
+PARTITIONS = 2
+SHAPE = MergeShape((8,) * PARTITIONS)
+ROUNDS = {
+    "genesis": MergeRound.genesis(RUN),
+    "later": MergeRound.after(record_on(MergeRound.genesis(RUN), PEERS, PEERS)),
+}
 
 
 def ref(*words):
-    return ShardRef(root=blake3(repr(words).encode()).digest(), size=8)
+    return BlobRef(root=blake3(repr(words).encode()).digest(), size=8)
 
 
 @dataclass
@@ -69,7 +72,7 @@ class Peer:
     """One member: an acceptor that persists its state before it replies, and possibly a proposer."""
 
     name: str
-    round_: Link
+    round_: MergeRound
     state: AcceptorState = field(init=False)
     proposal: Proposal | None = None
     incarnation: int = 0
@@ -87,23 +90,25 @@ class Peer:
                 case MergeCall():
                     state, answer = promise(self.state, request.ballot)
                     self.write(state)
-                    if isinstance(answer, Outbid):
+                    if isinstance(answer, Nack):
                         return answer
-                    inputs = [ref(self.name, self.incarnation, piece) for piece in range(PIECES)]
-                    offer = Contribution(peer=self.name, weight=1, moved=list(range(PIECES)), inputs=inputs)
+                    inputs = [ref(self.name, self.incarnation, partition) for partition in range(PARTITIONS)]
+                    offer = Contribution(
+                        peer=self.name, weight=1, moved=list(range(PARTITIONS)), inputs=inputs
+                    )
                     signed = sign_contribution(CheapSigner(self.name), self.round_, offer)
                     return MergeOffer(contribution=signed, accepted=answer)
                 case MergePlan():
                     names = [contribution.peer for contribution in request.contributors]
-                    chosen = owners(request.parent, names, PIECES, 1)
+                    chosen = owners(request.parent, names, PARTITIONS, 1)
                     results = [
-                        PieceResult(
-                            piece=piece,
-                            shard=ref(piece, [c.signature for c in request.contributors]),
+                        PartitionResult(
+                            partition=partition,
+                            blob=ref(partition, [c.signature for c in request.contributors]),
                             update=None,
                         )
-                        for piece in range(PIECES)
-                        if self.name in chosen[piece]
+                        for partition in range(PARTITIONS)
+                        if self.name in chosen[partition]
                     ]
                     return MergeResults(results=results, missing=[])
                 case MergeAccept():
@@ -135,7 +140,7 @@ class Peer:
 
 
 def decided_under(
-    round_: Link,
+    round_: MergeRound,
     count: int,
     seed: int,
     loss: float,
@@ -158,19 +163,19 @@ def decided_under(
     def perform(peer, proposal, effects):
         for effect in effects:
             match effect:
-                case Ask():
+                case SendRequest():
                     pool.append(("request", peer, proposal, effect))
-                case Inspect():
+                case InspectResults():
                     faults = (
-                        {rng.randrange(PIECES): rng.choice([None, "norm"])} if rng.random() < loss else {}
+                        {rng.randrange(PARTITIONS): rng.choice([None, "norm"])} if rng.random() < loss else {}
                     )
-                    perform(peer, proposal, proposal.inspected(effect.record, faults))
-                case Concluded():
+                    perform(peer, proposal, proposal.on_inspected(effect.record, faults))
+                case RoundDecided():
                     check_committed(effect.committed, round_, SHAPE, CheapSigner(names[0]))
                     record = effect.committed.record
                     decided[record_hash(record)] = record, electorate(record, round_)
                     peer.proposal = None
-                case Failed():
+                case AttemptFailed():
                     peer.proposal = None
 
     for _ in range(120 * count):
@@ -183,13 +188,13 @@ def decided_under(
                 round_=round_,
                 ballot=Ballot(attempt=highest + 1, proposer=peer.name),
                 point=1,
-                presence=Presence(
+                liveness=Liveness(
                     alive=[name for name in names if name not in dead],
                     absent=rng.sample(others, rng.randint(0, 2)) if wavering else round_.voters(()) & dead,
                     select_absent=dead.intersection,
                 ),
                 rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
-                timeouts=MergePace(Limits()),
+                timeouts=MergeTimeouts(Limits()),
                 signer=CheapSigner(peer.name),
             )
             # A proposer's promise to itself is durable before any peer sees its ballot.
@@ -203,7 +208,7 @@ def decided_under(
             peer.proposal = None
             dead.add(peer.name)
         elif draw < 0.08 and peer.proposal is not None:
-            perform(peer, peer.proposal, peer.proposal.deadline(peer.proposal._stage))
+            perform(peer, peer.proposal, peer.proposal.on_deadline(peer.proposal._stage))
         elif pool:
             index = rng.randrange(len(pool))
             message = pool[index] if rng.random() < 0.1 else pool.pop(index)
@@ -219,9 +224,9 @@ def decided_under(
                     if asker.proposal is not proposal:
                         continue
                     if reply is None:
-                        effects = proposal.unanswered(ask.peer, ask.stage)
+                        effects = proposal.on_no_reply(ask.peer, ask.stage)
                     else:
-                        effects = proposal.answered(ask.peer, ask.stage, reply)
+                        effects = proposal.on_reply(ask.peer, ask.stage, reply)
                     perform(asker, proposal, effects)
     return list(decided.values())
 
@@ -290,37 +295,37 @@ def test_old_record_is_proposed_again_only_with_promises_from_its_own_electorate
             round_=round_,
             ballot=Ballot(attempt=number, proposer=peers[proposer].name),
             point=1,
-            presence=Presence(
+            liveness=Liveness(
                 alive=[peers[one].name for one in called],
                 absent=[peers[one].name for one in absent],
                 select_absent=lambda members: (),
             ),
             rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
-            timeouts=MergePace(Limits()),
+            timeouts=MergeTimeouts(Limits()),
             signer=CheapSigner(peers[proposer].name),
         )
         effects = proposal.start()
-        while asked := [effect for effect in effects if isinstance(effect, Ask | Inspect)]:
+        while asked := [effect for effect in effects if isinstance(effect, SendRequest | InspectResults)]:
             effects = []
             for ask in asked:
-                if isinstance(ask, Inspect):
-                    effects += proposal.inspected(ask.record, {})
+                if isinstance(ask, InspectResults):
+                    effects += proposal.on_inspected(ask.record, {})
                     continue
                 reached = accepting if isinstance(ask.request, MergeAccept) else called
                 peer = next(peer for peer in peers if peer.name == ask.peer)
                 reply = peer.answer(ask.request) if peers.index(peer) in reached else None
                 if reply is None:
-                    effects += proposal.unanswered(ask.peer, ask.stage)
+                    effects += proposal.on_no_reply(ask.peer, ask.stage)
                 else:
-                    effects += proposal.answered(ask.peer, ask.stage, reply)
+                    effects += proposal.on_reply(ask.peer, ask.stage, reply)
         return effects[-1]
 
     alone = attempt(0, proposer=0, absent=[], called=[0, 1, 2], accepting=[0])
-    assert isinstance(alone, Failed)
+    assert isinstance(alone, AttemptFailed)
     others = attempt(1, proposer=2, absent=[], called=[2, 3, 4], accepting=[2, 3, 4])
-    assert isinstance(others, Concluded)
+    assert isinstance(others, RoundDecided)
     again = attempt(2, proposer=0, absent=[2, 3, 4], called=[0, 1], accepting=[0, 1, 3])
-    assert isinstance(again, Failed)
+    assert isinstance(again, AttemptFailed)
     assert "3 members must take part" in again.why
     assert "interrupted merge, and 2 answered" in again.why
 
@@ -328,7 +333,7 @@ def test_old_record_is_proposed_again_only_with_promises_from_its_own_electorate
 def test_an_acceptor_refuses_a_second_record_under_one_ballot():
     ballot = Ballot(attempt=0, proposer=PEERS[0])
     state, _ = accept(AcceptorState(parent=FIRST.parent), AcceptedRecord(ballot=ballot, record=FIRST))
-    other = record_on(Link.genesis(RUN), contributors=PEERS[:2])
+    other = record_on(MergeRound.genesis(RUN), contributors=PEERS[:2])
     with pytest.raises(CallRefused):
         accept(state, AcceptedRecord(ballot=ballot, record=other))
     accept(state, AcceptedRecord(ballot=ballot, record=FIRST))
@@ -351,4 +356,4 @@ def test_ballot_too_far_ahead_is_refused():
     ],
 )
 def test_cover_drops_the_peers_in_most_reports(edges, expected):
-    assert cover(tuple(edge) for edge in edges) == set(expected)
+    assert vertex_cover(tuple(edge) for edge in edges) == set(expected)

@@ -13,8 +13,8 @@ from gossamer.common.errors import CallRefused
 from gossamer.gossip.merge import member as merge_member
 from gossamer.gossip.merge.chain import RECORDS
 from gossamer.gossip.merge.messages import RosterEntry
-from gossamer.gossip.merge.record import Link, check_record, record_hash
-from tests.gossip.merge.world import LIMITS, PERIOD_S, PIECES, World, open_world, peer_named, proposer_of
+from gossamer.gossip.merge.record import MergeRound, check_record, record_hash
+from tests.gossip.merge.world import LIMITS, PARTITIONS, PERIOD_S, World, open_world, peer_named, proposer_of
 
 
 def crash_at(world: World, victim: int, event: int) -> list[str]:
@@ -54,8 +54,8 @@ async def test_all_members_adopt_the_weighted_sum(count, replicas, autojump_cloc
         assert [c.peer for c in record.contributors] == [peer_named(number) for number in range(count)]
         weights = [min(1 + number, 1 + count) for number in range(count)]
         expected = [
-            sum(weight * (number * 1000 + piece) for number, weight in enumerate(weights))
-            for piece in range(PIECES)
+            sum(weight * (number * 1000 + partition) for number, weight in enumerate(weights))
+            for partition in range(PARTITIONS)
         ]
         assert all(member.numbers.adoptions == [(world[0].merger.head, expected)] for member in world.up)
         assert all(member.numbers.contributed == [True] for member in world.up)
@@ -277,7 +277,7 @@ async def test_one_member_cannot_declare_itself_the_electorate(autojump_clock):
         await world.committed(1, within_s=5)
         world.crash(0)
         await trio.sleep(3.5 * PERIOD_S)
-        round_ = Link.after(world[1].merger.head_record.record)
+        round_ = MergeRound.after(world[1].merger.head_record.record)
         member = world[1].merger.member
         record = replace(
             world[1].merger.head_record.record,

@@ -10,19 +10,24 @@ import pytest
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import AcceptorState, promise
 from gossamer.gossip.merge.messages import Ballot
-from gossamer.gossip.merge.proposer_rotation import BEHIND_S, TURN_LIMIT_FACTOR, MergeTurns, turns_before
-from gossamer.gossip.merge.record import Link, ranking
-from gossamer.gossip.merge.timeouts import CALL_FLOOR_S, MergePace
+from gossamer.gossip.merge.proposer_rotation import (
+    BEHIND_S,
+    TURN_LIMIT_FACTOR,
+    ProposerRotation,
+    turns_before,
+)
+from gossamer.gossip.merge.record import MergeRound, ranking
+from gossamer.gossip.merge.timeouts import CALL_FLOOR_S, MergeTimeouts
 from tests.gossip.merge.world import peer_named
 from tests.gossip.world import RUN
 
 LIMITS = Limits()
-ROUND = Link.genesis(RUN)
+ROUND = MergeRound.genesis(RUN)
 RANKED = ranking(ROUND.parent, [peer_named(number) for number in range(4)])
 
 
 def rotation_of(peer):
-    return MergeTurns(local=peer, timeouts=MergePace(LIMITS), limits=LIMITS, rng=random.Random(1))
+    return ProposerRotation(local=peer, timeouts=MergeTimeouts(LIMITS), limits=LIMITS, rng=random.Random(1))
 
 
 def turn_s(rotation, now_s, alive=RANKED):
@@ -49,11 +54,11 @@ def test_member_that_is_behind_lets_others_propose_first():
 
 
 def test_a_call_waits_for_the_slowest_step():
-    timeouts = MergePace(LIMITS, slowest_step_s=lambda: 14.0)
-    timeouts.called(0.1)
+    timeouts = MergeTimeouts(LIMITS, slowest_step_s=lambda: 14.0)
+    timeouts.observe_call(0.1)
     assert timeouts.call_s() == timeouts.call_s_max() == 28.0
-    assert MergePace(LIMITS, slowest_step_s=lambda: 1e9).call_s() == 120.0
-    assert MergePace(LIMITS).call_s_max() == LIMITS.merge_call_timeout_s
+    assert MergeTimeouts(LIMITS, slowest_step_s=lambda: 1e9).call_s() == 120.0
+    assert MergeTimeouts(LIMITS).call_s_max() == LIMITS.merge_call_timeout_s
 
 
 def test_manual_merge_starts_at_once_unless_another_member_is_proposing():
@@ -63,7 +68,7 @@ def test_manual_merge_starts_at_once_unless_another_member_is_proposing():
         assert turn_s(rotation, 5.0) == 5.0
         rotation.heard(Ballot(attempt=0, proposer=RANKED[0]), 5.0)
         assert turn_s(rotation, 5.0) > 5.0 or peer == RANKED[0]
-        rotation.decided(Link(RUN, bytes(32), 2, 0, (), 4), RANKED[0], 6.0)
+        rotation.decided(MergeRound(RUN, bytes(32), 2, 0, (), 4), RANKED[0], 6.0)
         assert turn_s(rotation, 6.0) == math.inf
 
 
@@ -79,12 +84,12 @@ def test_a_live_proposer_is_waited_for_and_a_dead_one_is_not():
     rotation.due(1, ROUND, 0.0)
     rotation.heard(Ballot(attempt=0, proposer=RANKED[0]), 1.0)
     deadline_s = turn_s(rotation, 1.0)
-    assert deadline_s == 1.0 + MergePace(LIMITS).patience_s(0)
+    assert deadline_s == 1.0 + MergeTimeouts(LIMITS).silence_s(0)
     assert rotation.lost(RANKED[0], 2.0)
     assert not rotation.lost(RANKED[2], 2.0)
     assert turn_s(rotation, 2.0) == 2.0
     rotation.heard(Ballot(attempt=0, proposer=RANKED[0]), 3.0)  # It is alive after all.
-    assert turn_s(rotation, 3.0) == 3.0 + MergePace(LIMITS).patience_s(0)
+    assert turn_s(rotation, 3.0) == 3.0 + MergeTimeouts(LIMITS).silence_s(0)
     # Once the failure detector drops it, the remaining members are ranked anew and one of them is next at once.
     rest = RANKED[1:]
     following = rotation_of(ranking(ROUND.parent, rest)[1 % len(rest)])
@@ -97,7 +102,7 @@ def test_proposer_whose_turn_expired_ranks_last():
     stalling, other = RANKED[0], RANKED[1]
     rotation = rotation_of(other)
     rotation.due(1, ROUND, 0.0)
-    over_s = TURN_LIMIT_FACTOR * MergePace(LIMITS).patience_s(0)
+    over_s = TURN_LIMIT_FACTOR * MergeTimeouts(LIMITS).silence_s(0)
     for attempt in range(int(over_s)):
         rotation.heard(Ballot(attempt=attempt, proposer=stalling), float(attempt))
     assert over_s <= turn_s(rotation, over_s) <= over_s + len(RANKED) * LIMITS.merge_turn_s
@@ -132,21 +137,21 @@ def test_next_ballot_exceeds_a_promise_from_before_a_restart():
 def test_commit_clears_requests_up_to_its_point():
     rotation = rotation_of(RANKED[0])
     rotation.due(2, ROUND, 0.0)
-    first = Link(RUN, bytes(32), 2, 1, (), 4)
+    first = MergeRound(RUN, bytes(32), 2, 1, (), 4)
     rotation.decided(first, RANKED[0], 3.0)
     assert turn_s(rotation, 3.0, RANKED) < math.inf
-    rotation.decided(Link(RUN, bytes(32), 3, 2, (), 8), RANKED[0], 4.0)
+    rotation.decided(MergeRound(RUN, bytes(32), 3, 2, (), 8), RANKED[0], 4.0)
     assert turn_s(rotation, 4.0) == math.inf
 
 
 def test_timeouts_follow_observations_and_reset_after_a_miss():
-    timeouts = MergePace(LIMITS)
+    timeouts = MergeTimeouts(LIMITS)
     assert timeouts.call_s() == LIMITS.merge_call_timeout_s
-    timeouts.called(0.01)
+    timeouts.observe_call(0.01)
     assert timeouts.call_s() == CALL_FLOOR_S
-    timeouts.called(1.0)
+    timeouts.observe_call(1.0)
     assert timeouts.call_s() == 4.0
-    timeouts.missed()
+    timeouts.reset()
     assert timeouts.call_s() == LIMITS.merge_call_timeout_s
     assert timeouts.transfer_s(1 << 50) == LIMITS.merge_transfer_timeout_s
     assert timeouts.transfer_s(10 << 20) == pytest.approx(23.0)

@@ -25,12 +25,12 @@ from gossamer.gossip.merge.messages import (
     SignedContribution,
 )
 from gossamer.gossip.merge.record import (
-    Link,
+    MergeRound,
     RecordRefused,
     capped_weights,
     check_committed,
     check_record,
-    check_rootless,
+    check_without_parent,
     electorate,
     genesis_hash,
     next_roster,
@@ -42,28 +42,28 @@ from gossamer.gossip.merge.record import (
     sign_acknowledgement,
     sign_contribution,
 )
-from gossamer.gossip.messages import ShardRef
-from gossamer.training.outer.partitions import PIECES_STREAMED_MAX
+from gossamer.gossip.messages import BlobRef
+from gossamer.training.outer.partitions import PARTITIONS_STREAMED_MAX
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import OTHER_RUN, RUN
 
-PIECES = 2
-SHAPE = MergeShape((100,) * PIECES)
+PARTITIONS = 2
+SHAPE = MergeShape((100,) * PARTITIONS)
 PEERS = [peer_named(number) for number in range(5)]
 ANY = CheapSigner(PEERS[0])
 """Any signer can verify every peer's signatures."""
 
 
 def ref(text):
-    return ShardRef(root=blake3(text.encode()).digest(), size=100)
+    return BlobRef(root=blake3(text.encode()).digest(), size=100)
 
 
 def contribution(peer, round_):
-    inputs = [ref(f"{peer}/{piece}") for piece in range(PIECES)]
+    inputs = [ref(f"{peer}/{partition}") for partition in range(PARTITIONS)]
     return sign_contribution(
         CheapSigner(peer),
         round_,
-        Contribution(peer=peer, weight=10, moved=list(range(PIECES)), inputs=inputs),
+        Contribution(peer=peer, weight=10, moved=list(range(PARTITIONS)), inputs=inputs),
     )
 
 
@@ -76,8 +76,8 @@ def record_on(round_, contributors=PEERS[:3], founders=PEERS[:4], absent=()):
         point=round_.point + 1,
         ballot=Ballot(attempt=0, proposer=PEERS[0]),
         contributors=[contribution(peer, round_) for peer in sorted(contributors)],
-        results=[ref(f"result/{piece}") for piece in range(PIECES)],
-        moved=list(range(PIECES)),
+        results=[ref(f"result/{partition}") for partition in range(PARTITIONS)],
+        moved=list(range(PARTITIONS)),
         updates=[],
         roster=next_roster(round_, contributors, founders),
         absent=list(absent),
@@ -93,9 +93,9 @@ def committed(record, peers, ballot=BALLOT):
     return CommittedRecord(record=record, ballot=ballot, acknowledgements=acknowledgements)
 
 
-GENESIS = Link.genesis(RUN)
+GENESIS = MergeRound.genesis(RUN)
 FIRST = record_on(GENESIS)
-SECOND_ROUND = Link.after(FIRST)
+SECOND_ROUND = MergeRound.after(FIRST)
 SECOND = record_on(SECOND_ROUND, contributors=PEERS[1:5])
 
 
@@ -112,7 +112,7 @@ def test_the_roster_follows_from_the_parents_roster_and_the_contributors():
     assert [(e.peer, e.last_height) for e in SECOND.roster] == list(zip(PEERS, [1, 2, 2, 2, 2], strict=True))
     round_ = SECOND_ROUND
     for _ in range(4):
-        round_ = Link.after(record_on(round_, contributors=PEERS[1:3]))
+        round_ = MergeRound.after(record_on(round_, contributors=PEERS[1:3]))
     # PEERS[0] last contributed at height 1 and PEERS[3] never did. More than three rounds later, both are dropped.
     assert [entry.peer for entry in round_.roster] == PEERS[1:3]
 
@@ -134,7 +134,7 @@ def test_valid_chain_verifies():
     check_record(FIRST, GENESIS, SHAPE, ANY)
     check_committed(committed(FIRST, PEERS[1:4]), GENESIS, SHAPE, ANY)
     check_committed(committed(SECOND, PEERS[:3]), SECOND_ROUND, SHAPE, ANY)
-    check_rootless(committed(SECOND, PEERS[:3]), RUN, SHAPE, ANY)
+    check_without_parent(committed(SECOND, PEERS[:3]), RUN, SHAPE, ANY)
 
 
 FORGERIES = {
@@ -213,9 +213,9 @@ def test_a_certificate_that_proves_no_decision_is_refused(forgery):
 def test_record_without_a_known_parent_is_checked_for_consistency():
     for forgery in (CERTIFICATES["a forged vote"], committed(FIRST, PEERS[:3])):
         with pytest.raises(RecordRefused):
-            check_rootless(forgery, RUN, SHAPE, ANY)
+            check_without_parent(forgery, RUN, SHAPE, ANY)
     with pytest.raises(RecordRefused):
-        check_rootless(GOOD, OTHER_RUN, SHAPE, ANY)
+        check_without_parent(GOOD, OTHER_RUN, SHAPE, ANY)
 
 
 def test_ranking_changes_with_the_parent():
@@ -225,10 +225,10 @@ def test_ranking_changes_with_the_parent():
 
 
 @given(st.integers(1, 9), st.integers(1, 20), st.integers(1, 4), st.binary(min_size=32, max_size=32))
-def test_owners_share_the_pieces_evenly(count, pieces, replicas, parent):
+def test_owners_share_the_partitions_evenly(count, partitions, replicas, parent):
     peers = [peer_named(number) for number in range(count)]
-    chosen = owners(parent, peers, pieces, replicas)
-    assert chosen == owners(parent, peers[::-1], pieces, replicas)
+    chosen = owners(parent, peers, partitions, replicas)
+    assert chosen == owners(parent, peers[::-1], partitions, replicas)
     assert all(len(set(each)) == len(each) == min(replicas, count) for each in chosen)
     load = Counter(owner for each in chosen for owner in each)
     assert max(load[peer] for peer in peers) - min(load[peer] for peer in peers) <= 1
@@ -268,11 +268,11 @@ def test_more_participants_win_then_the_lower_hash():
     assert not outranks(4, bytes([1]), 5, bytes([9]))
 
 
-def test_a_record_of_the_largest_swarm_and_the_most_pieces_fits_one_message():
+def test_a_record_of_the_largest_swarm_and_the_most_partitions_fits_one_message():
     limits = Limits()
     members = [f"12D3KooW{number:044d}" for number in range(limits.merge_participants_max)]
-    moved = list(range(PIECES_STREAMED_MAX))
-    shards = [ShardRef(root=bytes(32), size=limits.shard_bytes_max)] * len(moved)
+    moved = list(range(PARTITIONS_STREAMED_MAX))
+    blobs = [BlobRef(root=bytes(32), size=limits.shard_bytes_max)] * len(moved)
     ballot = Ballot(attempt=2**40, proposer=members[0])
     record = MergeRecord(
         run=RUN,
@@ -281,12 +281,12 @@ def test_a_record_of_the_largest_swarm_and_the_most_pieces_fits_one_message():
         point=10**9,
         ballot=ballot,
         contributors=[
-            SignedContribution(peer=peer, weight=2**40, moved=moved, inputs=shards, signature=bytes(64))
+            SignedContribution(peer=peer, weight=2**40, moved=moved, inputs=blobs, signature=bytes(64))
             for peer in members
         ],
-        results=shards,
+        results=blobs,
         moved=moved,
-        updates=shards,
+        updates=blobs,
         roster=[RosterEntry(peer=peer, last_height=10**9) for peer in members],
         absent=[],
         participants_total=2**40,
@@ -298,6 +298,6 @@ def test_a_record_of_the_largest_swarm_and_the_most_pieces_fits_one_message():
 
 def test_streaming_covers_every_turn_when_merges_skip_points():
     shape = MergeShape((100,) * 4, turns=((0,), (1,), (2,), (3,)), points=100)
-    moved = {shape.moved(2 * height - 2, 2 * height, height=height) for height in range(2, 10)}
+    moved = {shape.partitions_to_merge(2 * height - 2, 2 * height, height=height) for height in range(2, 10)}
     assert moved == {(0,), (1,), (2,), (3,)}
-    assert shape.moved(98, 100, height=50) == (0, 1, 2, 3)
+    assert shape.partitions_to_merge(98, 100, height=50) == (0, 1, 2, 3)

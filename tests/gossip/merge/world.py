@@ -26,17 +26,17 @@ from gossamer.gossip.merge.messages import (
     CommittedRecord,
     Contribution,
     MergeRecord,
-    PieceResult,
+    PartitionResult,
     VotingStatus,
 )
 from gossamer.gossip.merge.record import ranking
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import SimHost, SimNetwork, open_sim_network
 from gossamer.p2p.transport import PeerDown, PeerId, PeerUp, ProtocolName, StreamHandler
 from tests.gossip.world import RUN, MemoryDisk
 
-PIECES = 3
+PARTITIONS = 3
 POINTS = 1000
 ABSURD = 10**30
 """Larger than any honest weighted sum."""
@@ -69,7 +69,7 @@ class IntegerHost:
 
     def __init__(self, member: Member) -> None:
         self.member = member
-        self.live = [member.number * 1000 + piece for piece in range(PIECES)]
+        self.live = [member.number * 1000 + partition for partition in range(PARTITIONS)]
         self.adoptions: list[tuple[bytes, list[int]]] = []
         """(record hash, global weights) of every adoption."""
         self.contributed: list[bool] = []
@@ -78,7 +78,7 @@ class IntegerHost:
         """Partitions that this host sums incorrectly."""
         self.absurd = False
         """If set, its sums are far too large."""
-        self.shard_bytes = 16
+        self.blob_bytes = 16
         """Changing this simulates a different model."""
         self.full = False
         """Simulates a full disk."""
@@ -89,55 +89,55 @@ class IntegerHost:
 
     async def contribute(self, parent: bytes, moved: Sequence[int]) -> Contribution | None:
         await trio.sleep(0.01)
-        inputs = [self.keep(self.live[piece]) for piece in moved]
+        inputs = [self.keep(self.live[partition]) for partition in moved]
         return Contribution(
             peer=self.member.peer, weight=1 + self.member.number, moved=list(moved), inputs=inputs
         )
 
-    async def sum_piece(
-        self, parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]
-    ) -> PieceResult:
+    async def sum_partition(
+        self, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+    ) -> PartitionResult:
         for peer, _, _ in inputs:
             if peer in self.refuses:
                 raise InputRefused(peer, "refused by the test")
         await trio.sleep(0.01)
         total = sum(weight * self.value(ref) for _, ref, weight in inputs)
-        shard = self.keep(total + (piece in self.lies_about) + 2 * ABSURD * self.absurd)
-        return PieceResult(piece=piece, shard=shard, update=None)
+        blob = self.keep(total + (partition in self.lies_about) + 2 * ABSURD * self.absurd)
+        return PartitionResult(partition=partition, blob=blob, update=None)
 
-    def holds_anchor(self, record: bytes) -> bool:
+    def holds_global_weights(self, record: bytes) -> bool:
         return False
 
-    async def apply_update(self, parent: bytes, piece: int, update: ShardRef) -> ShardRef:
+    async def apply_update(self, parent: bytes, partition: int, update: BlobRef) -> BlobRef:
         raise AssertionError
 
-    def hold(self, record: MergeRecord) -> None:
+    def pin_results(self, record: MergeRecord) -> None:
         """Do nothing, since this host never releases blobs."""
 
-    async def secure(self, record: MergeRecord) -> None:
+    async def persist_results(self, record: MergeRecord) -> None:
         """Blobs survive every crash here, so this fails only if the disk is full."""
         if self.full:
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    async def check_result(self, parent: bytes, piece: int, ref: ShardRef) -> None:
+    async def check_result(self, parent: bytes, partition: int, ref: BlobRef) -> None:
         if self.value(ref) > ABSURD:
             raise ResultRefused("norm", "out of all proportion")
 
     async def fetch(
-        self, ref: ShardRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
+        self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
         """Copy the blob from the first holder that is up, reachable and has it."""
-        if self.full and ref.root not in self.member.shards:
+        if self.full and ref.root not in self.member.blobs:
             raise OSError(errno.ENOSPC, "No space left on device")
         for holder in holders:
-            if ref.root in self.member.shards:
+            if ref.root in self.member.blobs:
                 return
             self.fetches[ref.root] += 1
             await trio.sleep(self.transfer_s)
             source = self.member.world.members[holder]
-            if source.up and holder in self.member.host.peers() and ref.root in source.shards:
-                self.member.shards[ref.root] = source.shards[ref.root]
-        if ref.root not in self.member.shards:
+            if source.up and holder in self.member.host.peers() and ref.root in source.blobs:
+                self.member.blobs[ref.root] = source.blobs[ref.root]
+        if ref.root not in self.member.blobs:
             raise GossamerError(f"{ref.root.hex()[:8]} is unavailable")
 
     async def adopt(
@@ -145,23 +145,23 @@ class IntegerHost:
     ) -> None:
         if self.adoption_s:
             await trio.sleep(self.adoption_s)
-        anchor = [self.value(ref) for ref in committed.record.results]
-        self.adoptions.append((record_hash, anchor))
+        global_weights = [self.value(ref) for ref in committed.record.results]
+        self.adoptions.append((record_hash, global_weights))
         self.contributed.append(contributed)
-        self.live = [value % 1009 + self.member.number for value in anchor]
+        self.live = [value % 1009 + self.member.number for value in global_weights]
 
-    def keep(self, value: int) -> ShardRef:
+    def keep(self, value: int) -> BlobRef:
         """Store one integer."""
         if self.full:
             raise OSError(errno.ENOSPC, "No space left on device")
-        data = value.to_bytes(self.shard_bytes, "big")
+        data = value.to_bytes(self.blob_bytes, "big")
         root = blake3(data).digest()
-        self.member.shards[root] = data
-        return ShardRef(root=root, size=len(data))
+        self.member.blobs[root] = data
+        return BlobRef(root=root, size=len(data))
 
-    def value(self, ref: ShardRef) -> int:
+    def value(self, ref: BlobRef) -> int:
         """Read one stored integer."""
-        return int.from_bytes(self.member.shards[ref.root], "big")
+        return int.from_bytes(self.member.blobs[ref.root], "big")
 
 
 class Neighbours(Swarm):
@@ -173,7 +173,7 @@ class Neighbours(Swarm):
             transport=transport,  # type: ignore[arg-type]
             signer=signer,
             run=RUN,
-            ledger=PeerLedger(),
+            ledger=PeerReputation(),
             members=MemberTable(local=member.peer),
             limits=member.world.limits,
             rng=random.Random(member.number),
@@ -230,7 +230,7 @@ class Member:
         self.number = number
         self.peer = peer_named(number)
         self.disk = MemoryDisk()
-        self.shards: dict[bytes, bytes] = {}
+        self.blobs: dict[bytes, bytes] = {}
         self.last_seen_s: dict[PeerId, float] = {}
         self.offences: list[tuple[PeerId, str]] = []
         self.numbers = IntegerHost(self)
@@ -246,7 +246,7 @@ class Member:
                 Neighbours(self, transport),
                 host=self.numbers,
                 disk=self.disk,
-                rules=MergeRules(MergeShape((16,) * PIECES), self.world.replicas, PERIOD_S),
+                rules=MergeRules(MergeShape((16,) * PARTITIONS), self.world.replicas, PERIOD_S),
                 is_near=lambda point, proposer: point <= POINTS,
                 slowest_step_s=lambda: 0.0,
                 announce=lambda: VotingStatus(incarnation=0, sequence=0, departure=0),
@@ -336,8 +336,8 @@ class World:
         """Check that equal records gave equal global weights, and that all running members have the same head."""
         by_record: dict[bytes, list[int]] = {}
         for member in self.members.values():
-            for name, anchor in member.numbers.adoptions:
-                assert by_record.setdefault(name, anchor) == anchor
+            for name, global_weights in member.numbers.adoptions:
+                assert by_record.setdefault(name, global_weights) == global_weights
         assert len({member.merger.head for member in self.up}) <= 1
 
 

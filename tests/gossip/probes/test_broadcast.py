@@ -11,12 +11,12 @@ import trio
 
 from gossamer.common.errors import StreamBroken
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.probes import broadcast
 from gossamer.gossip.probes.anti_entropy import UNSERVED_MAX
-from gossamer.gossip.probes.batches import LogRules, log_name, make
-from gossamer.gossip.probes.broadcast import QUIET_S, LogSpread
-from gossamer.gossip.probes.logs import RecordLogs
+from gossamer.gossip.probes.batches import LogRules, log_name, make_batch
+from gossamer.gossip.probes.broadcast import QUIET_S, LogBroadcast
+from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import (
     LOG_PROTOCOL,
     LOG_SYNC_PROTOCOL,
@@ -28,18 +28,18 @@ from gossamer.gossip.probes.messages import (
     WantBatches,
     WantHeads,
 )
-from gossamer.gossip.reputation import PeerLedger
-from gossamer.netsim.world.connection import Frame
+from gossamer.gossip.reputation import PeerReputation
+from gossamer.netsim.world.connection import FrameType
 from gossamer.netsim.world.links import LinkModel
 from gossamer.netsim.world.network import SimHost, SimNetwork, open_sim_network
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerId
-from tests.conftest import Entries
+from tests.conftest import LogEntries
 from tests.gossip.world import IDENTITIES, OTHER_RUN, RUN, swarm_of
 
-RULES = LogRules(records_max=64, allowance=10_000, reach=10_000)
+RULES = LogRules(probes_max=64, allowance=10_000, reach=10_000)
 
 
 class Member:
@@ -48,16 +48,16 @@ class Member:
     def __init__(self, identity: Identity, host: SimHost, seed: int, rules: LogRules = RULES) -> None:
         self.identity = identity
         self.host = host
-        self.logs = RecordLogs(run=RUN, signer=identity, rules=rules)
-        self.ledger = PeerLedger()
-        swarm = swarm_of(host, identity, ledger=self.ledger, rng=random.Random(seed))
-        self.spread = LogSpread(swarm, self.logs, changed=lambda: None)
+        self.logs = ProbeLogs(run=RUN, signer=identity, rules=rules)
+        self.reputation = PeerReputation()
+        swarm = swarm_of(host, identity, reputation=self.reputation, rng=random.Random(seed))
+        self.spread = LogBroadcast(swarm, self.logs, changed=lambda: None)
         self.name: bytes | None = None
 
     def batch(self, probes: bytes = b"\1\2\3", incarnation: int = 1) -> bytes:
         """Sign the next batch of this member's log without adding it."""
         last = self.logs.last(self.name) if self.name is not None else None
-        return make(RUN, self.identity, last, incarnation, self.logs.records, probes)
+        return make_batch(RUN, self.identity, last, incarnation, self.logs.probes, probes)
 
     def write(self, probes: bytes = b"\1\2\3") -> None:
         """Make a batch and push it."""
@@ -116,7 +116,7 @@ async def test_batches_arrive_once_after_the_tree_has_formed(autojump_clock: obj
                 await trio.sleep(0.5)
         await agree(members, within_s=1)
         assert sum(member.spread.duplicates for member in members) == before
-        assert members[0].logs.records == 4 * 21 * 3
+        assert members[0].logs.probes == 4 * 21 * 3
 
 
 async def test_author_prunes_echoes_of_its_own_log(autojump_clock: object) -> None:
@@ -149,7 +149,7 @@ async def test_tree_is_repaired_after_a_disconnect(autojump_clock: object) -> No
                 member.write()
                 await trio.sleep(0.5)
         await agree(members, within_s=2)
-        assert members[0].logs.records == 5 * 6 * 3
+        assert members[0].logs.probes == 5 * 6 * 3
 
 
 async def test_a_newcomer_gets_everything_from_one_neighbour(autojump_clock: object) -> None:
@@ -175,7 +175,7 @@ async def test_two_halves_converge_after_reconnecting(autojump_clock: object) ->
                     member.write()
         await members[2].host.connect(members[3].host.local)
         await agree(members, within_s=5)
-        assert members[5].logs.records == 6 * 10 * 3
+        assert members[5].logs.probes == 6 * 10 * 3
 
 
 async def test_lost_batch_is_detected_by_its_successor(autojump_clock: object) -> None:
@@ -219,21 +219,21 @@ async def test_single_unknown_digest_is_ignored_while_batches_arrive(autojump_cl
         await connect_all([writer, reader])
         writer.write()
         await agree([writer, reader], within_s=1)
-        rounds = reader.spread.exchange.rounds
+        rounds = reader.spread.sync.syncs
         reader.spread.heard_digest(writer.identity.peer, bytes(32))
         for _ in range(20):
             writer.write()
             await trio.sleep(QUIET_S / 2)
-        assert reader.spread.exchange.rounds == rounds
+        assert reader.spread.sync.syncs == rounds
         await trio.sleep(QUIET_S)
-        assert reader.spread.exchange.rounds == rounds + 1
+        assert reader.spread.sync.syncs == rounds + 1
 
 
 async def test_failed_push_triggers_a_sync(autojump_clock: object, monkeypatch: pytest.MonkeyPatch) -> None:
     """No heartbeat or later batch reveals the loss."""
     broken = []
 
-    async def break_once(stream: FlowStream, message: Message) -> None:
+    async def break_once(stream: FlowStream, message: GossipMessage) -> None:
         if not broken and isinstance(message, Push):
             broken.append(message)
             raise StreamBroken("the stream broke")
@@ -246,16 +246,16 @@ async def test_failed_push_triggers_a_sync(autojump_clock: object, monkeypatch: 
         writer.write()
         await agree([writer, reader], within_s=3)
         assert broken
-        assert reader.logs.records == 3
+        assert reader.logs.probes == 3
 
 
 async def test_peer_without_the_protocol_is_retried_with_backoff(
     autojump_clock: object,
 ) -> None:
-    frames: list[Frame] = []
+    frames: list[FrameType] = []
 
     class Trace:
-        def delivered(self, at_s: float, source: int, target: int, kind: Frame, *_: object) -> None:
+        def delivered(self, at_s: float, source: int, target: int, kind: FrameType, *_: object) -> None:
             frames.append(kind)
 
     async with (
@@ -269,8 +269,8 @@ async def test_peer_without_the_protocol_is_retried_with_backoff(
         for _ in range(5):
             writer.write()
             await trio.sleep(60)
-        assert 5 < frames.count(Frame.OPEN) < 15
-        assert Frame.DATA not in frames, "no data is sent to a peer that refuses the stream"
+        assert 5 < frames.count(FrameType.OPEN) < 15
+        assert FrameType.DATA not in frames, "no data is sent to a peer that refuses the stream"
         network.trace = None
         late = Member(IDENTITIES[1], deaf, 1)
         nursery.start_soon(late.spread.run)
@@ -299,20 +299,20 @@ async def test_fork_proof_is_broadcast_and_its_author_banned(autojump_clock: obj
             await trio.sleep(1)
         await agree(others, within_s=1)
         assert [head.forked for head in others[0].logs.heads()].count(True) == 1
-        assert all(member.ledger.banned(liar.identity.peer) for member in others)
-        assert others[0].logs.records == 5 * 3
+        assert all(member.reputation.is_banned(liar.identity.peer) for member in others)
+        assert others[0].logs.probes == 5 * 3
 
 
 async def test_sender_of_invalid_batches_is_banned(autojump_clock: object) -> None:
     async with swarm(2) as (_, (liar, honest)):
         await connect_all([liar, honest])
-        forged = make(OTHER_RUN, liar.identity, None, 1, 0, b"\1")
+        forged = make_batch(OTHER_RUN, liar.identity, None, 1, 0, b"\1")
         stream = await liar.host.open_stream(honest.identity.peer, LOG_PROTOCOL)
         await send_message(stream, Push(batches=[forged] * 3))
         await trio.sleep(1)
-        assert honest.ledger.refusals["signature"] == 3
-        assert honest.logs.records == 0
-        assert honest.ledger.banned(liar.identity.peer)
+        assert honest.reputation.refusals["signature"] == 3
+        assert honest.logs.probes == 0
+        assert honest.reputation.is_banned(liar.identity.peer)
 
 
 async def test_invented_version_vector_causes_one_request(autojump_clock: object) -> None:
@@ -339,7 +339,7 @@ async def test_invented_version_vector_causes_one_request(autojump_clock: object
         await liar.connect(host.local)
         await trio.sleep(60)
         assert [type(request) for request in asked] == [WantHeads, WantBatches]
-        assert honest.logs.records == 0
+        assert honest.logs.probes == 0
         nursery.cancel_scope.cancel()
 
 
@@ -349,7 +349,7 @@ async def test_truncated_log_names_are_malformed(autojump_clock: object) -> None
         stream = await liar.host.open_stream(honest.identity.peer, LOG_PROTOCOL)
         await send_message(stream, Prune(logs=bytes(17)))
         await trio.sleep(1)
-        assert honest.ledger.refusals["malformed"] == 1
+        assert honest.reputation.refusals["malformed"] == 1
 
 
 # --- peers that lie, flood or stall -------------------------------------------------------------------------
@@ -372,11 +372,11 @@ async def test_persistent_replay_gets_the_sender_banned(autojump_clock: object) 
         old = next(honest.logs.batches()).packed
         await push(replayer, honest, [old] * 100)
         assert honest.spread.duplicates >= 100
-        assert honest.ledger.standing(replayer.identity.peer) == 100, "this many may cross a Prune in flight"
+        assert honest.reputation.score(replayer.identity.peer) == 100, "this many may cross a Prune in flight"
         await push(replayer, honest, [old] * 100, times=4)
-        assert honest.ledger.refusals["replay"] > 0
-        assert honest.ledger.banned(replayer.identity.peer)
-        assert not honest.ledger.banned(writer.identity.peer)
+        assert honest.reputation.refusals["replay"] > 0
+        assert honest.reputation.is_banned(replayer.identity.peer)
+        assert not honest.reputation.is_banned(writer.identity.peer)
         assert honest.logs.digest() == before
 
 
@@ -388,40 +388,40 @@ async def test_reordered_and_duplicated_batches_converge(autojump_clock: object)
         batches = [batch.packed for batch in writer.logs.batches()]
         await push(messenger, honest, [*reversed(batches), *batches, *reversed(batches)])
         assert honest.logs.digest() == writer.logs.digest()
-        assert honest.logs.records == writer.logs.records
-        assert not honest.ledger.refusals
+        assert honest.logs.probes == writer.logs.probes
+        assert not honest.reputation.refusals
 
 
 @pytest.mark.parametrize("fault", ["malformed", "oversized", "clock-fell", "flood", "signature"])
 async def test_each_fault_is_refused_counted_and_logged(
-    autojump_clock: object, fault: str, told: Entries
+    autojump_clock: object, fault: str, log_entries: LogEntries
 ) -> None:
     """The batch is not stored, and a few such batches get the sender banned."""
-    async with swarm(3, LogRules(records_max=64, allowance=54)) as (_, (writer, liar, honest)):
+    async with swarm(3, LogRules(probes_max=64, allowance=54)) as (_, (writer, liar, honest)):
         await connect_all([writer, liar, honest])
-        writer.spread.publish(make(RUN, writer.identity, None, 1, 9, b"\1\2\3\4"))
+        writer.spread.publish(make_batch(RUN, writer.identity, None, 1, 9, b"\1\2\3\4"))
         writer.name = log_name(RUN, writer.identity.peer, 1)
         await agree([writer, liar, honest], within_s=1)
         last = writer.logs.last(writer.name)
         signer = writer.identity
         bad = {
             "malformed": b"no batch",
-            "oversized": make(RUN, signer, last, 1, 9, b"\1" * 65),
-            "clock-fell": make(RUN, signer, last, 1, 8, b"\1"),
-            "flood": make(RUN, signer, last, 1, 9, b"\1" * 60),
-            "signature": make(RUN, liar.identity, last, 1, 9, b"\1"),
+            "oversized": make_batch(RUN, signer, last, 1, 9, b"\1" * 65),
+            "clock-fell": make_batch(RUN, signer, last, 1, 8, b"\1"),
+            "flood": make_batch(RUN, signer, last, 1, 9, b"\1" * 60),
+            "signature": make_batch(RUN, liar.identity, last, 1, 9, b"\1"),
         }[fault]
-        before = honest.logs.digest(), honest.logs.records
+        before = honest.logs.digest(), honest.logs.probes
         await push(liar, honest, [bad])
-        assert (honest.logs.digest(), honest.logs.records) == before
-        assert honest.ledger.refusals[fault] == 1
-        assert honest.ledger.last_problem(liar.identity.peer).startswith(fault)
+        assert (honest.logs.digest(), honest.logs.probes) == before
+        assert honest.reputation.refusals[fault] == 1
+        assert honest.reputation.last_problem(liar.identity.peer).startswith(fault)
         assert ("refused", liar.identity.peer, fault) in [
-            (entry["event"], entry.get("peer"), entry.get("reason")) for entry in told
+            (entry["event"], entry.get("peer"), entry.get("reason")) for entry in log_entries
         ]
         await push(liar, honest, [bad] * 4)
-        assert honest.ledger.banned(liar.identity.peer)
-        assert not honest.ledger.banned(writer.identity.peer)
+        assert honest.reputation.is_banned(liar.identity.peer)
+        assert not honest.reputation.is_banned(writer.identity.peer)
 
 
 @contextlib.asynccontextmanager
@@ -460,14 +460,14 @@ async def test_sync_stops_early_if_advertised_logs_are_not_served(autojump_clock
     async with answered_by(answer) as (honest, liar):
         await trio.sleep(600)
         assert len(asked) < 2 * UNSERVED_MAX
-        assert honest.ledger.refusals["not-served"] == 1
-        assert honest.ledger.last_problem(liar.local.peer).startswith("not-served")
-        assert honest.logs.records == 0
+        assert honest.reputation.refusals["not-served"] == 1
+        assert honest.reputation.last_problem(liar.local.peer).startswith("not-served")
+        assert honest.logs.probes == 0
 
 
 async def test_peer_that_serves_invalid_batches_is_banned(autojump_clock: object) -> None:
     """The reply holds a batch of another run instead of the requested one."""
-    other = make(OTHER_RUN, IDENTITIES[2], None, 1, 0, b"\1")
+    other = make_batch(OTHER_RUN, IDENTITIES[2], None, 1, 0, b"\1")
 
     async def answer(_peer: PeerId, stream: FlowStream) -> None:
         request = await receive_message(stream, WantHeads | WantBatches, bytes_max=1 << 20)
@@ -476,9 +476,9 @@ async def test_peer_that_serves_invalid_batches_is_banned(autojump_clock: object
 
     async with answered_by(answer) as (honest, liar):
         await trio.sleep(60)
-        assert honest.ledger.refusals["signature"] == 3, "the sync ends with the ban"
-        assert honest.ledger.banned(liar.local.peer)
-        assert honest.logs.records == 0
+        assert honest.reputation.refusals["signature"] == 3, "the sync ends with the ban"
+        assert honest.reputation.is_banned(liar.local.peer)
+        assert honest.logs.probes == 0
 
 
 async def test_stalled_reply_times_out_and_is_penalized(
@@ -491,9 +491,9 @@ async def test_stalled_reply_times_out_and_is_penalized(
 
     async with answered_by(answer) as (honest, liar):
         await trio.sleep(DEFAULT_LIMITS.call_timeout_s + 5)
-        assert honest.spread.exchange.rounds_failed == 1
-        assert honest.ledger.refusals["stall"] == 1
-        assert honest.ledger.last_problem(liar.local.peer).startswith("stall")
+        assert honest.spread.sync.syncs_failed == 1
+        assert honest.reputation.refusals["stall"] == 1
+        assert honest.reputation.last_problem(liar.local.peer).startswith("stall")
         assert liar.traffic().streams_open <= 2
 
 
@@ -503,8 +503,8 @@ async def test_logs_beyond_the_limit_are_refused_and_counted(
     monkeypatch.setattr("gossamer.gossip.probes.logs.LOGS_MAX", 3)
     async with swarm(2) as (_, (liar, honest)):
         await connect_all([liar, honest])
-        batches = [make(RUN, identity, None, 1, 0, b"\1") for identity in IDENTITIES[1:6]]
+        batches = [make_batch(RUN, identity, None, 1, 0, b"\1") for identity in IDENTITIES[1:6]]
         await push(liar, honest, batches)
         assert len(honest.logs.heads()) == 3
-        assert honest.ledger.refusals["table-full"] == 2
-        assert not honest.ledger.banned(liar.identity.peer)
+        assert honest.reputation.refusals["table-full"] == 2
+        assert not honest.reputation.is_banned(liar.identity.peer)

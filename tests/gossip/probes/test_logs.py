@@ -14,29 +14,29 @@ from hypothesis import strategies as st
 
 from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.probes.batches import (
-    Batch,
-    Fault,
+    BatchFault,
     InvalidBatch,
     LogRules,
-    Offer,
-    check,
+    OfferOutcome,
+    ProbeBatch,
+    batch_hash,
+    check_batch,
     log_name,
-    make,
-    name_of,
-    parse,
+    make_batch,
+    parse_batch,
 )
 from gossamer.gossip.probes.log import HEAD_ROW_BYTES, parse_rows
-from gossamer.gossip.probes.logs import OPENINGS_WAITING_MAX, RecordLogs
+from gossamer.gossip.probes.logs import OPENINGS_WAITING_MAX, ProbeLogs
 from gossamer.gossip.probes.messages import FirstBatch
 from tests.gossip.merge.world import CheapSigner, peer_named
 
 RUN = bytes(32)
-RULES = LogRules(records_max=8, allowance=12, share_percent=100, reach=6, opening_cost=5)
+RULES = LogRules(probes_max=8, allowance=12, share_percent=100, reach=6, opening_cost=5)
 SIGNERS = [CheapSigner(peer_named(number)) for number in range(3)]
 
 
-def logs(rules: LogRules = RULES) -> RecordLogs:
-    return RecordLogs(run=RUN, signer=CheapSigner(peer_named(99)), rules=rules)
+def logs(rules: LogRules = RULES) -> ProbeLogs:
+    return ProbeLogs(run=RUN, signer=CheapSigner(peer_named(99)), rules=rules)
 
 
 # --- random histories, honest and dishonest ------------------------------------------------------------------
@@ -67,17 +67,17 @@ histories = st.lists(made, min_size=1, max_size=24)
 def signed(history: Sequence[Made]) -> list[bytes]:
     """Sign the batches of ``history``, valid or not, with parents before their children."""
     packed: list[bytes] = []
-    chains: dict[tuple[int, int], list[Batch]] = {}
+    chains: dict[tuple[int, int], list[ProbeBatch]] = {}
     for item in history:
         chain = chains.setdefault((item.author, item.incarnation), [])
         parents = [None, *chain]
         before = parents[-1 - item.back] if item.back < len(parents) else None
         clock = max(0, (before.clock if before else 0) + item.clock_step)
         signer = SIGNERS[item.author]
-        batch = make(RUN, signer, before, item.incarnation, clock, item.probes)
+        batch = make_batch(RUN, signer, before, item.incarnation, clock, item.probes)
         packed.append(batch)
         with contextlib.suppress(InvalidBatch):
-            chain.append(check(RUN, batch, parse(batch), before, RULES, signer))
+            chain.append(check_batch(RUN, batch, parse_batch(batch), before, RULES, signer))
     return packed
 
 
@@ -86,24 +86,24 @@ def what_counts(packed: Iterable[bytes], rules: LogRules = RULES) -> set[bytes]:
     children: dict[bytes, dict[bytes, bytes]] = {}
     roots: dict[bytes, dict[bytes, bytes]] = {}
     for item in packed:
-        message = parse(item)
+        message = parse_batch(item)
         if isinstance(message, FirstBatch):
             log = log_name(RUN, peer_named(int(message.author[5:7])), message.incarnation)
-            roots.setdefault(log, {})[name_of(RUN, message)] = item
+            roots.setdefault(log, {})[batch_hash(RUN, message)] = item
         else:
-            children.setdefault(message.previous, {})[name_of(RUN, message)] = item
+            children.setdefault(message.previous, {})[batch_hash(RUN, message)] = item
 
-    def valid(candidates: dict[bytes, bytes], before: Batch | None) -> list[Batch]:
+    def valid(candidates: dict[bytes, bytes], before: ProbeBatch | None) -> list[ProbeBatch]:
         batches = []
         for item in candidates.values():
             with contextlib.suppress(InvalidBatch):
-                batches.append(check(RUN, item, parse(item), before, rules, SIGNERS[0]))
+                batches.append(check_batch(RUN, item, parse_batch(item), before, rules, SIGNERS[0]))
         return batches
 
-    chains: dict[bytes, list[Batch]] = {}
+    chains: dict[bytes, list[ProbeBatch]] = {}
     opened: dict[str, list[tuple[int, bytes]]] = {}
     for log, candidates in roots.items():
-        chain: list[Batch] = []
+        chain: list[ProbeBatch] = []
         following = valid(candidates, None)
         if not following:
             continue
@@ -120,7 +120,7 @@ def what_counts(packed: Iterable[bytes], rules: LogRules = RULES) -> set[bytes]:
     while grew:
         grew = False
         for log, chain in chains.items():
-            probes = sum(len(b.records) for other, n in counting.items() for b in chains[other][:n])
+            probes = sum(len(b.probes) for other, n in counting.items() for b in chains[other][:n])
             if counting[log] < len(chain):
                 need = max(chain[counting[log]].clock, ranks[log] * rules.opening_cost) - rules.reach
                 if need <= probes:
@@ -129,7 +129,7 @@ def what_counts(packed: Iterable[bytes], rules: LogRules = RULES) -> set[bytes]:
     return {batch.name for log, n in counting.items() for batch in chains[log][:n]}
 
 
-def offer_until_stable(table: RecordLogs, packed: Sequence[bytes]) -> None:
+def offer_until_stable(table: ProbeLogs, packed: Sequence[bytes]) -> None:
     """Offer all batches repeatedly, as neighbors would, until nothing changes."""
     before = None
     while before != table.digest():
@@ -139,7 +139,7 @@ def offer_until_stable(table: RecordLogs, packed: Sequence[bytes]) -> None:
                 table.offer(item)
 
 
-def counted(table: RecordLogs) -> set[bytes]:
+def counted(table: ProbeLogs) -> set[bytes]:
     return {batch.name for batch in table.counting()}
 
 
@@ -154,7 +154,7 @@ def test_counted_set_depends_only_on_the_held_batches(history: list[Made], rng: 
         table = logs()
         offer_until_stable(table, shuffled)
         assert counted(table) == expected
-        assert table.records == sum(len(batch.records) for batch in table.counting())
+        assert table.probes == sum(len(batch.probes) for batch in table.counting())
 
 
 @settings(max_examples=150, deadline=None)
@@ -174,7 +174,7 @@ def test_two_halves_agree_after_reconciling(history: list[Made], rng: random.Ran
     assert counted(halves[0]) == counted(halves[1])
 
 
-def reconcile(one: RecordLogs, other: RecordLogs) -> None:
+def reconcile(one: ProbeLogs, other: ProbeLogs) -> None:
     """Exchange missing batches until the version vectors are equal."""
     for _ in range(64):
         if one.digest() == other.digest():
@@ -218,9 +218,9 @@ def test_nodes_agree_on_the_batches_beyond_a_snapshot(history: list[Made], rng: 
     assert maker.above(settlement) == []
     assert maker.settle(settlement)
     if rng.random() < 0.5:
-        maker.forget(settlement)
+        maker.prune(settlement)
     newcomer.begin_from(settlement)
-    assert newcomer.records == maker.records
+    assert newcomer.probes == maker.probes
 
     offer_until_stable(late, rng.sample(packed, len(packed)))
     if not late.settle(settlement):
@@ -231,7 +231,7 @@ def test_nodes_agree_on_the_batches_beyond_a_snapshot(history: list[Made], rng: 
     reconcile(maker, late)
     reconcile(newcomer, late)
     reconcile(maker, newcomer)
-    assert maker.records == newcomer.records == late.records
+    assert maker.probes == newcomer.probes == late.probes
     beyond = [{batch.name for batch in table.above(settlement) or ()} for table in (maker, newcomer, late)]
     assert beyond[0] == beyond[1] == beyond[2]
 
@@ -247,7 +247,7 @@ def test_earlier_snapshot_does_not_affect_the_result(history: list[Made], rng: r
     before, latest = other.settlement(), maker.settlement()
     assert other.settle(before)
     if rng.random() < 0.5:
-        assert other.forget(before)
+        assert other.prune(before)
     newcomer.begin_from(latest)
     for table in (maker, other):
         offer_until_stable(table, rng.sample(packed, len(packed)))
@@ -258,7 +258,7 @@ def test_earlier_snapshot_does_not_affect_the_result(history: list[Made], rng: r
     reconcile(maker, other)
     reconcile(newcomer, other)
     reconcile(maker, newcomer)
-    assert maker.records == other.records == newcomer.records
+    assert maker.probes == other.probes == newcomer.probes
     beyond = [{batch.name for batch in table.above(latest) or ()} for table in (maker, other, newcomer)]
     assert beyond[0] == beyond[1] == beyond[2]
 
@@ -267,24 +267,24 @@ def test_earlier_snapshot_does_not_affect_the_result(history: list[Made], rng: r
 
 
 def batch_after(
-    before: bytes | None, table: RecordLogs, *, clock: int, probes: bytes = b"\1\2", incarnation: int = 7
+    before: bytes | None, table: ProbeLogs, *, clock: int, probes: bytes = b"\1\2", incarnation: int = 7
 ) -> bytes:
     signer = SIGNERS[0]
     parent = None
     if before is not None:
         parent = next(batch for batch in table.counting() if batch.packed == before)
-    return make(RUN, signer, parent, incarnation, clock, probes)
+    return make_batch(RUN, signer, parent, incarnation, clock, probes)
 
 
 def test_a_log_grows_in_order_and_is_held_once() -> None:
     table = logs()
     first = batch_after(None, table, clock=0)
-    assert table.offer(first)[0] is Offer.ACCEPTED
+    assert table.offer(first)[0] is OfferOutcome.ACCEPTED
     second = batch_after(first, table, clock=2)
-    assert logs().offer(second)[0] is Offer.ORPHAN
-    assert table.offer(second)[0] is Offer.ACCEPTED
-    assert table.offer(first)[0] is Offer.KNOWN
-    assert table.records == 4
+    assert logs().offer(second)[0] is OfferOutcome.ORPHAN
+    assert table.offer(second)[0] is OfferOutcome.ACCEPTED
+    assert table.offer(first)[0] is OfferOutcome.KNOWN
+    assert table.probes == 4
 
 
 def test_fork_truncates_the_log_and_undoes_later_batches() -> None:
@@ -296,11 +296,11 @@ def test_fork_truncates_the_log_and_undoes_later_batches() -> None:
     third = batch_after(second, table, clock=3)
     table.offer(third)
     table.take_changes()
-    assert table.offer(rival)[0] is Offer.FORK
+    assert table.offer(rival)[0] is OfferOutcome.FORK
     assert {batch.packed for batch in table.counting()} == {first}
     assert {batch.packed for batch in table.take_changes()[1]} == {second, third}
-    assert table.offer(second)[0] is Offer.KNOWN
-    assert table.offer(third)[0] is Offer.ORPHAN
+    assert table.offer(second)[0] is OfferOutcome.KNOWN
+    assert table.offer(third)[0] is OfferOutcome.ORPHAN
     assert [head.forked for head in table.heads()] == [True]
 
 
@@ -319,9 +319,13 @@ def test_fork_proof_reaches_holders_of_either_side() -> None:
 
 @pytest.mark.parametrize(
     ("clock", "probes", "fault"),
-    [(1, b"\1", Fault.CLOCK_FELL), (2, b"\1" * 9, Fault.OVERSIZED), (2, b"\1" * 8, Fault.FLOOD)],
+    [
+        (1, b"\1", BatchFault.CLOCK_FELL),
+        (2, b"\1" * 9, BatchFault.OVERSIZED),
+        (2, b"\1" * 8, BatchFault.FLOOD),
+    ],
 )
-def test_invalid_batch_is_refused_and_changes_nothing(clock: int, probes: bytes, fault: Fault) -> None:
+def test_invalid_batch_is_refused_and_changes_nothing(clock: int, probes: bytes, fault: BatchFault) -> None:
     table = logs()
     first = batch_after(None, table, clock=2, probes=b"\1" * 7)
     table.offer(first)
@@ -339,22 +343,22 @@ def test_a_forged_signature_is_refused() -> None:
     first[offset] ^= 1
     with pytest.raises(InvalidBatch) as refused:
         table.offer(bytes(first))
-    assert refused.value.fault is Fault.SIGNATURE
+    assert refused.value.fault is BatchFault.SIGNATURE
 
 
 def test_a_batch_of_another_run_is_refused() -> None:
-    table = RecordLogs(run=bytes([1]) * 32, signer=SIGNERS[0], rules=RULES)
+    table = ProbeLogs(run=bytes([1]) * 32, signer=SIGNERS[0], rules=RULES)
     with pytest.raises(InvalidBatch):
         table.offer(batch_after(None, logs(), clock=0))
 
 
 def test_batch_with_a_future_clock_waits() -> None:
     table = logs()
-    early = make(RUN, SIGNERS[0], None, 1, RULES.reach + 3, b"\1")
+    early = make_batch(RUN, SIGNERS[0], None, 1, RULES.reach + 3, b"\1")
     table.offer(early)
-    assert table.records == 0
-    table.offer(make(RUN, SIGNERS[1], None, 1, 0, b"\1\2\3"))
-    assert table.records == 4
+    assert table.probes == 0
+    table.offer(make_batch(RUN, SIGNERS[1], None, 1, 0, b"\1\2\3"))
+    assert table.probes == 4
 
 
 def test_huge_clock_blocks_no_other_log_and_uses_bounded_memory() -> None:
@@ -362,31 +366,31 @@ def test_huge_clock_blocks_no_other_log_and_uses_bounded_memory() -> None:
     before = None
     offered = []
     for _ in range(40):
-        packed = make(RUN, SIGNERS[0], before, 1, 10**9, b"\1")
-        before = check(RUN, packed, parse(packed), before, RULES, SIGNERS[0])
+        packed = make_batch(RUN, SIGNERS[0], before, 1, 10**9, b"\1")
+        before = check_batch(RUN, packed, parse_batch(packed), before, RULES, SIGNERS[0])
         offered.append(table.offer(packed)[0])
-    assert offered[:17] == [Offer.ACCEPTED] * 16 + [Offer.WAITING]
-    assert Offer.ACCEPTED not in offered[16:]
-    table.offer(make(RUN, SIGNERS[1], None, 1, 0, b"\1\2\3"))
-    assert table.records == 3
+    assert offered[:17] == [OfferOutcome.ACCEPTED] * 16 + [OfferOutcome.WAITING]
+    assert OfferOutcome.ACCEPTED not in offered[16:]
+    table.offer(make_batch(RUN, SIGNERS[1], None, 1, 0, b"\1\2\3"))
+    assert table.probes == 3
 
 
 def test_restore_accepts_interdependent_logs_in_any_order() -> None:
     """Two authors have one log each and a third has many. Every clock depends on the probes of the other logs."""
     table = logs()
-    last: dict[tuple[int, int], Batch | None] = {}
+    last: dict[tuple[int, int], ProbeBatch | None] = {}
     for number in range(180):
         for author, incarnation in ((0, 0), (1, 0), (2, number // 6)):
-            key, clock = (author, incarnation), table.records
-            packed = make(RUN, SIGNERS[author], last.get(key), incarnation, clock, b"\1")
-            assert table.offer(packed)[0] is Offer.ACCEPTED
+            key, clock = (author, incarnation), table.probes
+            packed = make_batch(RUN, SIGNERS[author], last.get(key), incarnation, clock, b"\1")
+            assert table.offer(packed)[0] is OfferOutcome.ACCEPTED
             last[key] = table.last(log_name(RUN, SIGNERS[author].peer, incarnation))
     held = [batch.packed for batch in table.batches()]
-    assert table.records == len(held) == 540
+    assert table.probes == len(held) == 540
 
     for order in (held, held[270:] + held[:270]):
         again = logs()
-        assert again.restore([*order, b"no batch"]) == [Fault.MALFORMED]
+        assert again.restore([*order, b"no batch"]) == [BatchFault.MALFORMED]
         assert again.digest() == table.digest()
         assert counted(again) == counted(table)
 
@@ -395,62 +399,62 @@ def test_batches_beyond_a_snapshot_survive_a_reset() -> None:
     """All of them do, although the log that is read first has to wait for the other."""
     table = logs()
     settlement = table.settlement()
-    last: list[Batch | None] = [None, None]
+    last: list[ProbeBatch | None] = [None, None]
     for _ in range(40):
         for author in (0, 1):
-            table.offer(make(RUN, SIGNERS[author], last[author], 0, table.records, b"\1"))
+            table.offer(make_batch(RUN, SIGNERS[author], last[author], 0, table.probes, b"\1"))
             last[author] = table.last(log_name(RUN, SIGNERS[author].peer, 0))
     before = table.digest()
     table.begin_from(settlement)
-    assert (table.digest(), table.records) == (before, 80)
+    assert (table.digest(), table.probes) == (before, 80)
 
 
 def test_opening_many_logs_does_not_raise_an_authors_share() -> None:
     """A reach of six pays for one extra log. Each further log waits for probes from other authors."""
     table = logs()
     for incarnation in range(20):
-        table.offer(make(RUN, SIGNERS[0], None, incarnation, 0, b"\1"))
-    assert table.records == 2
+        table.offer(make_batch(RUN, SIGNERS[0], None, incarnation, 0, b"\1"))
+    assert table.probes == 2
     for number in range(6):
-        table.offer(make(RUN, SIGNERS[1 + number % 2], None, number, 0, b"\1\1"))
-    assert table.records < 20
+        table.offer(make_batch(RUN, SIGNERS[1 + number % 2], None, number, 0, b"\1\1"))
+    assert table.probes < 20
 
 
 def test_log_forked_at_its_first_batch_keeps_its_rank() -> None:
     """Nodes may know different first batches of it, so their contents must not affect anything."""
     table = logs()
     for clock, probes in ((3, b"\1"), (0, b"\2")):
-        table.offer(make(RUN, SIGNERS[0], None, 5, clock, probes))
-    assert table.records == 0
+        table.offer(make_batch(RUN, SIGNERS[0], None, 5, clock, probes))
+    assert table.probes == 0
     for incarnation in (9, 4):
-        table.offer(make(RUN, SIGNERS[0], None, incarnation, 2, b"\1"))
+        table.offer(make_batch(RUN, SIGNERS[0], None, incarnation, 2, b"\1"))
     # The forked log is the second of three, so the last one has rank 2 and waits.
-    assert table.records == 1
+    assert table.probes == 1
 
 
 def test_one_author_cannot_fill_the_table() -> None:
     """A key can open any number of logs. Only the counted and earliest waiting ones are held, in any arrival order."""
-    packed = [make(RUN, SIGNERS[0], None, incarnation, 0, b"\1") for incarnation in range(60)]
+    packed = [make_batch(RUN, SIGNERS[0], None, incarnation, 0, b"\1") for incarnation in range(60)]
     halves = [logs(), logs()]
     for table, order in zip(halves, (packed, packed[::-1]), strict=True):
         for item in order:
-            assert table.offer(item)[0] is not Offer.FULL
+            assert table.offer(item)[0] is not OfferOutcome.FULL
             assert len(table._logs) <= 2 + OPENINGS_WAITING_MAX
-        assert table.records == 2
+        assert table.probes == 2
     reconcile(*halves)
     assert len(halves[0].heads()) == 2 + OPENINGS_WAITING_MAX
     # The dropped logs are accepted again once there is capacity for them.
     for table in halves:
         for number in range(6):
-            table.offer(make(RUN, SIGNERS[1 + number % 2], None, number, 0, b"\1\1"))
+            table.offer(make_batch(RUN, SIGNERS[1 + number % 2], None, number, 0, b"\1\1"))
         offer_until_stable(table, packed)
-    assert halves[0].records == halves[1].records > 8
+    assert halves[0].probes == halves[1].probes > 8
 
 
 def test_fork_in_an_evicted_log_does_not_cause_disagreement() -> None:
     """A node that held the proof and one that never had capacity for it count the same batches."""
-    rivals = [make(RUN, SIGNERS[0], None, 30, clock, b"\1") for clock in (0, 9)]
-    others = [make(RUN, SIGNERS[0], None, incarnation, 0, b"\1") for incarnation in range(20)]
+    rivals = [make_batch(RUN, SIGNERS[0], None, 30, clock, b"\1") for clock in (0, 9)]
+    others = [make_batch(RUN, SIGNERS[0], None, incarnation, 0, b"\1") for incarnation in range(20)]
     proved, filled = logs(), logs()
     for item in (*rivals, *others):
         proved.offer(item)
@@ -462,13 +466,15 @@ def test_fork_in_an_evicted_log_does_not_cause_disagreement() -> None:
 
 def test_many_forks_cause_one_recount() -> None:
     """Each proof reaches further back than the last. The counted set is recomputed only when it is queried."""
-    table = logs(LogRules(records_max=8, allowance=4000))
-    chain: list[Batch] = []
+    table = logs(LogRules(probes_max=8, allowance=4000))
+    chain: list[ProbeBatch] = []
     for number in range(3000):
         before = chain[-1] if chain else None
-        packed = make(RUN, SIGNERS[0], before, 1, 0, b"\1")
-        chain.append(check(RUN, packed, parse(packed), before, LogRules(allowance=4000), SIGNERS[0]))
-        assert table.offer(packed)[0] is Offer.ACCEPTED, number
+        packed = make_batch(RUN, SIGNERS[0], before, 1, 0, b"\1")
+        chain.append(
+            check_batch(RUN, packed, parse_batch(packed), before, LogRules(allowance=4000), SIGNERS[0])
+        )
+        assert table.offer(packed)[0] is OfferOutcome.ACCEPTED, number
     recounts = 0
     again = table._count_again
 
@@ -479,9 +485,9 @@ def test_many_forks_cause_one_recount() -> None:
 
     table._count_again = count  # type: ignore[method-assign]
     for number in range(2999, 0, -1):
-        rival = make(RUN, SIGNERS[0], chain[number - 1], 1, 0, b"\2")
-        assert table.offer(rival)[0] is Offer.FORK
-    assert table.records == 1
+        rival = make_batch(RUN, SIGNERS[0], chain[number - 1], 1, 0, b"\2")
+        assert table.offer(rival)[0] is OfferOutcome.FORK
+    assert table.probes == 1
     assert recounts == 1
 
 
@@ -492,13 +498,15 @@ def test_fork_below_a_settlement_is_reported_once() -> None:
     assert table.settle(table.settlement())
     before = table.digest()
     rivals = [batch_after(first, table, clock=2, probes=probes) for probes in (b"\4", b"\5")]
-    assert [table.offer(rival)[0] for rival in (*rivals, *rivals)] == [Offer.FORK] + 3 * [Offer.KNOWN]
-    assert (table.digest(), table.records) == (before, 3)
+    assert [table.offer(rival)[0] for rival in (*rivals, *rivals)] == [OfferOutcome.FORK] + 3 * [
+        OfferOutcome.KNOWN
+    ]
+    assert (table.digest(), table.probes) == (before, 3)
 
 
 def test_leaving_one_batch_out_changes_the_vector() -> None:
     tables = [logs(), logs()]
-    packed = [make(RUN, signer, None, 1, 0, b"\1") for signer in SIGNERS]
+    packed = [make_batch(RUN, signer, None, 1, 0, b"\1") for signer in SIGNERS]
     for table, items in zip(tables, (packed, packed[:-1]), strict=True):
         for item in items:
             table.offer(item)
@@ -509,8 +517,8 @@ def test_long_log_is_caught_up_from_any_position() -> None:
     full, behind = logs(), logs()
     before = None
     for number, _ in enumerate(itertools.repeat(None, 50)):
-        packed = make(RUN, SIGNERS[0], before, 1, number, b"\1")
-        before = check(RUN, packed, parse(packed), before, RULES, SIGNERS[0])
+        packed = make_batch(RUN, SIGNERS[0], before, 1, number, b"\1")
+        before = check_batch(RUN, packed, parse_batch(packed), before, RULES, SIGNERS[0])
         full.offer(packed)
         if number < 13:
             behind.offer(packed)

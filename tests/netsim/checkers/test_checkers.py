@@ -8,7 +8,7 @@ import pytest
 import torch
 import trio
 
-from gossamer.gossip.blobs.manifests import FOLDER as SHARDS
+from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.netsim.checkers import task_census
 from gossamer.netsim.checkers.disks import LAG_S_MAX
 from gossamer.netsim.checkers.swarm import COMMIT_S, OFF_S
@@ -69,7 +69,7 @@ async def bit_rot(world: World) -> None:
     """Corrupt every kind of file while its machine is off."""
     await world.start_all()
     await trio.sleep(45)
-    for number, folder in enumerate(("", CHECKPOINTS, "merges", SHARDS)):
+    for number, folder in enumerate(("", CHECKPOINTS, "merges", BLOBS)):
         disk = world.machines[number].disk
         world.kill(number)
         for path in disk.files_in(folder):
@@ -84,14 +84,14 @@ async def a_long_partition(world: World) -> None:
     """Each side counts the other as absent, both commit, and one branch wins."""
     await world.start_all()
     await trio.sleep(35)
-    world.calm_since_s = None
+    world.fault_free_since_s = None
     left, right = ([machine.peer for machine in world.machines[half::2]] for half in range(2))
     world.network.cut(left, right)
     await trio.sleep(150)
     heads = {machine.node.merger.head for machine in world.machines if machine.node is not None}
     assert len(heads) == 2
     world.network.heal()
-    world.calm_since_s = trio.current_time()
+    world.fault_free_since_s = trio.current_time()
     await trio.sleep(60)
     world.core = (0, 1, 2, 3)
     await trio.sleep(30)
@@ -100,7 +100,7 @@ async def a_long_partition(world: World) -> None:
 async def a_full_disk(world: World) -> None:
     await world.start_all()
     await trio.sleep(30)
-    world.calm_since_s = None
+    world.fault_free_since_s = None
     world.machines[1].disk.capacity_bytes = 0
     await trio.sleep(40)
     world.kill(1)
@@ -167,19 +167,19 @@ async def weights_overwritten(world: World) -> None:
     await trio.sleep(20)
 
 
-async def anchor_overwritten(world: World) -> None:
+async def global_weights_overwritten(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(45)
     assert node.merge_host.state is not None
-    node.merge_host.state.piece(0).anchor[3] += 1.0
+    node.merge_host.state.partition(0).global_weights[3] += 1.0
     await trio.sleep(1)
 
 
-async def shard_overwritten(world: World) -> None:
+async def blob_overwritten(world: World) -> None:
     await world.start_all()
     await trio.sleep(45)
     disk = world.machines[1].disk
-    await disk.write_atomic(next(iter(disk.files_in(SHARDS))), b"something else")
+    await disk.write_atomic(next(iter(disk.files_in(BLOBS))), b"something else")
 
 
 async def checkpoints_lost(world: World) -> None:
@@ -200,7 +200,7 @@ async def no_checkpoint_taken(world: World) -> None:
 async def no_checkpoint_at_the_end(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(45)
-    node._make_durable = trio.lowlevel.checkpoint  # type: ignore[method-assign]
+    node._persist = trio.lowlevel.checkpoint  # type: ignore[method-assign]
     await world.leave(1)
 
 
@@ -249,7 +249,7 @@ async def step_back(world: World) -> None:
 
 async def members_forgotten(world: World) -> None:
     nodes = await world.start_all()
-    nodes[1].members.heard = lambda *_, said_s: None  # type: ignore[method-assign]
+    nodes[1].members.record_heartbeat = lambda *_, said_s: None  # type: ignore[method-assign]
     await trio.sleep(130)
 
 
@@ -265,15 +265,15 @@ async def honest_peer_banned(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
     for _ in range(30):
-        nodes[1].ledger.note(nodes[2].local, "stall")
+        nodes[1].reputation.penalize(nodes[2].local, "stall")
     await trio.sleep(1)
 
 
 async def honest_peer_blamed(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
-    nodes[1].ledger.note(nodes[2].local, "hash", "a chunk")
-    nodes[1].ledger.note(nodes[3].local, "not-held")
+    nodes[1].reputation.penalize(nodes[2].local, "hash", "a chunk")
+    nodes[1].reputation.penalize(nodes[3].local, "not-held")
     await trio.sleep(10)
 
 
@@ -314,8 +314,8 @@ async def core_never_agrees(world: World) -> None:
     ("script", "checker"),
     [
         (weights_overwritten, "finite"),
-        (anchor_overwritten, "equal-bits"),
-        (shard_overwritten, "hashes"),
+        (global_weights_overwritten, "equal-bits"),
+        (blob_overwritten, "hashes"),
         (checkpoints_lost, "checkpoints"),
         (no_checkpoint_taken, "checkpoints"),
         (no_checkpoint_at_the_end, "checkpoints"),
@@ -339,12 +339,12 @@ def test_each_checker_detects_its_violation(script: Script, checker: str) -> Non
 
 def test_byzantine_machines_are_not_checked() -> None:
     async def script(world: World) -> None:
-        world.machines[3].spoil = lambda node: None
+        world.machines[3].corrupt = lambda node: None
         nodes = await world.start_all()
         await trio.sleep(20)
         nodes[3].trainer.step -= 50  # type: ignore[misc]
-        nodes[3].ledger.note(nodes[2].local, "hash")
-        nodes[2].ledger.note(nodes[3].local, "hash")
+        nodes[3].reputation.penalize(nodes[2].local, "hash")
+        nodes[2].reputation.penalize(nodes[3].local, "hash")
         await trio.sleep(20)
 
     assert simulate(script, spec=OFTEN) == []
@@ -354,7 +354,7 @@ def test_irrefutable_wrong_sum_is_not_a_failure() -> None:
     """A wrong sum is accepted if each partition has one owner, and is refuted if it has two."""
 
     async def script(world: World) -> None:
-        world.machines[3].spoil = ATTACKERS["wrong-sums"].spoil
+        world.machines[3].corrupt = ATTACKERS["wrong-sums"].corrupt
         await world.start_all()
         await trio.sleep(45)
         heights.update(m.node.merger.head_height for m in world.machines[:3] if m.node is not None)

@@ -12,15 +12,15 @@ from gossamer.training.spec.defaults import MERGE
 from tests.netsim.checked_world import simulate
 from tests.sim.departures import (
     SPEC,
-    all_merge_together,
     contributors,
     cut_off,
     height,
     leave_together,
     majority_returns_behind_a_partition,
-    merges_again,
     start_and_merge,
     until,
+    wait_for_full_merge,
+    wait_for_two_merges,
 )
 
 PROMPTLY_S = 15
@@ -40,11 +40,11 @@ def test_merges_continue_after_clean_stops_and_members_rejoin(machines, leavers)
         await leave_together(world, *leavers)
         stayer = world.up()[0]
         for _ in range(3):  # Beyond the merges for which the leavers stay on the roster.
-            await merges_again(world, stayer.number, PROMPTLY_S)
+            await wait_for_two_merges(world, stayer.number, PROMPTLY_S)
             assert stayer.node.problems() == []
         for number in leavers:
             await world.start(number)
-        await all_merge_together(world, PROMPTLY_S)
+        await wait_for_full_merge(world, PROMPTLY_S)
 
     run(script, machines)
 
@@ -56,12 +56,12 @@ def test_stop_during_a_merge_and_quick_return_cause_no_timeout(seed):
         await start_and_merge(world)
         for _ in range(4):
             number = rng.randrange(2)
-            await until(lambda: world.machines[0].node.merger.under_way, PROMPTLY_S)
+            await until(lambda: world.machines[0].node.merger.in_progress, PROMPTLY_S)
             await trio.sleep(rng.uniform(0, 0.4))
             await world.leave(number)
             await trio.sleep(rng.choice([0, 6]))
             await world.start(number)
-            await all_merge_together(world, PROMPTLY_S)
+            await wait_for_full_merge(world, PROMPTLY_S)
 
     run(script, 2, seed)
 
@@ -72,7 +72,7 @@ def test_last_member_to_stop_continues_alone_after_a_restart():
         await world.leave(1)
         await world.leave(0)
         await world.start(0)
-        await merges_again(world, 0, PROMPTLY_S)
+        await wait_for_two_merges(world, 0, PROMPTLY_S)
 
     run(script, 2)
 
@@ -98,7 +98,7 @@ def test_merges_resume_after_all_members_stop_and_return():
         await start_and_merge(world)
         await leave_together(world, 0, 1, 2)
         await world.start_all()
-        await all_merge_together(world, PROMPTLY_S)
+        await wait_for_full_merge(world, PROMPTLY_S)
 
     run(script, 3)
 
@@ -106,7 +106,7 @@ def test_merges_resume_after_all_members_stop_and_return():
 def test_majority_returning_behind_a_network_partition_does_not_fork():
     async def script(world):
         await majority_returns_behind_a_partition(world)
-        await all_merge_together(world, PROMPTLY_S)
+        await wait_for_full_merge(world, PROMPTLY_S)
 
     run(script, 3)
 
@@ -156,7 +156,7 @@ def test_a_member_whose_goodbye_was_lost_rejoins_at_once():
         await world.leave(1)
         world.network.heal()
         await world.start(1)
-        await all_merge_together(world, PROMPTLY_S)
+        await wait_for_full_merge(world, PROMPTLY_S)
 
     run(script, 2)
 
@@ -171,7 +171,7 @@ def test_a_damaged_departure_is_assumed_to_have_been_announced():
         await trio.sleep(5)
         assert node.merger.departures.own is not None
         world.network.heal()
-        await all_merge_together(world, 30)
+        await wait_for_full_merge(world, 30)
 
     run(script, 2)
 
@@ -199,9 +199,9 @@ def test_member_that_ignores_departures_delays_neither_stop_nor_return():
         world.observers.append(OlderVersion(0))
         await start_and_merge(world)
         await world.leave(2)
-        await merges_again(world, 0, PROMPTLY_S)
+        await wait_for_two_merges(world, 0, PROMPTLY_S)
         await world.start(2)
-        await all_merge_together(world, PROMPTLY_S)
+        await wait_for_full_merge(world, PROMPTLY_S)
 
     run(script, 3)
 
@@ -211,7 +211,7 @@ def test_late_joiner_contributes_without_warnings():
         founder = await world.start(0)
         await trio.sleep(60)
         await world.start(1, bootstrap=0)
-        await all_merge_together(world, 30)
+        await wait_for_full_merge(world, 30)
         before = height(world, 0)
         for _ in range(60):
             await trio.sleep(1)

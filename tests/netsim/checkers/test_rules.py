@@ -11,27 +11,27 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.common.limits import Limits
-from gossamer.gossip.blobs.manifests import outline_of
+from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, CommittedRecord, MergeRecord, RosterEntry
 from gossamer.gossip.merge.record import capped_weights, genesis_hash, record_hash
-from gossamer.gossip.messages import ShardRef
-from gossamer.netsim.checkers.base import FAILURES_MAX, Machine, Watcher, World
-from gossamer.netsim.checkers.contributions import average, name_of
+from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.checkers.base import FAILURES_MAX, BaseChecker, MachineView, WorldView
+from gossamer.netsim.checkers.contributions import average, blob_ref_of
 from gossamer.netsim.checkers.order import Agreement
-from gossamer.netsim.checkers.swarm import AgreementAtTheEnd
+from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.outer.averaging import weighted_average
 from tests.gossip.merge.world import CheapSigner, peer_named
 
 RUN = bytes(32)
-REF = ShardRef(root=bytes(32), size=4)
+REF = BlobRef(root=bytes(32), size=4)
 FAILURE = tuple[str, str, int | None]
 
 
-class PassiveChecker(Watcher):
+class PassiveChecker(BaseChecker):
     """A checker with no checks of its own."""
 
     name = "passive"
@@ -54,7 +54,7 @@ def failures() -> list[FAILURE]:
     return []
 
 
-def world_of(machines: int) -> World:
+def world_of(machines: int) -> WorldView:
     made = [
         SimpleNamespace(
             number=number,
@@ -65,7 +65,7 @@ def world_of(machines: int) -> World:
         )
         for number in range(machines)
     ]
-    return cast(World, SimpleNamespace(machines=made, calm_since_s=None, core=()))
+    return cast(WorldView, SimpleNamespace(machines=made, fault_free_since_s=None, core=()))
 
 
 @pytest.fixture
@@ -159,7 +159,7 @@ class Member(GossipNode):
 
     def __init__(self) -> None:
         self.merger: Any = SimpleNamespace(head=b"", head_height=0)
-        self.merge_host: Any = SimpleNamespace(anchor=None)
+        self.merge_host: Any = SimpleNamespace(global_weights=None)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_core_must_stay_converged_until_the_end(
     nodes = [Member() for _ in world.machines]
     for machine, node in zip(world.machines, nodes, strict=True):
         machine.node = node
-    checker = AgreementAtTheEnd(world, lambda *failure: failures.append(failure))
+    checker = FinalAgreement(world, lambda *failure: failures.append(failure))
     world.core = (0, 1, 2)
     for now_s in range(101):
         for merges, takers in ((all_take, nodes), (only_one_takes, nodes[:1])):
@@ -321,7 +321,7 @@ def vote(attempt: int | None, accepted: int | None = None) -> AcceptorState:
 async def test_acceptor_state_never_goes_back(
     agreement: Agreement, failures: list[FAILURE], votes: list[AcceptorState], valid: bool
 ) -> None:
-    machine: Machine = agreement.world.machines[1]
+    machine: MachineView = agreement.world.machines[1]
     await machine.disk.write_atomic(f"shards/{REF.root.hex()}-{REF.size}", b"sum", sync=True)
     for one in votes:
         agreement._check_vote(machine, RUN, one)
@@ -361,7 +361,7 @@ async def test_durable_update_can_replace_durable_results(
     agreement: Agreement, failures: list[FAILURE], sync: bool
 ) -> None:
     machine = agreement.world.machines[1]
-    update = ShardRef(root=bytes(32), size=7)
+    update = BlobRef(root=bytes(32), size=7)
     await machine.disk.write_atomic(f"shards/{update.root.hex()}-{update.size}", b"update", sync=sync)
     state = vote(1, 1)
     assert state.accepted is not None
@@ -378,4 +378,4 @@ async def test_durable_update_can_replace_durable_results(
 @pytest.mark.parametrize("size", [1, 1 << 20, (1 << 20) + 1])
 async def test_blob_references_match_the_store(size: int, autojump_clock: object) -> None:
     data = bytes(size)
-    assert name_of(data) == (await outline_of(data))[0]
+    assert blob_ref_of(data) == (await manifest_of(data))[0]

@@ -9,9 +9,9 @@ import msgspec
 import numpy as np
 import pytest
 
-from gossamer.netsim.experiments import CRITERIA, Verdict
+from gossamer.netsim.experiments import CRITERIA, ExperimentVerdict
 from gossamer.netsim.experiments.mixing_rates import lockstep_rho, staggered_rho
-from gossamer.netsim.experiments.verdict import Results
+from gossamer.netsim.experiments.verdict import VariantResults
 from gossamer.netsim.plan.registry import builtin_names, load_scenario, small_form, variant_of
 from gossamer.netsim.plan.validation import check_scenario
 from gossamer.netsim.results import SeedResult
@@ -27,7 +27,7 @@ CLEAREST_VARIANT = "n=16 s=4 staggered"
 BEGINNING_S = 2.0
 
 
-def run_variants(scenario: Scenario, *, only: str = "", until_s: float | None = None) -> Verdict:
+def run_variants(scenario: Scenario, *, only: str = "", until_s: float | None = None) -> ExperimentVerdict:
     """Run an experiment, assert that no checker failed, and return its verdict."""
     assert scenario.experiment is not None
     results = [
@@ -96,7 +96,7 @@ def fake_results(figures: Mapping[str, Mapping[str, float]], seeds: int = 2) -> 
     ]
 
 
-def judged(criterion: str, figures: Mapping[str, Mapping[str, float]]) -> Verdict:
+def judged(criterion: str, figures: Mapping[str, Mapping[str, float]]) -> ExperimentVerdict:
     verdict = CRITERIA[criterion](fake_results(figures))
     assert len({len(row) for row in verdict.table}) == 1
     return verdict
@@ -280,4 +280,4 @@ def test_staggered_mixing_converges_faster_than_lockstep() -> None:
 
 
 def test_missing_metric_is_formatted_as_a_dash() -> None:
-    assert Results([]).spread("any", "final_loss") == "-"
+    assert VariantResults([]).format_range("any", "final_loss") == "-"

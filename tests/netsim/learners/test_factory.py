@@ -10,14 +10,14 @@ import pytest
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.learners import labelled_data
-from gossamer.netsim.learners.factory import learners
+from gossamer.netsim.learners.factory import learner_factory
 from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.netsim.plan.registry import ScenarioError, parse_scenario, with_changes
 from gossamer.netsim.scenario import Scenario
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
-from gossamer.netsim.world.world import Machine
+from gossamer.netsim.world.world import SimMachine
 from gossamer.node.costs import Costs
 from gossamer.training.inner.tasks import LabelledTask
 from gossamer.training.inner.trainer import Trainer
@@ -40,13 +40,13 @@ dataset = "digits"
 """)
 
 
-def machine(number: int, seed: int = 0) -> Machine:
+def machine(number: int, seed: int = 0) -> SimMachine:
     identity = StubSigner(machine_peer(seed, number), world_key(seed))
-    return Machine(number=number, identity=identity, disk=SimDisk(), compute=SimCompute(), costs=Costs())
+    return SimMachine(number=number, identity=identity, disk=SimDisk(), compute=SimCompute(), costs=Costs())
 
 
 def trainers(scenario: Scenario, count: int, seed: int = 0) -> list[Trainer]:
-    build = learners(scenario, seed)
+    build = learner_factory(scenario, seed)
     return [cast(Trainer, build(machine(number, seed))) for number in range(count)]
 
 
@@ -100,26 +100,26 @@ def test_resampling_shares_all_data_among_machines() -> None:
 
 def test_wrong_model_shape_is_rejected_with_the_right_one() -> None:
     with pytest.raises(ScenarioError) as caught:
-        learners(with_changes(DIGITS, {"run.model.inputs": 63}), 0)
+        learner_factory(with_changes(DIGITS, {"run.model.inputs": 63}), 0)
     assert caught.value.fix == "--set run.model.inputs=64 --set run.model.classes=10"
 
 
 def test_mlp_without_a_dataset_is_rejected() -> None:
     with pytest.raises(ScenarioError) as caught:
-        learners(with_changes(DIGITS, {"learner.dataset": ""}), 0)
+        learner_factory(with_changes(DIGITS, {"learner.dataset": ""}), 0)
     assert caught.value.fix == "--set learner.dataset=digits"
 
 
 def test_dataset_without_an_mlp_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="model of kind mlp"):
-        learners(with_changes(DIGITS, {"learner.kind": "quadratic"}), 0)
+        learner_factory(with_changes(DIGITS, {"learner.kind": "quadratic"}), 0)
 
 
 def test_missing_scikit_learn_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
     labelled_data.digits.cache_clear()
     with pytest.raises(GossamerError) as caught:
-        learners(DIGITS, 0)
+        learner_factory(DIGITS, 0)
     assert "scikit-learn" in caught.value.fix
 
 
@@ -132,8 +132,10 @@ name = "still"
 noise = 0.0
 learning_rate = 1e-9
 """)
-    still = cast(Quadratic, learners(scenario, 0)(machine(0)))
-    moving = cast(Quadratic, learners(with_changes(scenario, {"learner.learning_rate": 0.05}), 0)(machine(0)))
+    still = cast(Quadratic, learner_factory(scenario, 0)(machine(0)))
+    moving = cast(
+        Quadratic, learner_factory(with_changes(scenario, {"learner.learning_rate": 0.05}), 0)(machine(0))
+    )
     before = still.read()
     for quadratic in (still, moving):
         quadratic.run_slice(100)

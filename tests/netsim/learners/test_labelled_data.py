@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.netsim.learners.labelled_data import dealt, digits, preferring
+from gossamer.netsim.learners.labelled_data import digits, split_disjoint, with_class_weights
 from gossamer.training.data.corpus import DataError
 from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledData
 
@@ -36,7 +36,7 @@ def test_parts_are_disjoint_and_equal_in_size(
     machines: int, classes: int, alpha: float | None, seed: int
 ) -> None:
     data = numbered(200, classes)
-    parts = dealt(data, machines, alpha=alpha, rng=random.Random(seed))
+    parts = split_disjoint(data, machines, alpha=alpha, rng=random.Random(seed))
     given_out = [value for part in parts for value in part.train.x[:, 0].tolist()]
     assert len(set(given_out)) == len(given_out)
     assert set(given_out) <= set(data.train.x[:, 0].tolist())
@@ -50,19 +50,22 @@ def test_parts_are_disjoint_and_equal_in_size(
 
 def test_smaller_alpha_gives_fewer_classes_per_machine() -> None:
     spread = [
-        classes_of(dealt(digits(), 16, alpha=alpha, rng=random.Random(1)))
+        classes_of(split_disjoint(digits(), 16, alpha=alpha, rng=random.Random(1)))
         for alpha in (0.01, 0.1, 1.0, 100.0)
     ]
     assert spread == sorted(spread)
     assert spread[0] < 3
     assert spread[1] < 6
     assert spread[3] > 9.5
-    assert classes_of(dealt(digits(), 16, alpha=None, rng=random.Random(1))) > 9.9
+    assert classes_of(split_disjoint(digits(), 16, alpha=None, rng=random.Random(1))) > 9.9
 
 
 def test_split_is_determined_by_the_seed() -> None:
     def deal(seed: int, alpha: float | None) -> list[bytes]:
-        return [part.train.x.tobytes() for part in dealt(digits(), 8, alpha=alpha, rng=random.Random(seed))]
+        return [
+            part.train.x.tobytes()
+            for part in split_disjoint(digits(), 8, alpha=alpha, rng=random.Random(seed))
+        ]
 
     for alpha in (None, 0.1):
         assert deal(1, alpha) == deal(1, alpha) != deal(2, alpha)
@@ -71,15 +74,15 @@ def test_split_is_determined_by_the_seed() -> None:
 def test_more_machines_than_examples_is_rejected() -> None:
     data = numbered(20, 2)
     with pytest.raises(DataError, match="21 machines"):
-        dealt(data, 21, alpha=None, rng=random.Random(0))
+        split_disjoint(data, 21, alpha=None, rng=random.Random(0))
 
 
 def test_batches_follow_the_class_weights() -> None:
-    parts = preferring(digits(), 20, alpha=0.1, rng=random.Random(3))
+    parts = with_class_weights(digits(), 20, alpha=0.1, rng=random.Random(3))
     preferences = [part.preference for part in parts]
     assert len(set(preferences)) == 20
     assert preferences == [
-        part.preference for part in preferring(digits(), 20, alpha=0.1, rng=random.Random(3))
+        part.preference for part in with_class_weights(digits(), 20, alpha=0.1, rng=random.Random(3))
     ]
     part = parts[0]
     assert part.preference is not None

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from gossamer.common.cbor import encode
 from gossamer.common.errors import TransportError
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.probes.batches import Batch, check, log_name, make, parse
+from gossamer.gossip.probes.batches import ProbeBatch, check_batch, log_name, make_batch, parse_batch
 from gossamer.gossip.probes.messages import (
     LOG_PROTOCOL,
     LOG_SYNC_PROTOCOL,
@@ -44,9 +44,9 @@ class ProbeAttacker:
 
     about: str
     """A one-line description."""
-    refused_as: str
+    offence: str
     """The offense that honest members count. Empty if the attack is ineffective but breaks no rule."""
-    spoil: Callable[[OneByteNode], None]
+    corrupt: Callable[[OneByteNode], None]
 
 
 def _periodically(act: Callable[[OneByteNode], Awaitable[None]]) -> Callable[[OneByteNode], None]:
@@ -88,7 +88,7 @@ async def _forge(node: OneByteNode) -> None:
     await _push(
         node,
         [
-            make(node.run_id, signer, end, end.incarnation, end.clock, b"\x7f" * 5)
+            make_batch(node.run_id, signer, end, end.incarnation, end.clock, b"\x7f" * 5)
             for end in ends
             if end is not None and end.author != node.local
         ],
@@ -104,19 +104,19 @@ async def _decrease_clock(node: OneByteNode) -> None:
     """Push a log whose clock decreases after its first batch."""
     incarnation = int(trio.current_time())
     signer = node.runtime.signer
-    packed = make(node.run_id, signer, None, incarnation, 5, b"\x70")
+    packed = make_batch(node.run_id, signer, None, incarnation, 5, b"\x70")
     first = _checked(node, packed, None)
-    await _push(node, [packed, make(node.run_id, signer, first, incarnation, 4, b"\x70")])
+    await _push(node, [packed, make_batch(node.run_id, signer, first, incarnation, 4, b"\x70")])
 
 
 async def _use_huge_clock(node: OneByteNode) -> None:
     """Push one log with a huge clock and more batches than a node keeps waiting."""
     if node.logs.head(log_name(node.run_id, node.local, 1)) is not None:
         return
-    last: Batch | None = None
+    last: ProbeBatch | None = None
     packed = []
     for _ in range(100):
-        packed.append(make(node.run_id, node.runtime.signer, last, 1, FAR, b"\x70"))
+        packed.append(make_batch(node.run_id, node.runtime.signer, last, 1, FAR, b"\x70"))
         last = _checked(node, packed[-1], last)
         node.logs.offer(packed[-1])
     await _push(node, packed)
@@ -124,16 +124,16 @@ async def _use_huge_clock(node: OneByteNode) -> None:
 
 async def _flood(node: OneByteNode) -> None:
     """Push a log that exceeds the allowance for a clock of 0."""
-    size = node._rules.records_max
+    size = node._rules.probes_max
     last = node.logs.last(log_name(node.run_id, node.local, 2))
     if last is None:
         packed = []
         for _ in range(node._rules.allowance // size):
-            packed.append(make(node.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size))
+            packed.append(make_batch(node.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size))
             last = _checked(node, packed[-1], last)
             node.logs.offer(packed[-1])
         await _push(node, packed)
-    await _push(node, [make(node.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size)])
+    await _push(node, [make_batch(node.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size)])
 
 
 async def _open_logs(node: OneByteNode) -> None:
@@ -142,14 +142,14 @@ async def _open_logs(node: OneByteNode) -> None:
     await _push(
         node,
         [
-            make(node.run_id, node.runtime.signer, None, start - number, 0, b"\x70\x71")
+            make_batch(node.run_id, node.runtime.signer, None, start - number, 0, b"\x70\x71")
             for number in range(200)
         ],
     )
 
 
-def _checked(node: OneByteNode, packed: bytes, before: Batch | None) -> Batch:
-    return check(node.run_id, packed, parse(packed), before, node._rules, node.runtime.signer)
+def _checked(node: OneByteNode, packed: bytes, before: ProbeBatch | None) -> ProbeBatch:
+    return check_batch(node.run_id, packed, parse_batch(packed), before, node._rules, node.runtime.signer)
 
 
 def _serve_other_bytes(node: OneByteNode) -> None:
@@ -159,12 +159,12 @@ def _serve_other_bytes(node: OneByteNode) -> None:
         return [_altered(packed) for packed in honest(*asked)]
 
     _patch(node.logs, "after", after)
-    _patch(node.spread, "_push", lambda honest, *_: None)
+    _patch(node.broadcast, "_push", lambda honest, *_: None)
 
 
 def _altered(packed: bytes) -> bytes:
-    message = parse(packed)
-    return encode(replace(message, records=bytes([message.records[0] ^ 1]) + message.records[1:]))
+    message = parse_batch(packed)
+    return encode(replace(message, probes=bytes([message.probes[0] ^ 1]) + message.probes[1:]))
 
 
 # --- version vectors ------------------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ def _stall(node: OneByteNode) -> None:
     def serve(honest: Callable[[], None]) -> None:
         node.runtime.transport.serve(LOG_SYNC_PROTOCOL, answer)
 
-    _patch(node.spread.exchange, "serve", serve)
+    _patch(node.broadcast.sync, "serve", serve)
 
 
 def _advertise_false_state(node: OneByteNode) -> None:

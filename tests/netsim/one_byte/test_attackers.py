@@ -14,14 +14,14 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from benchmarks.one_byte.synthetic_learner import sketched_learner
+from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import World, ed25519_signer
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.one_byte.one_byte_node import FINISH_S, OneByteNode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
-from tests.conftest import Entries, one_history
+from tests.conftest import LogEntries, deterministic_run
 from tests.netsim.one_byte.attackers import PROBE_ATTACKERS
 
 HONEST = 4
@@ -57,13 +57,13 @@ async def swarm_under_attack(
             nursery,
             spec=SPEC,
             seed=seed,
-            learners=lambda machine: sketched_learner(SPEC, run_id(SPEC), machine.peer),
+            learners=lambda machine: synthetic_learner(SPEC, run_id(SPEC), machine.peer),
             signer=ed25519_signer,
         )
         for _ in range(HONEST + liars):
             world.add_machine()
         for machine in world.machines[HONEST:]:
-            machine.spoil = PROBE_ATTACKERS[name].spoil
+            machine.corrupt = PROBE_ATTACKERS[name].corrupt
         honest = []
         for number in random.Random(seed).sample(range(HONEST + liars), HONEST + liars):
             node = await world.start(number, bootstrap=0 if number else None)
@@ -75,7 +75,7 @@ async def swarm_under_attack(
         nursery.cancel_scope.cancel()
 
 
-async def run_with_attacker(seed: int, name: str, told: Entries, refusals: Counter[str]) -> None:
+async def run_with_attacker(seed: int, name: str, log_entries: LogEntries, refusals: Counter[str]) -> None:
     attacker = PROBE_ATTACKERS[name]
     async with swarm_under_attack(seed, name) as (world, honest):
         liar = world.machines[HONEST].peer
@@ -86,26 +86,28 @@ async def run_with_attacker(seed: int, name: str, told: Entries, refusals: Count
             world.kill(HONEST)
             while not agree(honest):
                 await trio.sleep(1)
-        refusals.update(sum((node.ledger.refusals for node in honest), Counter()))
-        fresh = sketched_learner(SPEC, run_id(SPEC), "fresh").digest()
+        refusals.update(sum((node.reputation.refusals for node in honest), Counter()))
+        fresh = synthetic_learner(SPEC, run_id(SPEC), "fresh").digest()
         for node in honest:
             assert node.step == STEPS
             assert node.learner.digest() != fresh
             for other in honest:
-                assert not node.ledger.banned(other.local), node.ledger.last_problem(other.local)
-                assert node.applied.records_of(other.local) == STEPS, "all probes are applied"
+                assert not node.reputation.is_banned(other.local), node.reputation.last_problem(other.local)
+                assert node.applied.probes_of(other.local) == STEPS, "all probes are applied"
             assert (await node.keeper.verify()).comes_back
             assert node.diverged is None
             status = describe(node, device="cpu", parameters=1, unit="byte", name="")
-            assert status.refusals == dict(node.ledger.refusals)
+            assert status.refusals == dict(node.reputation.refusals)
             assert status.records is not None
-            assert status.records.duplicates == node.spread.duplicates
-        assert set(refusals) - {attacker.refused_as} <= MAY_HAPPEN
-        if attacker.refused_as:
+            assert status.records.duplicates == node.broadcast.duplicates
+        assert set(refusals) - {attacker.offence} <= MAY_HAPPEN
+        if attacker.offence:
             reasons = {
-                entry["reason"] for entry in told if entry["event"] == "refused" and entry["peer"] == liar
+                entry["reason"]
+                for entry in log_entries
+                if entry["event"] == "refused" and entry["peer"] == liar
             }
-            assert (attacker.refused_as in reasons) == bool(refusals[attacker.refused_as])
+            assert (attacker.offence in reasons) == bool(refusals[attacker.offence])
 
 
 def agree(nodes: list[OneByteNode]) -> bool:
@@ -115,24 +117,24 @@ def agree(nodes: list[OneByteNode]) -> bool:
     return len({node.keeper.state_hash for node in nodes}) == 1 and nodes[0].keeper.state_hash is not None
 
 
-def simulated(seed: int, name: str, told: Entries) -> Counter[str]:
+def simulated(seed: int, name: str, log_entries: LogEntries) -> Counter[str]:
     refusals: Counter[str] = Counter()
-    with one_history(seed):
-        trio.run(run_with_attacker, seed, name, told, refusals, clock=SimClock())
+    with deterministic_run(seed):
+        trio.run(run_with_attacker, seed, name, log_entries, refusals, clock=SimClock())
     return refusals
 
 
 @pytest.mark.parametrize("name", PROBE_ATTACKERS)
-def test_honest_members_train_and_agree_despite_an_attacker(name: str, told: Entries) -> None:
-    refusals = simulated(36, name, told)
-    reason = PROBE_ATTACKERS[name].refused_as
+def test_honest_members_train_and_agree_despite_an_attacker(name: str, log_entries: LogEntries) -> None:
+    refusals = simulated(36, name, log_entries)
+    reason = PROBE_ATTACKERS[name].offence
     assert not reason or refusals[reason] > 0
 
 
 @pytest.mark.parametrize(("seed", "name"), [(32, "replayer"), (35, "falling-clock")])
-def test_non_nested_snapshots_do_not_cause_divergence(seed: int, name: str, told: Entries) -> None:
+def test_non_nested_snapshots_do_not_cause_divergence(seed: int, name: str, log_entries: LogEntries) -> None:
     """With these seeds a later snapshot covers less of one log, and only some members relied on the earlier one."""
-    simulated(seed, name, told)
+    simulated(seed, name, log_entries)
 
 
 @pytest.mark.parametrize("name", ["hollow-vector", "other-state"])
@@ -146,15 +148,17 @@ def test_member_that_never_finishes_does_not_block_the_others(name: str) -> None
                 while not agree(honest):
                     await trio.sleep(0.1)
 
-    with one_history(32):
+    with deterministic_run(32):
         trio.run(main, 32, clock=SimClock())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PROBE_ATTACKERS)
 @pytest.mark.parametrize("seed", range(32, 62))
-def test_honest_members_agree_despite_an_attacker_for_30_seeds(name: str, seed: int, told: Entries) -> None:
-    simulated(seed, name, told)
+def test_honest_members_agree_despite_an_attacker_for_30_seeds(
+    name: str, seed: int, log_entries: LogEntries
+) -> None:
+    simulated(seed, name, log_entries)
 
 
 def test_attackers_have_a_name_and_a_description() -> None:

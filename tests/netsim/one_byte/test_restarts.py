@@ -9,7 +9,7 @@ import trio
 
 from gossamer.gossip.probes.archive import BASE
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
-from gossamer.node.checkpoints import step_in
+from gossamer.node.checkpoints import checkpoint_step_of
 from gossamer.node.costs import Costs
 from gossamer.node.one_byte.one_byte_node import OneByteNode
 from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
@@ -20,7 +20,7 @@ STEPS = 400
 
 def records_of(node: OneByteNode) -> int:
     """Return the number of the node's own applied probes, which is one per step."""
-    return node.applied.records_of(node.local)
+    return node.applied.probes_of(node.local)
 
 
 @pytest.mark.parametrize("lost", ["nothing", CHECKPOINTS, "records"])
@@ -69,7 +69,7 @@ async def test_failed_checkpoint_is_retried_once_there_is_space(autojump_clock: 
         disk.on_operation = None
         await trio.sleep(60)
         assert not nodes(sim)[1].keeper.problem
-        assert [step_in(path.rpartition("/")[2]) for path in disk.files_in(CHECKPOINTS)] == [STEPS]
+        assert [checkpoint_step_of(path.rpartition("/")[2]) for path in disk.files_in(CHECKPOINTS)] == [STEPS]
 
 
 async def test_node_catches_up_before_training_after_a_long_absence(autojump_clock: object) -> None:
@@ -88,4 +88,4 @@ async def test_node_catches_up_before_training_after_a_long_absence(autojump_clo
         before = again.step
         while again.step <= before + 1:
             await trio.sleep(0.1)
-        assert again.applied.records > 0.9 * nodes(sim)[0].applied.records
+        assert again.applied.probes > 0.9 * nodes(sim)[0].applied.probes

@@ -10,18 +10,18 @@ from typing import Any
 import pytest
 import trio
 
-from benchmarks.one_byte.synthetic_learner import sketched_learner
+from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.common.errors import TransportError
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.gossip.probes.archive import OWN
-from gossamer.gossip.probes.batches import make
+from gossamer.gossip.probes.batches import make_batch
 from gossamer.gossip.probes.messages import LOG_PROTOCOL, Push
 from gossamer.netsim.world.network import open_sim_network
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
 from gossamer.node.one_byte.one_byte_node import OneByteNode
 from gossamer.p2p.streams.frames import send_message
-from gossamer.training.one_byte.learner import OneByteLearner, RecordRun
+from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
 from tests.node.test_rendezvous import rendezvous_on
 
@@ -44,8 +44,8 @@ FOLDERS = ("records", "checkpoints", "")
 
 
 def learners(spec: RunSpec):
-    def build(machine: Machine) -> OneByteLearner:
-        return sketched_learner(spec, run_id(spec), machine.peer)
+    def build(machine: SimMachine) -> OneByteLearner:
+        return synthetic_learner(spec, run_id(spec), machine.peer)
 
     return build
 
@@ -82,7 +82,7 @@ async def test_swarm_finishes_with_identical_weights(autojump_clock: object) -> 
         await sim.start_all()
         hashes = await all_finish(sim, within_s=120)
         assert len(hashes) == 1
-        assert all(node.logs.records == 4 * 400 for node in nodes(sim))
+        assert all(node.logs.probes == 4 * 400 for node in nodes(sim))
         assert all(node.diverged is None for node in nodes(sim))
         node = nodes(sim)[0]
         verification = await node.keeper.verify()
@@ -107,7 +107,7 @@ async def test_weights_are_identical_ten_seconds_after_the_last_probe(autojump_c
             while any(node.learner.step < 400 for node in nodes(sim)):
                 await trio.sleep(0.1)
         await trio.sleep(10)
-        assert all(node.logs.records == 5 * 400 for node in nodes(sim))
+        assert all(node.logs.probes == 5 * 400 for node in nodes(sim))
         assert len({node.learner.digest() for node in nodes(sim)}) == 1
 
 
@@ -197,7 +197,7 @@ async def test_newcomer_can_join_when_all_connection_slots_are_taken(autojump_cl
         newcomer = await sim.start(7, bootstrap=0)
         assert isinstance(newcomer, OneByteNode)
         with trio.fail_after(30):
-            while newcomer.logs.records < 7 * 400:
+            while newcomer.logs.probes < 7 * 400:
                 await trio.sleep(1)
 
 
@@ -212,7 +212,7 @@ async def test_two_halves_converge_after_a_network_split(autojump_clock: object)
         sim.network.heal([cut])
         await trio.sleep(30)
         assert len(await all_finish(sim, within_s=120)) == 1
-        assert nodes(sim)[0].logs.records == 6 * 400
+        assert nodes(sim)[0].logs.probes == 6 * 400
 
 
 async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None:
@@ -222,7 +222,7 @@ async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None
         await trio.sleep(30)
         await sim.start(3, bootstrap=1)
         await trio.sleep(5)
-        assert nodes(sim)[3].applied.records >= 3 * 400
+        assert nodes(sim)[3].applied.probes >= 3 * 400
         assert len(await all_finish(sim, within_s=120)) == 1
 
 
@@ -241,12 +241,12 @@ async def test_first_member_behind_a_rendezvous_starts_and_later_ones_catch_up(
         with trio.fail_after(10):
             await wait_first_step(first)
         await trio.sleep(10)
-        made = first.logs.records
+        made = first.logs.probes
         second = await sim.start(1, bootstrap=3)
         assert isinstance(second, OneByteNode)
         with trio.fail_after(10):
             await wait_first_step(second)
-        assert second.applied.records >= made > 0
+        assert second.applied.probes >= made > 0
         for number in (0, 1):
             sim.kill(number)
         third = await sim.start(2, bootstrap=3)
@@ -260,7 +260,7 @@ async def forge(liar: OneByteNode, recipients: list[OneByteNode]) -> None:
     last = liar.logs.last(liar.author.log)
     assert last is not None
     before = None if last.previous is None else liar.logs._batches[last.previous]
-    packed = make(liar.run_id, liar.runtime.signer, before, last.incarnation, last.clock, b"\x7f" * 5)
+    packed = make_batch(liar.run_id, liar.runtime.signer, before, last.incarnation, last.clock, b"\x7f" * 5)
     for node in recipients:
         with contextlib.suppress(TransportError):
             stream = await liar.runtime.transport.open_stream(node.local, LOG_PROTOCOL)
@@ -278,7 +278,8 @@ async def test_equivocating_peer_is_excluded(autojump_clock: object) -> None:
         assert len(await all_finish(sim, within_s=200)) == 1
         assert all(node.logs.head(liar.author.log).forked for node in honest)
         assert all(
-            liar.local in node.ledger.refusals or node.ledger.refusals["equivocation"] for node in honest
+            liar.local in node.reputation.refusals or node.reputation.refusals["equivocation"]
+            for node in honest
         )
 
 
@@ -291,10 +292,10 @@ async def test_snapshots_are_certified_and_older_batches_pruned(autojump_clock: 
         for node in nodes(sim):
             certified = node.snapshots.certified
             assert certified is not None
-            assert certified.snapshot.records >= 2100
+            assert certified.snapshot.probes >= 2100
             assert len(certified.certificate.votes) >= 2
-            assert sum(len(batch.records) for batch in node.logs.counting()) < 1200
-            assert node.logs.records == 4 * 600
+            assert sum(len(batch.probes) for batch in node.logs.counting()) < 1200
+            assert node.logs.probes == 4 * 600
             verification = await node.keeper.verify()
             assert verification.comes_back
             assert verification.counts_alike
@@ -309,10 +310,10 @@ async def test_a_newcomer_begins_from_a_snapshot(autojump_clock: object) -> None
         newcomer = await sim.start(4, bootstrap=1)
         assert isinstance(newcomer, OneByteNode)
         await trio.sleep(10)
-        assert newcomer.applied.records >= 4 * 400
-        assert sum(len(batch.records) for batch in newcomer.logs.counting()) < 1000
+        assert newcomer.applied.probes >= 4 * 400
+        assert sum(len(batch.probes) for batch in newcomer.logs.counting()) < 1000
         assert len(await all_finish(sim, within_s=120)) == 1
-        fresh = sketched_learner(SNAPPING, run_id(SNAPPING), "fresh")
+        fresh = synthetic_learner(SNAPPING, run_id(SNAPPING), "fresh")
         assert newcomer.learner.digest() != fresh.digest()
 
 
@@ -335,7 +336,7 @@ async def test_unsealed_batch_survives_adopting_a_snapshot(
         begin_from = late.applied.begin_from
 
         def begin(*args: Any) -> None:
-            unsealed_at_reset.append(late.author.open)
+            unsealed_at_reset.append(late.author.unsealed)
             begin_from(*args)
 
         late.applied.begin_from = begin  # type: ignore[method-assign]
@@ -371,7 +372,7 @@ async def test_false_snapshot_gets_no_votes(autojump_clock: object) -> None:
             assert node.snapshots.certified is not None
             votes = node.snapshots.certified.certificate.votes
             assert all(liar.local.encode() not in packed for packed in votes)
-        assert sum(node.ledger.refusals["false-snapshot"] for node in nodes(sim)) > 0
+        assert sum(node.reputation.refusals["false-snapshot"] for node in nodes(sim)) > 0
 
 
 # --- random faults -------------------------------------------------------------------------------------------
@@ -427,9 +428,9 @@ async def run_random_faults(seed: int, spec: RunSpec = SPEC) -> None:
         hashes = await all_finish(sim, within_s=1800)
         assert len(hashes) == 1, {node.local[-4:]: node.learner.digest().hex()[:8] for node in nodes(sim)}
         if spec is SPEC:
-            fresh = sketched_learner(SPEC, run_id(SPEC), "fresh")
+            fresh = synthetic_learner(SPEC, run_id(SPEC), "fresh")
             counting = nodes(sim)[0].logs.counting()
-            fresh.apply([RecordRun(b.log, b.first, b.clock, b.records) for b in counting])
+            fresh.apply([ProbeRun(b.log, b.first, b.clock, b.probes) for b in counting])
             assert hashes == {fresh.digest()}
         assert all(node.diverged is None for node in nodes(sim))
 

@@ -116,7 +116,7 @@ def test_regions_follow_the_matrix() -> None:
 def test_fault_times_are_within_their_ranges() -> None:
     times = set()
     for seed in range(30):
-        strikes = {strike.name: strike for strike in draw.plan(scenario(FAULTS), seed).strikes}
+        strikes = {strike.name: strike for strike in draw.plan(scenario(FAULTS), seed).faults}
         kill, slow = strikes["fault/0"], strikes["fault/1"]
         assert 100 <= kill.at_s <= 200
         assert 5 <= kill.for_s <= 10
@@ -127,7 +127,7 @@ def test_fault_times_are_within_their_ranges() -> None:
 
 def test_faults_are_sorted_by_time() -> None:
     for seed in range(10):
-        times = [strike.at_s for strike in draw.plan(random_faults(), seed).strikes]
+        times = [strike.at_s for strike in draw.plan(random_faults(), seed).faults]
         assert times == sorted(times)
 
 
@@ -135,8 +135,8 @@ def test_adding_a_fault_does_not_change_the_others() -> None:
     """Their names stay the same too, and the names seed the choice of targets."""
     join = '[[fault]]\nkind = "join"\nat_s = 1\n'
     for seed in range(5):
-        few = draw.plan(scenario(FAULTS), seed).strikes
-        many = draw.plan(scenario(FAULTS + join, random_faults__kinds=KINDS), seed).strikes
+        few = draw.plan(scenario(FAULTS), seed).faults
+        many = draw.plan(scenario(FAULTS + join, random_faults__kinds=KINDS), seed).faults
         assert set(map(repr, few)) < set(map(repr, many))
 
 
@@ -145,26 +145,26 @@ def test_kinds_of_random_faults_are_independent() -> None:
         everything = draw.plan(random_faults(), seed)
         for kind in KINDS:
             alone = draw.plan(random_faults(random_faults__kinds=[kind]), seed)
-            assert list(alone.strikes) == of_kind(everything, kind)
+            assert list(alone.faults) == of_kind(everything, kind)
             assert alone.rates.get(kind) == everything.rates.get(kind)
 
 
-def of_kind(plan: draw.Plan, kind: str) -> list[draw.Strike]:
-    return [strike for strike in plan.strikes if strike.name.startswith(f"{kind}/")]
+def of_kind(plan: draw.SeedPlan, kind: str) -> list[draw.ScheduledFault]:
+    return [strike for strike in plan.faults if strike.name.startswith(f"{kind}/")]
 
 
 def test_about_half_of_the_kinds_are_on() -> None:
     on = [len(draw.plan(random_faults(), seed).rates) for seed in range(100)]
     assert 0.4 < sum(on) / (100 * len(KINDS)) < 0.6
     assert len(set(on)) > 4
-    assert draw.plan(random_faults(random_faults__on=0), 1).strikes == ()
+    assert draw.plan(random_faults(random_faults__on=0), 1).faults == ()
     assert sorted(draw.plan(random_faults(random_faults__on=1), 1).rates) == KINDS
 
 
 def test_random_faults_have_the_configured_rate_and_duration() -> None:
     often = random_faults(random_faults__on=1, random_faults__per_hour=60, random_faults__for_s=[1, 100])
     plans = [draw.plan(often, seed) for seed in range(20)]
-    strikes = [strike for plan in plans for strike in plan.strikes]
+    strikes = [strike for plan in plans for strike in plan.faults]
     expected = 20 * len(KINDS) * 60 * 1000 / 3600
     assert 0.9 * expected < len(strikes) < 1.1 * expected
     assert all(1 <= strike.for_s <= 100 for strike in strikes)
@@ -175,7 +175,7 @@ def test_no_random_faults_in_the_liveness_phase() -> None:
     calm = random_faults(random_faults__on=1, random_faults__per_hour=600, liveness__last_s=400)
     plan = draw.plan(calm, 1)
     assert plan.calm_at_s == 600
-    assert max(strike.at_s for strike in plan.strikes) < 600
+    assert max(strike.at_s for strike in plan.faults) < 600
 
 
 def test_random_faults_are_valid_and_varied() -> None:
@@ -217,8 +217,8 @@ def test_the_core_is_a_share_of_the_machines_rounded_up(
 
 def test_plan_summary() -> None:
     plan = draw.plan(random_faults(liveness__last_s=100, churn__per_hour=0.5), 1)
-    summary = plan.told()
-    assert summary["strikes"] == len(plan.strikes)
+    summary = plan.summary()
+    assert summary["strikes"] == len(plan.faults)
     assert summary["calm_at_s"] == 900
     assert summary["churn_per_hour"] == 0.5
     assert set(summary["faults"]) == set(plan.rates)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.netsim.experiments import CRITERIA, Verdict
+from gossamer.netsim.experiments import CRITERIA, ExperimentVerdict
 from gossamer.netsim.plan.registry import (
     SCENARIO_BYTES_MAX,
     ScenarioError,
@@ -346,7 +346,9 @@ def test_pretrained_model_is_rejected() -> None:
 
 
 def test_variants_are_checked_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(CRITERIA, "any", lambda results: Verdict(passed=True, table=(), sentence=""))
+    monkeypatch.setitem(
+        CRITERIA, "any", lambda results: ExperimentVerdict(passed=True, table=(), sentence="")
+    )
     variants = (Variant(name="good", change={}), Variant(name="bad", change={"topology": "torus"}))
     spec = ExperimentSpec(criterion="any", variants=variants, small={"nodes": 7})
     with pytest.raises(ScenarioError) as caught:

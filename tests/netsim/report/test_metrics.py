@@ -9,9 +9,9 @@ import pytest
 import torch
 import trio
 
-from gossamer.netsim.report.metrics import MEMBER_AFTER_S, Metrics, dispersion
+from gossamer.netsim.report.metrics import MEMBER_AFTER_S, SimMetrics, dispersion
 from gossamer.netsim.world.determinism import SimClock
-from gossamer.netsim.world.world import Machine
+from gossamer.netsim.world.world import SimMachine
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
@@ -49,7 +49,7 @@ class StubWorld:
             schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=2),)),
         )
         self.events: list[tuple[str, list[int], str]] = []
-        self.metrics = Metrics(
+        self.metrics = SimMetrics(
             self,  # type: ignore[arg-type]
             lambda what, machines, detail, until_s: self.events.append((what, list(machines), detail)),
             exact_loss=True,
@@ -57,12 +57,12 @@ class StubWorld:
         )
 
     @staticmethod
-    def _machine(number: int) -> Machine:
+    def _machine(number: int) -> SimMachine:
         identity: Any = SimpleNamespace(peer=f"peer-{number}")
         nothing: Any = None
-        return Machine(number=number, identity=identity, disk=nothing, compute=nothing, costs=nothing)
+        return SimMachine(number=number, identity=identity, disk=nothing, compute=nothing, costs=nothing)
 
-    def up(self) -> list[Machine]:
+    def up(self) -> list[SimMachine]:
         return [machine for machine in self.machines if machine.node is not None]
 
     def on(self, *numbers: int, weights: float = 1.0, loss: float = 1.0) -> list[StubNode]:
@@ -79,7 +79,7 @@ class StubWorld:
     def off(self, number: int) -> None:
         """Kill a machine's process."""
         machine = self.machines[number]
-        machine.moved_before = machine.moved
+        machine.earlier_traffic = machine.traffic
         self.metrics.stopped(machine, "killed")
         machine.node = None
 
@@ -158,7 +158,7 @@ def test_crashed_and_new_members_are_not_expected_in_a_merge() -> None:
 def test_byzantine_members_are_not_expected_in_a_merge() -> None:
     async def main() -> None:
         world = StubWorld(3, founders=3)
-        world.machines[2].spoil = lambda node: None
+        world.machines[2].corrupt = lambda node: None
         world.on(0, 1, 2)
         await trio.sleep(MEMBER_AFTER_S)
         world.due(0, 1)
@@ -228,7 +228,7 @@ def test_join_rounds_counts_commits_until_the_first_contribution(
 def test_slowest_newcomer_counts_unless_it_is_off() -> None:
     async def main() -> None:
         world = StubWorld(4, founders=1)
-        world.machines[3].spoil = lambda node: None
+        world.machines[3].corrupt = lambda node: None
         world.on(0, 1, 2, 3)
         await world.commit(0, b"one", 1, [0, 1])
         await world.commit(0, b"two", 2, [0, 1])
@@ -290,7 +290,7 @@ def test_replaced_machine_counts_neither_as_down_nor_twice() -> None:
         await trio.sleep(10)
         world.metrics.sample(0, "")
         world.off(1)
-        world.machines[1].gone = True
+        world.machines[1].retired = True
         world.on(2)[0].traffic.bytes_sent = 1000
         await trio.sleep(10)
         world.metrics.sample(0, "")

@@ -9,10 +9,10 @@ import trio
 
 from gossamer.netsim.plan import draw
 from gossamer.netsim.plan.registry import parse_scenario
-from gossamer.netsim.run.faults import Faults
+from gossamer.netsim.run.faults import FaultInjector
 from gossamer.netsim.scenario import Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from tests.netsim.checked_world import simulate
 
 SEED = 1
@@ -47,7 +47,7 @@ class Scene:
     """(time, kind, machines, detail, end time) for each event."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Cancels the fault injection."""
-    over: trio.Event = field(default_factory=trio.Event)
+    closed: trio.Event = field(default_factory=trio.Event)
 
     def record_event(self, what: str, machines: object, detail: str, until_s: float | None) -> None:
         self.events.append((trio.current_time(), what, tuple(machines), detail, until_s))  # type: ignore[arg-type]
@@ -58,7 +58,7 @@ class Scene:
     def up(self) -> list[int]:
         return [machine.number for machine in self.world.up()]
 
-    def machine(self, number: int) -> Machine:
+    def machine(self, number: int) -> SimMachine:
         return self.world.machines[number]
 
     def reaches(self, source: int, target: int) -> bool:
@@ -85,12 +85,12 @@ def play(spec: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
 
     async def main(world: World) -> None:
         scene = Scene(world)
-        faults = Faults(
+        faults = FaultInjector(
             world,
             spec,
             draw.plan(spec, SEED),
             seed=SEED,
-            tell=scene.record_event,
+            record_event=scene.record_event,
             add_machine=world.add_machine,
             neighbours=lambda number: (),
         )
@@ -98,7 +98,7 @@ def play(spec: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
         async def strike() -> None:
             with scene.scope:
                 await faults.run()
-            scene.over.set()
+            scene.closed.set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(strike)
@@ -185,7 +185,7 @@ def test_churn_has_the_configured_rate() -> None:
         details.update(detail for _, detail in gone)
         counts.append(len(gone))
         newcomers.append(len(scene.world.machines) - MACHINES)
-        assert sum(machine.gone for machine in scene.world.machines) == newcomers[-1]
+        assert sum(machine.retired for machine in scene.world.machines) == newcomers[-1]
         with trio.fail_after(10):  # At any one moment several may be away.
             while len(scene.up()) < MACHINES:
                 await trio.sleep(0.1)
@@ -250,7 +250,7 @@ def test_network_partition_heals() -> None:
         assert scene.open_paths() == {(0, 3), (3, 0), (1, 2), (2, 1)}
         await trio.sleep(6)
         assert scene.open_paths() == ALL_PATHS
-        await scene.over.wait()
+        await scene.closed.wait()
 
     play(scenario(f'kind = "partition"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [0, 3]'), script)
 
@@ -329,13 +329,13 @@ def test_machine_that_joins_during_a_partition_is_on_one_side(fault: str, reache
 def test_stall_blocks_traffic_but_keeps_connections() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S - 0.1)
-        before = {host.number: host.sides() for host in scene.world.network.hosts.values()}
+        before = {host.number: host.endpoints() for host in scene.world.network.hosts.values()}
         heard = scene.world.network.deliveries
         await trio.sleep(5)
         assert scene.open_paths() == {(0, 3), (3, 0)}, "the stalled ones do not reach each other either"
         await trio.sleep(10)
         assert scene.open_paths() == ALL_PATHS
-        assert {host.number: host.sides() for host in scene.world.network.hosts.values()} == before
+        assert {host.number: host.endpoints() for host in scene.world.network.hosts.values()} == before
         assert scene.world.network.deliveries > heard
 
     play(scenario(f'kind = "stall"\nat_s = {FIRST_S}\nfor_s = 8\nmachines = [1, 2]'), script)
@@ -346,14 +346,14 @@ def test_broken_connections_are_dialled_again() -> None:
         await trio.sleep(FIRST_S - 0.1)
         peer = scene.machine(1).peer
         host = scene.world.network.hosts[peer]
-        before = host.sides()
+        before = host.endpoints()
         assert before
         await trio.sleep(0.2)
-        assert all(side.over for side in before)
+        assert all(side.closed for side in before)
         assert scene.world.network.connections_broken == len(before)
         await trio.sleep(30)
         assert len(host.peers()) == len(before)
-        await scene.over.wait()
+        await scene.closed.wait()
 
     play(scenario(f'kind = "break"\nat_s = {FIRST_S}\nmachines = [1]'), script)
 
@@ -433,7 +433,7 @@ def test_hardware_is_degraded_temporarily(kind: str) -> None:
         assert scene.hardware() == [HEALTHY, HEALTHY, degraded, HEALTHY]
         await trio.sleep(3.5)
         assert scene.hardware() == [HEALTHY] * 4
-        await scene.over.wait()
+        await scene.closed.wait()
 
     play(scenario(f'kind = "{kind}"\nat_s = {FIRST_S}\nfor_s = 4\nmachines = [2]\n{keys}'), script)
 
@@ -498,7 +498,7 @@ def test_machine_has_at_most_one_pending_crash() -> None:
 
     async def script(scene: Scene) -> None:
         await trio.sleep(60)
-        assert scene.over.is_set()
+        assert scene.closed.is_set()
         assert len(scene.machine(2).starts_s) == 2
         assert scene.hardware() == [HEALTHY] * 4
 
@@ -529,7 +529,7 @@ def test_attacker_joins_and_is_removed() -> None:
         assert [machine.honest for machine in scene.world.machines] == [True] * 4 + [False]
         await trio.sleep(10)
         assert scene.up() == [0, 1, 2, 3]
-        assert scene.machine(4).gone
+        assert scene.machine(4).retired
         attacks = [
             (machines, detail, until_s)
             for _, what, machines, detail, until_s in scene.events
@@ -548,8 +548,8 @@ def test_other_faults_do_not_prolong_an_attack(kind: str) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(150)
         assert scene.up() == list(ALL)
-        assert scene.over.is_set()
-        assert scene.world.calm_since_s is not None
+        assert scene.closed.is_set()
+        assert scene.world.fault_free_since_s is not None
 
     play(scenario(attack, f'kind = "{kind}"\nat_s = 8\nfor_s = 10\nmachines = ["all"]'), script)
 
@@ -564,9 +564,9 @@ def test_fault_free_time_is_tracked() -> None:
         seen = []
         for _ in range(5):
             await trio.sleep(4.1)
-            seen.append(scene.world.calm_since_s)
+            seen.append(scene.world.fault_free_since_s)
         await trio.sleep(0.5)
-        assert [*seen, scene.world.calm_since_s] == [0, None, None, None, 20, 20]
+        assert [*seen, scene.world.fault_free_since_s] == [0, None, None, None, 20, 20]
 
     play(scenario(*faults), script)
 
@@ -588,17 +588,17 @@ LASTING = {
 def test_cancelled_fault_is_undone(kind: str, for_s: float) -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 2)
-        assert scene.world.calm_since_s is None
+        assert scene.world.fault_free_since_s is None
         if kind == "attack":
             assert 4 in scene.up()
         else:
             assert scene.hardware() != [HEALTHY] * 4 or scene.open_paths() != ALL_PATHS
         scene.scope.cancel()
-        await scene.over.wait()
+        await scene.closed.wait()
         assert scene.hardware() == [HEALTHY] * len(scene.world.machines)
         assert scene.open_paths() == ALL_PATHS
         assert scene.world.network.cuts.active == []
         assert scene.up() == list(ALL)
-        assert scene.world.calm_since_s == trio.current_time()
+        assert scene.world.fault_free_since_s == trio.current_time()
 
     play(scenario(f'kind = "{kind}"\nat_s = {FIRST_S}\nfor_s = {for_s}\n{LASTING[kind]}'), script)

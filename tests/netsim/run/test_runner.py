@@ -14,12 +14,12 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.netsim.checkers.swarm import AgreementAtTheEnd
+from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.plan import draw
 from gossamer.netsim.plan.registry import parse_scenario, with_changes
 from gossamer.netsim.results import Event, Sample, SeedResult
 from gossamer.netsim.run import runner
-from gossamer.netsim.run.runner import fitted, plan, run_seed
+from gossamer.netsim.run.runner import fit_to_duration, plan, run_seed
 from gossamer.netsim.scenario import Scenario
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.streams import protocols
@@ -198,7 +198,7 @@ def test_partial_replay_is_a_prefix_of_the_full_run() -> None:
 @pytest.mark.parametrize("until_s", [20.5, 26, 100])
 def test_final_checks_run_only_at_the_end_of_a_full_run(until_s: float) -> None:
     made = scenario('[[expect]]\nmetric = "commits"\nat_least = 3', liveness__last_s=6)
-    never_checks = patch.object(AgreementAtTheEnd, AgreementAtTheEnd.look.__name__, lambda *_: None)
+    never_checks = patch.object(FinalAgreement, FinalAgreement.check.__name__, lambda *_: None)
     with never_checks:  # so the checker never sees the core agree
         result = result_of(lines_of(made, until_s=until_s))
     assert result.virtual_s == min(until_s, 26)
@@ -351,20 +351,20 @@ attacker = "nan-fragments"
 
 
 def test_run_is_fitted_to_the_merge_interval() -> None:
-    made = fitted(scenario(duration_s=600, merge_every_s=60, machines__step_s=0.1))
+    made = fit_to_duration(scenario(duration_s=600, merge_every_s=60, machines__step_s=0.1))
     assert made.run.train.steps == 6000
     assert Schedule.of(made.run).merge_points == tuple(round(number / 10, 9) for number in range(1, 11))
-    assert fitted(made) == made
+    assert fit_to_duration(made) == made
 
 
 def test_run_is_unchanged_without_a_merge_interval() -> None:
     made = scenario(merge_every_s=0)
-    assert fitted(made) is made
+    assert fit_to_duration(made) is made
 
 
 def test_number_of_merges_is_clamped() -> None:
     for duration_s, every_s, merges in ((10, 600, 1), (1e5, 1, PHASE_MERGES_MAX)):
-        made = fitted(scenario(duration_s=duration_s, merge_every_s=every_s))
+        made = fit_to_duration(scenario(duration_s=duration_s, merge_every_s=every_s))
         assert len(Schedule.of(made.run).merge_points) == merges
 
 

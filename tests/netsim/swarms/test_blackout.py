@@ -12,7 +12,7 @@ def test_swarm_recovers_from_power_cut_between_accept_and_commit(seed: int) -> N
     """The seed determines how much of an unsynced blob survives the power cut."""
 
     async def script(world: World) -> None:
-        world.calm_since_s = None
+        world.fault_free_since_s = None
         nodes = await world.start_all()
         for node in nodes:
             node.merger._conclude = lambda *_: trio.sleep_forever()  # type: ignore[method-assign]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from gossamer.gossip.discovery.connection_manager import RESTING_WAIT_S
+from gossamer.gossip.discovery.connection_manager import PAUSED_HELLO_WAIT_S
 from gossamer.netsim.world.world import World
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.network.daily_budget import DAY_S, BudgetKeeper
@@ -18,7 +18,7 @@ BUDGET_BYTES = 25_000
 
 def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
     async def script(world: World) -> None:
-        world.calm_since_s = None  # A paused node is unreachable, as after a fault.
+        world.fault_free_since_s = None  # A paused node is unreachable, as after a fault.
         nodes = await world.start_all()
         others, limited = nodes[:2], nodes[2]
         keeper = BudgetKeeper(
@@ -32,13 +32,13 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
         await keeper.load()
         async with trio.open_nursery() as nursery:
             await nursery.start(keeper.run)
-            await until(lambda: bool(limited.ledger.resting), seconds=MIDNIGHT_S / 2)
-            await trio.sleep(2 * RESTING_WAIT_S)
+            await until(lambda: bool(limited.reputation.pause_reason), seconds=MIDNIGHT_S / 2)
+            await trio.sleep(2 * PAUSED_HELLO_WAIT_S)
             before, step, start_s = limited.transport.traffic(), limited.step, trio.current_time()
             assert BUDGET_BYTES <= before.bytes_sent < 1.5 * BUDGET_BYTES
             while trio.current_time() < MIDNIGHT_S - 12:
                 await trio.sleep(10)
-                assert limited.links.neighbours == []
+                assert limited.connections.neighbours == []
                 for node in others:
                     assert node.members.state(limited.local, trio.current_time()) == "left"
             paused_s = trio.current_time() - start_s
@@ -50,11 +50,11 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
             assert limited.step - step > 9 * paused_s
             assert limited.merger.head_height >= 1
             status = describe(limited, device="cpu", parameters=1, unit="byte", name="sparing")
-            assert status.problem == limited.ledger.resting
+            assert status.problem == limited.reputation.pause_reason
             assert status.problem.startswith("today's data budget is spent: ")
             assert status.bytes_sent_today == traffic.bytes_sent
 
-            await until(lambda: len(limited.links.neighbours) == 2, seconds=30)
+            await until(lambda: len(limited.connections.neighbours) == 2, seconds=30)
             assert trio.current_time() > MIDNIGHT_S
             await until(
                 lambda: all(
@@ -72,8 +72,8 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
         assert last is not None
         assert limited.local in {entry.peer for entry in last.record.contributors}
         for node in others:
-            assert node.ledger.refusals["resting"] > 0
-            assert node.ledger.standing(limited.local) > 98
-            assert limited.ledger.standing(node.local) > 98
+            assert node.reputation.refusals["resting"] > 0
+            assert node.reputation.score(limited.local) > 98
+            assert limited.reputation.score(node.local) > 98
 
     assert simulate(script, machines=3) == []

@@ -23,7 +23,7 @@ async def wait_for_merge(world: World, number: int, height: int) -> GossipNode:
 
 def unmerged_tokens(node: GossipNode) -> int:
     """Return the number of tokens that ``node`` has trained on since the last merge."""
-    return node.trainer.tokens - node.merge_host.tokens_at_anchor
+    return node.trainer.tokens - node.merge_host.tokens_at_last_merge
 
 
 @pytest.mark.parametrize("damaged", [CHECKPOINTS, "merges/records"])
@@ -39,7 +39,7 @@ def test_unmerged_progress_survives_one_damaged_file(damaged: str) -> None:
         restarted = await world.start(2)
         assert isinstance(restarted, GossipNode)
         with trio.fail_after(60):
-            while restarted.merge_host.anchor is None:
+            while restarted.merge_host.global_weights is None:
                 await trio.sleep(0.05)
         assert unmerged_tokens(restarted) > 0.7 * before
         assert restarted.checkpointer.resumed is not None

@@ -3,7 +3,7 @@
 import trio
 
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.messages import Message
+from gossamer.gossip.messages import GossipMessage
 from gossamer.netsim.world.world import World
 from gossamer.p2p.transport import PeerId
 from tests.netsim.checked_world import simulate
@@ -15,11 +15,11 @@ def test_goodbye_is_not_retracted_during_the_final_checkpoint() -> None:
     async def script(world: World) -> None:
         observer, leaver = (await world.start_all())[:2]
 
-        def on_change(author: PeerId, kind: str, body: Message | None) -> None:
+        def on_change(author: PeerId, kind: str, body: GossipMessage | None) -> None:
             if author == leaver.local and isinstance(body, Heartbeat):
                 leaving_flags.append(body.leaving)
 
-        observer.notices.on_change(on_change)
+        observer.registers.on_change(on_change)
         await trio.sleep(20)
         world.machines[1].disk.operation_s = 2.0
         await world.leave(1)

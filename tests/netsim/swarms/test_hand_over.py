@@ -12,7 +12,7 @@ async def wait_until_merging(world: World, number: int) -> GossipNode:
     node = world.machines[number].node
     assert isinstance(node, GossipNode)
     with trio.fail_after(120):
-        while not node.merger.under_way:
+        while not node.merger.in_progress:
             await trio.sleep(0.02)
     return node
 
@@ -39,7 +39,7 @@ def test_hand_over_during_a_merge_loses_no_progress() -> None:
         await world.leave(1)
         restarted = await restart(world, 1)
         assert restarted.merger.head_height == height + 1
-        assert restarted.merge_host.tokens_at_anchor == node.merge_host.tokens_at_anchor
+        assert restarted.merge_host.tokens_at_last_merge == node.merge_host.tokens_at_last_merge
         assert restarted.merges.last == node.merges.last
 
     assert simulate(script) == []
@@ -53,7 +53,7 @@ def test_ordinary_stop_waits_for_a_short_merge() -> None:
         await world.leave(1)
         assert node.merger.head_height == height + 1
         restarted = await restart(world, 1)
-        assert restarted.merge_host.tokens_at_anchor == node.merge_host.tokens_at_anchor
+        assert restarted.merge_host.tokens_at_last_merge == node.merge_host.tokens_at_last_merge
         assert restarted.merges.last == node.merges.last
 
     assert simulate(script) == []
@@ -77,7 +77,7 @@ def test_node_stopped_during_a_long_merge_resumes_from_the_average() -> None:
         with trio.fail_after(60):
             while restarted.merges.last is None or restarted.merges.last.height < merge_height:
                 await trio.sleep(0.1)
-        assert restarted.merge_host.tokens_at_anchor > node.trainer.tokens
+        assert restarted.merge_host.tokens_at_last_merge > node.trainer.tokens
 
     assert simulate(script) == []
 

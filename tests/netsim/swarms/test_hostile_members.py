@@ -12,14 +12,14 @@ import torch
 from trio.testing import MockClock
 
 from gossamer.netsim.world.attackers import ATTACKERS
-from gossamer.netsim.world.world import Machine, World, open_world
+from gossamer.netsim.world.world import SimMachine, World, open_world
 from gossamer.node.weights.merge_values import MergeValues
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.learner import SliceReport
-from gossamer.training.outer.mixing import Refused
-from gossamer.training.outer.partition_sums import Fault
+from gossamer.training.outer.mixing import RejectedValues
+from gossamer.training.outer.partition_sums import InputFault
 from gossamer.training.spec.sections import NesterovSpec, PhaseSpec, ScheduleSpec
-from tests.netsim.world.test_world import SPEC, anchors, finished, small_corpus, until
+from tests.netsim.world.test_world import SPEC, finished, global_weights_by_node, small_corpus, until
 
 EARLY_MERGE_SPEC = msgspec.structs.replace(
     SPEC,
@@ -30,10 +30,10 @@ EARLY_MERGE_SPEC = msgspec.structs.replace(
 )
 
 
-async def add_attacker(world: World, name: str) -> Machine:
+async def add_attacker(world: World, name: str) -> SimMachine:
     """Start an additional member that behaves like the attacker ``name``."""
     mallory = world.add_machine()
-    mallory.spoil = ATTACKERS[name].spoil
+    mallory.corrupt = ATTACKERS[name].corrupt
     await world.start(mallory.number, bootstrap=0)
     return mallory
 
@@ -49,20 +49,20 @@ def corpus() -> Corpus:
 async def test_oversized_weights_are_not_mixed_in(
     autojump_clock: MockClock, corpus: Corpus, name: str
 ) -> None:
-    reason = ATTACKERS[name].refused_as
+    reason = ATTACKERS[name].offence
     async with open_world(EARLY_MERGE_SPEC, corpus, machines=2, seed=11) as world:
         nodes = await world.start_all()
         await until(lambda: all(node.merges.count for node in nodes), seconds=60)
         await add_attacker(world, name)
-        await until(lambda: all(node.ledger.refusals[reason] for node in nodes), seconds=60)
+        await until(lambda: all(node.reputation.refusals[reason] for node in nodes), seconds=60)
         assert max(node.trainer.step for node in nodes) < EARLY_MERGE_SPEC.train.steps
         await until(lambda: finished(nodes), seconds=180)
         for node in nodes:
-            assert node.exchanger.mixes_failed <= node.ledger.refusals[reason], (
+            assert node.exchanger.mixes_failed <= node.reputation.refusals[reason], (
                 "a banned peer must not be asked again"
             )
             assert bool(torch.isfinite(node.trainer.read()).all())
-        assert len(anchors(nodes)) == 1
+        assert len(global_weights_by_node(nodes)) == 1
 
 
 async def test_repeatedly_excluded_member_resets_to_the_global_weights(
@@ -76,26 +76,26 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
     )
     async with open_world(spec, corpus, machines=4, seed=17) as world:
         nodes = await world.start_all()
-        slow, made = nodes[-1], MergeValues._made
+        slow, made = nodes[-1], MergeValues._compute_sum
 
         def reject_slow_member(values, base, inputs, arrived):
-            peers = [peer for peer, _, _ in inputs.shards]
+            peers = [peer for peer, _, _ in inputs.blobs]
             if slow.local in peers:
-                return Fault(peers.index(slow.local), Refused("late", "too much at a time"))
+                return InputFault(peers.index(slow.local), RejectedValues("late", "too much at a time"))
             return made(values, base, inputs, arrived)
 
-        monkeypatch.setattr(MergeValues, "_made", reject_slow_member)
+        monkeypatch.setattr(MergeValues, "_compute_sum", reject_slow_member)
         progress_retained: list[bool] = []
         rebase = slow.merge_host.rebase
 
-        def observe_rebase(anchor, base, moved):
+        def observe_rebase(global_weights, base, moved):
             progress_retained.append(base is not None)
-            rebase(anchor, base, moved)
+            rebase(global_weights, base, moved)
 
         slow.merge_host.rebase = observe_rebase
         await until(lambda: len(progress_retained) >= 6, seconds=60)
         assert progress_retained[:6] == [True, True, True, False, True, True]
-        assert not any(node.ledger.banned(slow.local) for node in nodes)
+        assert not any(node.reputation.is_banned(slow.local) for node in nodes)
 
 
 @pytest.mark.parametrize(
@@ -105,19 +105,19 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
 async def test_invalid_weights_are_excluded_from_merges(
     autojump_clock: MockClock, corpus: Corpus, name: str
 ) -> None:
-    reason = ATTACKERS[name].refused_as
+    reason = ATTACKERS[name].offence
     async with open_world(SPEC, corpus, machines=3, seed=13) as world:
         nodes = await world.start_all()
         mallory = await add_attacker(world, name)
         await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=120)
-        assert len(anchors(nodes)) == 1
+        assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
             assert node.merges.last.contributors == sorted(node.local for node in nodes)
-            assert set(node.ledger.refusals) <= {reason, "not-held"}
+            assert set(node.reputation.refusals) <= {reason, "not-held"}
             assert bool(torch.isfinite(node.trainer.read()).all())
         # If the attacker proposed every merge and omitted its own weights, no peer ever saw them.
         proposers = {node.merger.head_record.record.ballot.proposer for node in nodes}
-        assert any(node.ledger.refusals[reason] for node in nodes) or proposers == {mallory.peer}
+        assert any(node.reputation.refusals[reason] for node in nodes) or proposers == {mallory.peer}
 
 
 @pytest.mark.parametrize("loss", [math.nan, 1e30])
@@ -137,4 +137,4 @@ async def test_single_loss_overflow_does_not_hurt_reputation(
         nodes[0].trainer.run_slice = overflow_once
         await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=60)
         assert all(node.merges.last.contributors == sorted(node.local for node in nodes) for node in nodes)
-        assert all(node.ledger.refusals.total() == 0 for node in nodes)
+        assert all(node.reputation.refusals.total() == 0 for node in nodes)

@@ -10,19 +10,19 @@ import pytest
 import torch
 import trio
 
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge import adopter
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
-from gossamer.netsim.world.attackers import RottenStore
+from gossamer.netsim.world.attackers import CorruptingStore
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
-from gossamer.netsim.world.world import Machine, World
+from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.model import last_result
-from gossamer.node.status import Arrival
+from gossamer.node.status import WeightsDownload
 from gossamer.node.weights import retention
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
-from tests.conftest import one_history
+from tests.conftest import deterministic_run
 from tests.netsim.world.test_world import until
 
 MEMBERS = 5
@@ -62,7 +62,7 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
     """Start a swarm, wait for MERGES_BEFORE merges, then run ``main``."""
     problem = QuadraticProblem(dimension=DIMENSION, noise=0.0)
 
-    def learner(machine: Machine) -> Quadratic:
+    def learner(machine: SimMachine) -> Quadratic:
         part = (machine.number % MEMBERS + 1, MEMBERS)
         return Quadratic(SPEC, problem, run=run_id(SPEC), peer=machine.peer, part=part)
 
@@ -77,14 +77,14 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
             await main(world)
             nursery.cancel_scope.cancel()
 
-    with one_history(1):
+    with deterministic_run(1):
         trio.run(run, clock=SimClock())
 
 
 async def add_newcomer(world: World, bytes_per_s: float = LINK_BYTES_PER_S) -> tuple[GossipNode, float]:
     """Start an additional member on a slow link, and return its node and start time."""
     machine = world.add_machine()
-    world.network.set_line(machine.peer, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s)
+    world.network.set_bandwidth(machine.peer, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s)
     start_s = trio.current_time()
     node = await world.start(machine.number, bootstrap=0)
     assert isinstance(node, GossipNode)
@@ -93,11 +93,11 @@ async def add_newcomer(world: World, bytes_per_s: float = LINK_BYTES_PER_S) -> t
 
 async def catch_up_slowdown(node: GossipNode, start_s: float) -> float:
     """Wait for the global weights, and return the elapsed time as a multiple of the ideal transfer time."""
-    await until(lambda: node.merge_host.anchor is not None, seconds=120)
+    await until(lambda: node.merge_host.global_weights is not None, seconds=120)
     return (trio.current_time() - start_s) / (STATE_BYTES / LINK_BYTES_PER_S)
 
 
-async def collect_arrivals(node: GossipNode, arrivals: list[Arrival]) -> None:
+async def collect_arrivals(node: GossipNode, arrivals: list[WeightsDownload]) -> None:
     """Sample the download progress that ``node`` reports, until cancelled."""
     while True:
         if (arrival := node.merges.arrival) is not None:
@@ -118,7 +118,7 @@ async def merges_until_contributing(node: GossipNode) -> int:
 
 def source_count(node: GossipNode) -> int:
     """Return the number of peers that supplied a significant share of the download."""
-    pulled = node.fetcher.bytes_pulled
+    pulled = node.fetcher.bytes_fetched
     return sum(size > STATE_BYTES / 50 for size in pulled.values())
 
 
@@ -126,7 +126,7 @@ def test_newcomer_catches_up_at_nearly_link_speed() -> None:
     async def main(world: World) -> None:
         node, start_s = await add_newcomer(world)
         async with trio.open_nursery() as nursery:
-            arrivals: list[Arrival] = []
+            arrivals: list[WeightsDownload] = []
             nursery.start_soon(collect_arrivals, node, arrivals)
             assert await catch_up_slowdown(node, start_s) < SLOWDOWN_MAX
             nursery.cancel_scope.cancel()
@@ -137,7 +137,7 @@ def test_newcomer_catches_up_at_nearly_link_speed() -> None:
         assert received[0] < 0.3 * STATE_BYTES < 0.6 * STATE_BYTES < received[-1]
         assert len(arrivals[-1].holders) >= 3
         assert source_count(node) >= 3
-        assert node.fetcher.bytes_pulled.total() < 1.1 * STATE_BYTES
+        assert node.fetcher.bytes_fetched.total() < 1.1 * STATE_BYTES
         assert await merges_until_contributing(node) <= 2
 
     run_after_merges(main)
@@ -150,7 +150,7 @@ def test_newcomer_catches_up_while_merges_continue_during_its_download() -> None
             lambda: node.merges.last is not None and node.merges.last.contributed,
             seconds=60,
         )
-        assert node.fetcher.bytes_pulled.total() < 1.5 * STATE_BYTES
+        assert node.fetcher.bytes_fetched.total() < 1.5 * STATE_BYTES
 
     run_after_merges(main)
 
@@ -161,10 +161,10 @@ def test_newcomer_catches_up_while_merges_continue_during_its_download() -> None
 def test_download_does_not_restart_when_a_holder_dies(share: float) -> None:
     async def main(world: World) -> None:
         node, start_s = await add_newcomer(world)
-        await until(lambda: node.fetcher.bytes_pulled.total() > share * STATE_BYTES, seconds=60)
+        await until(lambda: node.fetcher.bytes_fetched.total() > share * STATE_BYTES, seconds=60)
         world.kill(1)
         assert await catch_up_slowdown(node, start_s) < SLOWDOWN_MAX
-        assert node.fetcher.bytes_pulled.total() < 1.1 * STATE_BYTES
+        assert node.fetcher.bytes_fetched.total() < 1.1 * STATE_BYTES
         assert source_count(node) >= 3
         assert await merges_until_contributing(node) <= 2
 
@@ -175,11 +175,11 @@ def test_lying_holder_is_dropped_and_reported() -> None:
     async def main(world: World) -> None:
         liar = world.machines[MEMBERS - 1].node
         assert liar is not None
-        liar.shard_server.store = cast(ShardStore, RottenStore(liar.store))
+        liar.blob_server.store = cast(BlobStore, CorruptingStore(liar.store))
         node, start_s = await add_newcomer(world)
         # All partitions are requested at once, so the liar sends parts of several before the first is verified.
         assert await catch_up_slowdown(node, start_s) < 1.5
-        assert node.ledger.last_problem(liar.local).startswith("hash")
+        assert node.reputation.last_problem(liar.local).startswith("hash")
         assert source_count(node) >= 3
         assert bool(torch.isfinite(node.trainer.read()).all())
         assert await merges_until_contributing(node) <= 2

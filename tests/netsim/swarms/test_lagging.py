@@ -13,7 +13,7 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
-from tests.conftest import one_history
+from tests.conftest import deterministic_run
 from tests.netsim.world.test_world import until
 
 INTERVAL_S, POINTS, HEAD_START = 10.0, 20, 8
@@ -48,7 +48,7 @@ async def merge_times(how, latecomers):
         else:
             world.kill(0)
         with trio.fail_after(1000):
-            while nodes[0].rounds.points_passed < POINTS:
+            while nodes[0].schedule.points_passed < POINTS:
                 await trio.sleep(0.5)
                 times.add(merges.last_s)
         nursery.cancel_scope.cancel()
@@ -58,7 +58,7 @@ async def merge_times(how, latecomers):
 @pytest.mark.sim
 @pytest.mark.parametrize(("how", "latecomers"), [("leave", 1), ("leave", 2), ("kill", 2)])
 def test_merges_go_on_while_latecomers_catch_up_with_the_schedule(how, latecomers):
-    with one_history(1):
+    with deterministic_run(1):
         times = trio.run(merge_times, how, latecomers, clock=SimClock())
     gaps = [later - earlier for earlier, later in pairwise(times)]
     assert max(gaps) < 3 * INTERVAL_S

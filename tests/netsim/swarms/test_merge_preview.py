@@ -29,7 +29,7 @@ async def start_and_train(world: World) -> list[GossipNode]:
 def test_preview_reports_loss_of_the_average_and_mean_local_loss() -> None:
     async def script(world: World) -> None:
         nodes = await start_and_train(world)
-        preview = await nodes[1].foretell(1 << 16)
+        preview = await nodes[1].preview_merge(1 << 16)
         assert set(preview.losses) == {str(node.local) for node in nodes}
         models = [node.trainer.read() for node in nodes]
         # Since the preview, the nodes have taken only one or two more steps out of several hundred.
@@ -38,7 +38,7 @@ def test_preview_reports_loss_of_the_average_and_mean_local_loss() -> None:
         assert preview.local == pytest.approx(sum(own) / len(own), rel=0.1)
         assert preview.merged == pytest.approx(merged, rel=0.1)
         assert preview.merged < preview.local
-        assert all(node.merge_host.anchor is None and node.merger.head_height == 0 for node in nodes)
+        assert all(node.merge_host.global_weights is None and node.merger.head_height == 0 for node in nodes)
         assert all(node.exchanger.mixes == 0 for node in nodes)
 
     run_checked(script)
@@ -48,7 +48,7 @@ def test_preview_without_peers_is_an_error() -> None:
     async def script(world: World) -> None:
         (node,) = await start_and_train(world)
         with pytest.raises(GossamerError, match="no other member"):
-            await node.foretell(1 << 16)
+            await node.preview_merge(1 << 16)
 
     run_checked(script, machines=1)
 
@@ -58,9 +58,9 @@ def test_preview_excludes_invalid_weights() -> None:
         nodes = await start_and_train(world)
         read = nodes[2].trainer.read
         nodes[2].trainer.read = lambda fragment=None: read(fragment) * 1e6  # type: ignore[method-assign]
-        preview = await nodes[0].foretell(1 << 16)
+        preview = await nodes[0].preview_merge(1 << 16)
         nodes[2].trainer.read = read  # type: ignore[method-assign]
         assert set(preview.losses) == {str(nodes[n].local) for n in (0, 1, 3)}
-        assert nodes[0].ledger.refusals["norm"] == 1
+        assert nodes[0].reputation.refusals["norm"] == 1
 
     assert {failure.checker for failure in simulate(script, spec=NO_EXCHANGE_SPEC)} <= {"honest-not-banned"}

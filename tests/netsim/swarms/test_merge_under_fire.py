@@ -152,7 +152,7 @@ class Trial:
         """Make one member up to ten times slower and limit its bandwidth."""
         machine = self.rng.choice(world.machines)
         machine.compute.slowness = self.rng.uniform(3.0, 10.0)
-        world.network.set_line(machine.peer, up_bytes_per_s=2e4, down_bytes_per_s=2e4)
+        world.network.set_bandwidth(machine.peer, up_bytes_per_s=2e4, down_bytes_per_s=2e4)
         await trio.sleep(FIRST_S + 5)
         machine.compute.slowness = 1.0
 
@@ -185,12 +185,12 @@ class Trial:
         for machine in world.up():
             node = machine.gossip_node
             if node is not None and self.rng.random() < 0.6:
-                node.merger._turns.turn_s = lambda *_, **__: 0.0  # type: ignore[method-assign]
+                node.merger._rotation.turn_s = lambda *_, **__: 0.0  # type: ignore[method-assign]
                 self._restore_turns(node)
 
     def _restore_turns(self, node: GossipNode) -> None:
         node.merger.merge_now()
-        del node.merger._turns.turn_s
+        del node.merger._rotation.turn_s
         node.merger.merge_now()
 
 
@@ -269,7 +269,7 @@ def test_merges_survive_faults() -> None:
 @pytest.mark.timeout(600)
 def test_large_model_merges_survive_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
-    monkeypatch.setattr(merge_host, "AT_ONCE_VALUES", 1)
+    monkeypatch.setattr(merge_host, "REBASE_AT_ONCE_VALUES", 1)
     run_trials(range(12, 14))
 
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
@@ -24,13 +24,15 @@ Weights = dict[int, dict[str, int]]
 def capture_weights(node: GossipNode, weights: Weights) -> None:
     """Store in ``weights``, by height, the averaging weights that ``node`` uses."""
     host = node.merge_host
-    original = host.sum_piece
+    original = host.sum_partition
 
-    async def sum_piece(parent: bytes, piece: int, inputs: Sequence[tuple[PeerId, ShardRef, int]]) -> object:
+    async def sum_partition(
+        parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+    ) -> object:
         weights[node.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
-        return await original(parent, piece, inputs)
+        return await original(parent, partition, inputs)
 
-    host.sum_piece = sum_piece  # type: ignore[method-assign, assignment]
+    host.sum_partition = sum_partition  # type: ignore[method-assign, assignment]
 
 
 async def wait_for_merge(node: GossipNode, height: int) -> None:

@@ -71,7 +71,7 @@ def test_meetings_preserve_the_swarm_mean(seed: int) -> None:
         await trio.sleep(1)
         pairs = [pairs_of(node) for node in nodes]
         for each in pairs:
-            each.void_mixes()
+            each.cancel_mixes()
         before = torch.stack([momentum_limit(each) for each in pairs]).mean(0)
         await trio.sleep(45)
         await until(lambda: not any(each._asking or each._meeting for each in pairs))
@@ -198,7 +198,7 @@ def test_invalid_values_are_rejected_with_a_reason(
                 return honest.encode(corrupt(values))
 
         hostile._codec = CorruptingCodec()  # type: ignore[assignment]
-        await until(lambda: nodes[0].ledger.refusals[code] > 0, seconds=60)
+        await until(lambda: nodes[0].reputation.refusals[code] > 0, seconds=60)
         assert pairs_of(nodes[0]).mixes == 0
 
     assert {failure.checker for failure in simulate(script, spec=PAIRS, machines=2)} <= {"honest-not-banned"}
@@ -215,7 +215,7 @@ def test_invalid_receipt_is_not_applied(receipt: str) -> None:
             valid = honest(meeting)
             if receipt == "unsigned":
                 return msgspec.structs.replace(valid, signature=bytes(64))
-            claim = msgspec.structs.replace(valid.claim, held=valid.claim.brought)
+            claim = msgspec.structs.replace(valid.claim, held=valid.claim.offered)
             return msgspec.structs.replace(valid, claim=claim)
 
         liar._receipt = forged  # type: ignore[method-assign]
@@ -236,7 +236,7 @@ def test_late_reply_costs_only_the_current_meeting() -> None:
         nodes = await world.start_all()
         await trio.sleep(10)
         slow = pairs_of(nodes[1])
-        bring, delayed = slow._bring, []
+        bring, delayed = slow._store_side, []
 
         async def late(own: Any) -> Any:
             if slow._meeting is not None and not delayed:
@@ -244,7 +244,7 @@ def test_late_reply_costs_only_the_current_meeting() -> None:
                 await trio.sleep(MEETING_S_MAX + 1)
             return await bring(own)
 
-        slow._bring = late  # type: ignore[method-assign]
+        slow._store_side = late  # type: ignore[method-assign]
         while not delayed:
             await trio.sleep(1)
         mixes = slow.mixes

@@ -21,7 +21,7 @@ from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from tests.gossip.world import MemoryDisk
 from tests.netsim.world.test_attackers import besieged_world, simulated
-from tests.netsim.world.test_world import SPEC, anchors, until
+from tests.netsim.world.test_world import SPEC, global_weights_by_node, until
 
 KEY = SwarmKey(b"k" * 32)
 
@@ -42,7 +42,7 @@ def test_private_swarm_merges_and_excludes_strangers() -> None:
             members = [await world.start(0), await world.start(1, bootstrap=0)]
             stranger = await world.start(2, bootstrap=0)
             await until(lambda: all(node.merges.count == 1 for node in members), seconds=90)
-            assert len(anchors(members)) == 1
+            assert len(global_weights_by_node(members)) == 1
             assert [node.members.peers() for node in members] == [[members[1].local], [members[0].local]]
             for node in members:
                 assert status_of(node).private

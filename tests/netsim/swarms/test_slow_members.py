@@ -15,7 +15,7 @@ from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.world import World
 from gossamer.node.checkpoints import FOLDER
 from gossamer.node.costs import Costs
-from gossamer.node.node import pacer_of
+from gossamer.node.node import rate_limiter_for
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim import checked_world
 from tests.netsim.checked_world import SPEC, simulate
@@ -85,12 +85,12 @@ def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> Non
         await world.start(1, bootstrap=0)
         await trio.sleep(300)
         newcomer = await world.start(2, bootstrap=0)
-        fetch, pacer = newcomer.fetcher.fetch_shard, pacer_of(int(8 * dimension / takes_s))
+        fetch, pacer = newcomer.fetcher.fetch_blob, rate_limiter_for(int(8 * dimension / takes_s))
 
         async def slowly(ref, holders, *, timeout_s):
             return await fetch(ref, holders, timeout_s=timeout_s, pacer=pacer if ref.size > 100_000 else None)
 
-        monkeypatch.setattr(newcomer.fetcher, "fetch_shard", slowly)
+        monkeypatch.setattr(newcomer.fetcher, "fetch_blob", slowly)
         with trio.fail_after(2 * takes_s):
             await newcomer.merger.wait_committed(1)
 

@@ -13,24 +13,24 @@ from trio.testing import MockClock
 
 from gossamer.common.errors import CallRefused
 from gossamer.gossip.blobs.fetcher import FetchFailed
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.node.costs import Costs
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
-from gossamer.node.weights.snapshots import SHARED_S, SnapshotPuller, Snapshots
+from gossamer.node.weights.snapshots import SHARED_S, SnapshotPuller, SnapshotServer
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.registry import WIRES
+from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import run_id
 from gossamer.training.spec.schedules import Schedule
-from tests.bare import bare
+from tests.bare import bare_instance
 from tests.gossip.world import IDENTITIES, swarm_of
 from tests.netsim.world.test_world import SPEC, small_corpus
 
@@ -43,14 +43,14 @@ class ServingNode:
     def __init__(self, host: Transport, clients: list[Transport], quota_bytes: int) -> None:
         self.host = host
         self.clients = clients
-        self.ledger = PeerLedger()
-        self.store = ShardStore(SimDisk(), quota_bytes=quota_bytes)
+        self.reputation = PeerReputation()
+        self.store = BlobStore(SimDisk(), quota_bytes=quota_bytes)
         self.trainer = Trainer(
             SPEC, small_corpus(), run=run_id(SPEC), peer="serving", part=None, device="cpu"
         )
         signer = SimpleNamespace(peer=host.local.peer)
-        self.snapshots = Snapshots(
-            swarm_of(host, signer, ledger=self.ledger),
+        self.snapshots = SnapshotServer(
+            swarm_of(host, signer, reputation=self.reputation),
             LiveWeights(self.trainer, SimCompute(), Costs()),
             store=self.store,
             peers_max=Schedule.of(SPEC).peers_max,
@@ -58,18 +58,18 @@ class ServingNode:
         )
         self.snapshots.serve()
 
-    async def ask(self, client: int, fragment: int = 0) -> ShardRef:
+    async def ask(self, client: int, fragment: int = 0) -> BlobRef:
         """Request a snapshot as client number ``client``, and return its blob reference."""
         want = WantSnapshot(fragment=fragment)
         reply = await call(
             self.clients[client], self.host.local.peer, SNAPSHOT_PROTOCOL, want, Snapshot, timeout_s=5
         )
-        return reply.shard
+        return reply.blob
 
-    async def values(self, shard: ShardRef, fragment: int = 0) -> torch.Tensor:
+    async def values(self, blob: BlobRef, fragment: int = 0) -> torch.Tensor:
         """Return the decoded weights of a snapshot."""
         size = self.trainer.layout.fragment_size(fragment)
-        return WIRES[SPEC.exchange.wire].decode(await self.store.get(shard), size)
+        return WEIGHT_CODECS[SPEC.exchange.wire].decode(await self.store.get(blob), size)
 
 
 @asynccontextmanager
@@ -123,7 +123,7 @@ async def test_peers_that_never_return_do_not_fill_the_store(autojump_clock: Moc
             snapshots.append(await node.ask(client))
             node.trainer.run_slice(1)
             await trio.sleep(10 * SHARED_S)
-        assert [node.store.holds(shard) for shard in snapshots] == [False] * (5 - RETAINED_MAX) + [
+        assert [node.store.holds(blob) for blob in snapshots] == [False] * (5 - RETAINED_MAX) + [
             True
         ] * RETAINED_MAX
 
@@ -145,8 +145,8 @@ async def test_unknown_fragment_is_refused(autojump_clock: MockClock, fragment: 
 
 async def test_banned_peer_is_refused(autojump_clock: MockClock) -> None:
     async with serving_node(1) as node:
-        while not node.ledger.banned(node.clients[0].local.peer):
-            node.ledger.note(node.clients[0].local.peer, "hash", "lies")
+        while not node.reputation.is_banned(node.clients[0].local.peer):
+            node.reputation.penalize(node.clients[0].local.peer, "hash", "lies")
         with pytest.raises(CallRefused, match="does not serve"):
             await node.ask(0)
 
@@ -162,15 +162,15 @@ async def test_fetch_timeout_grows_with_snapshot_size() -> None:
     timeouts_s: list[float] = []
 
     class Fetcher:
-        async def fetch(self, ref: ShardRef, holders: object, *, timeout_s: float, pacer: object) -> bytes:
+        async def fetch(self, ref: BlobRef, holders: object, *, timeout_s: float, pacer: object) -> bytes:
             timeouts_s.append(timeout_s)
             raise FetchFailed("not now")
 
     async def answer(*_: object) -> Snapshot:
-        return Snapshot(shard=ShardRef(root=bytes(32), size=4 * 100_000_000))
+        return Snapshot(blob=BlobRef(root=bytes(32), size=4 * 100_000_000))
 
     swarm: Any = SimpleNamespace(reach=answer, call=answer)
-    puller = SnapshotPuller(swarm, bare(LiveWeights), fetcher=Fetcher(), codec=FP32, pacer=None)  # type: ignore[arg-type]
+    puller = SnapshotPuller(swarm, bare_instance(LiveWeights), fetcher=Fetcher(), codec=FP32, pacer=None)  # type: ignore[arg-type]
     own: Any = SimpleNamespace(values=torch.empty(100_000_000, device="meta"))
-    assert await puller.pull(PeerId("peer"), 0, own, beginner=False) is None
+    assert await puller.pull(PeerId("peer"), 0, own, warming_up=False) is None
     assert timeouts_s[0] > 300

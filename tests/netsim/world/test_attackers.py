@@ -14,18 +14,18 @@ import torch
 import trio
 
 from gossamer.common.cbor import decode
-from gossamer.gossip.membership.messages import Notice
-from gossamer.gossip.reputation import STANDING_MAX
+from gossamer.gossip.membership.messages import SignedRegister
+from gossamer.gossip.reputation import SCORE_MAX
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
-from gossamer.netsim.world.world import LearnerFactory, Machine, World
+from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.sections import NesterovSpec
-from tests.conftest import Entries, one_history
-from tests.netsim.world.test_world import anchors, finished, until
+from tests.conftest import LogEntries, deterministic_run
+from tests.netsim.world.test_world import finished, global_weights_by_node, until
 
 HONEST = 4
 WORLDS_MAX = 16
@@ -55,7 +55,7 @@ def quadratics(spec: RunSpec) -> LearnerFactory:
     # All machines share one optimum. Otherwise a fifth member would shift the mean even without attacking.
     problem = QuadraticProblem(heterogeneity=0.0)
 
-    def build(machine: Machine) -> Quadratic:
+    def build(machine: SimMachine) -> Quadratic:
         return Quadratic(
             spec, problem, run=run_id(spec), peer=machine.peer, part=(machine.number + 1, HONEST)
         )
@@ -74,21 +74,21 @@ async def besieged_world(seed: int, spec: RunSpec = SPEC) -> AsyncIterator[World
         nursery.cancel_scope.cancel()
 
 
-async def attack(world: World, name: str) -> Machine:
+async def attack(world: World, name: str) -> SimMachine:
     """Add and start an attacker."""
     mallory = world.add_machine()
-    mallory.spoil = ATTACKERS[name].spoil
+    mallory.corrupt = ATTACKERS[name].corrupt
     await world.start(mallory.number, bootstrap=0)
     return mallory
 
 
 def refusals(nodes: list[GossipNode]) -> Counter[str]:
-    return sum((node.ledger.refusals for node in nodes), start=Counter())
+    return sum((node.reputation.refusals for node in nodes), start=Counter())
 
 
 def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) -> None:
     """Run ``main`` deterministically in virtual time."""
-    with one_history(seed):
+    with deterministic_run(seed):
         trio.run(main, seed, *args, clock=SimClock())
 
 
@@ -100,18 +100,22 @@ def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) ->
     ],
     ids=lambda value: value if isinstance(value, str) else value.outer.__struct_config__.tag,
 )
-def test_honest_members_converge_despite_an_attacker(name: str, spec: RunSpec, told: Entries) -> None:
+def test_honest_members_converge_despite_an_attacker(
+    name: str, spec: RunSpec, log_entries: LogEntries
+) -> None:
     """Several seeds may be needed, because a member that proposes every merge never sends its inputs to a peer."""
     noted: Counter[str] = Counter()
-    reason = ATTACKERS[name].refused_as
+    reason = ATTACKERS[name].offence
     for seed in range(21, 21 + WORLDS_MAX):
-        simulated(besieged_by, seed, name, spec, told, noted)
+        simulated(besieged_by, seed, name, spec, log_entries, noted)
         if noted[reason] or not reason:
             break
     assert bool(noted[reason]) == bool(reason)
 
 
-async def besieged_by(seed: int, name: str, spec: RunSpec, told: Entries, noted: Counter[str]) -> None:
+async def besieged_by(
+    seed: int, name: str, spec: RunSpec, log_entries: LogEntries, noted: Counter[str]
+) -> None:
     attacker = ATTACKERS[name]
     async with besieged_world(seed, spec) as world:
         nodes = await world.start_all()
@@ -119,26 +123,26 @@ async def besieged_by(seed: int, name: str, spec: RunSpec, told: Entries, noted:
         mallory = await attack(world, name)
         await until(lambda: finished(nodes), seconds=240)
         noted.update(refusals(nodes))
-        assert set(noted) - {attacker.refused_as} <= MAY_HAPPEN
-        assert not any(node.ledger.banned(other.local) for node in nodes for other in nodes)
-        assert len(anchors(nodes)) == 1
+        assert set(noted) - {attacker.offence} <= MAY_HAPPEN
+        assert not any(node.reputation.is_banned(other.local) for node in nodes for other in nodes)
+        assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
             assert bool(torch.isfinite(node.trainer.read()).all())
             # The initial value is between 1.3 and 2.2.
-            assert (node.merge_host.anchor - node.trainer.optimum).square().mean() < 0.2
+            assert (node.merge_host.global_weights - node.trainer.optimum).square().mean() < 0.2
             # Banned peers are not asked, but the attacker may itself have banned honest members and refuse them.
-            blocked = mallory.node is not None and mallory.node.ledger.standing(node.local) < STANDING_MAX
-            assert blocked or node.exchanger.mixes_failed <= node.ledger.refusals.total()
+            blocked = mallory.node is not None and mallory.node.reputation.score(node.local) < SCORE_MAX
+            assert blocked or node.exchanger.mixes_failed <= node.reputation.refusals.total()
             # At the optimum, contributions are pure noise, so a negated one cannot be detected.
             if name != "turned-inputs":
                 assert not (name.endswith("-inputs") and mallory.peer in node.merges.last.contributors)
 
-        refused = [entry for entry in told if entry["event"] == "refused" and entry["peer"] == mallory.peer]
+        refused = [
+            entry for entry in log_entries if entry["event"] == "refused" and entry["peer"] == mallory.peer
+        ]
         reasons = Counter(entry["reason"] for entry in refused)
-        assert reasons[attacker.refused_as] >= noted[attacker.refused_as], (
-            "the attacker may also reject itself"
-        )
-        assert not [entry for entry in told if entry["log_level"] in ("error", "critical")]
+        assert reasons[attacker.offence] >= noted[attacker.offence], "the attacker may also reject itself"
+        assert not [entry for entry in log_entries if entry["log_level"] in ("error", "critical")]
 
 
 def test_attacker_stays_byzantine_after_a_restart() -> None:
@@ -165,17 +169,18 @@ def test_replayed_register_does_not_replace_a_newer_one() -> None:
             for _ in range(40):
                 await trio.sleep(0.5)
                 for number, node in enumerate(nodes):
-                    for author in node.notices.authors():
-                        notice = node.notices.get(author, "heartbeat")
-                        assert notice is not None
-                        stamp = (notice.incarnation, notice.sequence)
+                    for author in node.registers.authors():
+                        register = node.registers.get(author, "heartbeat")
+                        assert register is not None
+                        stamp = (register.incarnation, register.sequence)
                         assert stamp >= newest.get((number, author), (0, 0))
                         newest[number, author] = stamp
-            assert mallory.anti_entropy.rounds > 10
+            assert mallory.anti_entropy.syncs > 10
             replies = [
-                decode(packed, Notice, bytes_max=1 << 14) for packed in mallory.notices.compare(b"").missing
+                decode(packed, SignedRegister, bytes_max=1 << 14)
+                for packed in mallory.registers.compare(b"").missing
             ]
-            replayed = {notice.author: notice for notice in replies}
+            replayed = {register.author: register for register in replies}
             for node in nodes:
                 old = replayed[node.local]
                 stamps = [stamp for (_, author), stamp in newest.items() if author == node.local]
@@ -201,11 +206,11 @@ def test_member_of_another_run_is_rejected() -> None:
             await until(lambda: bool(refusals(nodes)["wrong-run"]), seconds=60)
             await until(lambda: finished(nodes), seconds=120)
             assert set(refusals(nodes)) == {"wrong-run"}
-            assert len(anchors(nodes)) == 1
+            assert len(global_weights_by_node(nodes)) == 1
             assert all(
                 node.merges.last.contributors == sorted(other.local for other in nodes) for node in nodes
             )
-            assert not any(stranger.local in node.notices.authors() for node in nodes)
+            assert not any(stranger.local in node.registers.authors() for node in nodes)
 
     simulated(main, 24)
 

@@ -5,7 +5,7 @@ import trio
 
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
-from gossamer.node.compute import Compute, Lane
+from gossamer.node.compute import Compute, Worker
 
 
 class Machine:
@@ -13,11 +13,11 @@ class Machine:
 
     def __init__(self, slowness: float = 1.0) -> None:
         self.compute: Compute = SimCompute(slowness=slowness)
-        self.made: list[tuple[str, float]] = []
+        self.notify: list[tuple[str, float]] = []
 
-    async def work(self, name: str, lane: Lane = "train", cost_s: float = 1.0) -> None:
+    async def work(self, name: str, lane: Worker = "train", cost_s: float = 1.0) -> None:
         await self.compute.run(
-            lambda: self.made.append((name, trio.current_time())), lane=lane, cost_s=cost_s
+            lambda: self.notify.append((name, trio.current_time())), worker=lane, cost_s=cost_s
         )
 
 
@@ -25,16 +25,16 @@ async def test_call_runs_after_its_cost_and_returns_its_result(
     autojump_clock: SimClock,
 ) -> None:
     compute = SimCompute(slowness=10.0)
-    assert await compute.run(trio.current_time, lane="train", cost_s=0.5) == 5.0
+    assert await compute.run(trio.current_time, worker="train", cost_s=0.5) == 5.0
     compute.slowness = 1.0
-    assert await compute.run(trio.current_time, lane="side", cost_s=0.5) == 5.5
+    assert await compute.run(trio.current_time, worker="side", cost_s=0.5) == 5.5
 
 
 async def test_exception_propagates_and_frees_the_worker(autojump_clock: SimClock) -> None:
     compute = SimCompute()
     with pytest.raises(ZeroDivisionError):
-        await compute.run(lambda: 1 // 0, lane="train", cost_s=1.0)
-    assert await compute.run(trio.current_time, lane="train", cost_s=1.0) == 2.0
+        await compute.run(lambda: 1 // 0, worker="train", cost_s=1.0)
+    assert await compute.run(trio.current_time, worker="train", cost_s=1.0) == 2.0
 
 
 @pytest.mark.parametrize("cost_s", [0.0, 1.0])
@@ -50,7 +50,7 @@ def test_workers_are_fifo_and_independent(seed: int, cost_s: float) -> None:
         return machine
 
     with deterministic_scheduling(seed):
-        made = trio.run(main, clock=SimClock()).made
+        made = trio.run(main, clock=SimClock()).notify
     for lane, step_s in (("train", cost_s), ("side", 2 * cost_s)):
         assert [entry for entry in made if entry[0].startswith(lane)] == [
             (f"{lane}-{number}", pytest.approx((number + 1) * step_s)) for number in range(4)
@@ -71,7 +71,7 @@ async def test_cancelled_call_never_runs_and_frees_the_worker(
             nursery.start_soon(cancelled, name)
         await trio.sleep(0.1)
         nursery.start_soon(machine.work, "next")
-    assert machine.made == [("next", pytest.approx(1.5))]
+    assert machine.notify == [("next", pytest.approx(1.5))]
 
 
 async def test_suspension_pauses_both_workers(autojump_clock: SimClock) -> None:
@@ -86,8 +86,8 @@ async def test_suspension_pauses_both_workers(autojump_clock: SimClock) -> None:
         await trio.sleep(6.0)
         machine.compute.resume()
         await trio.sleep(2.0)
-        assert not machine.made
+        assert not machine.notify
         machine.compute.resume()
-    assert dict(machine.made) == pytest.approx({"under way": 14.0, "asked meanwhile": 14.0})
+    assert dict(machine.notify) == pytest.approx({"under way": 14.0, "asked meanwhile": 14.0})
     await machine.work("afterwards")
-    assert machine.made[-1] == ("afterwards", pytest.approx(15.0))
+    assert machine.notify[-1] == ("afterwards", pytest.approx(15.0))

@@ -22,7 +22,7 @@ from gossamer.netsim.world.determinism import (
     GENERATOR,
     SimClock,
     deterministic_scheduling,
-    light_sleep,
+    fast_sleep,
     sim_clock,
 )
 
@@ -237,7 +237,7 @@ def test_fast_sleep_wakes_once_and_on_time() -> None:
                 await sleep("the next", 4.0)
 
     original = trio.sleep
-    with light_sleep():
+    with fast_sleep():
         trio.run(main, clock=SimClock())
     assert trio.sleep is original
     assert ended == [

@@ -7,12 +7,12 @@ import random
 import msgspec
 import pytest
 
-from benchmarks.one_byte.synthetic_learner import SketchedTask
+from benchmarks.one_byte.synthetic_learner import SyntheticTask
 from gossamer.common.errors import PeerUnreachable
 from gossamer.netsim.plan.registry import ScenarioError, builtin_names, load_scenario, small_form
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from gossamer.training.inner.tasks import TaskError
 
 
@@ -23,14 +23,14 @@ async def test_dialling_a_missing_or_wrong_address(autojump_clock: object) -> No
         network.open_host(Identity.generate().peer) as host,
     ):
         with pytest.raises(PeerUnreachable, match="no address is known"):
-            await host.connect(PeerRecord(peer, ()))
+            await host.connect(PeerInfo(peer, ()))
         with pytest.raises(PeerUnreachable, match="connection refused"):
             await host.answers_at(peer, "/ip4/192.0.2.1/tcp/1")
 
 
 def test_a_stand_in_model_cannot_generate_text() -> None:
     with pytest.raises(TaskError, match="writes no text"):
-        SketchedTask("peer").sample({}, b"", 1, 1.0)
+        SyntheticTask("peer").sample({}, b"", 1, 1.0)
 
 
 def test_an_experiment_without_small_variants_has_no_small_form() -> None:

@@ -5,31 +5,32 @@ import pytest
 from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.membership import register_table
-from gossamer.netsim.world.shared_work import notices_worked_out_once, own_encodings_known
+from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.node.weights.messages import WantSnapshot
-from tests.gossip.world import IDENTITIES, notice_bytes
+from tests.gossip.world import IDENTITIES, register_bytes
 
 WANTED = WantSnapshot(fragment=0)
 
 
 def test_equal_registers_are_shared_only_within_the_block() -> None:
-    data = notice_bytes(IDENTITIES[0], step=7)
+    data = register_bytes(IDENTITIES[0], step=7)
 
-    def two() -> list[register_table.Register]:
+    def two() -> list[register_table.RegisterEntry]:
         return [
-            register_table.read_notice(register_table.open_notice(bytes(bytearray(data)))) for _ in range(2)
+            register_table.decode_entry(register_table.decode_envelope(bytes(bytearray(data))))
+            for _ in range(2)
         ]
 
-    original = register_table.open_notice
-    with notices_worked_out_once():
+    original = register_table.decode_envelope
+    with memoize_registers():
         first, second = two()
         assert first is second
         with pytest.raises(MalformedMessage):
-            register_table.open_notice(data + b"\0")
+            register_table.decode_envelope(data + b"\0")
     third, fourth = two()
     assert third is not fourth
     assert third == fourth == first
-    assert register_table.open_notice is original
+    assert register_table.decode_envelope is original
 
 
 def test_canonical_check_is_skipped_only_for_own_encodings(monkeypatch):
@@ -37,7 +38,7 @@ def test_canonical_check_is_skipped_only_for_own_encodings(monkeypatch):
     encode = cbor._encode
     monkeypatch.setattr(cbor, "_encode", lambda message: encoded.append(message) or encode(message))
     foreign = cbor.encode(WANTED)
-    with own_encodings_known():
+    with trust_own_encodings():
         cbor.decode(foreign, WantSnapshot, bytes_max=100)
         assert len(encoded) == 2
         data = cbor.encode(WANTED)

@@ -68,9 +68,9 @@ def play(script: Callable[[Scene], Awaitable[None]], *, seed: int = 1, jitter_s:
 
 def limit(network: SimNetwork, direction: str) -> None:
     if direction == "up":
-        network.set_line(A, up_bytes_per_s=SLOW)
+        network.set_bandwidth(A, up_bytes_per_s=SLOW)
     else:
-        network.set_line(B, down_bytes_per_s=SLOW)
+        network.set_bandwidth(B, down_bytes_per_s=SLOW)
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
@@ -96,7 +96,7 @@ def test_power_cut_drops_unsent_frames() -> None:
         limit(scene.network, "up")
         await scene.send(MESSAGE)
         await trio.sleep(1)
-        scene.network.vanish(A)
+        scene.network.power_off(A)
         await trio.sleep(0.1)
         left = len(scene.received)
         assert 0 < left <= SLOW
@@ -114,7 +114,7 @@ def test_power_cut_clears_the_downlink() -> None:
         limit(scene.network, "down")
         await scene.send(MESSAGE)
         await trio.sleep(1)
-        scene.network.vanish(B)
+        scene.network.power_off(B)
         before = len(scene.received)
         await scene.send(MESSAGE)  # A does not know yet.
         await trio.sleep(0.1)
@@ -136,7 +136,7 @@ def test_peer_lost_during_a_partition_is_disconnected_afterwards(how: str) -> No
         scene.network.crash(A)  # The closing frame is queued behind the message.
         cut = scene.network.cut([A], [B])
         if how == "power":
-            scene.network.vanish(A)
+            scene.network.power_off(A)
         await trio.sleep(5)
         scene.network.heal([cut])
         await trio.sleep(scene.network.limits.peer_silence_s)
@@ -148,13 +148,13 @@ def test_peer_lost_during_a_partition_is_disconnected_afterwards(how: str) -> No
 
 def test_bytes_keep_their_order_when_a_throttle_ends() -> None:
     async def script(scene: Scene) -> None:
-        scene.network.set_line(B, down_bytes_per_s=1e6)
+        scene.network.set_bandwidth(B, down_bytes_per_s=1e6)
         stream = await scene.network.hosts[A].open_stream(B, SINK)
         for at in range(0, 400, 4):
             await stream.send_all(MESSAGE[at : at + 4])
             await trio.sleep(0.002)
             if at == 200:
-                scene.network.set_line(B, down_bytes_per_s=float("inf"))
+                scene.network.set_bandwidth(B, down_bytes_per_s=float("inf"))
         await trio.sleep(1)
         assert scene.received == MESSAGE[:400]
 

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from gossamer.gossip.blobs.messages import CHUNK_BYTES
 from gossamer.gossip.membership.members import SUSPECT_S_MIN
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import World, open_world
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.daemon.control.describe import describe
@@ -69,7 +69,7 @@ def finished(nodes: list[GossipNode]) -> bool:
     return all(node.phase == "finished" and node.merges.last is not None for node in nodes)
 
 
-def anchors(nodes: list[GossipNode]) -> set[str]:
+def global_weights_by_node(nodes: list[GossipNode]) -> set[str]:
     return {node.merges.last.weights_hash for node in nodes if node.merges.last is not None}
 
 
@@ -84,21 +84,21 @@ async def test_four_nodes_train_mix_and_end_with_equal_global_weights(
         nodes = await world.start_all()
         await until(lambda: finished(nodes), seconds=60)
         assert all(node.merges.count == 2 for node in nodes)
-        assert len(anchors(nodes)) == 1
+        assert len(global_weights_by_node(nodes)) == 1
         assert all(node.exchanger.mixes > 5 for node in nodes)
         assert all(node.merges.last is not None and len(node.merges.last.contributors) == 4 for node in nodes)
-        assert all(node.ledger.refusals.total() == 0 for node in nodes)
+        assert all(node.reputation.refusals.total() == 0 for node in nodes)
 
 
 async def test_chunks_of_an_abandoned_download_expire(
     autojump_clock: MockClock,
 ) -> None:
-    shard = ShardRef(root=bytes(32), size=2 * CHUNK_BYTES)
+    blob = BlobRef(root=bytes(32), size=2 * CHUNK_BYTES)
     async with open_small_world(SPEC, machines=1, seed=1) as world:
         (node,) = await world.start_all()
-        node.fetcher.kept.keep(shard, [bytes(32)] * 2, [bytes(CHUNK_BYTES), b""], {})
+        node.fetcher.partial_downloads.put(blob, [bytes(32)] * 2, [bytes(CHUNK_BYTES), b""], {})
         await trio.sleep(2.5 * node.limits.kept_chunks_s)
-        assert not node.fetcher.kept.size_of(shard)
+        assert not node.fetcher.partial_downloads.size_of(blob)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ async def test_any_node_can_die_and_the_rest_merge_without_it(autojump_clock: Mo
         world.kill(victim)
         rest = live(world)
         await until(lambda: finished(rest), seconds=90)
-        assert len(anchors(rest)) == 1
+        assert len(global_weights_by_node(rest)) == 1
         assert all(node.merges.last is not None and len(node.merges.last.contributors) == 3 for node in rest)
 
 
@@ -129,7 +129,7 @@ async def test_killed_node_resumes_with_its_id_and_joins_the_next_merge(
         await until(lambda: again.trainer.step >= 100, seconds=0.5)
         nodes = live(world)
         await until(lambda: finished(nodes), seconds=120)
-        assert len(anchors(nodes)) == 1
+        assert len(global_weights_by_node(nodes)) == 1
         assert again.merges.last is not None
         assert name in again.merges.last.contributors
 
@@ -143,8 +143,8 @@ async def test_node_killed_between_commit_and_checkpoint_adopts_the_merge_again(
         world.kill(1)
         again = await world.start(1, bootstrap=0)
         await until(lambda: all(node.merges.count == 1 for node in (again, nodes[0], nodes[2])), seconds=5)
-        assert again.merge_host.anchor is not None
-        assert anchors([again, nodes[0], nodes[2]]) == anchors([nodes[0]])
+        assert again.merge_host.global_weights is not None
+        assert global_weights_by_node([again, nodes[0], nodes[2]]) == global_weights_by_node([nodes[0]])
         assert again.merges.last is not None
         assert again.local in again.merges.last.contributors
         assert again.merges.last.contributed
@@ -163,7 +163,7 @@ async def test_restarted_node_reports_its_last_merge_in_full(
         assert before.loss_before is not None
         world.kill(1)
         again = await world.start(1, bootstrap=0)
-        await until(lambda: again.merge_host.anchor is not None, seconds=1)
+        await until(lambda: again.merge_host.global_weights is not None, seconds=1)
         assert describe(again, device="cpu", parameters=0, unit="byte", name="").last_merge == before
         assert weights_hash(again.trainer.read()) == weights_hash(nodes[0].trainer.read())
 
@@ -176,7 +176,7 @@ async def test_node_that_lost_checkpoints_resumes_from_the_last_merge(
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
         await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=60)
-        anchor, disk = nodes[1].merge_host.anchor, world.machines[1].disk
+        global_weights, disk = nodes[1].merge_host.global_weights, world.machines[1].disk
         world.kill(1)
         for path in sorted(disk.files_in(CHECKPOINTS), reverse=True)[:lost]:
             if rotten:
@@ -184,9 +184,9 @@ async def test_node_that_lost_checkpoints_resumes_from_the_last_merge(
             else:
                 await disk.delete(path)
         again = await world.start(1, bootstrap=0)
-        apart = (again.trainer.read() - anchor).norm()
-        await until(lambda: again.merge_host.anchor is not None, seconds=1)
-        assert (again.trainer.read() - anchor).norm() < 0.1 * apart
+        apart = (again.trainer.read() - global_weights).norm()
+        await until(lambda: again.merge_host.global_weights is not None, seconds=1)
+        assert (again.trainer.read() - global_weights).norm() < 0.1 * apart
 
 
 async def test_full_disk_is_reported_until_a_checkpoint_fits(autojump_clock: MockClock) -> None:
@@ -224,9 +224,9 @@ async def test_late_node_adopts_the_global_weights_and_joins_the_next_merge(
         await until(lambda: late.merges.count == 1, seconds=10)
         assert late.merges.last is not None
         assert not late.merges.last.contributed
-        assert anchors([late]) == anchors(nodes)
+        assert global_weights_by_node([late]) == global_weights_by_node(nodes)
         await until(lambda: finished([*nodes, late]), seconds=120)
-        assert len(anchors([*nodes, late])) == 1
+        assert len(global_weights_by_node([*nodes, late])) == 1
 
 
 async def test_newcomer_mixes_one_way_while_it_is_warming_up(autojump_clock: MockClock) -> None:
@@ -260,7 +260,7 @@ async def test_merge_with_a_newcomer_includes_both_members(autojump_clock: MockC
         await until(lambda: len(ahead.members.alive(trio.current_time())) == 1, seconds=20)
         report = await ahead.merges.merge_now(30)
         assert len(report.contributors) == 2
-        assert ahead.ledger.refusals.total() == newcomer.ledger.refusals.total() == 0
+        assert ahead.reputation.refusals.total() == newcomer.reputation.refusals.total() == 0
 
 
 async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
@@ -277,7 +277,7 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
         fetch, slowed = late.merge_host.fetch, []
 
         async def slow_fetch(
-            ref: ShardRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
+            ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
         ) -> None:
             if ref in results_before:
                 slowed.append(ref)
@@ -290,4 +290,4 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
         await trio.sleep(60)
         assert late.merges.last is not None
         assert late.merges.last.height == late.merger.head_height
-        assert anchors([late]) == anchors([nodes[0]])
+        assert global_weights_by_node([late]) == global_weights_by_node([nodes[0]])

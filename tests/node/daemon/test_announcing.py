@@ -12,7 +12,7 @@ from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.identity.advert import read_advert
 from tests.gossip.world import IDENTITIES
 from tests.node.daemon.control.test_invites import CIRCUITS, PUBLIC, RSA_CIRCUIT
-from tests.node.dht_world import invitation, simulated, spec_named
+from tests.node.dht_world import bootstrap_address, simulated, spec_named
 
 
 async def test_provider_records_and_adverts_follow_the_addresses(autojump_clock):
@@ -21,17 +21,21 @@ async def test_provider_records_and_adverts_follow_the_addresses(autojump_clock)
         open_sim_network(random.Random(1), limits=DEFAULT_LIMITS) as network,
         simulated(network, gate_id, spec_named("other")) as gate,
         simulated(
-            network, founder_id, spec_named("ours"), bootstrap=[invitation(gate_id.peer)], advertise="a test"
+            network,
+            founder_id,
+            spec_named("ours"),
+            bootstrap=[bootstrap_address(gate_id.peer)],
+            advertise="a test",
         ) as founder,
     ):
         await trio.sleep(100)
-        founder.adverts.told()
+        founder.adverts.sample()
         founder.own_addresses.set_mapped([PUBLIC])
         founder.own_addresses.set_circuits("public relays", [RSA_CIRCUIT, CIRCUITS[0]])
         await trio.sleep(15)
 
-        (record,) = gate.dht.store.of(run_key(founder.run_id), now_unix_s=trio.current_time())
-        advert = read_advert(founder.adverts.told()[0], trio.current_time())
+        (record,) = gate.dht.store.sample(run_key(founder.run_id), now_unix_s=trio.current_time())
+        advert = read_advert(founder.adverts.sample()[0], trio.current_time())
         assert {PUBLIC, CIRCUITS[0]} <= set(record.addresses)
         assert {f"{each}/p2p/{founder.local}" for each in (PUBLIC, CIRCUITS[0])} <= set(
             advert.claim.addresses

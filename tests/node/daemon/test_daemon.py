@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.common.errors import CallRefused, GossamerError
 from gossamer.common.limits import Limits
-from gossamer.gossip.blobs.fetcher import PACED_PIECE_BYTES, ShardFetcher
+from gossamer.gossip.blobs.fetcher import PACED_WRITE_BYTES, BlobFetcher
 from gossamer.gossip.discovery.join_queries import fetch_spec
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.daemon import node_daemon
 from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.daemon.control.socket import NoDaemon, Stop, ask
@@ -32,7 +32,7 @@ from gossamer.node.model.export_request import Export
 from gossamer.node.status import NodeStatus
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.sections import ExchangeSpec, OneByteSpec
@@ -60,7 +60,7 @@ fragments = 1
 
 def daemon_main(home: Home, config: NodeConfig, spec: RunSpec) -> Callable[[], Awaitable[bool]]:
     """Return a function that runs a training node from start to stop."""
-    node_main = partial(node_daemon.live_with, linger=True)
+    node_main = partial(node_daemon.serve_node, linger=True)
     return partial(start_daemon, home, config, node_main, spec=spec, run=None, bootstrap=())
 
 
@@ -77,10 +77,10 @@ async def finished(home: Home, condition: Callable[[NodeStatus], object]) -> Nod
                 return status
 
 
-def largest_shard(home: Home) -> ShardRef:
+def largest_blob(home: Home) -> BlobRef:
     """Return the largest blob in ``home``, going by the file names."""
     names = [file.name.split("-") for file in (home.run_folder(run_id(SPEC)) / "shards").iterdir()]
-    refs = [ShardRef(root=bytes.fromhex(root), size=int(size)) for root, size in names]
+    refs = [BlobRef(root=bytes.fromhex(root), size=int(size)) for root, size in names]
     return max(refs, key=lambda ref: ref.size)
 
 
@@ -150,24 +150,24 @@ async def test_upload_limit_is_enforced(tmp_path: Path) -> None:
         nursery.start_soon(daemon_main(home, config, SPEC))
         status = await finished(home, lambda status: status.merges)
         peer = PeerId(status.peer)
-        shard = largest_shard(home)
+        blob = largest_blob(home)
         async with open_libp2p(Identity.generate(), listen=[], limits=limits) as transport:
-            fetcher = ShardFetcher(
+            fetcher = BlobFetcher(
                 transport=transport,
-                ledger=PeerLedger(),
+                reputation=PeerReputation(),
                 limits=limits,
                 rng=random.Random(0),
                 reach=lambda _: transport.connect(
-                    PeerRecord(peer, tuple(address.partition("/p2p/")[0] for address in status.addresses))
+                    PeerInfo(peer, tuple(address.partition("/p2p/")[0] for address in status.addresses))
                 ),
             )
             began_s = trio.current_time()
             for _ in range(2):
-                await fetcher.fetch(shard, [peer], timeout_s=30)
+                await fetcher.fetch(blob, [peer], timeout_s=30)
             elapsed_s = trio.current_time() - began_s
         nursery.cancel_scope.cancel()
     # Each chunk waits for the previous ones to be paid for, so only the last one is free.
-    assert elapsed_s >= (2 * shard.size - PACED_PIECE_BYTES) / rate
+    assert elapsed_s >= (2 * blob.size - PACED_WRITE_BYTES) / rate
 
 
 async def test_spent_daily_budget_survives_a_restart_and_training_continues(tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ async def test_spent_daily_budget_survives_a_restart_and_training_continues(tmp_
         status = await finished(home, lambda status: status.merges)
         assert (status.step, status.bytes_sent_today) == (2, 2000)
         assert "budget is spent: 2.0 KiB sent" in status.problem
-        peer = PeerRecord(PeerId(status.peer), (status.addresses[0].partition("/p2p/")[0],))
+        peer = PeerInfo(PeerId(status.peer), (status.addresses[0].partition("/p2p/")[0],))
         async with open_libp2p(Identity.generate(), listen=[], limits=Limits()) as transport:
             await transport.connect(peer)
             with pytest.raises(CallRefused, match="comes back by itself"):

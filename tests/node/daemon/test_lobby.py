@@ -12,7 +12,7 @@ from structlog.testing import CapturingLogger
 from gossamer.cli.views.status import status_text
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import CallRefused
-from gossamer.gossip.presence.messages import ROSTER_PROTOCOL, Presence, WantPresence
+from gossamer.gossip.presence.messages import PRESENCE_PROTOCOL, Presence, WantPresence
 from gossamer.gossip.presence.names import check_display_name, trusted_name
 from gossamer.gossip.presence.start_gate import ANSWER_WAIT_S, GateState, StartGate
 from gossamer.netsim.world.network import address_of
@@ -22,10 +22,10 @@ from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.test_world import SPEC, anchors, finished, until
+from tests.netsim.world.test_world import SPEC, finished, global_weights_by_node, until
 
 BAD_NAMES = [
     "[bold]Ada",
@@ -64,7 +64,7 @@ class Friends:
                 agent="test",
                 limits=self.world.network.limits,
                 name=name,
-                bootstrap=[PeerRecord(peer, (address_of(peer),)) for peer in peers],
+                bootstrap=[PeerInfo(peer, (address_of(peer),)) for peer in peers],
             ),
         )
         self._scopes[number] = trio.CancelScope()
@@ -78,7 +78,7 @@ class Friends:
     async def start(self, number, *, wait_for=0, name="", bootstrap=None):
         machine = self.world.machines[number]
         stored = await load_gate_state(machine.disk)
-        machine.spoil = lambda node: self._lobby(
+        machine.corrupt = lambda node: self._lobby(
             node.transport, number, stored, wait_for, name, bootstrap
         ).attach(node)
         return await self.world.start(number, bootstrap=bootstrap)
@@ -89,7 +89,7 @@ class Friends:
 
     def status(self, number):
         node = self.world.machines[number].node
-        return self.lobbies[number].added_to(
+        return self.lobbies[number].annotate(
             describe(node, device="cpu", parameters=1, unit="byte", name="host")
         )
 
@@ -115,7 +115,7 @@ async def test_joiners_wait_too_and_the_last_arrival_starts_all(autojump_clock):
         nodes.append(await friends.start(2, bootstrap=1))
         await until(lambda: all(node.step for node in nodes), seconds=8)
         await until(lambda: finished(nodes), seconds=120)
-        assert len(anchors(nodes)) == 1
+        assert len(global_weights_by_node(nodes)) == 1
         assert len(nodes[0].merges.last.contributors) == 3
         await until(lambda: {peer.phase for peer in friends.status(0).peers} == {"finished"}, seconds=10)
 
@@ -208,7 +208,7 @@ async def test_a_peer_that_does_not_know_the_run_learns_nothing(autojump_clock):
                 await call(
                     transport,
                     founder.local,
-                    ROSTER_PROTOCOL,
+                    PRESENCE_PROTOCOL,
                     WantPresence(proof=bytes(32)),
                     Presence,
                     timeout_s=5,
@@ -217,7 +217,7 @@ async def test_a_peer_that_does_not_know_the_run_learns_nothing(autojump_clock):
 
 def test_a_joiner_that_gets_no_answer_starts_after_a_while():
     gate = StartGate(GateState(), wait_for=0, joining=True)
-    gate.heard(Presence(name="", stage="ready", wait_for=None, inherited=False, started=False))
+    gate.record_presence(Presence(name="", stage="ready", wait_for=None, inherited=False, started=False))
     assert not gate.may_open(ready=2, ready_for_s=ANSWER_WAIT_S - 1)
     assert gate.may_open(ready=1, ready_for_s=ANSWER_WAIT_S)
 
@@ -225,12 +225,12 @@ def test_a_joiner_that_gets_no_answer_starts_after_a_while():
 def test_chosen_wait_for_overrides_an_inherited_one_but_not_our_own():
     chosen = Presence(name="", stage="ready", wait_for=4, inherited=False, started=False)
     follower = StartGate(GateState(wait_for=3, inherited=True), wait_for=0, joining=True)
-    follower.heard(msgspec.structs.replace(chosen, inherited=True))
+    follower.record_presence(msgspec.structs.replace(chosen, inherited=True))
     assert follower.wait_for == 3
-    follower.heard(chosen)
+    follower.record_presence(chosen)
     assert follower.wait_for == 4
     own = StartGate(GateState(), wait_for=2, joining=True)
-    own.heard(chosen)
+    own.record_presence(chosen)
     assert own.wait_for == 2
 
 

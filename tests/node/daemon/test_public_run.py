@@ -19,10 +19,10 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.conftest import Entries
+from tests.conftest import LogEntries
 from tests.p2p.libp2p.kad_nodes import KadNode, open_nodes
 
 MOVED = "/ip4/127.0.0.9/tcp/9"
@@ -47,28 +47,30 @@ async def public_node(folder: Path, bootstrap: str, seed: int) -> AsyncIterator[
             wall_time_s=lambda: 1e9,
         )
         tasks.start_soon(rendezvous.run)
-        keeper = PublicRun(rendezvous, transport=transport, entrances=[bootstrap], rng=random.Random(seed))
-        tasks.start_soon(keeper.keep_told)
+        keeper = PublicRun(
+            rendezvous, transport=transport, public_bootstrap=[bootstrap], rng=random.Random(seed)
+        )
+        tasks.start_soon(keeper.run)
         yield rendezvous
 
 
 async def until_published(node: KadNode, key: bytes, address: str = "/ip4/127.0.0.1") -> None:
     with trio.fail_after(60):
-        while not any(packed(address) in each.addrs[0] for each in node.held[key].values()):
+        while not any(pack_address(address) in each.addrs[0] for each in node.held[key].values()):
             await trio.sleep(0.02)
 
 
-async def until_logged(told: Entries, words: str) -> dict[str, object]:
+async def until_logged(log_entries: LogEntries, words: str) -> dict[str, object]:
     with trio.fail_after(60):
         while True:
-            for each in told:
+            for each in log_entries:
                 if words in each["event"]:
                     return dict(each)
             await trio.sleep(0.02)
 
 
 async def test_run_is_republished_after_a_move_and_name_clashes_are_logged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: Entries
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, log_entries: LogEntries
 ) -> None:
     monkeypatch.setattr(public_run, "POLL_S", 0.05)
     monkeypatch.setattr(public_run, "REPUBLISH_S_MIN", 0.1)
@@ -79,23 +81,25 @@ async def test_run_is_republished_after_a_move_and_name_clashes_are_logged(
         first.transport.announce([MOVED])
         await until_published(nodes[1], key_of_run(first.run_id), MOVED)
         async with public_node(tmp_path, nodes[0].address, 2) as second:
-            warning = await until_logged(told, "same name")
+            warning = await until_logged(log_entries, "same name")
             assert {warning["this"], warning["other"]} == {first.run_id.hex(), second.run_id.hex()}
 
 
-async def test_unreachable_dht_is_logged_and_the_node_keeps_running(tmp_path: Path, told: Entries) -> None:
+async def test_unreachable_dht_is_logged_and_the_node_keeps_running(
+    tmp_path: Path, log_entries: LogEntries
+) -> None:
     unreachable = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer}"
     async with public_node(tmp_path, unreachable, 3) as node:
-        await until_logged(told, "no node of the public DHT")
+        await until_logged(log_entries, "no node of the public DHT")
         assert node.problems() == []
 
 
-async def test_lan_addresses_are_not_published(tmp_path: Path, told: Entries) -> None:
+async def test_lan_addresses_are_not_published(tmp_path: Path, log_entries: LogEntries) -> None:
     async with open_nodes(1) as (node,):
         # A DNS name makes the node look like an internet host, though it resolves to loopback.
         bootstrap = node.address.replace("/ip4/127.0.0.1/", "/dns4/localhost/")
         async with public_node(tmp_path, bootstrap, 4):
-            await until_logged(told, "once this node has a public address")
+            await until_logged(log_entries, "once this node has a public address")
         assert not any(node.held.values())
 
 

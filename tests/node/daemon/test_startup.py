@@ -12,7 +12,7 @@ import trio
 
 from gossamer.cli.views.status import status_lines
 from gossamer.node.daemon import node_daemon, rendezvous_daemon
-from gossamer.node.daemon.context import run_telling
+from gossamer.node.daemon.context import run_with_status
 from gossamer.node.daemon.control.socket import (
     ControlError,
     GetStatus,
@@ -77,7 +77,7 @@ async def test_node_reports_progress_while_fetching_its_model(home: Home, tmp_pa
         start_daemon,
         home,
         config,
-        partial(node_daemon.live_with, linger=True),
+        partial(node_daemon.serve_node, linger=True),
         spec=spec,
         run=None,
         bootstrap=(UNREACHABLE,),
@@ -107,7 +107,7 @@ async def test_node_can_hand_over_while_fetching_the_spec(home: Home) -> None:
             start_daemon,
             home,
             CONFIG,
-            rendezvous_daemon.live_with,
+            rendezvous_daemon.serve_rendezvous,
             spec=None,
             run=b"r" * 32,
             bootstrap=(address,),
@@ -136,7 +136,9 @@ async def test_status_shows_the_model_download_of_a_new_run(home: Home) -> None:
 
     result: list[object] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(collect_result, partial(run_telling, home, "node", spec_of(), download), result)
+        nursery.start_soon(
+            collect_result, partial(run_with_status, home, "node", spec_of(), download), result
+        )
         status = await wait_for_activity(home, "downloading: received 120.0 MiB, of 548.0 MiB")
         assert (status.run_name, status.run_id, status.addresses) == ("tiny-huggingface", "", [])
         with pytest.raises(ControlError, match="still starting"):

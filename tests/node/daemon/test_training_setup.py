@@ -13,17 +13,17 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.node.daemon.context import open_surroundings
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.node.daemon.context import open_daemon_context
 from gossamer.node.daemon.training_setup import build_learner
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.base import build_builtin_model, files_ref, spec_based_on, start_ref
 from gossamer.node.model.files import segments_of
-from gossamer.node.node import open_shards
+from gossamer.node.node import open_blobs
 from gossamer.node.runtime import NodeOptions
 from gossamer.p2p.identity.keys import Identity
-from gossamer.training.devices.capabilities import Machine
+from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
@@ -62,7 +62,7 @@ class Setup:
 
     home: Home
     address: str
-    store: ShardStore
+    store: BlobStore
     trainer: Trainer
 
 
@@ -82,18 +82,18 @@ async def open_setup(
         base_path=base,
         data_path=folder.parent / "data",
     )
-    async with open_surroundings(home, config, spec=spec, run=None, bootstrap=bootstrap) as context:
-        shards = open_shards(
+    async with open_daemon_context(home, config, spec=spec, run=None, bootstrap=bootstrap) as context:
+        blobs = open_blobs(
             context.transport,
             context.disk,
             NodeOptions(agent="test", limits=context.limits, store_bytes_max=1 << 30),
         )
-        await shards.store.load()
-        shards.serve()
-        learner = await build_learner(context, shards.store)
+        await blobs.store.load()
+        blobs.serve()
+        learner = await build_learner(context, blobs.store)
         assert isinstance(learner, Trainer)
         address = f"{context.transport.local.addresses[0]}/p2p/{context.identity.peer}"
-        yield Setup(home, address, shards.store, learner)
+        yield Setup(home, address, blobs.store, learner)
 
 
 @pytest.fixture(autouse=True)
@@ -132,8 +132,8 @@ async def test_a_model_that_does_not_fit_is_not_fetched(
     save_model(model)
     spec = await spec_based_on(parse_run_spec(TUNING), model)
     async with open_setup(tmp_path / "founder", spec, base=model) as founder:
-        small = Machine("cpu", memory=1000, fast_bf16=False)
-        monkeypatch.setattr("gossamer.node.model.execution_plan.look_at_machine", lambda _: small)
+        small = DeviceCapabilities("cpu", memory=1000, fast_bf16=False)
+        monkeypatch.setattr("gossamer.node.model.execution_plan.detect_capabilities", lambda _: small)
         with trio.fail_after(30), pytest.raises(FitError, match="does not fit"):
             async with open_setup(tmp_path / "newcomer", spec, bootstrap=[founder.address]):
                 pass

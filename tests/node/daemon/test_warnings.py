@@ -21,12 +21,12 @@ import trio
 from gossamer.cli.views.status import status_lines
 from gossamer.common.background import open_service_nursery
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.membership.register_table import NoticeTable
+from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.world import World, open_world
 from gossamer.node.costs import Costs
-from gossamer.node.daemon.rendezvous_daemon import RendezvousCommands
+from gossamer.node.daemon.rendezvous_daemon import RendezvousHandlers
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.node.status import NodeStatus
@@ -37,7 +37,7 @@ from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from gossamer.training.spec.sections import SgdSpec
-from tests.conftest import one_history
+from tests.conftest import deterministic_run
 from tests.gossip.world import MemoryDisk
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.test_private_swarm import status_of
@@ -115,7 +115,7 @@ async def the_loss_is_nan() -> AsyncIterator[GetStatus]:
         node.trainer.run_slice = run_slice  # type: ignore[method-assign]
 
     async with world(1) as alone:
-        alone.machines[0].spoil = overflow
+        alone.machines[0].corrupt = overflow
         yield status_getter(await alone.start(0))
 
 
@@ -143,7 +143,7 @@ async def joining(peer: str, address: str) -> AsyncIterator[GetStatus]:
             wall_time_s=trio.current_time,
         )
         nursery.start_soon(node.run)
-        yield RendezvousCommands(node, "node", node.stop).snapshot
+        yield RendezvousHandlers(node, "node", node.stop).snapshot
 
 
 @contextlib.asynccontextmanager
@@ -197,11 +197,11 @@ async def its_home_was_copied() -> AsyncIterator[GetStatus]:
     """Both copies run, and only a third node is connected to the copy."""
 
     async def run_copy(original: GossipNode, third: GossipNode) -> None:
-        copy = NoticeTable(signer=original.signer, run=third.run_id, incarnation=1, limits=DEFAULT_LIMITS)
+        copy = RegisterTable(signer=original.signer, run=third.run_id, incarnation=1, limits=DEFAULT_LIMITS)
         while True:
             # Each process has its own clock.
             copy.publish("heartbeat", original._heartbeat(), 1_000 + trio.current_time())
-            for mine, theirs in ((copy, third.notices), (third.notices, copy)):
+            for mine, theirs in ((copy, third.registers), (third.registers, copy)):
                 for packed in mine.compare(theirs.versions()).missing:
                     theirs.offer(packed, trio.current_time())
             await trio.sleep(2)
@@ -230,7 +230,7 @@ async def the_disk_is_full() -> AsyncIterator[GetStatus]:
 async def merges_leave_it_out() -> AsyncIterator[GetStatus]:
     """A node with faulty hardware or very different data looks like an attacker to the others."""
     async with world(4) as swarm:
-        swarm.machines[3].spoil = ATTACKERS["turned-inputs"].spoil
+        swarm.machines[3].corrupt = ATTACKERS["turned-inputs"].corrupt
         nodes = await swarm.start_all()
         yield status_getter(nodes[3])
 
@@ -284,7 +284,7 @@ def test_status_shows_cause_and_fix_within_a_minute(situation: Situation) -> Non
         (warning,) = (text for text in warnings if situation.reason in text)
         assert situation.advice in warning.replace("\\[", "[")
 
-    with one_history(0):
+    with deterministic_run(0):
         trio.run(watch, clock=SimClock() if situation.virtual else None)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
-from gossamer.node.home.folder import remedy_for
+from gossamer.node.home.folder import runtime_fix_for
 
 
 def test_settings_path_that_is_a_folder_is_rejected(tmp_path: Path) -> None:
@@ -21,4 +21,4 @@ def test_settings_path_that_is_a_folder_is_rejected(tmp_path: Path) -> None:
 
 def test_a_permission_error_suggests_chown(tmp_path: Path) -> None:
     refused = PermissionError(errno.EACCES, "Permission denied", str(tmp_path / "node.json"))
-    assert f"sudo chown -R {os.getuid()} {tmp_path}" in remedy_for(refused)
+    assert f"sudo chown -R {os.getuid()} {tmp_path}" in runtime_fix_for(refused)

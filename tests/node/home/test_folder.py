@@ -16,7 +16,7 @@ from gossamer.node.home.folder import (
     DiskFull,
     Home,
     HomeError,
-    cure_for,
+    fix_for,
 )
 
 
@@ -101,10 +101,10 @@ def test_a_second_daemon_is_refused_until_the_first_dies(tmp_path: Path) -> None
         assert holder.stdout.readline() == "held\n"
         with pytest.raises(AlreadyRunning, match=f"process {holder.pid}"), home.lock():
             pass
-        assert home.holder() == str(holder.pid)
+        assert home.lock_holder() == str(holder.pid)
         holder.kill()
         holder.wait()
-        assert home.holder() is None
+        assert home.lock_holder() is None
         with home.lock():
             assert home.lock_file.read_text() == f"{os.getpid()}\n"
 
@@ -138,11 +138,11 @@ def test_disk_errors_are_converted_but_socket_errors_are_not(
 ) -> None:
     home = Home.at(tmp_path)
     full, refused = OSError(errno.ENOSPC, "No space left on device"), PermissionError(errno.EACCES, "refused")
-    with pytest.raises(DiskFull, match=str(tmp_path)), home.explaining():
+    with pytest.raises(DiskFull, match=str(tmp_path)), home.translate_errors():
         raise ExceptionGroup("tasks", [ExceptionGroup("tasks", [full])])
-    with pytest.raises(PermissionError), home.explaining():
+    with pytest.raises(PermissionError), home.translate_errors():
         raise refused
-    with pytest.raises(ExceptionGroup) as caught, home.explaining():
+    with pytest.raises(ExceptionGroup) as caught, home.translate_errors():
         raise ExceptionGroup("tasks", [full, refused])
     assert caught.group_contains(DiskFull)
     assert caught.group_contains(PermissionError)
@@ -154,7 +154,7 @@ def test_chown_is_suggested_only_inside_the_home(tmp_path: Path) -> None:
         (home.runs_folder / "current", f"chown -R {os.getuid()} {home.data_folder}"),
         ("/data", "ls -ld"),
     ]:
-        with pytest.raises(HomeError) as caught, home.explaining():
+        with pytest.raises(HomeError) as caught, home.translate_errors():
             raise PermissionError(errno.EACCES, "Permission denied", str(path))
         assert fix in caught.value.fix
 
@@ -165,10 +165,10 @@ def test_chown_is_not_suggested_for_another_users_home(
     """It may belong to a service, which chown would break."""
     refused = PermissionError(errno.EACCES, "Permission denied")
     monkeypatch.setattr("gossamer.common.private_file._owner_of", lambda path: 1234)
-    assert "user 1234" in cure_for(refused, tmp_path)
-    assert "chown" not in cure_for(refused, tmp_path)
+    assert "user 1234" in fix_for(refused, tmp_path)
+    assert "chown" not in fix_for(refused, tmp_path)
     monkeypatch.setattr("gossamer.common.private_file._owner_of", lambda path: 0)
-    assert f"sudo chown -R {os.getuid()} {tmp_path}" in cure_for(refused, tmp_path)
+    assert f"sudo chown -R {os.getuid()} {tmp_path}" in fix_for(refused, tmp_path)
 
 
 def test_root_is_suggested_for_an_inaccessible_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,7 +181,7 @@ def test_root_is_suggested_for_an_inaccessible_home(tmp_path: Path, monkeypatch:
         return os.stat(tmp_path)
 
     monkeypatch.setattr(Path, "stat", stat)
-    assert "as root" in cure_for(refused, tmp_path / "private" / "home")
+    assert "as root" in fix_for(refused, tmp_path / "private" / "home")
 
 
 def test_the_last_run_is_remembered(tmp_path: Path) -> None:

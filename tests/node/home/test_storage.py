@@ -21,7 +21,7 @@ from gossamer.node.checkpoints import FOLDER, Checkpoints
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.persistent_state import PATH, NodeState, begin_life, save_state
+from gossamer.node.persistent_state import PATH, NodeState, begin_incarnation, save_state
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.live import LiveWeights
 from gossamer.training.inner.learner import Learner
@@ -171,8 +171,8 @@ async def test_later_of_two_concurrent_checkpoints_wins(tmp_path: Path, states: 
         Checkpoints(disk),
         live=LiveWeights(learner, ThreadCompute(), Costs()),
         based_on=lambda: b"merge",
-        taken=taken,
-        make_room=AsyncMock(return_value=False),
+        on_saved=taken,
+        free_space=AsyncMock(return_value=False),
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(checkpointer.take)
@@ -200,14 +200,14 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
         return work()
 
     live = SimpleNamespace(
-        trainer=SimpleNamespace(step=1, snapshot=lambda: [b"state"]), between_steps=done, beside=done
+        trainer=SimpleNamespace(step=1, snapshot=lambda: [b"state"]), between_steps=done, in_background=done
     )
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save)),
         live=cast(LiveWeights, live),
         based_on=lambda: b"merge",
-        taken=taken,
-        make_room=AsyncMock(return_value=False),
+        on_saved=taken,
+        free_space=AsyncMock(return_value=False),
     )
     began_s = trio.current_time()
     for _ in range(20):  # Merges.
@@ -220,8 +220,8 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
 async def test_only_the_training_worker_uses_an_apple_gpu(device: str, expected: str) -> None:
     compute = AsyncMock()
     learner = cast(Learner, SimpleNamespace(device=torch.device(device)))
-    await LiveWeights(learner, compute, Costs()).beside(lambda: None)
-    assert compute.run.call_args.kwargs["lane"] == expected
+    await LiveWeights(learner, compute, Costs()).in_background(lambda: None)
+    assert compute.run.call_args.kwargs["worker"] == expected
 
 
 async def test_unneeded_files_are_deleted_for_a_checkpoint_on_a_full_disk(tmp_path: Path) -> None:
@@ -242,8 +242,8 @@ async def test_unneeded_files_are_deleted_for_a_checkpoint_on_a_full_disk(tmp_pa
         checkpoints,
         live=LiveWeights(learner, ThreadCompute(), Costs()),
         based_on=lambda: b"merge",
-        taken=AsyncMock(),
-        make_room=make_room,
+        on_saved=AsyncMock(),
+        free_space=make_room,
     )
     await checkpointer.take()
     assert checkpointer.problem == ""
@@ -267,10 +267,10 @@ async def test_large_model_checkpoints_wait_for_a_merge_for_a_limited_time(
     trainer = SimpleNamespace(step=1, snapshot=lambda: [b"state"], layout=SimpleNamespace(total=values))
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save, step=0)),
-        live=cast(LiveWeights, SimpleNamespace(trainer=trainer, between_steps=done, beside=done)),
+        live=cast(LiveWeights, SimpleNamespace(trainer=trainer, between_steps=done, in_background=done)),
         based_on=lambda: b"merge",
-        taken=AsyncMock(),
-        make_room=AsyncMock(return_value=False),
+        on_saved=AsyncMock(),
+        free_space=AsyncMock(return_value=False),
     )
     began_s = trio.current_time()
     with trio.move_on_after(55):
@@ -303,25 +303,27 @@ async def test_load_without_checkpoints_returns_none(disk: LocalDisk) -> None:
 
 
 async def test_incarnation_increases_on_every_start(disk: LocalDisk) -> None:
-    first = await begin_life(disk, wall_time_s=1_700_000_000.5)
-    await save_state(disk, NodeState(incarnation=first.incarnation, tokens_at_anchor=77))
-    second = await begin_life(disk, wall_time_s=0.0)
-    assert second == NodeState(incarnation=first.incarnation + 1, tokens_at_anchor=77)
+    first = await begin_incarnation(disk, wall_time_s=1_700_000_000.5)
+    await save_state(disk, NodeState(incarnation=first.incarnation, tokens_at_last_merge=77))
+    second = await begin_incarnation(disk, wall_time_s=0.0)
+    assert second == NodeState(incarnation=first.incarnation + 1, tokens_at_last_merge=77)
 
 
 async def test_incarnation_increases_even_if_the_state_is_damaged(disk: LocalDisk) -> None:
-    earlier = await begin_life(disk, wall_time_s=1_700_000_000.0)
+    earlier = await begin_incarnation(disk, wall_time_s=1_700_000_000.0)
     await disk.write_atomic(PATH, b'{"incarnation": "many"}')
-    later = await begin_life(disk, wall_time_s=1_700_000_100.0)
+    later = await begin_incarnation(disk, wall_time_s=1_700_000_100.0)
     assert later.incarnation > earlier.incarnation
 
 
 async def test_every_bit_flip_in_the_state_is_detected() -> None:
     disk = SimDisk()
-    await save_state(disk, NodeState(incarnation=41, tokens_at_anchor=77))
+    await save_state(disk, NodeState(incarnation=41, tokens_at_last_merge=77))
     original = await disk.read(PATH)
     for bit in range(8 * len(original)):
         corrupted = bytearray(original)
         corrupted[bit // 8] ^= 1 << bit % 8
         await disk.write_atomic(PATH, bytes(corrupted), sync=False)
-        assert await begin_life(disk, wall_time_s=1000.0) == NodeState(incarnation=1001), bytes(corrupted)
+        assert await begin_incarnation(disk, wall_time_s=1000.0) == NodeState(incarnation=1001), bytes(
+            corrupted
+        )

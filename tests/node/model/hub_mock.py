@@ -33,7 +33,7 @@ class HubMock:
         """If True, connections are accepted but never answered."""
         self.bytes_left: int | None = None
         """After this many bytes of weight files, every connection is cut off."""
-        self.asked: list[str] = []
+        self.requests: list[str] = []
         self.released = threading.Event()
 
 
@@ -76,7 +76,7 @@ def _handler_of(hub: HubMock) -> type[BaseHTTPRequestHandler]:
             self.do_GET()
 
         def do_GET(self) -> None:
-            hub.asked.append(f"{self.command} {self.path}")
+            hub.requests.append(f"{self.command} {self.path}")
             if hub.silent:
                 hub.released.wait()
                 self.close_connection = True

@@ -18,14 +18,14 @@ import torch
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.node.contact import bootstrap_records
 from gossamer.node.model.base import files_ref, spec_based_on, weights_ref
 from gossamer.node.model.base_source import BaseSource
-from gossamer.node.model.providers import Holders
+from gossamer.node.model.providers import BaseProviders
 from gossamer.p2p.transport import Transport
 from gossamer.training.models import huggingface
 from gossamer.training.models.base_weights import BaseError
@@ -34,7 +34,7 @@ from gossamer.training.models.pretrained import Pretrained, PretrainedError
 from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec, check_startable, parse_run_spec, run_id
-from tests.bare import returning
+from tests.bare import async_returning
 from tests.gossip.world import IDENTITIES, RUN, MemoryDisk
 from tests.training.tiny_models import POSITIONS, TUNED, edit_json, save_model, spec_of
 
@@ -57,15 +57,15 @@ class Holder:
     """A node's blob store and its sources for the base model."""
 
     def __init__(self, transport: Transport, path: Path | None, bootstrap: tuple[str, ...] = ()) -> None:
-        self.store = ShardStore(MemoryDisk(), quota_bytes=1 << 30)
+        self.store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
         self.transport = transport
         self.bootstrap = bootstrap
         self.path = path
 
     def source(self) -> BaseSource:
-        holders = Holders(
+        holders = BaseProviders(
             transport=self.transport,
-            told=bootstrap_records(self.bootstrap, LIMITS),
+            seeds=bootstrap_records(self.bootstrap, LIMITS),
             run=RUN,
             agent="test",
             limits=LIMITS,
@@ -100,7 +100,7 @@ async def test_a_newcomer_needs_no_directory(tmp_path: Path, autojump_clock: obj
     async with two_hosts() as (ours, theirs):
         founder = Holder(theirs, tmp_path)
         _, held = await founder.obtain(spec)
-        ShardServer(transport=theirs, store=founder.store, ledger=PeerLedger()).serve()
+        BlobServer(transport=theirs, store=founder.store, reputation=PeerReputation()).serve()
         address = f"{theirs.local.addresses[0]}/p2p/{THEIRS}"
         newcomer = Holder(ours, None, (address,))
         pretrained, weights = await newcomer.obtain(spec)
@@ -123,11 +123,11 @@ async def test_incomplete_model_in_the_hub_cache_is_ignored(
     assert files is not None
     shutil.copytree(tmp_path / "whole", tmp_path / "cache")
     (tmp_path / "cache" / missing).unlink()
-    monkeypatch.setattr("gossamer.node.model.base_source._cached_folder", returning(tmp_path / "cache"))
+    monkeypatch.setattr("gossamer.node.model.base_source._cached_folder", async_returning(tmp_path / "cache"))
     async with two_hosts() as (ours, theirs):
         founder = Holder(theirs, tmp_path / "whole")
         await founder.source().pretrained(files, spec)
-        ShardServer(transport=theirs, store=founder.store, ledger=PeerLedger()).serve()
+        BlobServer(transport=theirs, store=founder.store, reputation=PeerReputation()).serve()
         newcomer = Holder(ours, None, (f"{theirs.local.addresses[0]}/p2p/{THEIRS}",))
         assert (await newcomer.source().pretrained(files, spec)).weights
 
@@ -169,10 +169,10 @@ async def test_run_started_by_an_older_release_keeps_its_id(tmp_path: Path, auto
     earlier = await spec_based_on(spec_of(), tmp_path)
     save_model(tmp_path)
     assert run_id(earlier) != run_id(spec)
-    assert await spec_based_on(spec_of(), tmp_path, begun=lambda run: run == run_id(earlier)) == earlier
+    assert await spec_based_on(spec_of(), tmp_path, has_run=lambda run: run == run_id(earlier)) == earlier
     async with two_hosts() as (host, _):
         pretrained, _ = await Holder(host, tmp_path).obtain(earlier)
-    assert not pretrained.beside
+    assert not pretrained.extra_files
 
 
 async def test_a_spec_is_based_on_a_file_of_weights(tmp_path: Path) -> None:
@@ -212,9 +212,11 @@ async def test_context_longer_than_the_model_supports_is_rejected(tmp_path: Path
 
 async def test_a_model_that_is_too_large_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_model(tmp_path)
-    look = huggingface.look
+    look = huggingface.inspect_config
     monkeypatch.setattr(
-        huggingface, "look", lambda *args: dataclasses.replace(look(*args), parameters=(1 << 28) + 1)
+        huggingface,
+        "inspect_config",
+        lambda *args: dataclasses.replace(look(*args), parameters=(1 << 28) + 1),
     )
     with pytest.raises(PretrainedError, match="268,435,457 parameters"):
         await spec_based_on(spec_of(), tmp_path)

@@ -16,10 +16,10 @@ import pytest
 import trio
 
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.blobs.manifests import ShardMissing
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.manifests import BlobMissing
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import LinkModel, SimNetwork, address_of, open_sim_network
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.model import files as model_files
@@ -27,8 +27,8 @@ from gossamer.node.model import hub
 from gossamer.node.model.base import pack_model
 from gossamer.node.model.fetch import HubSource, ModelFetch
 from gossamer.node.model.files import ModelFolder, segments_of
-from gossamer.node.model.providers import Holders
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.node.model.providers import BaseProviders
+from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.models import pretrained as pretrained_module
 from gossamer.training.models.base_weights import BaseError
 from gossamer.training.models.pretrained import Pretrained
@@ -50,8 +50,8 @@ async def _run_inline(function: Callable[..., T], *args: object, **_: object) ->
 @pytest.fixture(autouse=True)
 def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split a small model into many segments, and avoid threads, which virtual time does not wait for."""
-    monkeypatch.setattr(pretrained_module, "PIECE_BYTES", SEGMENT)
-    monkeypatch.setattr(model_files, "PIECE_BYTES", SEGMENT)
+    monkeypatch.setattr(pretrained_module, "SEGMENT_BYTES", SEGMENT)
+    monkeypatch.setattr(model_files, "SEGMENT_BYTES", SEGMENT)
     monkeypatch.setattr(trio.to_thread, "run_sync", _run_inline)
 
 
@@ -68,7 +68,7 @@ class Member:
 
     def __init__(self, home: Path, run: str = "run") -> None:
         self.run_folder = home / "runs" / run
-        self.store = ShardStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
+        self.store = BlobStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
         self.folder = ModelFolder(self.run_folder, self.store)
 
     def is_complete(self, directory: Path) -> bool:
@@ -81,16 +81,16 @@ class Member:
 
 
 @contextlib.asynccontextmanager
-async def network() -> AsyncIterator[tuple[SimNetwork, Callable[..., Holders]]]:
+async def network() -> AsyncIterator[tuple[SimNetwork, Callable[..., BaseProviders]]]:
     link = LinkModel(latency_s=0.02, bytes_per_s=1e6)
     async with (
         open_sim_network(random.Random(1), link=link, limits=DEFAULT_LIMITS) as sim,
         sim.open_host(SEEKER) as host,
     ):
 
-        def holders(*peers: PeerId) -> Holders:
-            seeds = [PeerRecord(peer, (address_of(peer),)) for peer in peers]
-            return Holders(transport=host, told=seeds, run=RUN, agent="test", limits=DEFAULT_LIMITS)
+        def holders(*peers: PeerId) -> BaseProviders:
+            seeds = [PeerInfo(peer, (address_of(peer),)) for peer in peers]
+            return BaseProviders(transport=host, seeds=seeds, run=RUN, agent="test", limits=DEFAULT_LIMITS)
 
         yield sim, holders
 
@@ -98,7 +98,7 @@ async def network() -> AsyncIterator[tuple[SimNetwork, Callable[..., Holders]]]:
 @contextlib.asynccontextmanager
 async def serving(sim: SimNetwork, peer: PeerId, member: Member) -> AsyncIterator[None]:
     async with sim.open_host(peer) as host:
-        ShardServer(transport=host, store=member.store, ledger=PeerLedger()).serve()
+        BlobServer(transport=host, store=member.store, reputation=PeerReputation()).serve()
         yield
 
 
@@ -108,7 +108,7 @@ async def serving(sim: SimNetwork, peer: PeerId, member: Member) -> AsyncIterato
 async def test_local_files_are_linked_and_served(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
     directory, pretrained = model
     member = Member(tmp_path)
-    await member.folder.take(pretrained, own=directory, elsewhere=[])
+    await member.folder.fill_from_local(pretrained, own=directory, elsewhere=[])
     assert not member.folder.missing
     assert member.is_complete(directory)
     assert all((member.folder.path / file.name).is_symlink() for file in pretrained.weights)
@@ -125,14 +125,14 @@ async def test_local_files_are_linked_and_served(tmp_path: Path, model: tuple[Pa
 async def test_modified_file_is_no_longer_served(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
     directory, pretrained = model
     member = Member(tmp_path)
-    await member.folder.take(pretrained, own=directory, elsewhere=[])
+    await member.folder.fill_from_local(pretrained, own=directory, elsewhere=[])
     file = directory / pretrained.weights[0].name
     data = bytearray(file.read_bytes())
     data[SEGMENT + 5] ^= 1
     file.write_bytes(data)
     first, second = segments_of(pretrained.weights[0])[:2]
     assert await member.store.chunk(first.ref, 0)
-    with pytest.raises(ShardMissing):
+    with pytest.raises(BlobMissing):
         await member.store.chunk(second.ref, 0)
     assert not member.store.holds(second.ref)
 
@@ -143,7 +143,7 @@ async def test_mismatching_local_file_is_named_in_the_error(
     _, pretrained = model
     save_model(tmp_path / "other", "llama", seed=1, max_shard_size="40KB")
     with pytest.raises(BaseError, match=r"other/model-0.*safetensors") as refused:
-        await Member(tmp_path).folder.take(pretrained, own=tmp_path / "other", elsewhere=[])
+        await Member(tmp_path).folder.fill_from_local(pretrained, own=tmp_path / "other", elsewhere=[])
     assert "--base" in refused.value.fix
 
 
@@ -153,7 +153,7 @@ async def test_runs_of_one_home_share_their_files(tmp_path: Path, model: tuple[P
     earlier.folder.path.mkdir(parents=True)
     for file in pretrained.weights:
         (earlier.folder.path / file.name).write_bytes((directory / file.name).read_bytes())
-    await later.folder.take(pretrained, own=None, elsewhere=[earlier.folder.path])
+    await later.folder.fill_from_local(pretrained, own=None, elsewhere=[earlier.folder.path])
     name = pretrained.weights[0].name
     assert (later.folder.path / name).samefile(earlier.folder.path / name)
     (earlier.folder.path / name).unlink()
@@ -166,7 +166,7 @@ async def test_full_disk_is_reported_before_fetching(
     usage = model_files.shutil.disk_usage(tmp_path)
     monkeypatch.setattr(model_files.shutil, "disk_usage", lambda _: usage._replace(free=1000))
     with pytest.raises(BaseError, match=r"disk space.* 1000 B free"):
-        await Member(tmp_path).folder.take(model[1], own=None, elsewhere=[])
+        await Member(tmp_path).folder.fill_from_local(model[1], own=None, elsewhere=[])
 
 
 # --- from members -----------------------------------------------------------------------------------------------------
@@ -178,19 +178,19 @@ async def test_model_is_fetched_from_several_members_and_stored(
     directory, pretrained = model
     one, other, newcomer = (Member(tmp_path / name) for name in ("one", "other", "newcomer"))
     for member in (one, other):
-        await member.folder.take(pretrained, own=directory, elsewhere=[])
+        await member.folder.fill_from_local(pretrained, own=directory, elsewhere=[])
     async with network() as (sim, holders), serving(sim, ONE, one), serving(sim, OTHER, other):
-        await newcomer.folder.take(pretrained, own=None, elsewhere=[])
+        await newcomer.folder.fill_from_local(pretrained, own=None, elsewhere=[])
         both = holders(ONE, OTHER)
         await ModelFetch(newcomer.folder, both, None).run()
         assert newcomer.is_complete(directory)
-        assert both.givers == {ONE, OTHER}
+        assert both.senders == {ONE, OTHER}
         # The node now serves the model, and needs no peer after a restart.
         assert all(
             newcomer.store.holds(segment.ref) for file in pretrained.weights for segment in segments_of(file)
         )
     again = Member(tmp_path / "newcomer")
-    await again.folder.take(pretrained, own=None, elsewhere=[])
+    await again.folder.fill_from_local(pretrained, own=None, elsewhere=[])
     assert not again.folder.missing
 
 
@@ -199,14 +199,14 @@ async def test_segments_fetched_before_a_crash_are_not_fetched_again(
 ) -> None:
     directory, pretrained = model
     newcomer = Member(tmp_path)
-    await newcomer.folder.take(pretrained, own=None, elsewhere=[])
+    await newcomer.folder.fill_from_local(pretrained, own=None, elsewhere=[])
     wanted = newcomer.folder.missing
     for segment in wanted[::2]:
         data = (directory / segment.file).read_bytes()[segment.start :][:SEGMENT]
-        assert await newcomer.folder.keep(segment, data)
+        assert await newcomer.folder.write_segment(segment, data)
         assert await newcomer.store.get(segment.ref) == data
     again = Member(tmp_path)
-    await again.folder.take(pretrained, own=None, elsewhere=[])
+    await again.folder.fill_from_local(pretrained, own=None, elsewhere=[])
     assert again.folder.missing == wanted[1::2]
 
 
@@ -219,11 +219,13 @@ async def test_only_damaged_segments_are_fetched(tmp_path: Path, model: tuple[Pa
         if file == pretrained.weights[1]:
             data[SEGMENT] ^= 1
         (member.folder.path / file.name).write_bytes(data)
-    await member.folder.take(pretrained, own=None, elsewhere=[])
+    await member.folder.fill_from_local(pretrained, own=None, elsewhere=[])
     (damaged,) = member.folder.missing
     assert (damaged.file, damaged.start) == (pretrained.weights[1].name, SEGMENT)
-    assert not await member.folder.keep(damaged, bytes(damaged.ref.size))
-    assert await member.folder.keep(damaged, (directory / damaged.file).read_bytes()[SEGMENT : 2 * SEGMENT])
+    assert not await member.folder.write_segment(damaged, bytes(damaged.ref.size))
+    assert await member.folder.write_segment(
+        damaged, (directory / damaged.file).read_bytes()[SEGMENT : 2 * SEGMENT]
+    )
     assert member.is_complete(directory)
 
 
@@ -231,7 +233,7 @@ async def test_fetch_fails_without_a_reachable_source(
     autojump_clock: object, tmp_path: Path, model: tuple[Path, Pretrained]
 ) -> None:
     newcomer = Member(tmp_path)
-    await newcomer.folder.take(model[1], own=None, elsewhere=[])
+    await newcomer.folder.fill_from_local(model[1], own=None, elsewhere=[])
     async with network() as (_, holders):
         with trio.fail_after(200), pytest.raises(BaseError, match="could not be fetched") as given_up:
             await ModelFetch(newcomer.folder, holders(ONE), None).run()
@@ -298,11 +300,11 @@ async def test_members_supply_what_the_hub_does_not(
 
     monkeypatch.setattr(hub, "read_part", read_part)
     one, newcomer = Member(tmp_path / "one"), Member(tmp_path / "newcomer")
-    await one.folder.take(pretrained, own=directory, elsewhere=[])
-    await newcomer.folder.take(pretrained, own=None, elsewhere=[])
+    await one.folder.fill_from_local(pretrained, own=directory, elsewhere=[])
+    await newcomer.folder.fill_from_local(pretrained, own=None, elsewhere=[])
     async with network() as (sim, holders), serving(sim, ONE, one):
         known = holders(ONE)
         with trio.fail_after(30):
             await ModelFetch(newcomer.folder, known, SOURCE).run()
         assert newcomer.is_complete(directory)
-        assert bool(known.givers) is members_needed
+        assert bool(known.senders) is members_needed

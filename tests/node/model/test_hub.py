@@ -52,7 +52,7 @@ async def test_model_is_downloaded_by_name(served: HubMock) -> None:
     check_startable(spec)
     assert isinstance(spec.model, HuggingFaceSpec)
     assert spec.model.revision == COMMIT
-    asked = "\n".join(served.asked)
+    asked = "\n".join(served.requests)
     assert asked.index("config.json") < asked.index("tokenizer.json") < asked.index("model.safetensors")
     assert "pytorch_model.bin" not in asked
     # The same files in a local directory give the same run id.
@@ -70,7 +70,7 @@ async def test_multi_file_checkpoint_is_downloaded_by_its_index(served: HubMock)
     parts = sorted(file.name for file in served.folder.glob("model-*.safetensors"))
     assert len(parts) > 1
     await spec_based_on(spec_of(), None)
-    assert all(f"GET /{NAME}/resolve/{COMMIT}/{part}" in served.asked for part in parts)
+    assert all(f"GET /{NAME}/resolve/{COMMIT}/{part}" in served.requests for part in parts)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ async def test_missing_library_error_shows_the_install_command(monkeypatch: pyte
         assert re.match(rf"pip install .*{missing}", refused.value.fix)
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
     with pytest.raises(GossamerError, match="4-bit quantization") as refused:
-        huggingface.four_bits(torch.bfloat16)
+        huggingface.four_bit_config(torch.bfloat16)
     assert refused.value.fix == "pip install bitsandbytes"
 
 
@@ -146,7 +146,7 @@ async def test_offline_mode_is_respected_and_reported(
     with pytest.raises(hub.HubSilent, match="not on this machine") as refused:
         await spec_based_on(spec_of(), None)
     assert "HF_HUB_OFFLINE" in refused.value.why
-    assert not served.asked
+    assert not served.requests
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ async def test_unsupported_model_is_rejected_before_downloading_weights(
     with pytest.raises(GossamerError, match=what) as refused:
         await spec_based_on(spec_of(), None)
     assert refused.value.fix
-    assert not any("safetensors" in asked for asked in served.asked)
+    assert not any("safetensors" in asked for asked in served.requests)
 
 
 async def test_a_model_without_safetensors_is_refused(served: HubMock) -> None:

@@ -17,20 +17,20 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.blobs.manifests import outline_of
+from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.blobs.messages import CHUNK_BYTES
-from gossamer.gossip.blobs.server import ShardServer
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import SimHost, SimNetwork, address_of, open_sim_network
 from gossamer.node.model.base import weights_ref
 from gossamer.node.model.base_source import BaseSource
-from gossamer.node.model.providers import ATTEMPTS, RETRY_S, Holders
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.node.model.providers import ATTEMPTS, RETRY_S, BaseProviders
+from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.models.base_weights import BaseError, base_from_bytes, base_to_bytes
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.conftest import Entries
+from tests.conftest import LogEntries
 from tests.gossip.world import IDENTITIES, RUN, MemoryDisk
 
 SHAPES = {"a.weight": (5, 7), "b.bias": (3,), "large": (CHUNK_BYTES // 4, 2)}
@@ -46,22 +46,22 @@ def weights(seed: int = 1) -> dict[str, Tensor]:
 DATA = base_to_bytes(weights())
 
 
-async def reference(data: bytes = DATA) -> ShardRef:
+async def reference(data: bytes = DATA) -> BlobRef:
     """Return the blob reference of ``data`` as a spec has it."""
-    root = (await outline_of(data))[0].root
-    return ShardRef(root=root, size=4 * sum(map(math.prod, SHAPES.values())))
+    root = (await manifest_of(data))[0].root
+    return BlobRef(root=root, size=4 * sum(map(math.prod, SHAPES.values())))
 
 
 class Holder:
     """A blob store that serves ``data`` for any request."""
 
-    def __init__(self, ref: ShardRef, data: bytes) -> None:
+    def __init__(self, ref: BlobRef, data: bytes) -> None:
         self._ref, self._data = ref, data
 
-    async def outline(self, ref: ShardRef) -> object:
-        return (await outline_of(self._data))[1]
+    async def manifest(self, ref: BlobRef) -> object:
+        return (await manifest_of(self._data))[1]
 
-    async def chunk(self, ref: ShardRef, index: int) -> bytes:
+    async def chunk(self, ref: BlobRef, index: int) -> bytes:
         await trio.lowlevel.checkpoint()
         return self._data[index * CHUNK_BYTES :][:CHUNK_BYTES]
 
@@ -72,21 +72,21 @@ class World:
     def __init__(self, network: SimNetwork, host: SimHost, stack: contextlib.AsyncExitStack) -> None:
         self.network, self.host, self._stack = network, host, stack
         self.disk = MemoryDisk()
-        self.store = ShardStore(self.disk, quota_bytes=1 << 26)
+        self.store = BlobStore(self.disk, quota_bytes=1 << 26)
 
-    async def holder(self, peer: PeerId, serve: Holder | None) -> None:
+    async def lock_holder(self, peer: PeerId, serve: Holder | None) -> None:
         """Add a peer that serves from ``serve``, or from an empty store if it is None."""
         host = await self._stack.enter_async_context(self.network.open_host(peer))
-        store = ShardStore(MemoryDisk(), quota_bytes=1 << 26) if serve is None else serve
-        ShardServer(transport=host, store=cast(ShardStore, store), ledger=PeerLedger()).serve()
+        store = BlobStore(MemoryDisk(), quota_bytes=1 << 26) if serve is None else serve
+        BlobServer(transport=host, store=cast(BlobStore, store), reputation=PeerReputation()).serve()
 
-    async def obtain(self, ref: ShardRef, *holders: PeerId, path: Path | None = None) -> dict[str, Tensor]:
+    async def obtain(self, ref: BlobRef, *holders: PeerId, path: Path | None = None) -> dict[str, Tensor]:
         source = BaseSource(
             path=path,
             store=self.store,
-            holders=Holders(
+            holders=BaseProviders(
                 transport=self.host,
-                told=[PeerRecord(peer, (address_of(peer),)) for peer in holders],
+                seeds=[PeerInfo(peer, (address_of(peer),)) for peer in holders],
                 run=RUN,
                 agent="test",
                 limits=DEFAULT_LIMITS,
@@ -118,9 +118,9 @@ def same(obtained: dict[str, Tensor]) -> bool:
 async def test_base_is_fetched_once_and_stored(autojump_clock: object) -> None:
     async with world() as swarm:
         ref = await reference()
-        await swarm.holder(ONE, Holder(ref, DATA))
+        await swarm.lock_holder(ONE, Holder(ref, DATA))
         assert same(await swarm.obtain(ref, ONE))
-        again = ShardStore(swarm.disk, quota_bytes=1 << 26)
+        again = BlobStore(swarm.disk, quota_bytes=1 << 26)
         await again.load()
         swarm.store = again
         assert same(await swarm.obtain(ref)), "no peer is needed for stored weights"
@@ -138,35 +138,35 @@ LIES: dict[str, Callable[[bytes], bytes]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_one_honest_holder_is_enough(autojump_clock: object, lie: str, told: Entries) -> None:
+async def test_one_honest_holder_is_enough(autojump_clock: object, lie: str, log_entries: LogEntries) -> None:
     async with world() as swarm:
         ref = await reference()
-        await swarm.holder(ONE, Holder(ref, LIES[lie](DATA)))
-        await swarm.holder(OTHER, Holder(ref, DATA))
+        await swarm.lock_holder(ONE, Holder(ref, LIES[lie](DATA)))
+        await swarm.lock_holder(OTHER, Holder(ref, DATA))
         assert same(await swarm.obtain(ref, ONE, OTHER))
-        refused = {entry["peer"] for entry in told if entry["event"] == "refused"}
+        refused = {entry["peer"] for entry in log_entries if entry["event"] == "refused"}
         assert refused <= {ONE}, "peers are asked in random order"
 
 
 @pytest.mark.parametrize("lie", LIES)
 async def test_wrong_data_from_the_only_holder_is_rejected(
-    autojump_clock: object, lie: str, told: Entries
+    autojump_clock: object, lie: str, log_entries: LogEntries
 ) -> None:
     async with world() as swarm:
         ref = await reference()
-        await swarm.holder(ONE, Holder(ref, LIES[lie](DATA)))
+        await swarm.lock_holder(ONE, Holder(ref, LIES[lie](DATA)))
         with pytest.raises(BaseError, match="could not be fetched") as refused:
             await swarm.obtain(ref, ONE)
         assert refused.value.why
         assert "--base PATH" in refused.value.fix
-        assert {entry["peer"] for entry in told if entry["event"] == "refused"} == {ONE}
+        assert {entry["peer"] for entry in log_entries if entry["event"] == "refused"} == {ONE}
         assert not swarm.disk.files
 
 
 async def test_fetch_retries_for_two_minutes(autojump_clock: object) -> None:
     async with world() as swarm:
         ref = await reference()
-        await swarm.holder(ONE, None)
+        await swarm.lock_holder(ONE, None)
         began_s = trio.current_time()
         with pytest.raises(BaseError, match="could not be fetched") as refused:
             await swarm.obtain(ref, ONE, OTHER)
@@ -185,32 +185,32 @@ async def test_a_holder_that_comes_up_late_is_found(autojump_clock: object) -> N
         nursery.start_soon(join)
         await trio.sleep(30)
         assert not obtained
-        await swarm.holder(ONE, Holder(ref, DATA))
+        await swarm.lock_holder(ONE, Holder(ref, DATA))
         await trio.sleep(10)
         assert same(obtained[0])
 
 
 async def test_stalled_holder_is_replaced(autojump_clock: object) -> None:
     class Stalling(Holder):
-        async def get(self, ref: ShardRef) -> bytes:
+        async def get(self, ref: BlobRef) -> bytes:
             await trio.sleep_forever()
             raise AssertionError
 
     async with world() as swarm:
         ref = await reference()
-        await swarm.holder(ONE, Stalling(ref, DATA))
-        await swarm.holder(OTHER, Holder(ref, DATA))
+        await swarm.lock_holder(ONE, Stalling(ref, DATA))
+        await swarm.lock_holder(OTHER, Holder(ref, DATA))
         assert same(await swarm.obtain(ref, ONE, OTHER))
 
 
 async def test_blob_corrupted_on_disk_is_fetched_again(autojump_clock: object) -> None:
     async with world() as swarm:
         ref = await reference()
-        await swarm.holder(ONE, Holder(ref, DATA))
+        await swarm.lock_holder(ONE, Holder(ref, DATA))
         await swarm.obtain(ref, ONE)
         (path,) = swarm.disk.files
         swarm.disk.flip_bit(path, 1000)
-        swarm.store = ShardStore(swarm.disk, quota_bytes=1 << 26)
+        swarm.store = BlobStore(swarm.disk, quota_bytes=1 << 26)
         await swarm.store.load()
         assert same(await swarm.obtain(ref, ONE))
 
@@ -222,7 +222,7 @@ async def test_non_finite_base_is_rejected(autojump_clock: object) -> None:
     data = base_to_bytes(broken)
     async with world() as swarm:
         ref = await reference(data)
-        await swarm.holder(ONE, Holder(ref, data))
+        await swarm.lock_holder(ONE, Holder(ref, data))
         with pytest.raises(BaseError, match=r"b\.bias .*not finite"):
             await swarm.obtain(ref, ONE)
 

@@ -6,9 +6,9 @@ import trio
 
 from gossamer.gossip.discovery.connection_manager import HELLO_WAIT_S
 from gossamer.netsim.world.network import address_of
-from gossamer.node.model.providers import Holders
+from gossamer.node.model.providers import BaseProviders
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.small_world import open_small_world
 from tests.netsim.world.test_world import SPEC
@@ -19,14 +19,14 @@ async def test_connections_stay_open_during_a_long_fetch(autojump_clock: object)
         nodes = [await world.start(0), await world.start(1, bootstrap=0)]
         await trio.sleep(5)
         async with world.network.open_host(Identity.generate().peer) as transport:
-            holders = Holders(
+            holders = BaseProviders(
                 transport=transport,
-                told=[PeerRecord(nodes[0].local, (address_of(nodes[0].local),))],
+                seeds=[PeerInfo(nodes[0].local, (address_of(nodes[0].local),))],
                 run=run_id(SPEC),
                 agent="test",
                 limits=world.network.limits,
             )
-            await holders.look()
+            await holders.refresh()
             assert transport.peers() == {node.local for node in nodes}
             await trio.sleep(2 * HELLO_WAIT_S)
             assert transport.peers() == {node.local for node in nodes}

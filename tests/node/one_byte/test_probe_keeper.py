@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 import trio
 
-from benchmarks.one_byte.synthetic_learner import sketched_learner
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.membership.messages import Certificate, RecordSnapshot
-from gossamer.gossip.messages import ShardRef
+from benchmarks.one_byte.synthetic_learner import synthetic_learner
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot
+from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.probes import batches as record_batches
 from gossamer.gossip.probes.archive import OWN
-from gossamer.gossip.probes.author import RecordAuthor
-from gossamer.gossip.probes.batches import Batch, LogRules, make
+from gossamer.gossip.probes.author import ProbeAuthor
+from gossamer.gossip.probes.batches import LogRules, ProbeBatch, make_batch
 from gossamer.gossip.probes.logs import WAITING_PER_LOG_MAX
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
@@ -24,19 +24,19 @@ from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.compute import Compute, ThreadCompute
 from gossamer.node.costs import Costs
-from gossamer.node.one_byte.applied_probes import AppliedRecords
-from gossamer.node.one_byte.probe_keeper import RecordKeeper
-from gossamer.node.one_byte.snapshots import Certified
+from gossamer.node.one_byte.applied_probes import AppliedProbes
+from gossamer.node.one_byte.probe_keeper import ProbeKeeper
+from gossamer.node.one_byte.snapshots import CertifiedSnapshot
 from gossamer.node.runtime import Runtime
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 
 SPEC = parse_run_spec('name = "kept"\ninit = "shared"\n[one_byte]\nstep_size = 1e-3\n')
 RUN = run_id(SPEC)
-RULES = LogRules(records_max=4, allowance=1000, reach=40)
+RULES = LogRules(probes_max=4, allowance=1000, reach=40)
 OWNER, *AUTHORS = [StubSigner(machine_peer(1, number), world_key(1)) for number in range(4)]
 
 
-def keeper(disk: SimDisk, compute: Compute | None = None) -> RecordKeeper:
+def keeper(disk: SimDisk, compute: Compute | None = None) -> ProbeKeeper:
     runtime = Runtime(
         transport=None,  # type: ignore[arg-type]
         disk=disk,
@@ -46,33 +46,33 @@ def keeper(disk: SimDisk, compute: Compute | None = None) -> RecordKeeper:
         wall_time_s=lambda: 0.0,
         costs=Costs(copy_s=1.0),
     )
-    learner = sketched_learner(SPEC, RUN, OWNER.peer)
-    return RecordKeeper(
+    learner = synthetic_learner(SPEC, RUN, OWNER.peer)
+    return ProbeKeeper(
         runtime, run=RUN, rules=RULES, learner=learner, checkpoints=Checkpoints(disk), changed=lambda: None
     )
 
 
-async def restarted(disk: SimDisk, compute: Compute | None = None) -> RecordKeeper:
+async def restarted(disk: SimDisk, compute: Compute | None = None) -> ProbeKeeper:
     again = keeper(disk, compute)
-    store = ShardStore(disk, quota_bytes=1 << 20)
+    store = BlobStore(disk, quota_bytes=1 << 20)
     await store.load()
     await again.load(store)
     return again
 
 
-def write(node: RecordKeeper, batches: int, authors: list[StubSigner] = AUTHORS) -> None:
+def write(node: ProbeKeeper, batches: int, authors: list[StubSigner] = AUTHORS) -> None:
     """Have the authors take turns to add ``batches`` batches each."""
     for number in range(batches):
         for author in authors:
             last = next((b for b in reversed(list(node.logs.batches())) if b.author == author.peer), None)
-            clock = max(node.logs.records, last.clock if last is not None else 0)
-            node.logs.offer(make(RUN, author, last, 1, clock, bytes([64 + number % 60, 3, 100, 200])))
+            clock = max(node.logs.probes, last.clock if last is not None else 0)
+            node.logs.offer(make_batch(RUN, author, last, 1, clock, bytes([64 + number % 60, 3, 100, 200])))
 
 
-def is_consistent(node: RecordKeeper) -> bool:
-    fresh = AppliedRecords(sketched_learner(SPEC, RUN, "fresh"))
+def is_consistent(node: ProbeKeeper) -> bool:
+    fresh = AppliedProbes(synthetic_learner(SPEC, RUN, "fresh"))
     fresh.apply(list(node.logs.counting()), [])
-    return node.learner.digest() == fresh.learner.digest() and node.applied.records == node.logs.records
+    return node.learner.digest() == fresh.learner.digest() and node.applied.probes == node.logs.probes
 
 
 async def test_restart_after_a_fork_undid_several_batches(autojump_clock: object) -> None:
@@ -82,7 +82,7 @@ async def test_restart_after_a_fork_undid_several_batches(autojump_clock: object
     await node.apply_changes()
     await node.save()
     third = [batch for batch in node.logs.batches() if batch.author == AUTHORS[0].peer][2]
-    node.logs.offer(make(RUN, AUTHORS[0], third, 1, third.clock, b"\1"))
+    node.logs.offer(make_batch(RUN, AUTHORS[0], third, 1, third.clock, b"\1"))
     write(node, 1, AUTHORS[1:])
     await node.apply_changes()
     assert is_consistent(node)
@@ -96,7 +96,7 @@ async def test_cancellation_while_applying_loses_no_batch(autojump_clock: object
     write(node, 5)
     with trio.move_on_after(3.5):  # Each takes a second.
         await node.apply_changes()
-    assert node.applied.records == 12
+    assert node.applied.probes == 12
     write(node, 1)
     await node.apply_changes()
     assert is_consistent(node)
@@ -128,16 +128,16 @@ async def test_lost_snapshot_state_falls_back_to_the_held_batches(
     await node.apply_changes()
     settlement = node.settlement()
     assert await node.settle(settlement)
-    ref = ShardRef(root=bytes(32), size=1)
-    snapshot = RecordSnapshot(records=node.records, settlement=ref, state=ref)
-    assert await node.forget(Certified(snapshot, settlement, Certificate(votes=[])))
+    ref = BlobRef(root=bytes(32), size=1)
+    snapshot = ProbeSnapshot(probes=node.probes, settlement=ref, state=ref)
+    assert await node.prune(CertifiedSnapshot(snapshot, settlement, Certificate(votes=[])))
     write(node, 2, AUTHORS[2:])
     await node.apply_changes()
     await node.save()
     for path, _ in await disk.list("checkpoints"):
         await disk.delete(path)
     again = await restarted(disk)
-    assert again.logs.records == 8
+    assert again.logs.probes == 8
     assert is_consistent(again)
 
 
@@ -155,47 +155,47 @@ async def test_crash_right_after_adopting_a_snapshot_keeps_the_step_count(autoju
     settlement = others.settlement()
     state = await others.state_of(settlement)
     assert state is not None
-    store = ShardStore(disk, quota_bytes=1 << 20)
+    store = BlobStore(disk, quota_bytes=1 << 20)
     ref = await store.put(state, owner="snapshot", sync=True)
-    await node.take_step(bytes(16), 0, node.records, cost_s=1.0)
+    await node.take_step(bytes(16), 0, node.probes, cost_s=1.0)
     await node.begin_from(settlement, state)
-    snapshot = RecordSnapshot(records=node.records, settlement=ref, state=ref)
-    assert await node.forget(Certified(snapshot, settlement, Certificate(votes=[])))
+    snapshot = ProbeSnapshot(probes=node.probes, settlement=ref, state=ref)
+    assert await node.prune(CertifiedSnapshot(snapshot, settlement, Certificate(votes=[])))
     again = await restarted(disk)
     assert await again.state_of(settlement) == state
     assert again.learner.step == 500
 
 
-def author_of(node: RecordKeeper, seed: int = 0) -> RecordAuthor:
-    return RecordAuthor(
+def author_of(node: ProbeKeeper, seed: int = 0) -> ProbeAuthor:
+    return ProbeAuthor(
         run=RUN, signer=OWNER, logs=node.logs, archive=node.archive, rules=RULES, rng=random.Random(seed)
     )
 
 
-async def write_own(node: RecordKeeper, author: RecordAuthor, batches: int) -> None:
+async def write_own(node: ProbeKeeper, author: ProbeAuthor, batches: int) -> None:
     for _ in range(batches):
         author.add(b"\1\2\3\4", author.clock)
         node.logs.offer(await author.seal())
 
 
-async def certify(node: RecordKeeper, store: ShardStore, ahead: int = 0) -> None:
+async def certify(node: ProbeKeeper, store: BlobStore, ahead: int = 0) -> None:
     """Certify and prune all counted batches. ``ahead`` more batches are written during the vote."""
     settlement = node.settlement()
     state = await node.state_of(settlement)
     assert state is not None
     ref = await store.put(state, owner="snapshot", sync=True)
-    snapshot = RecordSnapshot(records=node.records, settlement=ref, state=ref)
+    snapshot = ProbeSnapshot(probes=node.probes, settlement=ref, state=ref)
     await write_own(node, author_of(node), ahead)
     await node.apply_changes()
     assert await node.settle(settlement)
-    assert await node.forget(Certified(snapshot, settlement, Certificate(votes=[])))
+    assert await node.prune(CertifiedSnapshot(snapshot, settlement, Certificate(votes=[])))
 
 
 @pytest.mark.parametrize("ahead", [0, 2])
 async def test_archived_own_batches_are_not_rewritten(autojump_clock: object, ahead: int) -> None:
     """The file of own batches is rewritten for every batch, so it must not grow across snapshots or restarts."""
     disk = SimDisk()
-    store = ShardStore(disk, quota_bytes=1 << 20)
+    store = BlobStore(disk, quota_bytes=1 << 20)
     await write_own(node := await restarted(disk), author_of(node), 1)
     least = len(await disk.read(OWN))
     for _ in range(3):
@@ -207,7 +207,7 @@ async def test_archived_own_batches_are_not_rewritten(autojump_clock: object, ah
         node = await restarted(disk)
         await node.save()
         assert len(await disk.read(OWN)) < least
-    assert node.logs.records == 4 * (1 + 3 * (4 + ahead + 1))
+    assert node.logs.probes == 4 * (1 + 3 * (4 + ahead + 1))
 
 
 async def test_power_cut_at_any_moment_loses_no_own_batch(autojump_clock: object) -> None:
@@ -220,7 +220,7 @@ async def test_power_cut_at_any_moment_loses_no_own_batch(autojump_clock: object
             disk = SimDisk(rng=random.Random(number))
             log, made = await run_until_power_cut(disk, number, moment)
             again = await restarted(disk)
-            assert again.logs.records >= 4 * made
+            assert again.logs.probes >= 4 * made
             assert author_of(again, seed=1).log == log or not made
 
 
@@ -231,7 +231,7 @@ async def run_until_power_cut(disk: SimDisk, number: int, moment: str) -> tuple[
     """
     disk.operation_s = 0.4
     node = keeper(disk)
-    author, store = author_of(node), ShardStore(disk, quota_bytes=1 << 20)
+    author, store = author_of(node), BlobStore(disk, quota_bytes=1 << 20)
     made = 0
 
     def cut(operation: int, *_: str) -> None:
@@ -262,16 +262,16 @@ async def test_stored_batches_are_verified_off_the_event_loop(monkeypatch: pytes
     """Verifying 100,000 signatures takes a minute, and peers disconnect a node that is silent for twelve seconds."""
     checked_in: set[str] = set()
 
-    def check(*arguments: Any) -> Batch:
+    def check(*arguments: Any) -> ProbeBatch:
         checked_in.add(threading.current_thread().name)
-        return record_batches.check(*arguments)
+        return record_batches.check_batch(*arguments)
 
     disk = SimDisk()
     node = keeper(disk, ThreadCompute())
     write(node, 3)
     await node.apply_changes()
     await node.save()
-    monkeypatch.setattr("gossamer.gossip.probes.logs.check", check)
+    monkeypatch.setattr("gossamer.gossip.probes.logs.check_batch", check)
     again = await restarted(disk, ThreadCompute())
     assert (await again.verify()).counts_alike
     assert checked_in == {"side"}

@@ -16,15 +16,15 @@ import trio
 from gossamer.common.cbor import encode
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.blobs.fetcher import FetchFailed
-from gossamer.gossip.blobs.manifests import outline_of
-from gossamer.gossip.blobs.store import ShardStore
-from gossamer.gossip.membership.messages import Certificate, RecordSnapshot, SnapshotVote
-from gossamer.gossip.membership.register_table import NoticeTable
-from gossamer.gossip.messages import ShardRef
+from gossamer.gossip.blobs.manifests import manifest_of
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot, SnapshotVote
+from gossamer.gossip.membership.register_table import RegisterTable
+from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.probes.messages import SettledLog, Settlement
 from gossamer.gossip.probes.snapshot_votes import CANDIDATES_MAX, OUTVOTED_S
-from gossamer.gossip.reputation import PeerLedger
-from gossamer.node.one_byte.snapshots import PATIENCE_S, TURN_S, Certified, RecordSnapshots
+from gossamer.gossip.reputation import PeerReputation
+from gossamer.node.one_byte.snapshots import BATCH_WAIT_S, TURN_S, CertifiedSnapshot, ProbeSnapshots
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.sections import OneByteSpec
@@ -46,7 +46,7 @@ class FakeKeeper:
     forgotten: list[int] = field(default_factory=list)
 
     @property
-    def records(self) -> int:
+    def probes(self) -> int:
         return self.held
 
     def settlement(self) -> Settlement:
@@ -72,8 +72,8 @@ class FakeKeeper:
         self.held = sum(entry.end for entry in settlement.logs)
         self.side = settlement.logs[0].name[:4]
 
-    async def forget(self, certified: Certified) -> bool:
-        self.forgotten.append(certified.snapshot.records)
+    async def prune(self, certified: CertifiedSnapshot) -> bool:
+        self.forgotten.append(certified.snapshot.probes)
         return True
 
 
@@ -81,19 +81,19 @@ class FakeFetcher:
     """Serves every offered blob from any holder."""
 
     def __init__(self) -> None:
-        self.shards: dict[ShardRef, bytes] = {}
-        self.asked: set[PeerId] = set()
+        self.blobs: dict[BlobRef, bytes] = {}
+        self.requests: set[PeerId] = set()
 
-    async def fetch(self, ref: ShardRef, holders: Sequence[PeerId], *, timeout_s: float) -> bytes:
-        self.asked.update(holders)
+    async def fetch(self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float) -> bytes:
+        self.requests.update(holders)
         await trio.lowlevel.checkpoint()
-        if ref not in self.shards or not holders:
+        if ref not in self.blobs or not holders:
             raise FetchFailed("no known holder")
-        return self.shards[ref]
+        return self.blobs[ref]
 
-    async def offer(self, data: bytes) -> ShardRef:
-        ref, _ = await outline_of(data)
-        self.shards[ref] = data
+    async def offer(self, data: bytes) -> BlobRef:
+        ref, _ = await manifest_of(data)
+        self.blobs[ref] = data
         return ref
 
 
@@ -110,34 +110,35 @@ class Harness:
     """The node under test, with helpers that deliver other members' votes to it."""
 
     def __init__(self, *, votes_needed: int = 2) -> None:
-        self.notices = NoticeTable(signer=SELF, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
-        self.ledger = PeerLedger()
+        self.registers = RegisterTable(signer=SELF, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
+        self.reputation = PeerReputation()
         self.fetcher = FakeFetcher()
-        self.store = ShardStore(MemoryDisk(), quota_bytes=1 << 24)
+        self.store = BlobStore(MemoryDisk(), quota_bytes=1 << 24)
         self.keeper = FakeKeeper()
         self.holding = {voter.peer for voter in (SELF, A, B, C)}
         """Members that hold probes."""
         self.alive = [voter.peer for voter in (SELF, A, B, C)]
         swarm: Any = SimpleNamespace(
-            local=SELF.peer, ledger=self.ledger, alive=lambda: self.alive, report=self.ledger.note
+            local=SELF.peer,
+            reputation=self.reputation,
+            alive=lambda: self.alive,
+            report=self.reputation.penalize,
         )
-        self.snapshots = RecordSnapshots(
+        self.snapshots = ProbeSnapshots(
             swarm,
-            self.notices,
+            self.registers,
             store=self.store,
             fetcher=self.fetcher,  # type: ignore[arg-type]
             keeper=self.keeper,
-            learned=lambda: [peer for peer in self.alive if peer in self.holding],
+            probe_holders=lambda: [peer for peer in self.alive if peer in self.holding],
             spec=OneByteSpec(snapshot_records=EVERY, snapshot_votes=votes_needed),
         )
         self._votes_made = 0
 
-    async def snapshot(
-        self, probes: int, state: bytes | None = None, side: bytes = b"true"
-    ) -> RecordSnapshot:
+    async def snapshot(self, probes: int, state: bytes | None = None, side: bytes = b"true") -> ProbeSnapshot:
         """Return a fetchable snapshot, which has the true state unless ``state`` is given."""
-        return RecordSnapshot(
-            records=probes,
+        return ProbeSnapshot(
+            probes=probes,
             settlement=await self.fetcher.offer(encode(settlement_of(probes, side))),
             state=await self.fetcher.offer(true_state(probes) if state is None else state),
         )
@@ -145,32 +146,32 @@ class Harness:
     def vote(
         self,
         voter: Identity,
-        snapshot: RecordSnapshot,
-        certificate: ShardRef | None = None,
+        snapshot: ProbeSnapshot,
+        certificate: BlobRef | None = None,
         run: bytes = RUN,
     ) -> bytes:
         """Return the encoded register of a vote."""
         self._votes_made += 1
-        table = NoticeTable(signer=voter, run=run, incarnation=self._votes_made, limits=DEFAULT_LIMITS)
+        table = RegisterTable(signer=voter, run=run, incarnation=self._votes_made, limits=DEFAULT_LIMITS)
         return encode(
             table.publish("snapshot", SnapshotVote(snapshot=snapshot, certificate=certificate), 0.0)
         )
 
     def hear(self, packed: bytes) -> None:
-        self.notices.offer(packed, trio.current_time())
+        self.registers.offer(packed, trio.current_time())
 
-    async def certificate(self, votes: list[bytes]) -> ShardRef:
+    async def certificate(self, votes: list[bytes]) -> BlobRef:
         return await self.fetcher.offer(encode(Certificate(votes=votes)))
 
     async def poll_for(self, seconds: float) -> None:
         for _ in range(int(seconds)):
-            await self.snapshots.look()
+            await self.snapshots.poll()
             await trio.sleep(1)
 
     @property
     def relied_on(self) -> int:
         """The probe count of the snapshot that the node relies on."""
-        return self.snapshots.certified.snapshot.records if self.snapshots.certified else 0
+        return self.snapshots.certified.snapshot.probes if self.snapshots.certified else 0
 
     @property
     def untouched(self) -> bool:
@@ -199,7 +200,7 @@ async def test_blobs_are_not_requested_from_dead_members(autojump_clock: object)
     node.alive.remove(B.peer)
     await node.poll_for(30)
     assert node.relied_on == 200
-    assert node.fetcher.asked == {A.peer}
+    assert node.fetcher.requests == {A.peer}
 
 
 async def test_node_stores_the_snapshot_that_it_relies_on(autojump_clock: object) -> None:
@@ -208,7 +209,7 @@ async def test_node_stores_the_snapshot_that_it_relies_on(autojump_clock: object
     true = await node.snapshot(200)
     for voter in (A, B):
         node.hear(node.vote(voter, true))
-    del node.fetcher.shards[true.state]
+    del node.fetcher.blobs[true.state]
     await node.poll_for(1)
     assert node.relied_on == 200
     assert await node.store.get(true.state) == true_state(200)
@@ -222,20 +223,20 @@ async def test_obsolete_snapshots_are_released(autojump_clock: object) -> None:
     for absence in range(1, 4):
         node.alive = [SELF.peer]
         node.keeper.held += 2 * EVERY
-        await node.poll_for(2 * PATIENCE_S)
-        own = node.notices.body_of(SELF.peer, "snapshot", SnapshotVote)
+        await node.poll_for(2 * BATCH_WAIT_S)
+        own = node.registers.body_of(SELF.peer, "snapshot", SnapshotVote)
         assert own is not None
-        assert own.snapshot.records == node.keeper.held
+        assert own.snapshot.probes == node.keeper.held
         node.alive = all_members
         theirs = await node.snapshot(1000 * absence)
         for voter in (A, B):
             node.hear(node.vote(voter, theirs))
-        await node.poll_for(2 * PATIENCE_S)
+        await node.poll_for(2 * BATCH_WAIT_S)
         assert node.relied_on == 1000 * absence
         assert pinned_snapshots(node) == {f"records/{node.relied_on}"}
     node.alive = [SELF.peer]
     node.keeper.held += 2 * EVERY
-    await node.poll_for(2 * PATIENCE_S)
+    await node.poll_for(2 * BATCH_WAIT_S)
     assert pinned_snapshots(node) == {"records/3000", "records/3200"}, "the base and the latest vote"
 
 
@@ -264,8 +265,8 @@ async def test_repeated_vote_counts_once(autojump_clock: object) -> None:
     node.hear(node.vote(A, true, await node.certificate(twice)))
     await node.poll_for(5)
     assert node.relied_on == 0
-    assert node.ledger.refusals["false-snapshot"] == 1
-    assert node.ledger.standing(A.peer) < 100
+    assert node.reputation.refusals["false-snapshot"] == 1
+    assert node.reputation.score(A.peer) < 100
     node.hear(node.vote(B, true))
     await node.poll_for(2)
     assert node.relied_on == 200
@@ -281,11 +282,11 @@ async def test_votes_of_strangers_certify_nothing(autojump_clock: object, probes
     for voter in (STRANGER, ACCOMPLICE):
         node.hear(node.vote(voter, false, ref))
     node.alive = sorted({*node.alive, STRANGER.peer, ACCOMPLICE.peer})
-    await node.poll_for(3 * PATIENCE_S)
+    await node.poll_for(3 * BATCH_WAIT_S)
     assert node.untouched
     assert node.snapshots.certified is None or node.snapshots.certified.snapshot != false
-    assert node.ledger.refusals["unvouched"] >= 1
-    problems = [node.ledger.last_problem(voter.peer) for voter in (STRANGER, ACCOMPLICE)]
+    assert node.reputation.refusals["unvouched"] >= 1
+    problems = [node.reputation.last_problem(voter.peer) for voter in (STRANGER, ACCOMPLICE)]
     assert any(problem.startswith("unvouched") for problem in problems)
 
 
@@ -298,11 +299,11 @@ async def test_less_than_a_third_of_members_cannot_certify(autojump_clock: objec
     false = await node.snapshot(10**6, b"evil" * 2)
     for voter in (A, B):
         node.hear(node.vote(voter, false))
-    await node.poll_for(3 * PATIENCE_S)
+    await node.poll_for(3 * BATCH_WAIT_S)
     assert node.untouched
     assert node.relied_on != 10**6
     node.hear(node.vote(C, false))
-    await node.poll_for(3 * PATIENCE_S)
+    await node.poll_for(3 * BATCH_WAIT_S)
     assert node.keeper.began_from == [b"evil" * 2], "a third of the live members is trusted"
 
 
@@ -316,7 +317,7 @@ async def test_isolated_node_switches_to_the_snapshot_of_the_majority(
     later = await node.snapshot(900)
     for voter in (A, B, C):
         node.hear(node.vote(voter, later))
-    await node.poll_for(2 * PATIENCE_S)
+    await node.poll_for(2 * BATCH_WAIT_S)
     assert node.relied_on == 900
 
 
@@ -337,12 +338,12 @@ async def test_small_side_switches_to_an_earlier_snapshot_of_two_thirds(
     ref = await node.certificate(votes)
     for voter in (B, C, STRANGER, ACCOMPLICE):
         node.hear(node.vote(voter, theirs, ref))
-    await node.poll_for(4 * PATIENCE_S)
+    await node.poll_for(4 * BATCH_WAIT_S)
     assert node.relied_on == 200, "four of six are not more than two thirds"
     node.holding.discard(A.peer)
     await node.poll_for(OUTVOTED_S - 5)
     assert node.relied_on == 200, "they may be a little behind"
-    await node.poll_for(5 + 2 * PATIENCE_S)
+    await node.poll_for(5 + 2 * BATCH_WAIT_S)
     assert node.relied_on == 100
 
 
@@ -351,11 +352,11 @@ async def test_irreproducible_snapshot_is_refused_despite_its_votes(autojump_clo
     false = await node.snapshot(200, b"evil" * 2)
     for voter in (A, B, C):
         node.hear(node.vote(voter, false))
-    await node.poll_for(PATIENCE_S)
+    await node.poll_for(BATCH_WAIT_S)
     assert node.untouched
     assert node.relied_on == 0
-    assert node.ledger.refusals["false-snapshot"] >= 3
-    assert all(node.ledger.standing(voter.peer) < 100 for voter in (A, B, C))
+    assert node.reputation.refusals["false-snapshot"] >= 3
+    assert all(node.reputation.score(voter.peer) < 100 for voter in (A, B, C))
 
 
 async def test_tie_between_snapshots_is_broken_deterministically(autojump_clock: object) -> None:
@@ -367,7 +368,7 @@ async def test_tie_between_snapshots_is_broken_deterministically(autojump_clock:
         for turn in (first, second):
             for voter in (A, B):
                 node.hear(node.vote(voter, both[turn]))
-            await node.poll_for(2 * PATIENCE_S)
+            await node.poll_for(2 * BATCH_WAIT_S)
         assert node.snapshots.certified is not None
         assert node.snapshots.certified.snapshot == max(both, key=encode)
 
@@ -377,7 +378,7 @@ async def test_lagging_member_adopts_a_snapshot_that_a_third_voted_for(autojump_
     later = await node.snapshot(900)
     for voter in (A, B):
         node.hear(node.vote(voter, later))
-    await node.poll_for(PATIENCE_S - 2)
+    await node.poll_for(BATCH_WAIT_S - 2)
     assert node.untouched, "the batches may be on their way"
     await node.poll_for(5)
     assert node.keeper.began_from == [true_state(900)]
@@ -389,7 +390,7 @@ async def test_newcomer_takes_votes_at_face_value(autojump_clock: object) -> Non
     node.keeper.held, node.holding = 0, set()
     offered = await node.snapshot(900)
     node.hear(node.vote(A, offered))
-    await node.poll_for(2 * PATIENCE_S)
+    await node.poll_for(2 * BATCH_WAIT_S)
     assert node.relied_on == 0
     node.hear(node.vote(B, offered))
     await node.poll_for(2)
@@ -406,19 +407,19 @@ async def test_invalid_snapshot_blobs_change_nothing(autojump_clock: object, lie
         case "size":
             offered = await node.snapshot(900, b"odd")
         case "state":
-            del node.fetcher.shards[offered.state]
+            del node.fetcher.blobs[offered.state]
         case "settlement":
             garbage = await node.fetcher.offer(b"no settlement at all")
-            offered = RecordSnapshot(records=900, settlement=garbage, state=offered.state)
+            offered = ProbeSnapshot(probes=900, settlement=garbage, state=offered.state)
         case "another sum":
-            offered = RecordSnapshot(records=901, settlement=offered.settlement, state=offered.state)
+            offered = ProbeSnapshot(probes=901, settlement=offered.settlement, state=offered.state)
         case "unsorted":
             entry = settlement_of(450).logs[0]
             twice = await node.fetcher.offer(encode(Settlement(logs=[entry, entry])))
-            offered = RecordSnapshot(records=900, settlement=twice, state=offered.state)
+            offered = ProbeSnapshot(probes=900, settlement=twice, state=offered.state)
     for voter in (A, B):
         node.hear(node.vote(voter, offered))
-    await node.poll_for(2 * PATIENCE_S)
+    await node.poll_for(2 * BATCH_WAIT_S)
     assert node.keeper.held == 0
     assert not node.keeper.began_from
     assert node.relied_on == 0
@@ -430,12 +431,12 @@ async def test_votes_from_another_run_are_rejected(autojump_clock: object) -> No
     offered = await node.snapshot(900)
     foreign = [node.vote(voter, offered, run=OTHER_RUN) for voter in (A, B)]
     for packed in foreign:
-        assert node.notices.offer(packed, 0.0).blames_sender
+        assert node.registers.offer(packed, 0.0).blames_sender
     node.hear(node.vote(C, await node.snapshot(100), await node.certificate(foreign)))
-    await node.poll_for(2 * PATIENCE_S)
+    await node.poll_for(2 * BATCH_WAIT_S)
     assert node.relied_on == 0
-    assert node.ledger.refusals["false-snapshot"] == 1
-    assert node.ledger.last_problem(C.peer).startswith("false-snapshot")
+    assert node.reputation.refusals["false-snapshot"] == 1
+    assert node.reputation.last_problem(C.peer).startswith("false-snapshot")
 
 
 async def test_certificate_outlives_its_votes(autojump_clock: object) -> None:
@@ -445,51 +446,51 @@ async def test_certificate_outlives_its_votes(autojump_clock: object) -> None:
     ref = await node.certificate([node.vote(voter, earlier) for voter in (A, B)])
     for voter in (A, B, C):
         node.hear(node.vote(voter, replace_state(later, voter), ref))
-    await node.poll_for(2 * PATIENCE_S)
+    await node.poll_for(2 * BATCH_WAIT_S)
     assert node.relied_on == 200
 
 
-def replace_state(snapshot: RecordSnapshot, voter: Identity) -> RecordSnapshot:
+def replace_state(snapshot: ProbeSnapshot, voter: Identity) -> ProbeSnapshot:
     """Return a variant of ``snapshot`` that differs for each voter."""
-    return RecordSnapshot(
-        records=snapshot.records,
+    return ProbeSnapshot(
+        probes=snapshot.probes,
         settlement=snapshot.settlement,
-        state=ShardRef(root=voter.peer.encode()[-32:], size=8),
+        state=BlobRef(root=voter.peer.encode()[-32:], size=8),
     )
 
 
 async def test_vote_for_a_far_future_snapshot_does_not_block_proposals(autojump_clock: object) -> None:
     node = Harness()
-    far = RecordSnapshot(
-        records=2**53, settlement=ShardRef(root=bytes(32), size=9), state=ShardRef(root=bytes(32), size=9)
+    far = ProbeSnapshot(
+        probes=2**53, settlement=BlobRef(root=bytes(32), size=9), state=BlobRef(root=bytes(32), size=9)
     )
     node.hear(node.vote(STRANGER, far))
     await node.poll_for(4 * TURN_S)
-    own = node.notices.body_of(SELF.peer, "snapshot", SnapshotVote)
+    own = node.registers.body_of(SELF.peer, "snapshot", SnapshotVote)
     assert own is not None
-    assert own.snapshot.records == 250
+    assert own.snapshot.probes == 250
 
 
 async def test_unavailable_proposal_only_delays_this_nodes_own(autojump_clock: object) -> None:
     node = Harness()
-    unavailable = RecordSnapshot(
-        records=200, settlement=ShardRef(root=bytes(32), size=9), state=ShardRef(root=bytes(32), size=9)
+    unavailable = ProbeSnapshot(
+        probes=200, settlement=BlobRef(root=bytes(32), size=9), state=BlobRef(root=bytes(32), size=9)
     )
     node.hear(node.vote(A, unavailable))
-    await node.poll_for(PATIENCE_S - 2)
-    assert node.notices.get(SELF.peer, "snapshot") is None
+    await node.poll_for(BATCH_WAIT_S - 2)
+    assert node.registers.get(SELF.peer, "snapshot") is None
     await node.poll_for(4 * TURN_S)
-    assert node.notices.get(SELF.peer, "snapshot") is not None
+    assert node.registers.get(SELF.peer, "snapshot") is not None
 
 
 async def test_candidate_snapshots_are_bounded(autojump_clock: object) -> None:
     """A newcomer is the worst case, because it cannot judge which votes matter."""
     node = Harness(votes_needed=1)
     node.keeper.held, node.holding = 0, set()
-    unavailable = ShardRef(root=bytes(32), size=9)
+    unavailable = BlobRef(root=bytes(32), size=9)
     for probes in range(1, 3 * CANDIDATES_MAX):
-        node.hear(node.vote(A, RecordSnapshot(records=probes, settlement=unavailable, state=unavailable)))
-        await node.snapshots.look()
+        node.hear(node.vote(A, ProbeSnapshot(probes=probes, settlement=unavailable, state=unavailable)))
+        await node.snapshots.poll()
     assert len(node.snapshots._votes._candidates) == CANDIDATES_MAX
 
 
@@ -498,7 +499,7 @@ async def test_votes_of_banned_members_are_ignored(autojump_clock: object) -> No
     later = await node.snapshot(900)
     for voter in (A, B):
         node.hear(node.vote(voter, later))
-    while not node.ledger.banned(B.peer):
-        node.ledger.note(B.peer, "hash")
-    await node.poll_for(2 * PATIENCE_S)
+    while not node.reputation.is_banned(B.peer):
+        node.reputation.penalize(B.peer, "hash")
+    await node.poll_for(2 * BATCH_WAIT_S)
     assert node.untouched

@@ -10,7 +10,7 @@ import pytest
 
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.rounds import Exchange
+from gossamer.node.weights.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
@@ -40,7 +40,7 @@ async def test_exchange_happens_with_the_configured_probability(
         ),
         puller=SimpleNamespace(),  # type: ignore[arg-type]
         partners=Partners("random", rng=random.Random(0), members=members, may_mix_with=lambda peer: True),
-        is_elder=lambda peer: False,
+        is_far_ahead=lambda peer: False,
     )
     for step in range(400):
         await exchanger.exchange(Exchange(fragment=0, step=step))

@@ -16,8 +16,8 @@ import torch
 import trio
 from msgspec.structs import replace
 
-from gossamer.gossip.blobs.manifests import Shard, path_of
-from gossamer.gossip.blobs.store import ShardStore
+from gossamer.gossip.blobs.manifests import Blob, path_of
+from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import (
@@ -30,22 +30,22 @@ from gossamer.gossip.merge.messages import (
     SignedContribution,
 )
 from gossamer.gossip.merge.record import genesis_hash, record_hash
-from gossamer.gossip.messages import ShardRef
-from gossamer.gossip.reputation import PeerLedger
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.costs import Costs
 from gossamer.node.model import last_result
 from gossamer.node.weights import recovery
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_format import MergeForm
+from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import NodeMergeHost
-from gossamer.node.weights.merge_values import CACHED_SUMS_MAX, Inputs, MergeValues
+from gossamer.node.weights.merge_values import CACHED_SUMS_MAX, MergeValues, SumInputs
 from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.registry import UPDATE_WIRES
+from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.layout import ParameterLayout, TensorSpan
-from gossamer.training.outer.rebasing import Anchor, Origin, rebase
-from gossamer.training.outer.state import OuterState, Updates, WholeState, encode_state
+from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
+from gossamer.training.outer.state import ModelOuterState, OuterOptimizer, OuterState, encode_state
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.sections import NesterovSpec
 from tests.gossip.merge.world import peer_named
@@ -74,11 +74,11 @@ class OneWeight:
     def read(self, fragment: int | None = None) -> torch.Tensor:
         return self.live.clone()
 
-    def reading(self) -> Callable[[], torch.Tensor]:
+    def lazy_read(self) -> Callable[[], torch.Tensor]:
         return self.read().clone
 
-    def rebase(self, start: int, anchor: Anchor, base: Origin | None) -> None:
-        rebase(self.live, anchor, base)
+    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
+        rebase(self.live, global_weights, base)
 
 
 class Workers:
@@ -103,20 +103,22 @@ class Workers:
 class Node:
     """A merge host with its store and learner. With ``updates``, merges exchange pseudo-gradients."""
 
-    def __init__(self, value: float, *, updates: Updates | None = None, disk: Disk | None = None) -> None:
-        self.store = ShardStore(disk or MemoryDisk(), quota_bytes=1 << 30)
+    def __init__(
+        self, value: float, *, updates: OuterOptimizer | None = None, disk: Disk | None = None
+    ) -> None:
+        self.store = BlobStore(disk or MemoryDisk(), quota_bytes=1 << 30)
         self.learner = OneWeight(value)
         self.workers = Workers()
         live = LiveWeights(self.learner, self.workers, Costs())
-        form = MergeForm(
+        form = MergeFormat(
             updates=updates,
-            alike=updates is not None,
+            shared_init=updates is not None,
             outliers="leave-out",
             streaming=False,
             points=10,
-            owes=True,
+            error_feedback=True,
         )
-        self.values = MergeValues(live, form, store=self.store, ledger=PeerLedger())
+        self.values = MergeValues(live, form, store=self.store, ledger=PeerReputation())
         if updates:
             self.learner.live.zero_()  # The shared initial weights.
         self.host = NodeMergeHost(
@@ -125,9 +127,9 @@ class Node:
             store=self.store,
             fetcher=None,
             values=self.values,
-            void_mixes=lambda: None,
-            is_elder=lambda peer: False,
-            tokens_at_anchor=0,
+            cancel_mixes=lambda: None,
+            is_far_ahead=lambda peer: False,
+            tokens_at_last_merge=0,
         )
         self.learner.live.fill_(value)
 
@@ -137,7 +139,7 @@ class Node:
 
 
 def committed(
-    parent: bytes, height: int, contribution: Contribution, result: ShardRef, updates: list[ShardRef]
+    parent: bytes, height: int, contribution: Contribution, result: BlobRef, updates: list[BlobRef]
 ) -> CommittedRecord:
     """Return a committed record with one contributor."""
     ballot = Ballot(attempt=0, proposer=OTHER)
@@ -166,14 +168,14 @@ def committed(
     return CommittedRecord(record=record, ballot=ballot, acknowledgements=[acknowledgement])
 
 
-async def merge_without_us(node: Node, parent: bytes, height: int, anchor: float) -> CommittedRecord:
+async def merge_without_us(node: Node, parent: bytes, height: int, global_weights: float) -> CommittedRecord:
     """Return a merge without this node's contribution, and store its result."""
-    if node.host.shape.by_update(first=parent == GENESIS):
+    if node.host.shape.uses_updates(first=parent == GENESIS):
         update = await node.store.put(FP32.encode(filled(float(height))), volatile=True)
-        result = await node.store.put(encode_state(OuterState(filled(anchor), filled(0.0))))
+        result = await node.store.put(encode_state(OuterState(filled(global_weights), filled(0.0))))
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         return committed(parent, height, theirs, result, [update])
-    result = await node.store.put(FP32.encode(filled(anchor)))
+    result = await node.store.put(FP32.encode(filled(global_weights)))
     return committed(
         parent, height, Contribution(peer=OTHER, weight=100, moved=[0], inputs=[result]), result, []
     )
@@ -183,15 +185,15 @@ async def merge_without_us(node: Node, parent: bytes, height: int, anchor: float
 async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_failed, autojump_clock):
     # The checkpoint has weights of 1 and predates the last merge, whose result is 5.
     node = Node(1.0)
-    last = await merge_without_us(node, GENESIS, 1, anchor=5.0)
+    last = await merge_without_us(node, GENESIS, 1, global_weights=5.0)
     head = record_hash(last.record)
-    node.host._out_of_reach = recovery_failed
+    node.host._recovery_failed = recovery_failed
     ours = await node.host.contribute(head, [0])
     assert (ours is not None) == recovery_failed
     await node.host.recover(last, head, rebase=True)
     assert node.learner.live[0] == 5.0
     node.learner.live += 0.25
-    following = await merge_without_us(node, head, 2, anchor=3.0)
+    following = await merge_without_us(node, head, 2, global_weights=3.0)
     await node.host.adopt(following, record_hash(following.record), ours is not None, due_s=None)
     assert node.learner.live[0] == 3.25
 
@@ -203,31 +205,33 @@ async def test_large_model_is_rebased_in_turns_unless_steps_are_slow(step_s, tur
     moved = defaultdict(list)
     node.workers.busy_s = lambda lane: 0.015 * len(moved[trio.current_time()])
 
-    def move(piece: int) -> None:
-        moved[trio.current_time()].append(piece)
+    def move(partition: int) -> None:
+        moved[trio.current_time()].append(partition)
 
-    await node.host._live.in_turns(partial(move, piece) for piece in range(8))
+    await node.host._live.in_turns(partial(move, partition) for partition in range(8))
     assert [*chain(*moved.values())] == [*range(8)]
     assert [*map(len, moved.values())] == turns
 
 
 async def test_non_contributor_checks_results_against_its_live_weights(autojump_clock):
     node, references = Node(1.0), []
-    node.values.pieces = dataclasses.replace(node.values.pieces, bounds=(0, 100, VALUES), turns=((0, 1),))
+    node.values.partitions = dataclasses.replace(
+        node.values.partitions, bounds=(0, 100, VALUES), by_fragment=((0, 1),)
+    )
     node.learner.live = torch.arange(float(VALUES))
 
-    async def check(piece: int, ref: ShardRef, own: Callable[[], torch.Tensor], *, beginner: bool) -> None:
+    async def check(partition: int, ref: BlobRef, own: Callable[[], torch.Tensor], *, beginner: bool) -> None:
         references.append(own().tolist())
 
     node.values.check = check
-    for piece in range(2):
-        await node.host.check_result(GENESIS, piece, None)
+    for partition in range(2):
+        await node.host.check_result(GENESIS, partition, None)
     assert references == [[*range(100)], [*range(100, VALUES)]]
 
 
 async def test_late_contribution_leaves_nothing_pinned(autojump_clock):
-    node = Node(1.0, updates=Updates(FP32, 0.7, 0.9))
-    merge = await merge_without_us(node, GENESIS, 1, anchor=0.5)
+    node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
+    merge = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     offers = []
 
     async def contribute() -> None:
@@ -246,13 +250,13 @@ async def adopt_left_out(node: Node, merge: CommittedRecord) -> None:
 
 
 async def test_contribution_from_before_a_restart_is_not_counted_twice(autojump_clock):
-    node = Node(1.0, updates=Updates(FP32, 0.7, 0.9))
-    first = await merge_without_us(node, GENESIS, 1, anchor=0.5)
+    node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
+    first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     head = record_hash(first.record)
     await node.host.recover(first, head, rebase=True)
     assert node.learner.live[0] == 0.5
     node.learner.live += 0.25
-    ours = await merge_without_us(node, head, 2, anchor=0.75)
+    ours = await merge_without_us(node, head, 2, global_weights=0.75)
     (contributor,) = ours.record.contributors
     ours = replace(ours, record=replace(ours.record, contributors=[replace(contributor, peer=OURS)]))
     await adopt_left_out(node, ours)
@@ -260,8 +264,8 @@ async def test_contribution_from_before_a_restart_is_not_counted_twice(autojump_
 
 
 async def test_checkpoint_based_on_the_last_merge_is_not_rebased_twice(autojump_clock):
-    node = Node(0.5, updates=Updates(FP32, 0.7, 0.9))
-    first = await merge_without_us(node, GENESIS, 1, anchor=0.5)
+    node = Node(0.5, updates=OuterOptimizer(FP32, 0.7, 0.9))
+    first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     await node.host.recover(first, record_hash(first.record), rebase=True)
     assert node.learner.live[0] == 0.5
 
@@ -271,7 +275,7 @@ async def test_failing_deletions_do_not_block_merges(monkeypatch, autojump_clock
     parent = GENESIS
     monkeypatch.setattr(MemoryDisk, "delete", refuse)
     for height in range(1, 6):
-        merge = await merge_without_us(node, parent, height, anchor=float(height))
+        merge = await merge_without_us(node, parent, height, global_weights=float(height))
         await adopt_left_out(node, merge)
         parent = record_hash(merge.record)
     assert node.learner.live[0] == 5.0
@@ -279,10 +283,10 @@ async def test_failing_deletions_do_not_block_merges(monkeypatch, autojump_clock
 
 async def test_late_adoption_keeps_later_accepted_results_pinned(autojump_clock):
     node = Node(1.0)
-    first = await merge_without_us(node, GENESIS, 1, anchor=1.0)
-    await node.host.secure(first.record)
-    second = await merge_without_us(node, record_hash(first.record), 2, anchor=2.0)
-    await node.host.secure(second.record)
+    first = await merge_without_us(node, GENESIS, 1, global_weights=1.0)
+    await node.host.persist_results(first.record)
+    second = await merge_without_us(node, record_hash(first.record), 2, global_weights=2.0)
+    await node.host.persist_results(second.record)
     await adopt_left_out(node, first)
     assert node.store.holds(second.record.results[0])
     await adopt_left_out(node, second)
@@ -294,7 +298,7 @@ async def test_slow_reader_of_old_results_does_not_fill_the_store(autojump_clock
     node.store._quota_bytes = 6 * FP32.size_bytes(VALUES)
     parent, results = GENESIS, []
     for height in range(1, 12):
-        merge = await merge_without_us(node, parent, height, anchor=float(height))
+        merge = await merge_without_us(node, parent, height, global_weights=float(height))
         results += merge.record.results
         for ref in filter(node.store.holds, results):
             await node.store.chunk(ref, 0)
@@ -308,14 +312,14 @@ async def refuse(*_: object) -> None:
 
 
 async def test_tokens_of_missed_merges_add_to_the_next_weight(autojump_clock):
-    node = Node(0.0, updates=Updates(FP32, 0.7, 0.9))
+    node = Node(0.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
     parent, weights = GENESIS, []
     node.learner.tokens = 0
     for height in (1, 2, 3):
         node.learner.tokens += 100
         ours = await node.host.contribute(parent, [0])
         weights.append(ours.weight)
-        merge = await merge_without_us(node, parent, height, anchor=0.0)
+        merge = await merge_without_us(node, parent, height, global_weights=0.0)
         await adopt_left_out(node, merge)
         parent = record_hash(merge.record)
     assert weights == [100, 200, 300]
@@ -323,20 +327,20 @@ async def test_tokens_of_missed_merges_add_to_the_next_weight(autojump_clock):
 
 async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
     """A cached sum retains all its inputs, and every failed plan adds one."""
-    node = Node(1.0, updates=Updates(UPDATE_WIRES["int8"], 0.7, 0.9))
+    node = Node(1.0, updates=OuterOptimizer(UPDATE_CODECS["int8"], 0.7, 0.9))
     random, made = torch.Generator().manual_seed(0), []
     ours = torch.randn(VALUES, generator=random)
-    base = WholeState.at_rest([ours])
+    base = ModelOuterState.initial([ours])
     for _ in range(3 * CACHED_SUMS_MAX):
         delta = 0.01 * torch.randn(VALUES, generator=random)
-        shard = await node.store.put(node.values._updates.codec.encode(delta))
-        inputs = Inputs(
-            piece=0,
-            shards=[(OTHER, shard, 100)],
+        blob = await node.store.put(node.values._updates.codec.encode(delta))
+        inputs = SumInputs(
+            partition=0,
+            blobs=[(OTHER, blob, 100)],
             own=lambda: ours,
             local=OURS,
-            beginner=False,
-            elders=frozenset(),
+            warming_up=False,
+            far_ahead=frozenset(),
         )
         made.append((await node.values.sum(base, inputs)).update)
     assert len(set(made)) == 3 * CACHED_SUMS_MAX
@@ -349,8 +353,8 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
 
 
 async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock):
-    node = Node(1.0, updates=Updates(UPDATE_WIRES["nf2"], 0.7, 0.9))
-    before, made = weakref.ref(node.host.state.piece(0).memory), []
+    node = Node(1.0, updates=OuterOptimizer(UPDATE_CODECS["nf2"], 0.7, 0.9))
+    before, made = weakref.ref(node.host.state.partition(0).buffer), []
     await node.host.contribute(GENESIS, [0])
     for way in (-0.25, -0.5):
         update = await node.store.put(node.values.form.updates.codec.encode(filled(way)), volatile=True)
@@ -359,31 +363,31 @@ async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock)
     await adopt_left_out(node, committed(GENESIS, 1, theirs, made[-1], [update]))
     assert [*map(node.store.holds, made)] == [False, True]
     assert before() is not None
-    assert Shard.of(await node.store.get(made[-1])).ref == made[-1]
+    assert Blob.of(await node.store.get(made[-1])).ref == made[-1]
     assert before() is None
 
 
 async def test_large_merge_without_its_update_is_written_in_full(monkeypatch, autojump_clock):
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
     disk, head = SimDisk(), GENESIS
-    node = Node(1.0, updates=Updates(FP32, 0.7, 0.9), disk=disk)
+    node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9), disk=disk)
     for height in (1, 2):
-        merge = await merge_without_us(node, head, height, anchor=float(height))
+        merge = await merge_without_us(node, head, height, global_weights=float(height))
         node.store.pin(merge.record.updates[0], "never came")
         await node.store.release("never came")
         await adopt_left_out(node, merge)
-        await node.host.write_anchor()
+        await node.host.write_global_weights()
         head = record_hash(merge.record)
     disk.power_cut()
     (result,) = merge.record.results
-    assert Shard.of(disk.files_in("shards")[path_of(result)]).ref == result
+    assert Blob.of(disk.files_in("shards")[path_of(result)]).ref == result
 
 
 @pytest.mark.parametrize("has_space", [True, False])
 async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypatch, autojump_clock):
     monkeypatch.setattr("gossamer.node.weights.retention.WRITE_AHEAD_BYTES_MIN", 1)
     disk = SimDisk(capacity_bytes=has_space << 30)
-    node = Node(1.0, updates=Updates(FP32, 0.7, 0.9), disk=disk)
+    node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9), disk=disk)
     update, wrong = [await node.store.put(data, volatile=True) for data in (FP32.encode(filled(0.5)), b"x")]
     node.store.pin(wrong, "test")
     assert node.store.holds(await node.host.apply_update(GENESIS, 0, update))
@@ -394,7 +398,7 @@ async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypa
 
 async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
     """A member accepts a record once the update and the previous results are on disk, without the new results."""
-    updates, disk = Updates(FP32, 0.7, 0.9), SimDisk()
+    updates, disk = OuterOptimizer(FP32, 0.7, 0.9), SimDisk()
     node = Node(1.0, updates=updates, disk=disk)
     parent, merges = GENESIS, []
     for height in (1, 2):
@@ -402,7 +406,7 @@ async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
         result = await node.host.apply_update(parent, 0, update)
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         merges.append(committed(parent, height, theirs, result, [update]))
-        await node.host.secure(merges[-1].record)
+        await node.host.persist_results(merges[-1].record)
         if height == 1:
             await adopt_left_out(node, merges[0])
         parent = record_hash(merges[-1].record)
@@ -415,13 +419,13 @@ async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
     assert not again.store.holds(second.record.results[0])
     await again.host.recover(second, parent, rebase=True, find={record_hash(first.record): first}.get)
     assert again.store.holds(second.record.results[0])
-    assert again.learner.live[0] == again.host.anchor[0] > 1.0
+    assert again.learner.live[0] == again.host.global_weights[0] > 1.0
 
 
 @pytest.mark.parametrize("merges", [1, 2, WRITTEN_EVERY, WRITTEN_EVERY + 1, 2 * WRITTEN_EVERY])
 async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monkeypatch, autojump_clock):
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
-    updates, disk = Updates(FP32, 0.7, 0.9), SimDisk()
+    updates, disk = OuterOptimizer(FP32, 0.7, 0.9), SimDisk()
     node = Node(1.0, updates=updates, disk=disk)
     head, known, results = GENESIS, {}, []
     for height in range(1, merges + 1):
@@ -429,9 +433,9 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
         results.append(await node.host.apply_update(head, 0, update))
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         last = committed(head, height, theirs, results[-1], [update])
-        await node.host.secure(last.record)
+        await node.host.persist_results(last.record)
         await adopt_left_out(node, last)
-        await node.host.write_anchor()
+        await node.host.write_global_weights()
         head = record_hash(last.record)
         known[head] = last
     written = [path_of(ref) in disk.files_in("shards") for ref in results]
@@ -445,21 +449,21 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
     read = await last_result.Way(SimpleNamespace(get=known.get), again.store, spec).state_after(
         last.record, 0, VALUES
     )
-    assert torch.equal(read.anchor, node.host.anchor), "readable without a running node"
+    assert torch.equal(read.global_weights, node.host.global_weights), "readable without a running node"
     await again.host.recover(last, head, rebase=True, find=known.get)
-    assert torch.equal(again.host.anchor, node.host.anchor)
+    assert torch.equal(again.host.global_weights, node.host.global_weights)
     intermediate = [ref for number, ref in enumerate(results[:-1]) if number % WRITTEN_EVERY]
     assert not any(map(again.store.holds, intermediate)), "intermediate results are released"
 
 
 async def test_large_result_stays_pinned_while_a_peer_fetches_it(monkeypatch, autojump_clock):
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
-    node = Node(1.0, updates=Updates(FP32, 0.7, 0.9))
-    first = await merge_without_us(node, GENESIS, 1, anchor=0.5)
+    node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
+    first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     await adopt_left_out(node, first)
     await node.store.chunk(first.record.results[0], 0)
-    await node.host.write_anchor()
-    second = await merge_without_us(node, record_hash(first.record), 2, anchor=0.75)
+    await node.host.write_global_weights()
+    second = await merge_without_us(node, record_hash(first.record), 2, global_weights=0.75)
     await adopt_left_out(node, second)
-    await node.host.write_anchor()
+    await node.host.write_global_weights()
     assert node.store.holds(first.record.results[0])

@@ -13,8 +13,8 @@ from gossamer.gossip.discovery.address_book import check_address
 from gossamer.p2p.identity.advert import (
     ADVERTS_MAX,
     LIST_BYTES_MAX,
-    Claim,
-    chosen_by_name,
+    AdvertClaim,
+    adverts_named,
     read_list,
     sign_advert,
 )
@@ -26,7 +26,7 @@ ALICE, BOB = Identity.generate(), Identity.generate()
 
 def claim_of(
     name: str = "stdlib-gpt", run: str = "ab" * 32, signer: Identity = ALICE, **more: object
-) -> Claim:
+) -> AdvertClaim:
     fields = {
         "name": name,
         "about": "a small model of Python",
@@ -35,7 +35,7 @@ def claim_of(
         "addresses": [f"/ip4/45.1.0.7/tcp/4100/p2p/{signer.peer}"],
         "expires_unix_s": NOW_S + 60,
     }
-    return Claim(**fields | more)  # type: ignore[arg-type]
+    return AdvertClaim(**fields | more)  # type: ignore[arg-type]
 
 
 def read(*lines: str, now_s: float = NOW_S):  # type: ignore[no-untyped-def]
@@ -47,7 +47,7 @@ def test_signed_adverts_round_trip() -> None:
     adverts, unusable = read("# kept by hand", "", first.line(), second.line(), "")
     assert adverts == [first, second]
     assert unusable == []
-    assert [advert.claim.run for advert in chosen_by_name(adverts, "other")] == ["cd" * 32]
+    assert [advert.claim.run for advert in adverts_named(adverts, "other")] == ["cd" * 32]
 
 
 def test_advert_accepts_longest_valid_address() -> None:
@@ -134,11 +134,11 @@ def test_adverts_expire() -> None:
 
 def test_name_must_match_exactly_one_run() -> None:
     of_alice, of_bob = sign_advert(ALICE, claim_of()), sign_advert(BOB, claim_of(signer=BOB))
-    assert chosen_by_name([of_alice, of_bob], "stdlib-gpt") == [of_alice, of_bob]
+    assert adverts_named([of_alice, of_bob], "stdlib-gpt") == [of_alice, of_bob]
     with pytest.raises(AdvertError, match="no swarm called unknown"):
-        chosen_by_name([of_alice], "unknown")
+        adverts_named([of_alice], "unknown")
     with pytest.raises(AdvertError, match="2 swarms are called stdlib-gpt") as refused:
-        chosen_by_name([of_alice, sign_advert(BOB, claim_of(run="cd" * 32))], "stdlib-gpt")
+        adverts_named([of_alice, sign_advert(BOB, claim_of(run="cd" * 32))], "stdlib-gpt")
     assert "ab" * 32 in refused.value.fix
 
 

@@ -78,6 +78,6 @@ def test_only_canonical_text_is_accepted(text: str) -> None:
 
 
 def test_derived_keys_are_distinct() -> None:
-    derived = {KEY.derived("one"), KEY.derived("other"), SwarmKey(bytes(32)).derived("one")}
+    derived = {KEY.derive("one"), KEY.derive("other"), SwarmKey(bytes(32)).derive("one")}
     assert len(derived) == 3
     assert KEY.secret not in derived

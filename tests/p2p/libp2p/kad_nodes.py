@@ -13,7 +13,7 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message
 from gossamer.gossip.discovery.dht.routing_table import distance
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
 from gossamer.p2p.libp2p.protocols.kad_messages import (
     ANSWER_BYTES_MAX,
@@ -23,7 +23,7 @@ from gossamer.p2p.libp2p.protocols.kad_messages import (
 )
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes, peer_from_bytes
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 
 CLOSER = 20
 
@@ -31,7 +31,7 @@ CLOSER = 20
 class KadNode:
     """A DHT server whose routing table is ``others``."""
 
-    def __init__(self, transport: Libp2pTransport, others: list[PeerRecord]) -> None:
+    def __init__(self, transport: Libp2pTransport, others: list[PeerInfo]) -> None:
         self.transport = transport
         self.held: dict[bytes, dict[PeerId, Any]] = defaultdict(dict)
         self.identified: list[tuple[str, ...]] = []
@@ -47,7 +47,7 @@ class KadNode:
     async def _answer(self, peer: PeerId, stream: FlowStream) -> None:
         request = await receive(stream, Message, bytes_max=ANSWER_BYTES_MAX)
         if request.type == Message.ADD_PROVIDER:
-            self.identified.append((await self.transport.identify.ask(peer)).listens)
+            self.identified.append((await self.transport.identify.ask(peer)).listen_addresses)
             for provider in request.providerPeers:
                 if peer_from_bytes(provider.id) == peer:
                     self.held[request.key][peer] = provider
@@ -57,7 +57,7 @@ class KadNode:
         point = point_of_key(request.key)
         self._others.sort(key=lambda record: distance(point_of_peer(record.peer), point))
         for record in self._others[:CLOSER]:
-            answer.closerPeers.add(id=id_bytes(record.peer), addrs=map(packed, record.addresses))
+            answer.closerPeers.add(id=id_bytes(record.peer), addrs=map(pack_address, record.addresses))
         await send(stream, answer)
 
 
@@ -65,7 +65,7 @@ class KadNode:
 async def open_nodes(count: int) -> AsyncIterator[list[KadNode]]:
     """Start ``count`` DHT servers that know each other."""
     async with contextlib.AsyncExitStack() as stack:
-        others: list[PeerRecord] = []
+        others: list[PeerInfo] = []
         nodes = []
         for _ in range(count):
             opened = open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"])
@@ -74,7 +74,7 @@ async def open_nodes(count: int) -> AsyncIterator[list[KadNode]]:
         yield nodes
 
 
-async def die(nodes: list[KadNode]) -> None:
+async def make_unresponsive(nodes: list[KadNode]) -> None:
     """Make ``nodes`` unresponsive: they still accept connections, but never answer a request."""
     for node in nodes:
         node.transport._protocols._handlers[KAD_PROTOCOL] = _silent

@@ -13,12 +13,12 @@ from libp2p.peer.id import ID
 
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address
 from gossamer.p2p.libp2p.protocols.delimited import send
 from gossamer.p2p.libp2p.protocols.identify import IDENTIFY_PROTOCOL
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.transport import Libp2pTransport
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.libp2p.kad_nodes import KadNode
 from tests.p2p.libp2p.relay.test_server import FAST, open_host
 
@@ -42,9 +42,9 @@ class PublicRelay:
         transport._protocols._handlers[IDENTIFY_PROTOCOL] = self._identify
         transport.offer_relay(True)
 
-    def circuit_to(self, host: Libp2pTransport) -> PeerRecord:
+    def circuit_to(self, host: Libp2pTransport) -> PeerInfo:
         """Return the address of ``host`` through this relay only."""
-        return PeerRecord(host.local.peer, (self.circuit,))
+        return PeerInfo(host.local.peer, (self.circuit,))
 
     async def shut_down(self) -> None:
         """Drop all peers and refuse new ones."""
@@ -56,7 +56,7 @@ class PublicRelay:
         answer = Identify(
             agent_version="kubo",
             protocols=self.transport._protocols.served(),
-            observed_addr=packed(f"/ip4/{self.observed_host}/tcp/{port}"),
+            observed_addr=pack_address(f"/ip4/{self.observed_host}/tcp/{port}"),
         )
         await send(stream, answer)
         await stream.receive_some(1)

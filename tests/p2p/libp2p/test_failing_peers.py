@@ -19,7 +19,7 @@ from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL, HopMessage, send
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake, _Pattern
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
 from tests.p2p.libp2p.relay.test_server import open_host
 
 
@@ -47,7 +47,7 @@ async def test_a_handshake_that_skips_the_identity_check_fails(monkeypatch: pyte
 async def test_a_peer_without_an_address() -> None:
     async with open_host() as host:
         with pytest.raises(PeerUnreachable, match="no address is known"):
-            await host.connect(PeerRecord(Identity.generate().peer, ()))
+            await host.connect(PeerInfo(Identity.generate().peer, ()))
 
 
 async def test_a_peer_that_ends_a_call_without_a_reply() -> None:
@@ -74,4 +74,4 @@ async def test_a_relay_that_does_not_answer() -> None:
         relay.serve(HOP_PROTOCOL, stay_silent)
         address = circuit_address(relay.local.addresses[0], relay.local.peer)
         with pytest.raises(PeerUnreachable, match=r"did not answer within 0\.2 s"):
-            await dialler.connect(PeerRecord(Identity.generate().peer, (address,)))
+            await dialler.connect(PeerInfo(Identity.generate().peer, (address,)))

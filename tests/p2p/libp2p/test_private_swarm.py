@@ -17,7 +17,7 @@ from gossamer.p2p.identity.keys import Identity, public_key_of
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.security.noise_handshake import CHALLENGE_BYTES, FIRST_MESSAGE_BYTES
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
 from tests.p2p.garbage import RAW
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
@@ -73,7 +73,7 @@ async def proxy_to(host: Transport):  # type: ignore[no-untyped-def]
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         nursery.start_soon(trio.serve_listeners, proxy.carry, listeners)
         port = listeners[0].socket.getsockname()[1]
-        yield proxy, PeerRecord(host.local.peer, (f"/ip4/127.0.0.1/tcp/{port}",))
+        yield proxy, PeerInfo(host.local.peer, (f"/ip4/127.0.0.1/tcp/{port}",))
 
 
 async def test_eavesdropper_sees_no_ids_or_protocol_names() -> None:
@@ -171,7 +171,7 @@ async def test_listener_without_key_does_not_learn_dialler_id() -> None:
         nursery.start_soon(trio.serve_listeners, listen, listeners)
         address = f"/ip4/127.0.0.1/tcp/{listeners[0].socket.getsockname()[1]}"
         with pytest.raises(PeerUnreachable, match="swarm"):
-            await near.connect(PeerRecord(Identity.generate().peer, (address,)))
+            await near.connect(PeerInfo(Identity.generate().peer, (address,)))
     (first,) = received
     assert len(first) == 2 + FIRST_MESSAGE_BYTES
     assert public_key_of(near.local.peer) not in first

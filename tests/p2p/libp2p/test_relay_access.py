@@ -15,7 +15,7 @@ from gossamer.p2p.libp2p import relay_access
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.hole_punching import TRIES_MAX
 from gossamer.p2p.libp2p.transport import Libp2pTransport
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.p2p.libp2p.public_relays import PublicRelay, eventually, open_public_relay
 from tests.p2p.libp2p.relay.test_hole_punching import FakeSimultaneousOpen, fake_open  # noqa: F401 - a fixture
 from tests.p2p.libp2p.relay.test_server import ECHO, FAST, ask_echo, open_host
@@ -58,7 +58,7 @@ async def test_a_public_relay_carries_circuits_and_gets_no_access_to_the_swarm(k
             with pytest.raises(ProtocolUnsupported):
                 await (await relay.transport.open_stream(host.local.peer, ECHO)).wait_agreed()
             reply = await relay.transport.identify.ask(host.local.peer)
-            assert reply.listens == ()
+            assert reply.listen_addresses == ()
             assert all(protocol.startswith(("/ipfs/", "/libp2p/")) for protocol in reply.protocols)
 
 
@@ -156,4 +156,4 @@ async def test_a_relay_that_is_gone_makes_the_peer_unreachable(key) -> None:
     gone = circuit_address("/ip4/127.0.0.1/tcp/9", Identity.generate().peer)
     async with open_hidden(swarm_key=key) as caller:
         with pytest.raises(PeerUnreachable, match="refused"):
-            await caller.connect(PeerRecord(Identity.generate().peer, (gone,)))
+            await caller.connect(PeerInfo(Identity.generate().peer, (gone,)))

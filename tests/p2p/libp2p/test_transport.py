@@ -41,7 +41,7 @@ from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
 from gossamer.p2p.libp2p.tcp import listening
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.streams.rpc import call, serve_calls
-from gossamer.p2p.transport import PeerDown, PeerId, PeerRecord, PeerUp, ProtocolName, Transport
+from gossamer.p2p.transport import PeerDown, PeerId, PeerInfo, PeerUp, ProtocolName, Transport
 from tests.p2p.garbage import GOSSAMER_PROTOCOLS, KINDS, Garbage, throw
 
 ECHO = ProtocolName("/test/echo/1")
@@ -64,7 +64,7 @@ async def repeat(_: PeerId, question: Question) -> Question:
     return question
 
 
-def port_of(record: PeerRecord) -> int:
+def port_of(record: PeerInfo) -> int:
     return int(record.addresses[0].split("/")[4])
 
 
@@ -98,7 +98,7 @@ async def test_duplicate_identity_is_detected_and_refused() -> None:
 async def test_error_names_the_peer_that_answered_instead() -> None:
     async with open_host() as near, open_host() as far:
         with pytest.raises(PeerUnreachable, match=f"different node.*{far.local.peer}"):
-            await near.connect(PeerRecord(Identity.generate().peer, far.local.addresses))
+            await near.connect(PeerInfo(Identity.generate().peer, far.local.addresses))
 
 
 # --- ports and addresses ------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ async def test_ipv6() -> None:
 async def test_one_good_address_among_bad_ones_is_enough() -> None:
     async with open_host() as near, open_host() as far:
         addresses = ("/ip4/127.0.0.1/tcp/1", "mangled", "/ip4/192.0.2.1/tcp/1", *far.local.addresses)
-        await near.connect(PeerRecord(far.local.peer, addresses))
+        await near.connect(PeerInfo(far.local.peer, addresses))
         assert near.peers() == {far.local.peer}
 
 
@@ -318,7 +318,7 @@ Pump = Callable[[trio.SocketStream, trio.SocketStream], Awaitable[None]]
 
 
 @contextlib.asynccontextmanager
-async def open_proxy(far: PeerRecord, pump: Pump) -> AsyncIterator[PeerRecord]:
+async def open_proxy(far: PeerInfo, pump: Pump) -> AsyncIterator[PeerInfo]:
     """Yield a proxy address for ``far``. Each direction of a connection passes through ``pump``."""
 
     async def forward(inbound: trio.SocketStream) -> None:
@@ -334,7 +334,7 @@ async def open_proxy(far: PeerRecord, pump: Pump) -> AsyncIterator[PeerRecord]:
     async with open_service_nursery() as nursery:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         nursery.start_soon(trio.serve_listeners, forward, listeners)
-        yield PeerRecord(far.peer, (f"/ip4/127.0.0.1/tcp/{listeners[0].socket.getsockname()[1]}",))
+        yield PeerInfo(far.peer, (f"/ip4/127.0.0.1/tcp/{listeners[0].socket.getsockname()[1]}",))
 
 
 async def test_call_takes_one_round_trip(nursery: trio.Nursery) -> None:
@@ -432,7 +432,7 @@ async def test_we_can_dial_a_stock_libp2p_host_and_talk() -> None:
         stock.set_stream_handler(ECHO, stock_echo)
         peer = PeerId(stock.get_id().to_base58())
         address = str(stock.get_addrs()[0]).rpartition("/p2p/")[0]
-        await ours.connect(PeerRecord(peer, (address,)))
+        await ours.connect(PeerInfo(peer, (address,)))
         async with await ours.open_stream(peer, ECHO) as stream:
             for number in range(16):
                 await stream.send_all(bytes([number]) * 1000)
@@ -444,7 +444,7 @@ async def test_we_can_dial_a_stock_libp2p_host_and_talk() -> None:
 async def test_protocol_rejection_by_stock_host_is_recognized() -> None:
     async with open_host(Limits()) as ours, open_stock_host() as stock:
         peer = PeerId(stock.get_id().to_base58())
-        await ours.connect(PeerRecord(peer, (str(stock.get_addrs()[0]).rpartition("/p2p/")[0],)))
+        await ours.connect(PeerInfo(peer, (str(stock.get_addrs()[0]).rpartition("/p2p/")[0],)))
         for ahead in (b"", b"\x00\x00\x00\x05hello"):
             async with await ours.open_stream(peer, ECHO) as stream:
                 await stream.send_all(ahead)
@@ -488,7 +488,7 @@ async def test_a_host_survives_garbage(garbage: Garbage, caplog: pytest.LogCaptu
                 on_malformed=lambda _, error: complaints.append(error),
             )
         with caplog.at_level(logging.ERROR):
-            await throw(garbage, victim.local, attacker, patience_s=0.2)
+            await throw(garbage, victim.local, attacker, timeout_s=0.2)
         assert caplog.records == []
         if garbage.name.startswith("frame of"):
             assert len(complaints) == len(GOSSAMER_PROTOCOLS)

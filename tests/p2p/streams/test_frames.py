@@ -10,7 +10,7 @@ import trio.testing
 from gossamer.common.errors import MalformedMessage, StreamBroken
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import (
-    frame_of,
+    encode_frame,
     receive_exactly,
     receive_message,
     send_message,
@@ -53,7 +53,7 @@ class Wire:
         self._far.deliver_eof()
 
     def send_reset(self, stream: FlowStream) -> None:
-        self._far.break_off("reset")
+        self._far.mark_broken("reset")
 
     def forget(self, stream: FlowStream) -> None:
         pass
@@ -156,9 +156,9 @@ async def test_trio_errors_become_stream_broken() -> None:
     assert await receive_exactly(stream_pair()[1], 0) == b""
 
 
-@pytest.mark.parametrize("missing", [0, 1, 5, len(frame_of(Text(text="one"))) - 1])
+@pytest.mark.parametrize("missing", [0, 1, 5, len(encode_frame(Text(text="one"))) - 1])
 async def test_only_complete_frame_is_skipped(missing: int) -> None:
-    (left, right), frame = stream_pair(), frame_of(Text(text="one"))
+    (left, right), frame = stream_pair(), encode_frame(Text(text="one"))
     await left.send_all(frame[: len(frame) - missing])
     assert skip_frame(right, frame) == (not missing)
     assert right.unread == bool(missing)
@@ -166,7 +166,7 @@ async def test_only_complete_frame_is_skipped(missing: int) -> None:
 
 async def test_only_next_frame_is_skipped() -> None:
     left, right = stream_pair()
-    one, two = frame_of(Text(text="one")), frame_of(Text(text="two"))
+    one, two = encode_frame(Text(text="one")), encode_frame(Text(text="two"))
     await left.send_all(one + two + one)
     assert not skip_frame(right, two)
     assert skip_frame(right, one)

@@ -193,7 +193,12 @@ def replies(*chunks: bytes) -> Answer:
         (replies(HEADER), trio.BrokenResourceError, "did not answer within 15 s", True),
         (lambda _: None, trio.BrokenResourceError, "did not answer within 15 s", True),
         (FlowStream.deliver_eof, trio.BrokenResourceError, "without an answer", True),
-        (lambda stream: stream.break_off("they reset it"), trio.BrokenResourceError, "they reset it", False),
+        (
+            lambda stream: stream.mark_broken("they reset it"),
+            trio.BrokenResourceError,
+            "they reset it",
+            False,
+        ),
     ],
 )
 async def test_failed_negotiation_fails_reads_and_writes(

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from gossamer.p2p.libp2p.mux.yamux import ACK, DATA, FIN, PING, RST, SYN, WINDOW_UPDATE
-from gossamer.p2p.streams.protocols import Protocols
+from gossamer.p2p.streams.protocols import ProtocolRouter
 from gossamer.p2p.transport import PeerId
 from tests.p2p.libp2p.mux.test_yamux import LIMITS, Wire
 
@@ -20,7 +20,7 @@ class Listener(Wire):
 
     def __init__(self, nursery: trio.Nursery) -> None:
         super().__init__(nursery)
-        self.protocols = Protocols(LIMITS, nursery)
+        self.protocols = ProtocolRouter(LIMITS, nursery)
         nursery.start_soon(self._accept)
 
     async def _accept(self) -> None:

@@ -19,7 +19,7 @@ import trio
 from benchmarks.network.js_nodes import FOLDER, NODE, install
 from gossamer.node.status import NodeStatus
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, merged_alike, until
+from tests.process.swarm import SPEC, report_same_merge, until
 
 
 @contextlib.contextmanager
@@ -49,7 +49,7 @@ async def merge_through(address: str, folder: Path, *, height: int, seconds: flo
         return await until(
             nodes,
             lambda statuses: (
-                merged_alike(statuses, height) and len(statuses[0].last_merge.contributors) == len(nodes)
+                report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == len(nodes)
             ),
             seconds=seconds,
         )

@@ -16,7 +16,7 @@ from gossamer.node.daemon.control.socket import MakeInvite, ask
 from gossamer.p2p.identity.invite import Invite
 from tests.process.internet import Place, internet_hosts
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, merged_alike, until
+from tests.process.swarm import SPEC, report_same_merge, until
 
 pytestmark = pytest.mark.process
 
@@ -83,7 +83,7 @@ async def test_invite_and_join_explain_missing_forwarding(tmp_path):
             while friend.up:
                 await trio.sleep(0.1)
         assert friend.process.returncode > 0
-        assert "all addresses are private" in friend.last_words()
+        assert "all addresses are private" in friend.log_tail()
         assert friend.home.remembered_run() is None
 
 
@@ -115,7 +115,8 @@ async def test_two_homes_merge_and_the_friend_confirms_the_address(tmp_path, rou
         answer, _, _ = await invite(founder, *([] if "upnp" in router else ["--address", public]))
         with friend.running(answer["invite"], verb="join"):
             await until(
-                [founder, friend], lambda s: merged_alike(s, 1) and len(s[0].last_merge.contributors) == 2
+                [founder, friend],
+                lambda s: report_same_merge(s, 1) and len(s[0].last_merge.contributors) == 2,
             )
             await until([founder, friend], lambda s: [each.reach for each in s] == ["public", "private"])
             passed_on = await ask(friend.home.control_socket, "invite", MakeInvite())

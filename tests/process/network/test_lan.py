@@ -14,7 +14,7 @@ from gossamer.node.daemon.network.lan import CANDIDATE_PAUSE_S, INTERFACES_LOOK_
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.namespaces import ip, local_network
 from tests.process.single_node import SingleNode, running
-from tests.process.swarm import SPEC, merged_alike, until
+from tests.process.swarm import SPEC, report_same_merge, until
 
 SEARCH_S = 8.0
 
@@ -40,7 +40,9 @@ async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None
             await until([stranger], lambda statuses: True)
             merged = await until(
                 [first, second],
-                lambda statuses: merged_alike(statuses, 1) and len(statuses[0].last_merge.contributors) == 2,
+                lambda statuses: (
+                    report_same_merge(statuses, 1) and len(statuses[0].last_merge.contributors) == 2
+                ),
             )
             (alone,) = await until([stranger], lambda statuses: True)
     assert merged[1].run_id == run

@@ -10,7 +10,7 @@ import pytest
 from gossamer.node.status import NodeStatus
 from tests.process.internet import Place, internet
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, gossamer, merged_alike, until
+from tests.process.swarm import SPEC, gossamer, report_same_merge, until
 
 PLACES = (
     Place(1, 100),
@@ -50,7 +50,7 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
         assert all("/p2p-circuit/p2p/" in known[number].addresses[-1] for number in HIDDEN)
         merged = await until(
             first,
-            lambda statuses: merged_alike(statuses, 1) and len(statuses[0].last_merge.contributors) == 6,
+            lambda statuses: report_same_merge(statuses, 1) and len(statuses[0].last_merge.contributors) == 6,
         )
         # The two nodes behind NAT are connected through a relay.
         (of_each_other,) = [peer for peer in merged[4].peers if peer.peer == nodes[5].peer]
@@ -78,7 +78,7 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
         grown = await until(
             rest,
             lambda statuses: (
-                merged_alike(statuses, 1)
+                report_same_merge(statuses, 1)
                 and statuses[0].last_merge.height > height
                 and {late.peer, nodes[4].peer, nodes[5].peer} <= set(statuses[0].last_merge.contributors)
                 and nodes[0].peer not in statuses[0].last_merge.contributors

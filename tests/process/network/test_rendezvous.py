@@ -16,11 +16,11 @@ from gossamer.node.status import NodeStatus
 from gossamer.p2p.identity.advert import read_list
 from gossamer.p2p.identity.invite import Invite
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, merged_alike, until
+from tests.process.swarm import SPEC, report_same_merge, until
 
 
 def merged(statuses: list[NodeStatus], contributors: int, height: int) -> bool:
-    return merged_alike(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
+    return report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
 
 
 @pytest.mark.process

@@ -6,13 +6,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.quality.error_feedback import encode_with
+from benchmarks.quality.error_feedback import encode_with_feedback
 from gossamer.training.codecs.blocks import E3M0
 from gossamer.training.codecs.codec import Codec
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.sparse import TopK
-from gossamer.training.kernels import plain
+from gossamer.training.kernels import as_tensor
 
 LOSSY: list[Codec] = [E3M0(), NF2(), TopK()]
 
@@ -27,31 +27,31 @@ def test_sent_plus_residual_equals_the_input(codec: Codec) -> None:
     for round_ in range(20):
         update = random_values(5000, round_)
         total += update
-        data, values, residual = encode_with(codec, update, residual)
-        decoded = plain(values)
+        data, values, residual = encode_with_feedback(codec, update, residual)
+        decoded = as_tensor(values)
         torch.testing.assert_close(decoded, codec.decode(data, 5000), rtol=0, atol=0)
         sent += decoded
     torch.testing.assert_close(sent + residual, total, rtol=0, atol=2e-5)
 
 
 def test_lossless_codec_has_no_residual() -> None:
-    assert not encode_with(FP32, random_values(100, 0), torch.zeros(100)).owed.any()
+    assert not encode_with_feedback(FP32, random_values(100, 0), torch.zeros(100)).residual.any()
 
 
 def test_inputs_are_unchanged_so_encoding_can_be_repeated() -> None:
     values, before = random_values(300, 0), random_values(300, 1)
     copies = values.clone(), before.clone()
-    first = encode_with(E3M0(), values, before)
+    first = encode_with_feedback(E3M0(), values, before)
     assert torch.equal(values, copies[0])
     assert torch.equal(before, copies[1])
-    again = encode_with(E3M0(), values, before)
+    again = encode_with_feedback(E3M0(), values, before)
     assert first.data == again.data
-    assert torch.equal(first.owed, again.owed)
+    assert torch.equal(first.residual, again.residual)
 
 
 def test_non_finite_values_are_rejected() -> None:
     with pytest.raises(ValueError, match="not finite"):
-        encode_with(E3M0(), torch.tensor([1.0, float("inf")]), torch.zeros(2))
+        encode_with_feedback(E3M0(), torch.tensor([1.0, float("inf")]), torch.zeros(2))
 
 
 def descend(codec: Codec, *, feedback: bool) -> float:
@@ -66,7 +66,7 @@ def descend(codec: Codec, *, feedback: bool) -> float:
     for _ in range(300):
         step = torch.zeros(256)
         for member, target in enumerate(targets):
-            data, _, left = encode_with(codec, x - target, residuals[member])
+            data, _, left = encode_with_feedback(codec, x - target, residuals[member])
             step += codec.decode(data, 256)
             if feedback:
                 residuals[member] = left

@@ -107,18 +107,18 @@ def test_too_much_text_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def test_corpus_excludes_the_nodes_home(tmp_path: Path) -> None:
     home = write_stories(tmp_path / "home")
     (tmp_path / "a.txt").write_text(story(99))
-    assert Corpus.load("text", tmp_path, without=home).summary.startswith("1 file: ")
+    assert Corpus.load("text", tmp_path, exclude=home).summary.startswith("1 file: ")
     with pytest.raises(DataError, match="own home"):
-        Corpus.load("text", home, without=home)
+        Corpus.load("text", home, exclude=home)
 
 
 def test_held_out_limit_changes_only_the_held_out_text() -> None:
     corpus = Corpus.of(TEXTS)
-    capped = corpus.evaluated_on(100)
+    capped = corpus.limit_held_out(100)
     assert capped.held_out.tobytes() == corpus.held_out.tobytes()[:100]
     assert capped.train is corpus.train
     assert capped.held_out_digest != corpus.held_out_digest
-    assert corpus.evaluated_on(1 << 20).held_out_digest == corpus.held_out_digest
+    assert corpus.limit_held_out(1 << 20).held_out_digest == corpus.held_out_digest
 
 
 def test_parts_are_disjoint_and_complete() -> None:
@@ -163,4 +163,4 @@ def test_missing_empty_and_short_text_raise_helpful_errors(tmp_path: Path) -> No
     with pytest.raises(DataError, match="window"):
         TextBatches(Corpus.of(TEXTS).train[:8], seed=b"", batch=1, context=8)
     with pytest.raises(DataError, match="held-out"):
-        held_out_windows(Corpus.of(TEXTS).evaluated_on(8).held_out, 8)
+        held_out_windows(Corpus.of(TEXTS).limit_held_out(8).held_out, 8)

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from gossamer.training.data.documents import Completion, DataError, Document, Text, plain
+from gossamer.training.data.documents import Completion, DataError, Document, Text, document_bytes
 from gossamer.training.data.held_out import Split
 from tests.training.data_files import story
 
@@ -14,13 +14,13 @@ from tests.training.data_files import story
 def split(documents: list[Document]) -> tuple[set[bytes], set[bytes]]:
     """Return the training passages and the held-out passages."""
     result = Split.of(documents)
-    passages = list(result.pieces(documents))
+    passages = list(result.passages(documents))
     train = {passage.text for number, passage in passages if result.train[number]}
     held_out = {passage.text for number, passage in passages if result.held_out[number]}
     assert train
     assert held_out
     assert not train & held_out
-    assert b"".join(passage.text for _, passage in passages) == b"".join(map(plain, documents))
+    assert b"".join(passage.text for _, passage in passages) == b"".join(map(document_bytes, documents))
     return train, held_out
 
 
@@ -78,7 +78,7 @@ def test_only_the_last_passage_ends_a_text() -> None:
     for ends in (True, False):
         text = Text(story(0, 400), ends=ends)
         result = Split.of([text])
-        passages = [passage.document for _, passage in result.pieces([text])]
+        passages = [passage.document for _, passage in result.passages([text])]
         assert len(passages) > 10
         assert [passage.ends for passage in passages if isinstance(passage, Text)] == [False] * (
             len(passages) - 1
@@ -97,4 +97,4 @@ def test_data_that_change_while_they_are_read_are_refused() -> None:
     result = Split.of(documents)
     for changed in (documents[:-1], [*documents, Text("more")], [Text("other"), *documents[1:]]):
         with pytest.raises(DataError, match="changed"):
-            list(result.pieces(changed))
+            list(result.passages(changed))

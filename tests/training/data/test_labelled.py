@@ -217,10 +217,10 @@ def test_something_is_always_held_out() -> None:
 
 def test_held_out_limit_changes_only_the_held_out_examples(tmp_path: Path) -> None:
     data = load(saved(tmp_path, x=X, y=Y))
-    capped = data.evaluated_on(5)
+    capped = data.limit_held_out(5)
     assert capped.held_out.x.tobytes() == data.held_out.x[:5].tobytes()
     assert capped.train is data.train
-    assert capped.held_out_digest != data.held_out_digest == data.evaluated_on(10_000).held_out_digest
+    assert capped.held_out_digest != data.held_out_digest == data.limit_held_out(10_000).held_out_digest
 
 
 def test_parts_are_disjoint_and_complete(tmp_path: Path) -> None:

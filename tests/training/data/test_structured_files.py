@@ -14,9 +14,9 @@ import pyarrow.parquet
 import pytest
 
 import gossamer.training.data.structured_files
-from gossamer.training.data.documents import Completion, Conversation, DataError, Document, Message, Text
-from gossamer.training.data.read_report import Account
-from gossamer.training.data.structured_files import Records
+from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Document, Text
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.structured_files import StructuredFiles
 from gossamer.training.data.text_files import find_files
 
 TEXTS = [f'Grüße, Nr. {number}: "so"; und\nnoch\teine Zeile' for number in range(40)]
@@ -24,11 +24,11 @@ ROWS = [{"id": number, "text": text, "note": None} for number, text in enumerate
 Write = Callable[[Path], None]
 
 
-def read(path: Path) -> tuple[list[Document], Account]:
-    report = Account()
-    files = Records(path, find_files(path, None, report))
+def read(path: Path) -> tuple[list[Document], ReadReport]:
+    report = ReadReport()
+    files = StructuredFiles(path, find_files(path, None, report))
     documents = list(files.documents(report))
-    assert list(files.documents(Account())) == documents
+    assert list(files.documents(ReadReport())) == documents
     return documents, report
 
 
@@ -123,7 +123,7 @@ def test_every_format_gives_the_same_documents(
     write(tmp_path / name)
     documents, report = read(tmp_path / name)
     assert documents == [Text(text) for text in TEXTS]
-    assert (report.files, report.documents, report.left_out) == (1, 40, "")
+    assert (report.files, report.documents, report.skipped) == (1, 40, "")
 
 
 @pytest.mark.parametrize(("name", "delimiter"), [("a.tsv", "\t"), ("a.csv", ";")])
@@ -142,7 +142,7 @@ def test_data_rows_are_not_mistaken_for_a_header(tmp_path: Path, name: str, deli
 def test_example_is_a_conversation_a_completion_or_a_text(tmp_path: Path) -> None:
     asked, answered = {"role": "user", "content": "Why?"}, {"role": "assistant", "content": "So."}
     parts = {"role": "User", "content": [{"type": "text", "text": "Wh"}, {"type": "text", "text": "y?"}]}
-    talk = Conversation((Message("user", "Why?"), Message("assistant", "So.")))
+    talk = Conversation((ChatMessage("user", "Why?"), ChatMessage("assistant", "So.")))
     cases: list[tuple[dict[str, Any], Document]] = [
         ({"messages": [asked, answered], "text": "the same, written out"}, talk),
         ({"messages": [{"role": "system", "content": None}, parts, answered], "prompt": "p"}, talk),
@@ -170,7 +170,7 @@ def test_a_few_malformed_examples_are_skipped_and_reported(tmp_path: Path) -> No
     documents, report = read(file)
     assert len(documents) == 40
     assert (
-        report.left_out
+        report.skipped
         == "2 malformed examples (a.jsonl line 41, a.jsonl line 43), 1 empty example (a.jsonl line 42)"
     )
 
@@ -227,7 +227,7 @@ def test_other_files_in_a_folder_are_skipped_and_reported(tmp_path: Path) -> Non
     documents, report = read(tmp_path)
     assert len(documents) == 21
     assert report.files == 2
-    assert "2 files without examples (README.md, dataset_info.json)" in report.left_out
+    assert "2 files without examples (README.md, dataset_info.json)" in report.skipped
 
 
 def test_unterminated_example_is_not_read_into_memory(

@@ -14,19 +14,19 @@ import pytest
 import gossamer.training.data.encodings
 import gossamer.training.data.text_files
 from gossamer.training.data.documents import DataError, Text
-from gossamer.training.data.read_report import Account
-from gossamer.training.data.text_files import Texts, find_files
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.text_files import TextFiles, find_files
 from tests.training.data_files import story, write_stories
 
 GERMAN = story(0)
 
 
-def read(path: Path, without: Path | None = None) -> tuple[list[str], Account]:
-    report = Account()
-    texts = Texts(path, find_files(path, without, report))
+def read(path: Path, without: Path | None = None) -> tuple[list[str], ReadReport]:
+    report = ReadReport()
+    texts = TextFiles(path, find_files(path, without, report))
     documents = [document.text for document in texts.documents(report) if isinstance(document, Text)]
     assert [
-        document.text for document in texts.documents(Account()) if isinstance(document, Text)
+        document.text for document in texts.documents(ReadReport()) if isinstance(document, Text)
     ] == documents
     return documents, report
 
@@ -42,7 +42,7 @@ def test_text_is_the_same_in_every_encoding(tmp_path: Path, encoding: str, newli
     documents, report = read(file)
     assert documents == [GERMAN]
     assert ("Windows-1252: a.txt" in report.summary("")) == (encoding == "cp1252")
-    assert not report.left_out
+    assert not report.skipped
 
 
 def test_non_western_code_pages_are_skipped(tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_non_western_code_pages_are_skipped(tmp_path: Path) -> None:
         (tmp_path / f"{name}-utf-8.txt").write_text(text * 20, "utf-8")
     documents, report = read(tmp_path)
     assert len(documents) == 4
-    assert report.left_out == (
+    assert report.skipped == (
         "4 files in unknown encodings: save them as UTF-8 (chinese.txt, japanese.txt, polish.txt and 1 more)"
     )
 
@@ -92,9 +92,9 @@ def test_a_file_may_grow_while_it_is_read(tmp_path: Path) -> None:
     """For example, a log file next to the data."""
     file = tmp_path / "a.log"
     file.write_text(GERMAN)
-    texts = Texts(tmp_path, find_files(tmp_path, None, Account()))
+    texts = TextFiles(tmp_path, find_files(tmp_path, None, ReadReport()))
     for _ in range(2):
-        assert list(texts.documents(Account())) == [Text(GERMAN)]
+        assert list(texts.documents(ReadReport())) == [Text(GERMAN)]
         with file.open("a") as log:
             log.write("one more line\n")
 
@@ -125,12 +125,12 @@ def test_non_text_files_are_reported(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     documents, report = read(tmp_path)
     assert len(documents) == 2
-    assert "7 non-text files (" in report.left_out
-    assert "and 4 more" in report.left_out
-    assert "2 empty files (blank, empty)" in report.left_out
-    assert "1 damaged file (torn.gz)" in report.left_out
-    assert "1 file that cannot be opened (gone)" in report.left_out
-    assert report.left_out.isprintable()
+    assert "7 non-text files (" in report.skipped
+    assert "and 4 more" in report.skipped
+    assert "2 empty files (blank, empty)" in report.skipped
+    assert "1 damaged file (torn.gz)" in report.skipped
+    assert "1 file that cannot be opened (gone)" in report.skipped
+    assert report.skipped.isprintable()
 
 
 def test_decompression_bomb_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +139,7 @@ def test_decompression_bomb_is_skipped(tmp_path: Path, monkeypatch: pytest.Monke
     (tmp_path / "bomb.gz").write_bytes(gzip.compress(b"and so on\n" * 1_000_000))
     documents, report = read(tmp_path)
     assert len(documents) == 1
-    assert report.left_out == "1 damaged file (bomb.gz)"
+    assert report.skipped == "1 damaged file (bomb.gz)"
 
 
 def test_a_node_never_reads_its_own_home(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from gossamer.training.devices import capabilities
-from gossamer.training.devices.capabilities import free_in_cgroups, look_at_machine
+from gossamer.training.devices.capabilities import detect_capabilities, free_in_cgroups
 
 GIB = 1 << 30
 
@@ -48,9 +48,9 @@ def test_no_cgroups_means_no_limit(tmp_path: Path) -> None:
 
 
 def test_smallest_limit_applies(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert look_at_machine(torch.device("cpu")).memory > GIB // 4
+    assert detect_capabilities(torch.device("cpu")).memory > GIB // 4
     monkeypatch.setattr(capabilities, "free_in_cgroups", lambda: iter([5000, 123, 1 << 62]))
-    detected = look_at_machine(torch.device("cpu"))
+    detected = detect_capabilities(torch.device("cpu"))
     assert (detected.device, detected.memory) == ("cpu", 123)
 
 

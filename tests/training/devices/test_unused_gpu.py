@@ -107,7 +107,7 @@ def test_ptx_runs_on_later_cards(monkeypatch):
 def test_amd_cards_are_judged_by_architecture(monkeypatch, gfx, runs, bf16):
     fake_torch(monkeypatch, ROCM, capability=(10, 3), gfx=gfx)
     assert has_kernels_for(0) == runs
-    assert capabilities.look_at_machine(torch.device("cuda")).fast_bf16 == bf16
+    assert capabilities.detect_capabilities(torch.device("cuda")).fast_bf16 == bf16
 
 
 def test_the_self_test_reports_it_to_the_doctor(tmp_path, monkeypatch, capsys):

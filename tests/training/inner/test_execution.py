@@ -12,10 +12,10 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner import trainer as trainer_module
-from gossamer.training.inner.execution import checkpoint_layers, in_one_shape, in_pieces
-from gossamer.training.inner.memory_plan import Fit
+from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
+from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.gpt import GPT
 from gossamer.training.models.packed_inputs import PackedInputs
@@ -23,16 +23,16 @@ from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.training.conftest import TINY
 
-BASELINE = Fit(
+BASELINE = MemoryPlan(
     base_dtype="fp32", autocast=False, checkpoint_activations=False, compile=False, rows=4, summary=""
 )
 
 
 @pytest.fixture
-def steps(corpus: Corpus) -> Callable[[Fit], tuple[float, Tensor]]:
+def steps(corpus: Corpus) -> Callable[[MemoryPlan], tuple[float, Tensor]]:
     """Run a few steps with batches of 4 rows, and return the loss and the weights."""
 
-    def take(fit: Fit) -> tuple[float, Tensor]:
+    def take(fit: MemoryPlan) -> tuple[float, Tensor]:
         spec = parse_run_spec(TINY)
         trainer = Trainer(spec, corpus, run=run_id(spec), peer="a", part=None, device="cpu", fit=fit)
         return trainer.run_slice(5).loss, trainer.read()
@@ -40,7 +40,7 @@ def steps(corpus: Corpus) -> Callable[[Fit], tuple[float, Tensor]]:
     return take
 
 
-def changed(**changes: object) -> Fit:
+def changed(**changes: object) -> MemoryPlan:
     return replace(BASELINE, **changes)
 
 
@@ -50,7 +50,7 @@ def changed(**changes: object) -> Fit:
     ids=["one", "three", "checkpointed"],
 )
 def test_memory_plan_does_not_change_the_result(
-    steps: Callable[[Fit], tuple[float, Tensor]], fit: Fit
+    steps: Callable[[MemoryPlan], tuple[float, Tensor]], fit: MemoryPlan
 ) -> None:
     loss, weights = steps(fit)
     expected_loss, expected = steps(BASELINE)
@@ -61,7 +61,7 @@ def test_memory_plan_does_not_change_the_result(
 @pytest.mark.parametrize("backend", ["eager", "aot_eager"])
 @pytest.mark.filterwarnings("ignore")
 def test_a_compiled_model_takes_the_same_steps(
-    steps: Callable[[Fit], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch, backend: str
+    steps: Callable[[MemoryPlan], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch, backend: str
 ) -> None:
     expected_loss, expected = steps(BASELINE)
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
@@ -71,7 +71,7 @@ def test_a_compiled_model_takes_the_same_steps(
 
 
 def test_missing_compiler_falls_back_with_one_warning(
-    steps: Callable[[Fit], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch
+    steps: Callable[[MemoryPlan], tuple[float, Tensor]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_compiler(_: object) -> object:
         raise RuntimeError("no C++ compiler found\nand a long story")
@@ -88,9 +88,9 @@ def test_missing_compiler_falls_back_with_one_warning(
 def test_micro_batches_cover_the_batch() -> None:
     tokens = torch.arange(5 * 3).view(5, 3)
     whole = (tokens, tokens + 1)
-    assert list(in_pieces(whole, None)) == [whole]
-    assert list(in_pieces(whole, 5)) == [whole]
-    parts = list(in_pieces(whole, 2))
+    assert list(micro_batches(whole, None)) == [whole]
+    assert list(micro_batches(whole, 5)) == [whole]
+    parts = list(micro_batches(whole, 2))
     assert [len(inputs) for inputs, _ in parts] == [2, 2, 1]
     assert torch.equal(torch.cat([targets for _, targets in parts]), tokens + 1)
 
@@ -103,12 +103,12 @@ def test_micro_batches_keep_targets_aligned_with_logit_indices() -> None:
     places = mask.flatten().nonzero().flatten()
     inputs = PackedInputs(tokens, torch.arange(4).expand(7, 4), places)
     collected = []
-    for part, targets in in_pieces((inputs, tokens[mask]), 2):
+    for part, targets in micro_batches((inputs, tokens[mask]), 2):
         assert part.tokens.shape == part.positions.shape
-        assert torch.equal(part.tokens.flatten()[part.places], targets)
+        assert torch.equal(part.tokens.flatten()[part.logit_indices], targets)
         collected.append(targets)
     assert torch.equal(torch.cat(collected), tokens[mask])
-    dense = list(in_pieces((inputs._replace(places=None), tokens), 3))
+    dense = list(micro_batches((inputs._replace(logit_indices=None), tokens), 3))
     assert [len(part.tokens) for part, _ in dense] == [3, 3, 1]
 
 
@@ -121,7 +121,7 @@ def saved_bytes(model: GPT, tokens: Tensor) -> int:
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
-        loss = F.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten(), ignore_index=NOT_LEARNED)
+        loss = F.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten(), ignore_index=IGNORE_INDEX)
     total = sum(tensor.untyped_storage().nbytes() for tensor in saved.values())
     loss.backward()
     return total
@@ -129,9 +129,9 @@ def saved_bytes(model: GPT, tokens: Tensor) -> int:
 
 def test_dense_targets_have_a_fixed_shape() -> None:
     tokens, places = torch.arange(6).view(2, 3), torch.tensor([1, 5])
-    inputs, targets = in_one_shape((PackedInputs(tokens, places=places), torch.tensor([7, 8])))
-    assert inputs.places is None
-    assert targets.tolist() == [[NOT_LEARNED, 7, NOT_LEARNED], [NOT_LEARNED, NOT_LEARNED, 8]]
+    inputs, targets = with_dense_targets((PackedInputs(tokens, logit_indices=places), torch.tensor([7, 8])))
+    assert inputs.logit_indices is None
+    assert targets.tolist() == [[IGNORE_INDEX, 7, IGNORE_INDEX], [IGNORE_INDEX, IGNORE_INDEX, 8]]
 
 
 def test_activation_checkpointing_saves_memory() -> None:

@@ -12,15 +12,15 @@ import transformers
 from torch.func import functional_call
 from torch.nn import functional
 
-from gossamer.training.data.corpus import Corpus, DataError, DataPlace
-from gossamer.training.data.windows import NOT_LEARNED
+from gossamer.training.data.corpus import Corpus, DataError, DataLocation
+from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.tasks import Task, build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained, PretrainedError
 from gossamer.training.one_byte.directions import direction_words, signs_of
-from gossamer.training.one_byte.learner import OneByteLearner, RecordRun, build_one_byte_task
+from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
 from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, SpecError, check_startable, parse_run_spec
 from tests.training.tiny_models import CHATML, CONTEXT, POSITIONS, save_model, spec_of, tokenizer
@@ -39,7 +39,7 @@ def task_of(directory: Path, data: Path, part: tuple[int, int] | None = None) ->
     pretrained = Pretrained.read(directory)
     return build_one_byte_task(
         based_spec(pretrained),
-        DataPlace(data),
+        DataLocation(data),
         run=RUN,
         peer="peer",
         part=part,
@@ -92,7 +92,7 @@ def merging_task(directory: Path, data: Path, *, lora: str = "", source: str = "
     pretrained = Pretrained.read(directory)
     return build_task(
         merging_spec(pretrained, source, lora),
-        DataPlace(data),
+        DataLocation(data),
         part=None,
         seed=b"s",
         generator=torch.Generator(),
@@ -108,7 +108,7 @@ def merging_task(directory: Path, data: Path, *, lora: str = "", source: str = "
 def test_targets_are_the_inputs_shifted_by_one_token(task: Task, text: Path) -> None:
     inputs, targets = task.batch(3)
     assert inputs.tokens.shape == inputs.positions.shape == targets.shape == (4, CONTEXT)
-    follows = targets[:, :-1] != NOT_LEARNED
+    follows = targets[:, :-1] != IGNORE_INDEX
     assert follows.float().mean() > 0.8
     assert torch.equal(inputs.tokens[:, 1:][follows], targets[:, :-1][follows])
     assert torch.equal(task.batch(3)[0].tokens, inputs.tokens)
@@ -119,7 +119,7 @@ def test_targets_are_the_inputs_shifted_by_one_token(task: Task, text: Path) -> 
 
 
 def test_held_out_text_matches_the_byte_level_corpus(task: Task, text: Path) -> None:
-    held_out = Corpus.load("text", text).evaluated_on(4096)
+    held_out = Corpus.load("text", text).limit_held_out(4096)
     assert task.held_out_bytes == len(held_out.held_out)
     assert task.held_out_digest == held_out.held_out_digest
     whole, half, least = (
@@ -153,7 +153,7 @@ def test_missing_data_path_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="no path"):
         build_one_byte_task(
             based_spec(Pretrained.read(tmp_path / "model")),
-            DataPlace(None),
+            DataLocation(None),
             run=RUN,
             peer="peer",
             part=None,
@@ -222,7 +222,7 @@ def test_loss_covers_only_answers(tmp_path: Path, chats: Path) -> None:
     answers = [answer.strip() for answer in learned.split("<|im_end|>")]
     assert answers.pop() == ""
     assert set(answers) <= {f"line {digit}" for digit in range(10)}
-    assert len(targets) == len(inputs.places) < inputs.tokens.numel()
+    assert len(targets) == len(inputs.logit_indices) < inputs.tokens.numel()
     weights = {name: parameter.detach() for name, parameter in task.model.named_parameters()}
     logits = torch.cat([functional_call(task.model, weights, (inputs,)) for inputs, _ in task.held_out(None)])
     measured = torch.cat([targets for _, targets in task.held_out(None)])
@@ -259,7 +259,7 @@ def test_training_lowers_the_loss_and_keeps_frozen_weights(
     task = merging_task(directory, text, lora=lora)
     frozen = {name: each.clone() for name, each in task.model.named_parameters() if not each.requires_grad}
     spec = merging_spec(Pretrained.read(directory), "text", lora)
-    trainer = Trainer(spec, DataPlace(None), run=RUN, peer="peer", part=None, device="cpu", task=task)
+    trainer = Trainer(spec, DataLocation(None), run=RUN, peer="peer", part=None, device="cpu", task=task)
     before = trainer.evaluate()
     trainer.run_slice(40)
     assert trainer.evaluate() < before - (0.05 if lora else 0.5)
@@ -317,7 +317,7 @@ def test_probes_train_in_any_order_and_the_export_loads(tmp_path: Path, text: Pa
     for number in range(ROUNDS):
         first = 4 * number
         runs = [
-            RecordRun(log, first, first, learner.probe(log, first).records)
+            ProbeRun(log, first, first, learner.probe(log, first).probes)
             for log, learner in zip((b"a" * 16, b"b" * 16), learners, strict=True)
         ]
         for learner in learners:

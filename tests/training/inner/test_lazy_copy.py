@@ -8,10 +8,10 @@ import threading
 import pytest
 import torch
 
-from gossamer.common.buffers import REUSED_BYTES_MIN, let_go
+from gossamer.common.buffers import REUSED_BYTES_MIN, release_unused
 from gossamer.training.inner import lazy_copy
-from gossamer.training.inner.lazy_copy import Copying, Copyings
-from gossamer.training.pooled_tensors import room_for
+from gossamer.training.inner.lazy_copy import LazyCopy, PendingCopies
+from gossamer.training.pooled_tensors import pooled_empty
 
 COUNT = REUSED_BYTES_MIN // 4
 
@@ -22,7 +22,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_abandoned_copy_is_skipped() -> None:
-    pending, values = Copyings(), torch.ones(250)
+    pending, values = PendingCopies(), torch.ones(250)
     wanted, abandoned = torch.zeros(250), torch.zeros(250)
     copy = pending.begin([(wanted, values)])
     for _ in range(100):
@@ -38,7 +38,7 @@ def test_abandoned_copy_is_skipped() -> None:
 def test_concurrent_finish_returns_only_when_complete() -> None:
     values = [torch.arange(1050.0), torch.arange(333.0)]
     destination = [torch.zeros(len(each)) for each in values]
-    copy = Copying(zip(destination, values, strict=True))
+    copy = LazyCopy(zip(destination, values, strict=True))
     complete: list[bool] = []
 
     def finish() -> None:
@@ -55,7 +55,7 @@ def test_concurrent_finish_returns_only_when_complete() -> None:
 
 def test_source_may_change_after_the_copy() -> None:
     values, destination = torch.ones(250), torch.zeros(250)
-    copy = Copying([(destination, values)])
+    copy = LazyCopy([(destination, values)])
     copy.finish()
     values.zero_()
     copy.finish()
@@ -63,15 +63,15 @@ def test_source_may_change_after_the_copy() -> None:
 
 
 def test_memory_is_reused_after_its_last_view_is_gone() -> None:
-    let_go()
-    first = room_for(COUNT)
+    release_unused()
+    first = pooled_empty(COUNT)
     address, view = first.data_ptr(), first[10:20].numpy().data
     del first
     gc.collect()
-    assert room_for(COUNT).data_ptr() != address
+    assert pooled_empty(COUNT).data_ptr() != address
     del view
     gc.collect()
-    again = [room_for(COUNT), room_for(COUNT)]
+    again = [pooled_empty(COUNT), pooled_empty(COUNT)]
     assert address in {memory.data_ptr() for memory in again}
     assert again[0].data_ptr() != again[1].data_ptr()
 
@@ -79,7 +79,7 @@ def test_memory_is_reused_after_its_last_view_is_gone() -> None:
 @pytest.mark.parametrize(("calls", "expected"), [(1, 7.0), (2, 0.0)])
 def test_idle_memory_is_released(calls: int, expected: float) -> None:
     gc.collect()
-    room_for(COUNT + 1).fill_(7.0)
+    pooled_empty(COUNT + 1).fill_(7.0)
     for _ in range(calls):
-        let_go()
-    assert room_for(COUNT + 100)[0] == expected
+        release_unused()
+    assert pooled_empty(COUNT + 100)[0] == expected

@@ -7,17 +7,17 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from gossamer.training.devices.capabilities import Machine
-from gossamer.training.inner.memory_plan import FitError, Work, fit_to, memory_needed, work_of
+from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.inner.memory_plan import FitError, Workload, memory_needed, plan_memory, workload_of
 from gossamer.training.spec.run_spec import RunSpec
 
 GIB = 1 << 30
-LAPTOP = Machine("cpu", 12 * GIB, fast_bf16=False)
-SERVER = Machine("cpu", 256 * GIB, fast_bf16=True)
-GPU = Machine("cuda", 24 * GIB, fast_bf16=True)
-OLD_GPU = Machine("cuda", 8 * GIB, fast_bf16=False)
+LAPTOP = DeviceCapabilities("cpu", 12 * GIB, fast_bf16=False)
+SERVER = DeviceCapabilities("cpu", 256 * GIB, fast_bf16=True)
+GPU = DeviceCapabilities("cuda", 24 * GIB, fast_bf16=True)
+OLD_GPU = DeviceCapabilities("cuda", 8 * GIB, fast_bf16=False)
 
-SMALL = Work(
+SMALL = Workload(
     parameters=135_000_000,
     trained=135_000_000,
     layers=30,
@@ -28,7 +28,7 @@ SMALL = Work(
     pretrained=True,
 )
 ADAPTED = replace(SMALL, trained=4_900_000)
-LARGE = Work(
+LARGE = Workload(
     parameters=8_000_000_000,
     trained=8_000_000_000,
     layers=32,
@@ -42,17 +42,17 @@ LARGE_ADAPTED = replace(LARGE, trained=42_000_000)
 
 
 def test_small_model_needs_no_savings(spec: RunSpec) -> None:
-    work = work_of(spec)
+    work = workload_of(spec)
     assert work is not None
-    fit = fit_to(LAPTOP, work)
+    fit = plan_memory(LAPTOP, work)
     assert (fit.rows, fit.base_dtype, fit.autocast) == (spec.train.batch, "fp32", False)
     assert not fit.checkpoint_activations
     assert "compiled" not in fit.summary
-    assert "compiled" in fit_to(LAPTOP, work, compile=True).summary
+    assert "compiled" in plan_memory(LAPTOP, work, compile=True).summary
 
 
 def test_mlp_needs_no_plan(labelled_spec: RunSpec) -> None:
-    assert work_of(labelled_spec) is None
+    assert workload_of(labelled_spec) is None
 
 
 @pytest.mark.parametrize(
@@ -70,30 +70,32 @@ def test_mlp_needs_no_plan(labelled_spec: RunSpec) -> None:
     ],
 )
 def test_frozen_model_uses_the_fastest_dtype(
-    machine: Machine, reduced: bool, wanted: str, held: str, autocast: bool
+    machine: DeviceCapabilities, reduced: bool, wanted: str, held: str, autocast: bool
 ) -> None:
-    fit = fit_to(machine, ADAPTED, reduced=reduced, base_precision=wanted)
+    fit = plan_memory(machine, ADAPTED, allow_bf16=reduced, base_precision=wanted)
     assert (fit.base_dtype, fit.autocast) == (held, autocast)
     assert f"frozen in {held}" in fit.summary
 
 
 def test_full_fine_tuning_ignores_base_precision() -> None:
-    assert fit_to(GPU, SMALL, base_precision="bf16").base_dtype == "fp32"
+    assert plan_memory(GPU, SMALL, base_precision="bf16").base_dtype == "fp32"
 
 
 def test_low_memory_uses_micro_batches_then_checkpointing() -> None:
     long = replace(ADAPTED, context=2048, batch=16)
     seen = []
     for memory in (140, 24, 8, 4):
-        machine = Machine("cuda", memory * GIB, fast_bf16=True)
-        fit = fit_to(machine, long)
+        machine = DeviceCapabilities("cuda", memory * GIB, fast_bf16=True)
+        fit = plan_memory(machine, long)
         seen.append((fit.rows, fit.checkpoint_activations))
         assert memory_needed(machine, long, fit) <= machine.memory
     assert seen == [(16, False), (4, False), (1, False), (1, True)]
 
 
 def test_cpu_micro_batches_are_no_larger_than_useful() -> None:
-    assert [fit_to(SERVER, replace(ADAPTED, context=context)).rows for context in (64, 200, 512, 2048)] == [
+    assert [
+        plan_memory(SERVER, replace(ADAPTED, context=context)).rows for context in (64, 200, 512, 2048)
+    ] == [
         8,
         3,
         1,
@@ -102,12 +104,12 @@ def test_cpu_micro_batches_are_no_larger_than_useful() -> None:
 
 
 def test_checkpointing_setting_is_respected() -> None:
-    assert fit_to(GPU, ADAPTED, checkpoint_activations="on").checkpoint_activations
-    tight = Machine("cpu", 4 * GIB, fast_bf16=False)
+    assert plan_memory(GPU, ADAPTED, checkpoint_activations="on").checkpoint_activations
+    tight = DeviceCapabilities("cpu", 4 * GIB, fast_bf16=False)
     long = replace(ADAPTED, context=2048)
-    assert fit_to(tight, long).checkpoint_activations
+    assert plan_memory(tight, long).checkpoint_activations
     with pytest.raises(FitError) as caught:
-        fit_to(tight, long, checkpoint_activations="off")
+        plan_memory(tight, long, checkpoint_activations="off")
     assert "checkpoint_activations = auto" in caught.value.fix
 
 
@@ -123,9 +125,11 @@ def test_checkpointing_setting_is_respected() -> None:
         (LAPTOP, replace(LARGE, parameters=10**9, trained=10**9, width=2048, layers=16), "adapters"),
     ],
 )
-def test_oversized_model_is_rejected_with_a_remedy(machine: Machine, work: Work, fix: str) -> None:
+def test_oversized_model_is_rejected_with_a_remedy(
+    machine: DeviceCapabilities, work: Workload, fix: str
+) -> None:
     with pytest.raises(FitError) as caught:
-        fit_to(machine, work)
+        plan_memory(machine, work)
     assert fix in caught.value.fix
     assert "GiB" in caught.value.what
 
@@ -133,18 +137,18 @@ def test_oversized_model_is_rejected_with_a_remedy(machine: Machine, work: Work,
 def test_a_recommended_context_fits() -> None:
     machine, long = replace(LAPTOP, memory=GIB), replace(ADAPTED, context=8192)
     with pytest.raises(FitError) as caught:
-        fit_to(machine, long)
+        plan_memory(machine, long)
     context = int(caught.value.fix.partition("model.context = ")[2].split()[0])
-    assert fit_to(machine, replace(long, context=context)).rows >= 1
+    assert plan_memory(machine, replace(long, context=context)).rows >= 1
 
 
 def test_4_bits_are_for_nvidia_gpus() -> None:
     with pytest.raises(FitError, match=r"4-bit .* cpu"):
-        fit_to(LAPTOP, ADAPTED, base_precision="4bit")
+        plan_memory(LAPTOP, ADAPTED, base_precision="4bit")
 
 
 def test_built_in_gpt_fits_at_the_longest_context(spec: RunSpec) -> None:
     model = msgspec.structs.replace(spec.model, context=65536)
-    work = work_of(msgspec.structs.replace(spec, model=model))
+    work = workload_of(msgspec.structs.replace(spec, model=model))
     assert work is not None
-    assert fit_to(LAPTOP, work).rows >= 1
+    assert plan_memory(LAPTOP, work).rows >= 1

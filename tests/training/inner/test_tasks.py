@@ -11,11 +11,11 @@ import torch
 from gossamer.training.data.corpus import Corpus, DataError
 from gossamer.training.data.labelled import LabelledData
 from gossamer.training.data.windows import Batch
-from gossamer.training.inner.tasks import Data, Task, build_task, load_data
+from gossamer.training.inner.tasks import Task, TaskData, build_task, load_data
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 
 
-def task_of(spec: RunSpec, data: Data, part: tuple[int, int] | None = None) -> Task:
+def task_of(spec: RunSpec, data: TaskData, part: tuple[int, int] | None = None) -> Task:
     generator = torch.Generator().manual_seed(0)
     return build_task(spec, data, part=part, seed=b"s", generator=generator, device=torch.device("cpu"))
 

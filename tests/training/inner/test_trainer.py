@@ -86,7 +86,7 @@ def test_slice_length_does_not_change_the_result(spec: RunSpec, make_trainer: Ma
 
 
 def test_slice_ends_early_when_the_weights_are_needed(trainer: Trainer) -> None:
-    trainer.is_wanted = lambda: trainer.step == 3
+    trainer.should_yield = lambda: trainer.step == 3
     assert trainer.run_slice(10).steps == trainer.step == 3
     assert trainer.run_slice(2).steps == 2, "one step at least"
 
@@ -108,7 +108,7 @@ def test_lazy_reads_reflect_the_moment_they_started(spec: RunSpec, make_trainer:
     trainer, resumed = make_trainer(spec), make_trainer(spec)
     trainer.run_slice(3)
     before, saved = trainer.read(), trainer.save()
-    read, copied = trainer.reading(), trainer.snapshot()
+    read, copied = trainer.lazy_read(), trainer.snapshot()
     trainer.run_slice(2)
     trainer.rebase(0, torch.zeros(10), None)
     assert torch.equal(read(), before)
@@ -146,7 +146,7 @@ def test_lazy_read_of_a_large_model_may_include_later_steps_only(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch, change: Callable[[Trainer], None]
 ) -> None:
     monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", 0)
-    read = trainer.reading()
+    read = trainer.lazy_read()
     trainer.run_slice(2)
     learned = trainer.read()
     change(trainer)

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.windows import NOT_LEARNED, Batch
+from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
@@ -73,7 +73,7 @@ class TokensTask:
         tokens, targets = torch.randint(CLASSES, (2, ROWS, LENGTH), generator=generator)
         # The masked fraction varies between batches, so a mean of per-batch means would give a different result.
         ignored = torch.rand((ROWS, LENGTH), generator=generator) < self._masked * (1 + number % 2)
-        return tokens, targets.masked_fill(ignored, NOT_LEARNED)
+        return tokens, targets.masked_fill(ignored, IGNORE_INDEX)
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         yield self.batch(1000)
@@ -110,7 +110,7 @@ def test_masked_targets_do_not_count(make: Callable[..., Trainer]) -> None:
     task = TokensTask()
     trainer = make(task)
     inputs, targets = task.batch(0)
-    mask = targets != NOT_LEARNED
+    mask = targets != IGNORE_INDEX
     with torch.no_grad():
         expected = -task.model(inputs).log_softmax(-1)[mask].gather(-1, targets[mask][:, None]).mean()
     report = trainer.run_slice(1)

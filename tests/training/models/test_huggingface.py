@@ -17,8 +17,8 @@ from safetensors.torch import load_file, save_file
 from gossamer.common import cbor
 from gossamer.training.models.base_weights import base_from_bytes, base_to_bytes
 from gossamer.training.models.extras import INSTALL
-from gossamer.training.models.huggingface import LAYERS_MAX, look
-from gossamer.training.models.pretrained import PIECE_BYTES, Pretrained, PretrainedError, WeightsFile
+from gossamer.training.models.huggingface import LAYERS_MAX, inspect_config
+from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, PretrainedError, WeightsFile
 from gossamer.training.models.pretrained_config import canonical_config
 from tests.training.tiny_models import CHATML, CONFIGS, CONTEXT, POSITIONS, VOCABULARY, edit_json, save_model
 
@@ -129,14 +129,14 @@ def test_extra_files_round_trip_without_local_paths(tmp_path: Path) -> None:
     save_model(tmp_path, chat=CHATML)
     edit_json(tmp_path / "tokenizer_config.json", name_or_path="/home/alice/model", auto_map={"x": "y.Z"})
     pretrained = Pretrained.read(tmp_path)
-    assert pretrained.beside.keys() == {
+    assert pretrained.extra_files.keys() == {
         "chat_template.jinja",
         "generation_config.json",
         "tokenizer_config.json",
     }
-    assert pretrained.beside["chat_template.jinja"] == CHATML
-    assert "alice" not in pretrained.beside["tokenizer_config.json"]
-    assert "auto_map" not in pretrained.beside["tokenizer_config.json"]
+    assert pretrained.extra_files["chat_template.jinja"] == CHATML
+    assert "alice" not in pretrained.extra_files["tokenizer_config.json"]
+    assert "auto_map" not in pretrained.extra_files["tokenizer_config.json"]
     assert Pretrained.from_bytes(pretrained.to_bytes()) == pretrained
 
 
@@ -151,22 +151,22 @@ def test_model_files_are_compatible_with_gossamer_0_1_0(tmp_path: Path) -> None:
     pretrained = Pretrained.read(tmp_path)
     files = cbor.decode(pretrained.to_bytes(), Files, bytes_max=1 << 20)
     assert canonical_config(files.config, "") == files.config
-    assert look(files.config, CONTEXT) == look(pretrained.config, CONTEXT)
+    assert inspect_config(files.config, CONTEXT) == inspect_config(pretrained.config, CONTEXT)
     older = cbor.encode(Files(config=pretrained.config, tokenizer=pretrained.tokenizer))
-    assert pretrained.without_beside().to_bytes() == older
-    assert Pretrained.from_bytes(older) == pretrained.without_beside()
+    assert pretrained.without_extra_files().to_bytes() == older
+    assert Pretrained.from_bytes(older) == pretrained.without_extra_files()
 
 
 def test_weight_files_list_their_segments(tmp_path: Path) -> None:
     save_model(tmp_path)
     root = "ab" * 32
-    file = WeightsFile(name="model.safetensors", size=PIECE_BYTES + 1, pieces=(root, root))
+    file = WeightsFile(name="model.safetensors", size=SEGMENT_BYTES + 1, segments=(root, root))
     pretrained = replace(Pretrained.read(tmp_path), weights=(file,))
     assert Pretrained.from_bytes(pretrained.to_bytes()) == pretrained
     twice = replace(pretrained, weights=(file, file))
     with pytest.raises(PretrainedError, match="same name"):
         Pretrained.from_bytes(twice.to_bytes())
-    for name, size in [("../x.safetensors", 9), ("x.bin", 9), ("x.safetensors", PIECE_BYTES + 1)]:
+    for name, size in [("../x.safetensors", 9), ("x.bin", 9), ("x.safetensors", SEGMENT_BYTES + 1)]:
         fields = {"name": name, "size": size, "pieces": [root]}
         with pytest.raises(msgspec.ValidationError):
             msgspec.convert(fields, WeightsFile)
@@ -177,7 +177,7 @@ def test_unexpected_extra_files_are_rejected(tmp_path: Path) -> None:
     valid = Pretrained.read(tmp_path)
     for name, text in [("../x.json", "{}\n"), ("run.py", "x"), ("tokenizer_config.json", '{"auto_map": 1}')]:
         with pytest.raises(PretrainedError, match="is unexpected"):
-            Pretrained.from_bytes(replace(valid, beside={name: text}).to_bytes())
+            Pretrained.from_bytes(replace(valid, extra_files={name: text}).to_bytes())
 
 
 def config(**changes: object) -> Callable[[Path], object]:

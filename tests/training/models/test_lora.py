@@ -10,7 +10,7 @@ import torch
 from blake3 import blake3
 from msgspec import UNSET
 
-from gossamer.training.models.huggingface import look
+from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.models.lora import add_adapters
 from gossamer.training.models.pretrained import Pretrained, PretrainedError
 from gossamer.training.spec.models import LoraSpec
@@ -42,8 +42,10 @@ def test_new_adapters_do_not_change_the_output(tmp_path: Path, kind: str, freeze
     parts = {"lora_B"} if freeze_a else {"lora_A", "lora_B"}
     assert {name.split(".")[-3] for name in trained(model)} == parts
     config = Pretrained.read(tmp_path).config
-    assert look(config, CONTEXT).trained(lora) == sum(each.numel() for each in trained(model).values())
-    assert look(config, CONTEXT).trained(UNSET) == theirs.num_parameters()
+    assert inspect_config(config, CONTEXT).trained(lora) == sum(
+        each.numel() for each in trained(model).values()
+    )
+    assert inspect_config(config, CONTEXT).trained(UNSET) == theirs.num_parameters()
 
 
 def _below_adapters(state: dict[str, torch.Tensor], model: Any) -> dict[str, torch.Tensor]:

@@ -37,4 +37,4 @@ def test_packed_documents_are_isolated(kind: str, dtype: torch.dtype) -> None:
         alone = torch.cat([model(first[None])[0], model(second[None])[0]])
         torch.testing.assert_close(model(packed)[0], alone, **exact)
         places = torch.tensor([2, 7, 15])
-        torch.testing.assert_close(model(packed._replace(places=places)), alone[places], **exact)
+        torch.testing.assert_close(model(packed._replace(logit_indices=places)), alone[places], **exact)

@@ -14,10 +14,10 @@ import transformers
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.corpus import Corpus, DataError
-from gossamer.training.data.documents import Conversation, Message
-from gossamer.training.data.read_report import Account
-from gossamer.training.data.structured_files import Records
-from gossamer.training.data.text_files import Texts, find_files
+from gossamer.training.data.documents import ChatMessage, Conversation
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.structured_files import StructuredFiles
+from gossamer.training.data.text_files import TextFiles, find_files
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.models import chat_templates, pretrained_weights, template_process
 from gossamer.training.models.chat_templates import ChatTemplate, Renderer
@@ -109,7 +109,7 @@ def test_oversized_template_and_failed_renderer_are_reported(monkeypatch: pytest
     monkeypatch.setattr(template_process, "READY", b"something else\n")
     renderer = Renderer(ChatTemplate.of({}, end=None), ends=[])
     with pytest.raises(DataError, match="did not start") as started:
-        renderer.render([Conversation((Message("user", "Hi"),))])
+        renderer.render([Conversation((ChatMessage("user", "Hi"),))])
     assert "-m gossamer.training.models.template_process" in started.value.fix
 
 
@@ -118,8 +118,8 @@ def test_short_or_damaged_text_is_rejected(tmp_path: Path) -> None:
         Corpus.of([b"Hello"])
     file = tmp_path / "a.txt.gz"
     file.write_bytes(packed := gzip.compress(b"Once upon a time there was a river.\n" * 9000))
-    report = Account()
-    texts = Texts(tmp_path, find_files(tmp_path, None, report))
+    report = ReadReport()
+    texts = TextFiles(tmp_path, find_files(tmp_path, None, report))
     list(texts.documents(report))
     file.write_bytes(packed[:-300])
     with pytest.raises(DataError, match="cannot read") as refused:
@@ -155,8 +155,8 @@ def test_one_byte_checkpoint_without_state_is_rejected() -> None:
 def test_file_damaged_between_reads_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl.gz"
     file.write_bytes(packed := gzip.compress(b'{"text": "Once upon a time"}\n' * 9000))
-    report = Account()
-    files = Records(tmp_path, find_files(tmp_path, None, report))
+    report = ReadReport()
+    files = StructuredFiles(tmp_path, find_files(tmp_path, None, report))
     list(files.documents(report))
     file.write_bytes(packed[:-30])
     with pytest.raises(DataError, match="cannot read") as refused:

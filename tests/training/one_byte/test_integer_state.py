@@ -104,7 +104,7 @@ def test_base_weights_are_rounded_to_within_half_a_unit() -> None:
 
 
 def test_grid_is_sorted_by_name_and_word_aligned() -> None:
-    grid = Grid.under(base())
+    grid = Grid.for_weights(base())
     assert [span.name for span in grid.spans] == ["bias", "norm", "one", "wide", "zero"]
     assert [span.start for span in grid.spans] == [0, 128, 192, 256, 2368]
     assert grid.size == 2496
@@ -113,7 +113,7 @@ def test_grid_is_sorted_by_name_and_word_aligned() -> None:
 
 
 def test_adjacent_tensors_with_equal_exponents_form_one_run() -> None:
-    grid = Grid.under({name: torch.full((100,), 0.7) for name in "abc"})
+    grid = Grid.for_weights({name: torch.full((100,), 0.7) for name in "abc"})
     assert grid.runs == ((0, 6, 27),)
 
 
@@ -134,4 +134,4 @@ def test_base_weights_beyond_the_grid_are_refused() -> None:
 
 def test_base_weights_that_are_not_finite_are_refused() -> None:
     with pytest.raises(ValueError, match="bias"):
-        Grid.under({"bias": torch.tensor([1.0, float("nan")])})
+        Grid.for_weights({"bias": torch.tensor([1.0, float("nan")])})

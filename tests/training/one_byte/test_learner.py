@@ -14,7 +14,7 @@ from gossamer.netsim.learners.labelled_data import digits
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.one_byte.byte_code import decode, encode
 from gossamer.training.one_byte.directions import direction_words, signs_of
-from gossamer.training.one_byte.learner import OneByteLearner, RecordRun
+from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 
 RUN = bytes(32)
@@ -58,10 +58,10 @@ def log_of(machine: int) -> bytes:
     return bytes([machine]) * 16
 
 
-def round_of(learners: Sequence[OneByteLearner], number: int) -> list[RecordRun]:
+def round_of(learners: Sequence[OneByteLearner], number: int) -> list[ProbeRun]:
     return [
-        RecordRun(
-            log_of(machine), number * PROBES, number, node.probe(log_of(machine), number * PROBES).records
+        ProbeRun(
+            log_of(machine), number * PROBES, number, node.probe(log_of(machine), number * PROBES).probes
         )
         for machine, node in enumerate(learners)
     ]
@@ -129,7 +129,7 @@ def test_missing_probe_changes_the_state() -> None:
     records = round_of([node], 0)[0]
     node.apply([records])
     incomplete = learner(spec, 0)
-    incomplete.apply([RecordRun(records.log, 0, 0, records.records[:-1])])
+    incomplete.apply([ProbeRun(records.log, 0, 0, records.probes[:-1])])
     assert node.state.digest() != incomplete.state.digest()
 
 
@@ -140,7 +140,7 @@ def test_undoing_probes_restores_the_state() -> None:
     records = round_of([node], 0)
     node.apply(records)
     assert node.state.digest() != before
-    node.apply([], gone=records)
+    node.apply([], removed=records)
     assert node.state.digest() == before
     assert torch.equal(node._weights, weights)
 
@@ -172,11 +172,11 @@ def test_pool_limits_the_number_of_directions() -> None:
     spec = digits_spec(pool=8)
     node = learner(spec, 0)
     assert len({node._key(log_of(machine), number) for machine in range(3) for number in range(50)}) == 8
-    records = [RecordRun(log_of(0), 0, 0, bytes(range(1, 101)))]
+    records = [ProbeRun(log_of(0), 0, 0, bytes(range(1, 101)))]
     node.apply(records)
     again = learner(spec, 0)
     for number in range(100):
-        again.apply([RecordRun(log_of(0), number, 0, bytes([number + 1]))])
+        again.apply([ProbeRun(log_of(0), number, 0, bytes([number + 1]))])
     assert node.state.digest() == again.state.digest()
 
 
@@ -202,7 +202,7 @@ def test_the_step_size_halves_at_the_clocks_of_the_spec() -> None:
     def moved(clock: int) -> Tensor:
         node = learner(spec, 0)
         before = node.state.values.clone()
-        node.apply([RecordRun(log_of(0), 0, clock, b"\x7f")])
+        node.apply([ProbeRun(log_of(0), 0, clock, b"\x7f")])
         return (node.state.values - before).abs()[node.state.values != before].double().mean()
 
     sizes = [moved(clock) for clock in (0, 99, 100, 199, 200)]

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.training.layout import TensorSpan
-from gossamer.training.outer.mixing import Refused, check_peer_values, mix
+from gossamer.training.outer.mixing import RejectedValues, check_peer_values, mix
 from gossamer.training.spec.sections import MixingRuleName
 
 SPANS = [
@@ -115,7 +115,7 @@ def test_gain_is_bounded_for_opposite_models_and_1_for_constant_ones() -> None:
 
 def refused(theirs: torch.Tensor, own: torch.Tensor | None = None) -> str | None:
     result = check_peer_values(model(0) if own is None else own, theirs, SPANS)
-    return result.code if isinstance(result, Refused) else None
+    return result.code if isinstance(result, RejectedValues) else None
 
 
 def test_similar_model_is_accepted() -> None:
@@ -166,13 +166,13 @@ def test_slow_node_accepts_larger_zero_initialized_tensors() -> None:
         torch.cat([torch.full((400,), 0.1), size * torch.linspace(-1, 1, 400)]) for size in (1e-3, 3e-2, 3.0)
     )
     assert check_peer_values(slow, fast, spans) is None
-    assert isinstance(check_peer_values(slow, wild, spans), Refused)
+    assert isinstance(check_peer_values(slow, wild, spans), RejectedValues)
 
 
 def test_warming_up_node_accepts_trained_weights_but_not_huge_ones() -> None:
     trained = model(2, scale=0.5)
     assert refused(trained) in ("norm", "variance")
-    assert check_peer_values(model(0), trained, SPANS, beginner=True) is None
+    assert check_peer_values(model(0), trained, SPANS, warming_up=True) is None
     for scale in (100.0, 1e30):
-        result = check_peer_values(model(0), model(2, scale=scale), SPANS, beginner=True)
-        assert isinstance(result, Refused)
+        result = check_peer_values(model(0), model(2, scale=scale), SPANS, warming_up=True)
+        assert isinstance(result, RejectedValues)

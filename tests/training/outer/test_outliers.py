@@ -8,30 +8,30 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.training.outer.averaging import averaged
-from gossamer.training.outer.mixing import Refused
+from gossamer.training.outer.averaging import average_with_agreement
+from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.outliers import (
     AGREEMENT_MIN,
-    DISTANCES_KEPT,
+    DISTANCE_HISTORY,
     FAR_MIN,
     FARTHER_MAX,
     NORM_MAX,
-    Directions,
-    Distances,
-    out_of_proportion,
+    DirectionCheck,
+    DistanceCheck,
+    norm_outliers,
 )
 
 SIZE = 4096
 
 
-def outliers_of(contributions: Sequence[Tensor], weights: Sequence[int]) -> dict[int, Refused]:
+def outliers_of(contributions: Sequence[Tensor], weights: Sequence[int]) -> dict[int, RejectedValues]:
     """Return the outliers by norm and by direction."""
     norms = [values.norm().item() for values in contributions]
-    outliers = out_of_proportion(norms, weights)
-    directions = Directions([0.0 if number in outliers else norm for number, norm in enumerate(norms)])
+    outliers = norm_outliers(norms, weights)
+    directions = DirectionCheck([0.0 if number in outliers else norm for number, norm in enumerate(norms)])
     for start in range(0, len(contributions[0]), 1000):
         parts = [(values[start : start + 1000], 1) for values in contributions]
-        directions.add(averaged(parts, directions.factors))
+        directions.add(average_with_agreement(parts, directions.factors))
     return outliers | directions.opposed()
 
 
@@ -129,16 +129,16 @@ def test_contributions_are_not_modified() -> None:
     assert 0 < AGREEMENT_MIN < 1
 
 
-def judged(distances: Distances, own: Tensor, *pulled: Tensor) -> tuple[list[int], list[int]]:
+def judged(distances: DistanceCheck, own: Tensor, *pulled: Tensor) -> tuple[list[int], list[int]]:
     judgement = distances.judge(own, pulled)
     assert judgement.left_out == judgement.far | judgement.opposed.keys()
     return sorted(judgement.far), sorted(judgement.opposed)
 
 
-def after(distance: float, own: Tensor) -> Distances:
+def after(distance: float, own: Tensor) -> DistanceCheck:
     """Return a check whose history is full of this distance."""
-    distances = Distances()
-    for number in range(DISTANCES_KEPT):
+    distances = DistanceCheck()
+    for number in range(DISTANCE_HISTORY):
         distances.judge(own, [own + distance * noise(1000 + number)])
     return distances
 
@@ -154,11 +154,11 @@ def test_a_fragment_much_farther_than_usual_is_left_out() -> None:
 def test_reversed_fragment_is_excluded_without_history(size: float) -> None:
     own = noise(0)
     other = 0.5 * own + noise(1)
-    assert judged(Distances(), own, other, -size * other) == ([], [1])
+    assert judged(DistanceCheck(), own, other, -size * other) == ([], [1])
 
 
 def test_independently_initialized_members_are_not_opposed() -> None:
-    distances = Distances()
+    distances = DistanceCheck()
     for number in range(1, 200):
         assert judged(distances, noise(0), noise(number)) == ([], [])
 
@@ -166,14 +166,14 @@ def test_independently_initialized_members_are_not_opposed() -> None:
 @pytest.mark.parametrize("count", [12, 131, 600])
 def test_independently_initialized_small_models_are_not_opposed(count: int) -> None:
     """Short independent vectors are often slightly opposed by chance, which must not get honest members banned."""
-    own, distances = noise(0)[:count], Distances()
+    own, distances = noise(0)[:count], DistanceCheck()
     for number in range(1, 200):
         assert judged(distances, own, noise(number)[:count]) == ([], [])
 
 
 def test_reversed_small_model_is_excluded() -> None:
     own = noise(0)[:131]
-    assert judged(Distances(), own, -own - 0.5 * noise(1)[:131]) == ([], [0])
+    assert judged(DistanceCheck(), own, -own - 0.5 * noise(1)[:131]) == ([], [0])
 
 
 def test_small_distances_always_pass() -> None:
@@ -184,20 +184,22 @@ def test_small_distances_always_pass() -> None:
 
 
 def test_distance_check_waits_for_history() -> None:
-    own, distances = noise(0), Distances()
+    own, distances = noise(0), DistanceCheck()
     assert judged(distances, own, own + 0.1 * noise(1), 3 * noise(2)) == ([], [])
 
 
 def test_distance_check_adapts_when_all_peers_are_far() -> None:
     own = noise(0)
     distances = after(0.1, own)
-    left_out = [judged(distances, own, noise(100 + number)) == ([0], []) for number in range(DISTANCES_KEPT)]
+    left_out = [
+        judged(distances, own, noise(100 + number)) == ([0], []) for number in range(DISTANCE_HISTORY)
+    ]
     assert left_out[0]
-    assert not any(left_out[DISTANCES_KEPT // 2 + 1 :])
+    assert not any(left_out[DISTANCE_HISTORY // 2 + 1 :])
 
 
 def test_identical_weights_pass() -> None:
-    own, distances = noise(0), Distances()
+    own, distances = noise(0), DistanceCheck()
     for _ in range(5):
         assert judged(distances, own, own, own) == ([], [])
     assert judged(distances, torch.zeros(SIZE), torch.zeros(SIZE)) == ([], [])

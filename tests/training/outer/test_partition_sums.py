@@ -8,14 +8,22 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.quality.error_feedback import encode_with
+from benchmarks.quality.error_feedback import encode_with_feedback
 from gossamer.training.codecs import streaming
-from gossamer.training.codecs.registry import UPDATE_WIRES
+from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.averaging import weighted_average
-from gossamer.training.outer.mixing import EXCESS_MAX, Measured, Refused
-from gossamer.training.outer.partition_sums import Debt, Fault, Input, Step, Sum, Summing, followed
-from gossamer.training.outer.state import OuterState, Updates, encode_state
+from gossamer.training.outer.mixing import EXCESS_MAX, MeasuredValues, RejectedValues
+from gossamer.training.outer.partition_sums import (
+    AppliedUpdate,
+    ErrorFeedbackResidual,
+    InputFault,
+    PartitionAverager,
+    PartitionInput,
+    PartitionSum,
+    apply_update,
+)
+from gossamer.training.outer.state import OuterOptimizer, OuterState, encode_state
 from gossamer.training.spec.sections import UpdateWire
 
 COUNT = 3 * 4096 + 1001
@@ -31,32 +39,37 @@ def random_values(seed: int, size: float) -> Tensor:
     return torch.randn(COUNT, generator=torch.Generator().manual_seed(seed)) * size
 
 
-def summing(deltas: list[Tensor], updates: Updates, anchor: Tensor) -> Summing:
+def summing(deltas: list[Tensor], updates: OuterOptimizer, global_weights: Tensor) -> PartitionAverager:
     inputs = [
-        Input(updates.codec.encode(delta), weight, False)
+        PartitionInput(updates.codec.encode(delta), weight, False)
         for delta, weight in zip(deltas, WEIGHTS, strict=True)
     ]
-    return Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=2, compared=True)
+    return PartitionAverager(
+        inputs, updates.codec, global_weights, MeasuredValues.of(global_weights, SPANS), own=2, compared=True
+    )
 
 
-@pytest.mark.parametrize("wire", UPDATE_WIRES)
+@pytest.mark.parametrize("wire", UPDATE_CODECS)
 def test_blockwise_sum_matches_the_whole_vector_result(
     wire: UpdateWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    updates = Updates(UPDATE_WIRES[wire], 0.7, 0.9)
-    anchor = random_values(1, 1.0)
-    anchor[5001:5101] = 1.0
-    before, residual = OuterState(anchor, random_values(2, 1e-3)), torch.zeros(COUNT)
+    updates = OuterOptimizer(UPDATE_CODECS[wire], 0.7, 0.9)
+    global_weights = random_values(1, 1.0)
+    global_weights[5001:5101] = 1.0
+    before, residual = OuterState(global_weights, random_values(2, 1e-3)), torch.zeros(COUNT)
     common = random_values(4, 1e-3)
     deltas = [common + random_values(5 + number, 1e-3) for number in range(len(WEIGHTS))]
     monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
     decoded = [updates.codec.decode(updates.codec.encode(delta), COUNT) for delta in deltas]
-    average, feedback = weighted_average(list(zip(decoded, WEIGHTS, strict=True))), Debt(COUNT)
+    average, feedback = (
+        weighted_average(list(zip(decoded, WEIGHTS, strict=True))),
+        ErrorFeedbackResidual(COUNT),
+    )
     for _ in range(3):
-        result = summing(deltas, updates, anchor).sum(feedback.values())
-        assert isinstance(result, Sum)
+        result = summing(deltas, updates, global_weights).sum(feedback.values())
+        assert isinstance(result, PartitionSum)
         feedback.add(result)
-        data, values, residual = encode_with(updates.codec, average, residual)
+        data, values, residual = encode_with_feedback(updates.codec, average, residual)
         assert result.data == data
         assert torch.equal(feedback.values(), residual)
 
@@ -65,24 +78,31 @@ def test_blockwise_sum_matches_the_whole_vector_result(
     def show(start: int, part: memoryview) -> None:
         shown[start : start + len(part)] = part
 
-    step = followed(updates, before, data, Measured.of(anchor, SPANS), beginner=False, show=show)
-    assert isinstance(step, Step)
-    assert shown == after == encode_state(step.state.whole())
-    assert step.sound
+    step = apply_update(
+        updates, before, data, MeasuredValues.of(global_weights, SPANS), warming_up=False, on_block=show
+    )
+    assert isinstance(step, AppliedUpdate)
+    assert shown == after == encode_state(step.state.materialize())
+    assert step.valid
 
 
 @pytest.mark.parametrize(("rate", "memory"), [(1.0, 0.0), (0.7, 0.9)])
 def test_state_with_non_finite_momentum_is_invalid(rate: float, memory: float) -> None:
     updates, before = (
-        Updates(UPDATE_WIRES["nf2"], rate, memory),
+        OuterOptimizer(UPDATE_CODECS["nf2"], rate, memory),
         OuterState(random_values(1, 1.0), torch.zeros(COUNT)),
     )
     before.momentum[5050] = torch.inf
-    measure = Measured.of(before.anchor, SPANS)
-    step = followed(
-        updates, before, updates.codec.encode(random_values(2, 1e-3)), measure, beginner=False, show=Mock()
+    measure = MeasuredValues.of(before.global_weights, SPANS)
+    step = apply_update(
+        updates,
+        before,
+        updates.codec.encode(random_values(2, 1e-3)),
+        measure,
+        warming_up=False,
+        on_block=Mock(),
     )
-    assert not step.sound
+    assert not step.valid
 
 
 @pytest.mark.parametrize(
@@ -101,8 +121,8 @@ def test_faulty_input_is_identified(
     wire: UpdateWire, size: float, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
-    updates, anchor, common = (
-        Updates(UPDATE_WIRES[wire], 1.0, 0.0),
+    updates, global_weights, common = (
+        OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0),
         random_values(1, 1.0),
         random_values(4, 1e-3),
     )
@@ -110,36 +130,50 @@ def test_faulty_input_is_identified(
     deltas[3] = deltas[3] * size
     weights = [2] * len(WEIGHTS)
     inputs = [
-        Input(updates.codec.encode(delta), weight, False)
+        PartitionInput(updates.codec.encode(delta), weight, False)
         for delta, weight in zip(deltas, weights, strict=True)
     ]
-    judged = Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=0, compared=True)
+    judged = PartitionAverager(
+        inputs, updates.codec, global_weights, MeasuredValues.of(global_weights, SPANS), own=0, compared=True
+    )
     result = judged.sum(None)
-    assert isinstance(result, Fault)
-    assert (result.number, result.refused.code) == (3, code)
+    assert isinstance(result, InputFault)
+    assert (result.index, result.refused.code) == (3, code)
 
 
 @pytest.mark.parametrize("size", [1e-3, 1.0, 2.0, 5.0, 1e3])
 def test_norm_bound_shortcut_agrees_with_the_full_check(size: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    updates, anchor = Updates(UPDATE_WIRES["nf2"], 1.0, 0.0), random_values(1, 1.0)
-    inputs = [Input(updates.codec.encode(random_values(2, size)), 1, False)]
+    updates, global_weights = OuterOptimizer(UPDATE_CODECS["nf2"], 1.0, 0.0), random_values(1, 1.0)
+    inputs = [PartitionInput(updates.codec.encode(random_values(2, size)), 1, False)]
 
-    def fault() -> Fault | None:
-        return Summing(inputs, updates.codec, anchor, Measured.of(anchor, SPANS), own=0, compared=False).fault
+    def fault() -> InputFault | None:
+        return PartitionAverager(
+            inputs,
+            updates.codec,
+            global_weights,
+            MeasuredValues.of(global_weights, SPANS),
+            own=0,
+            compared=False,
+        ).fault
 
     judged = fault()
-    monkeypatch.setattr(streaming.Encoded, "squares", lambda _: None)
+    monkeypatch.setattr(streaming.EncodedValues, "squares", lambda _: None)
     assert fault() == judged
     assert (judged is not None) == (1 + size**2 > EXCESS_MAX)
 
 
 def test_malformed_update_is_rejected() -> None:
     updates, before = (
-        Updates(UPDATE_WIRES["nf2"], 1.0, 0.0),
+        OuterOptimizer(UPDATE_CODECS["nf2"], 1.0, 0.0),
         OuterState(random_values(1, 1.0), torch.zeros(COUNT)),
     )
-    result = followed(
-        updates, before, b"short", Measured.of(before.anchor, SPANS), beginner=False, show=Mock()
+    result = apply_update(
+        updates,
+        before,
+        b"short",
+        MeasuredValues.of(before.global_weights, SPANS),
+        warming_up=False,
+        on_block=Mock(),
     )
-    assert isinstance(result, Refused)
+    assert isinstance(result, RejectedValues)
     assert result.code == "shape"

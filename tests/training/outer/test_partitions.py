@@ -9,7 +9,12 @@ from hypothesis import strategies as st
 
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.training.layout import ParameterLayout, TensorSpan
-from gossamer.training.outer.partitions import PIECE_VALUES_MIN, PIECES_MAX, PIECES_STREAMED_MAX, Pieces
+from gossamer.training.outer.partitions import (
+    PARTITION_VALUES_MIN,
+    PARTITIONS_MAX,
+    PARTITIONS_STREAMED_MAX,
+    Partitions,
+)
 
 
 def layout_of(sizes: list[int], fragments: int = 1) -> ParameterLayout:
@@ -29,51 +34,57 @@ def layout_of(sizes: list[int], fragments: int = 1) -> ParameterLayout:
 )
 def test_partitions_tile_the_vector_and_spans_tile_the_partitions(sizes: list[int], fragments: int) -> None:
     layout = layout_of(sizes, min(fragments, len(sizes)))
-    pieces = Pieces.of(layout, streaming=False)
-    assert pieces.bounds[0] == 0
-    assert pieces.bounds[-1] == layout.total
-    assert set(layout.bounds) <= set(pieces.bounds), "no partition spans two fragments"
-    assert layout.fragments <= len(pieces) <= max(PIECES_MAX, layout.fragments)
-    for piece in range(len(pieces)):
+    partitions = Partitions.of(layout, streaming=False)
+    assert partitions.bounds[0] == 0
+    assert partitions.bounds[-1] == layout.total
+    assert set(layout.bounds) <= set(partitions.bounds), "no partition spans two fragments"
+    assert layout.fragments <= len(partitions) <= max(PARTITIONS_MAX, layout.fragments)
+    for partition in range(len(partitions)):
         edge = 0
-        for span in pieces.spans(piece):
+        for span in partitions.spans(partition):
             assert span.start == edge < span.stop
             assert span.shape == (span.stop - span.start,)
             edge = span.stop
-        assert edge == pieces.size(piece)
+        assert edge == partitions.size(partition)
 
 
 def test_large_model_is_split_evenly_and_small_model_is_not() -> None:
-    sizes = Pieces.of(layout_of([10_000_000]), streaming=False).sizes
-    assert len(sizes) == PIECES_MAX
+    sizes = Partitions.of(layout_of([10_000_000]), streaming=False).sizes
+    assert len(sizes) == PARTITIONS_MAX
     assert max(sizes) - min(sizes) <= 2 * 4096
-    assert len(Pieces.of(layout_of([2 * PIECE_VALUES_MIN - 1]), streaming=False)) == 1
+    assert len(Partitions.of(layout_of([2 * PARTITION_VALUES_MIN - 1]), streaming=False)) == 1
 
 
 def test_state_of_a_partition_fits_in_a_blob() -> None:
     for size in (1 << 27, (1 << 28) - 5, 3 << 27):
         layout = layout_of([size] * 8, fragments=8)
-        pieces = Pieces.of(layout, streaming=False, states=True)
-        assert 8 * max(pieces.sizes) <= DEFAULT_LIMITS.shard_bytes_max
-        assert len(Pieces.of(layout, streaming=False)) == 8, (
+        partitions = Partitions.of(layout, streaming=False, states=True)
+        assert 8 * max(partitions.sizes) <= DEFAULT_LIMITS.shard_bytes_max
+        assert len(Partitions.of(layout, streaming=False)) == 8, (
             "without momentum, partitions match earlier versions"
         )
 
 
 def test_streaming_partitions_each_fragment_separately() -> None:
     layout = layout_of([1_000_000] * 4, fragments=2)
-    assert [len(indices) for indices in Pieces.of(layout, streaming=False).turns] == [PIECES_MAX // 2] * 2
-    pieces = Pieces.of(layout, streaming=True)
-    assert [len(indices) for indices in pieces.turns] == [PIECES_MAX] * 2
-    assert [piece for indices in pieces.turns for piece in indices] == list(range(len(pieces)))
-    assert pieces.bounds[pieces.turns[1][0]] == layout.bounds[1]
-    many = Pieces.of(layout_of([1_000_000] * 24, fragments=24), streaming=True)
-    assert len(many) == PIECES_STREAMED_MAX
+    assert [len(indices) for indices in Partitions.of(layout, streaming=False).by_fragment] == [
+        PARTITIONS_MAX // 2
+    ] * 2
+    partitions = Partitions.of(layout, streaming=True)
+    assert [len(indices) for indices in partitions.by_fragment] == [PARTITIONS_MAX] * 2
+    assert [partition for indices in partitions.by_fragment for partition in indices] == list(
+        range(len(partitions))
+    )
+    assert partitions.bounds[partitions.by_fragment[1][0]] == layout.bounds[1]
+    many = Partitions.of(layout_of([1_000_000] * 24, fragments=24), streaming=True)
+    assert len(many) == PARTITIONS_STREAMED_MAX
 
 
 @pytest.mark.parametrize("fragments", [1, 3])
 def test_cut_and_join_are_inverse(fragments: int) -> None:
     layout = layout_of([100_000, 50_000, 70_001], fragments)
-    pieces = Pieces.of(layout, streaming=False)
+    partitions = Partitions.of(layout, streaming=False)
     values = torch.arange(layout.total, dtype=torch.float32)
-    assert torch.equal(pieces.join([pieces.cut(values, piece) for piece in range(len(pieces))]), values)
+    assert torch.equal(
+        partitions.join([partitions.cut(values, partition) for partition in range(len(partitions))]), values
+    )

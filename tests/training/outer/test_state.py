@@ -7,19 +7,19 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.quality.error_feedback import encode_with
-from gossamer.training.codecs.registry import UPDATE_WIRES
+from benchmarks.quality.error_feedback import encode_with_feedback
+from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.outer.averaging import weighted_average
-from gossamer.training.outer.mixing import Refused
+from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.optimizers import nesterov
 from gossamer.training.outer.state import (
+    ModelOuterState,
+    OuterOptimizer,
     OuterState,
-    Updates,
-    WholeState,
     decode_state,
     encode_state,
+    outer_optimizer_of,
     state_bytes,
-    updates_of,
 )
 from gossamer.training.spec.sections import NesterovSpec, PlainOuterSpec, UpdateWire
 
@@ -31,9 +31,9 @@ def random_values(seed: int, count: int = COUNT) -> torch.Tensor:
 
 
 def test_spec_selects_the_outer_optimizer() -> None:
-    assert updates_of(PlainOuterSpec()) is None
-    updates = updates_of(NesterovSpec(rate=0.5, momentum=0.8, warmup=0.4, wire="int8"))
-    assert updates == Updates(UPDATE_WIRES["int8"], 0.5, 0.8, 0.4)
+    assert outer_optimizer_of(PlainOuterSpec()) is None
+    updates = outer_optimizer_of(NesterovSpec(rate=0.5, momentum=0.8, warmup=0.4, wire="int8"))
+    assert updates == OuterOptimizer(UPDATE_CODECS["int8"], 0.5, 0.8, 0.4)
 
 
 def test_state_round_trips_and_weights_alone_have_zero_momentum() -> None:
@@ -42,28 +42,31 @@ def test_state_round_trips_and_weights_alone_have_zero_momentum() -> None:
     assert len(data) == state_bytes(COUNT)
     read = decode_state(data, COUNT)
     assert isinstance(read, OuterState)
-    assert torch.equal(read.anchor, state.anchor)
+    assert torch.equal(read.global_weights, state.global_weights)
     assert torch.equal(read.momentum, state.momentum)
     weights_only = decode_state(data[: len(data) // 2], COUNT)
     assert isinstance(weights_only, OuterState)
-    assert torch.equal(weights_only.anchor, state.anchor)
+    assert torch.equal(weights_only.global_weights, state.global_weights)
     assert not weights_only.momentum.any()
     for wrong in (data[:-1], b"", data + b"\0" * 4, bytes(len(data) - 4) + b"\0\0\xc0\x7f"):
-        assert isinstance(decode_state(wrong, COUNT), Refused)
+        assert isinstance(decode_state(wrong, COUNT), RejectedValues)
 
 
 def test_stepping_partitions_matches_stepping_the_whole() -> None:
-    whole, updates = OuterState(random_values(1), random_values(2)), Updates(UPDATE_WIRES["fp32"], 0.7, 0.9)
+    whole, updates = (
+        OuterState(random_values(1), random_values(2)),
+        OuterOptimizer(UPDATE_CODECS["fp32"], 0.7, 0.9),
+    )
     delta = random_values(3)
-    parts = WholeState(
+    parts = ModelOuterState(
         tuple(
-            updates.apply(OuterState(whole.anchor[at], whole.momentum[at]), delta[at])
+            updates.apply(OuterState(whole.global_weights[at], whole.momentum[at]), delta[at])
             for at in (slice(4096), slice(4096, COUNT))
         )
     )
     stepped = updates.apply(whole, delta)
-    assert torch.equal(parts.anchor, stepped.anchor)
-    assert torch.equal(torch.cat([part.momentum for part in parts.pieces]), stepped.momentum)
+    assert torch.equal(parts.global_weights, stepped.global_weights)
+    assert torch.equal(torch.cat([part.momentum for part in parts.partitions]), stepped.momentum)
 
 
 @pytest.mark.parametrize(
@@ -71,24 +74,24 @@ def test_stepping_partitions_matches_stepping_the_whole() -> None:
 )
 def test_warm_up_ramps_from_the_plain_average(passed: float, rate: float, memory: float) -> None:
     state, delta = OuterState(random_values(1), random_values(2), passed), random_values(3)
-    growing = Updates(UPDATE_WIRES["fp32"], 0.5, 0.8, warmup=0.4).apply(state, delta)
-    grown = Updates(UPDATE_WIRES["fp32"], rate, memory).apply(state, delta)
-    assert torch.equal(growing.anchor, grown.anchor)
+    growing = OuterOptimizer(UPDATE_CODECS["fp32"], 0.5, 0.8, warmup=0.4).apply(state, delta)
+    grown = OuterOptimizer(UPDATE_CODECS["fp32"], rate, memory).apply(state, delta)
+    assert torch.equal(growing.global_weights, grown.global_weights)
     assert torch.equal(growing.momentum, grown.momentum)
     if not passed:
-        assert torch.equal(growing.anchor, state.anchor - delta)
+        assert torch.equal(growing.global_weights, state.global_weights - delta)
 
 
-@pytest.mark.parametrize("wire", UPDATE_WIRES)
+@pytest.mark.parametrize("wire", UPDATE_CODECS)
 @given(seed=st.integers(0, 2**31))
 def test_compression_error_of_a_sum_is_sent_later(wire: UpdateWire, seed: int) -> None:
     """The sum of the inputs equals what was delivered plus the residual."""
-    updates = Updates(UPDATE_WIRES[wire], 1.0, 0.0)
+    updates = OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0)
     residual = torch.zeros(COUNT)
     wanted, arrived = torch.zeros(COUNT), torch.zeros(COUNT)
     for turn in range(4):
         delta = 1e-3 * random_values(seed + turn)
-        data, _, residual = encode_with(updates.codec, delta, residual)
+        data, _, residual = encode_with_feedback(updates.codec, delta, residual)
         decoded = updates.decode(data, COUNT)
         assert isinstance(decoded, torch.Tensor)
         wanted += delta
@@ -96,20 +99,20 @@ def test_compression_error_of_a_sum_is_sent_later(wire: UpdateWire, seed: int) -
     torch.testing.assert_close(arrived + residual, wanted, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("wire", UPDATE_WIRES)
+@pytest.mark.parametrize("wire", UPDATE_CODECS)
 @given(seed=st.integers(0, 2**31))
 def test_unsent_progress_stays_in_the_live_weights(wire: UpdateWire, seed: int) -> None:
     """A member that merges alone keeps all of its progress, whatever the codec drops."""
-    updates = Updates(UPDATE_WIRES[wire], 1.0, 0.0)
+    updates = OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0)
     state = OuterState(torch.zeros(COUNT), torch.zeros(COUNT))
     live, learned = torch.zeros(COUNT), torch.zeros(COUNT)
     for turn in range(4):
         step = 1e-3 * random_values(seed + turn)
         live, learned = live + step, learned + step
-        sent = updates.decode(updates.codec.encode(state.anchor - live), COUNT)
+        sent = updates.decode(updates.codec.encode(state.global_weights - live), COUNT)
         assert isinstance(sent, torch.Tensor)
         following = updates.apply(state, sent)
-        live = following.anchor + (live - (state.anchor - sent))
+        live = following.global_weights + (live - (state.global_weights - sent))
         state = following
     torch.testing.assert_close(live, learned, rtol=0, atol=1e-6)
 
@@ -120,33 +123,35 @@ def test_lossy_codecs_converge_to_the_optimum(wire: UpdateWire) -> None:
     count, step_size = 1000, 0.02
     optima = [1.0 + random_values(member, count) for member in range(4)]
     centre = weighted_average([(optimum, 1) for optimum in optima])
-    updates = Updates(UPDATE_WIRES[wire], 0.7, 0.5)
+    updates = OuterOptimizer(UPDATE_CODECS[wire], 0.7, 0.5)
     state = OuterState(torch.zeros(count), torch.zeros(count))
-    live_weights, residual = [state.anchor.clone() for _ in optima], torch.zeros(count)
+    live_weights, residual = [state.global_weights.clone() for _ in optima], torch.zeros(count)
     for turn in range(800):
         sent = []
         for member, optimum in enumerate(optima):
             # Decay the step size, as a learning-rate schedule does, so that the residual goes to zero.
             live_weights[member] += step_size * (1 - turn / 800) * (optimum - live_weights[member])
             sent.append(
-                updates.codec.decode(updates.codec.encode(state.anchor - live_weights[member]), count)
+                updates.codec.decode(updates.codec.encode(state.global_weights - live_weights[member]), count)
             )
-        data, _, residual = encode_with(
+        data, _, residual = encode_with_feedback(
             updates.codec, weighted_average([(values, 1) for values in sent]), residual
         )
         following = updates.apply(state, updates.codec.decode(data, count))
         for live, delta in zip(live_weights, sent, strict=True):
-            live.add_(following.anchor - state.anchor + delta)
+            live.add_(following.global_weights - state.global_weights + delta)
         state = following
-    assert (state.anchor - centre).square().mean() < 0.01 * centre.square().mean()
+    assert (state.global_weights - centre).square().mean() < 0.01 * centre.square().mean()
 
 
 @given(seed=st.integers(0, 2**31), rate=st.floats(0.1, 1.2), memory=st.floats(0.0, 0.95))
 def test_lossless_update_is_nesterov_on_the_average(seed: int, rate: float, memory: float) -> None:
-    updates = Updates(UPDATE_WIRES["fp32"], rate, memory)
+    updates = OuterOptimizer(UPDATE_CODECS["fp32"], rate, memory)
     state = OuterState(random_values(seed), random_values(seed + 1))
     delta = random_values(seed + 2)
-    anchor, momentum = nesterov(state.anchor, state.anchor - delta, state.momentum, rate=rate, memory=memory)
+    global_weights, momentum = nesterov(
+        state.global_weights, state.global_weights - delta, state.momentum, rate=rate, momentum_factor=memory
+    )
     after = updates.apply(state, delta)
-    assert torch.equal(after.anchor, anchor)
+    assert torch.equal(after.global_weights, global_weights)
     assert torch.equal(after.momentum, momentum)

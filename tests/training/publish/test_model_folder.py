@@ -17,8 +17,8 @@ from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
-    check_spares_base,
-    files_beside,
+    check_base_not_overwritten,
+    companion_files,
     write_model,
 )
 from tests.training.inner.test_language_task import chats as chats
@@ -108,7 +108,7 @@ def test_export_includes_the_fallback_chat_template(tmp_path: Path, chats: Path)
         [{"role": "user", "content": " Hi! "}], tokenize=False, add_generation_prompt=True
     )
     assert prompt == "User: Hi!\nAssistant:"
-    assert "chat_template.jinja" in files_beside(task)
+    assert "chat_template.jinja" in companion_files(task)
 
 
 def test_model_card_escapes_user_text(tmp_path: Path, chats: Path) -> None:
@@ -156,7 +156,7 @@ def test_base_model_is_not_overwritten(tmp_path: Path, chats: Path) -> None:
         with pytest.raises(ModelFolderError, match="model that this run started from"):
             write_model(tuned, task, weights, merged=merged, card=CARD)
     with pytest.raises(ModelFolderError, match="model that this run started from"):
-        check_spares_base(tuned / "model.safetensors", task)
+        check_base_not_overwritten(tuned / "model.safetensors", task)
     assert (tuned / "model.safetensors").read_bytes() == before
 
 

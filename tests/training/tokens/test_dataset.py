@@ -15,10 +15,17 @@ import numpy as np
 import pytest
 
 import gossamer.training.tokens.cache_builder
-from gossamer.training.data.corpus import Corpus, DataPlace
-from gossamer.training.data.documents import Completion, DataError, Document, Encoded, RefusedDocument, Text
-from gossamer.training.data.windows import NOT_LEARNED
-from gossamer.training.tokens.dataset import Packed, PackedBatches, TokenData
+from gossamer.training.data.corpus import Corpus, DataLocation
+from gossamer.training.data.documents import (
+    Completion,
+    DataError,
+    Document,
+    RefusedDocument,
+    Text,
+    TokenizedDocument,
+)
+from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.tokens.dataset import PackedBatches, PackedSequences, TokenData
 from tests.training.data_files import ByteEncoder, story, write_stories
 
 CONTEXT = 100
@@ -26,23 +33,25 @@ CONTEXT = 100
 
 def prepare(path: Path, encoder: ByteEncoder | None = None, **keys: Path) -> TokenData:
     source = "jsonl" if path.suffix == ".jsonl" else "text"
-    return TokenData.prepare(source, DataPlace(path, **keys), encoder or ByteEncoder(), held_out_bytes=4096)
+    return TokenData.prepare(
+        source, DataLocation(path, **keys), encoder or ByteEncoder(), held_out_bytes=4096
+    )
 
 
 def batches(data: TokenData, part: tuple[int, int] | None = None, **keys: int) -> PackedBatches:
     return data.batches(part=part, seed=b"seed", **({"context": CONTEXT, "batch": 4} | keys))
 
 
-def documents(packed: Packed) -> list[bytes]:
+def documents(packed: PackedSequences) -> list[bytes]:
     """Return the documents in a packed batch, without the padding."""
     result = []
     for tokens, positions, targets in zip(*packed, strict=True):
         starts = [*np.flatnonzero(positions == 0), len(tokens)]
         for start, end in pairwise(starts):
             assert positions[start:end].tolist() == list(range(end - start))
-            learned = targets[start : end - 1] != NOT_LEARNED
+            learned = targets[start : end - 1] != IGNORE_INDEX
             assert np.array_equal(targets[start : end - 1][learned], tokens[start + 1 : end][learned])
-            if (targets[start:end] != NOT_LEARNED).any():
+            if (targets[start:end] != IGNORE_INDEX).any():
                 result.append(bytes(token for token in tokens[start:end].tolist() if token < 256))
     return result
 
@@ -75,9 +84,9 @@ def test_loss_covers_only_completions(tmp_path: Path) -> None:
     end = int(np.flatnonzero(row == 256)[0])
     first = packed.tokens[0].tolist()
     question = first.index(ord("?"))
-    assert set(row[:question].tolist()) == {NOT_LEARNED}
+    assert set(row[:question].tolist()) == {IGNORE_INDEX}
     assert bytes(row[question:end].tolist()) == bytes(first[question + 1 : end + 1])
-    assert row[end + 1] == NOT_LEARNED
+    assert row[end + 1] == IGNORE_INDEX
     assert [array.dtype for array in packed] == [np.int32, np.int32, np.int64]
 
 
@@ -100,7 +109,7 @@ def test_each_token_of_a_long_text_is_a_target_once(tmp_path: Path) -> None:
     data = prepare(tmp_path / "a.txt")
     targets = np.concatenate([packed.targets.ravel() for packed in batches(data, context=64).once()])
     text = Corpus.load("text", tmp_path / "a.txt").train.tobytes()
-    learned = Counter(targets[(targets != NOT_LEARNED) & (targets != 256)].tolist())
+    learned = Counter(targets[(targets != IGNORE_INDEX) & (targets != 256)].tolist())
     missing = Counter(text) - learned
     assert not learned - Counter(text)
     assert sum(missing.values()) < 10, "the first token of each document"
@@ -129,7 +138,7 @@ def test_less_text_than_a_row_or_a_batch_is_enough(tmp_path: Path) -> None:
     result = batches(prepare(write_examples(tmp_path / "a.jsonl", 3)), context=4096, batch=5)
     assert len(result) == 1
     assert result.at(2).tokens.shape == (5, 4096)
-    assert (result.at(2).targets != NOT_LEARNED).any(axis=1).all()
+    assert (result.at(2).targets != IGNORE_INDEX).any(axis=1).all()
 
 
 @pytest.mark.parametrize("name", ["a.txt", "a.jsonl"])
@@ -156,16 +165,16 @@ def test_a_share_without_text_is_refused(tmp_path: Path) -> None:
 def test_held_out_text_does_not_depend_on_the_encoding(tmp_path: Path, encoding: str, newline: str) -> None:
     data = prepare(write_stories(tmp_path / "a"))
     other = prepare(write_stories(tmp_path / "b", encoding=encoding, newline=newline))
-    corpus = Corpus.load("text", tmp_path / "a").evaluated_on(4096)
+    corpus = Corpus.load("text", tmp_path / "a").limit_held_out(4096)
     assert data.held_out_digest == other.held_out_digest == corpus.held_out_digest
     assert data.held_out_bytes == other.held_out_bytes == len(corpus.held_out)
     assert np.array_equal(batches(data).at(3).tokens, batches(other).at(3).tokens)
 
 
 def test_standard_library_split_matches_the_byte_level_corpus() -> None:
-    data = TokenData.prepare("stdlib", DataPlace(None), ByteEncoder(), held_out_bytes=10_000)
+    data = TokenData.prepare("stdlib", DataLocation(None), ByteEncoder(), held_out_bytes=10_000)
     corpus = Corpus.load("stdlib", None)
-    assert data.held_out_digest == corpus.evaluated_on(10_000).held_out_digest
+    assert data.held_out_digest == corpus.limit_held_out(10_000).held_out_digest
     assert data.held_out_bytes == 10_000
     measured = [
         document for packed in data.held_out(context=1 << 15, rows=9) for document in documents(packed)
@@ -204,7 +213,7 @@ def test_names_may_be_any_bytes(tmp_path: Path) -> None:
 def test_changed_data_replace_their_cache_entry(tmp_path: Path) -> None:
     texts, cache = write_stories(tmp_path / "texts"), tmp_path / "cache"
     before = prepare(texts, cache=cache)
-    TokenData.prepare("text", DataPlace(texts, cache), ByteEncoder(), held_out_bytes=5000)
+    TokenData.prepare("text", DataLocation(texts, cache), ByteEncoder(), held_out_bytes=5000)
     assert len(folders(cache)) == 2
     (texts / "more.txt").write_text(story(99))
     encoder = ByteEncoder()
@@ -231,7 +240,7 @@ def test_damaged_cache_is_rebuilt(tmp_path: Path, name: str, damage: str) -> Non
 
 def test_unfinished_cache_entries_are_removed(tmp_path: Path) -> None:
     class Killed(ByteEncoder):
-        def encode(self, documents: object) -> list[Encoded]:
+        def encode(self, documents: object) -> list[TokenizedDocument]:
             raise KeyboardInterrupt
 
     texts, cache = write_stories(tmp_path / "texts"), tmp_path / "cache"
@@ -271,7 +280,7 @@ def test_a_few_rejected_conversations_are_skipped(tmp_path: Path) -> None:
     class Strict(ByteEncoder):
         refused = "7"
 
-        def encode(self, documents: Sequence[Document]) -> list[Encoded]:
+        def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
             for document in documents:
                 if isinstance(document, Completion) and document.completion.startswith(self.refused):
                     raise RefusedDocument("no sevens")
@@ -287,8 +296,8 @@ def test_a_few_rejected_conversations_are_skipped(tmp_path: Path) -> None:
 
 def test_single_token_documents_are_too_little_text(tmp_path: Path) -> None:
     class Short(ByteEncoder):
-        def encode(self, documents: list[Text]) -> list[Encoded]:  # type: ignore[override]
-            return [Encoded(np.zeros(1, np.int32), np.ones(1, np.bool_)) for _ in documents]
+        def encode(self, documents: list[Text]) -> list[TokenizedDocument]:  # type: ignore[override]
+            return [TokenizedDocument(np.zeros(1, np.int32), np.ones(1, np.bool_)) for _ in documents]
 
     with pytest.raises(DataError, match="too little text: 0 tokens"):
         prepare(write_stories(tmp_path / "texts"), Short())

@@ -7,17 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.training.tokens.packing import Rows, cut, pack, stretches
+from gossamer.training.tokens.packing import PackingPlan, concatenated_ranges, cut, pack
 
 Lengths = st.lists(st.integers(1, 40), min_size=1, max_size=200)
 
 
-def packed(lengths: list[int], context: int) -> Rows:
+def packed(lengths: list[int], context: int) -> PackingPlan:
     sizes = np.array(lengths, np.int64)
     return pack(*cut(np.cumsum(sizes) - sizes, sizes, context), context)
 
 
-def rows(plan: Rows) -> list[list[tuple[int, int]]]:
+def rows(plan: PackingPlan) -> list[list[tuple[int, int]]]:
     spans = list(zip(plan.starts.tolist(), plan.lengths.tolist(), strict=True))
     return [spans[plan.edges[row] : plan.edges[row + 1]] for row in range(len(plan))]
 
@@ -25,7 +25,7 @@ def rows(plan: Rows) -> list[list[tuple[int, int]]]:
 @given(Lengths, st.integers(1, 50))
 def test_every_token_is_in_one_row_and_no_row_is_too_long(lengths: list[int], context: int) -> None:
     plan = packed(lengths, context)
-    assert sorted(stretches(plan.starts, plan.lengths).tolist()) == list(range(sum(lengths)))
+    assert sorted(concatenated_ranges(plan.starts, plan.lengths).tolist()) == list(range(sum(lengths)))
     assert all(0 < sum(length for _, length in row) <= context for row in rows(plan))
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import transformers
 
-from gossamer.training.data.documents import Completion, Conversation, DataError, Message, Text
+from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Text
 from gossamer.training.models import chat_templates
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.tokens.tokenization import CHUNK_CHARS, ModelEncoder
@@ -16,10 +16,10 @@ from tests.training.tiny_models import CHATML, save_model
 
 TALK = Conversation(
     (
-        Message("user", "file 1?"),
-        Message("assistant", "assistant 2"),
-        Message("user", "assistant 2 line"),
-        Message("assistant", "line 3"),
+        ChatMessage("user", "file 1?"),
+        ChatMessage("assistant", "assistant 2"),
+        ChatMessage("user", "assistant 2 line"),
+        ChatMessage("assistant", "line 3"),
     )
 )
 ANSWERS = ["assistant 2<|im_end|>", "line 3<|im_end|>"]
@@ -52,7 +52,7 @@ def masked_text(encoder: ModelEncoder, conversation: Conversation) -> list[str]:
     """Return the text of each contiguous range of tokens in the loss mask."""
     encoded = encoder.encode([conversation])[0]
     ranges, current = [], []
-    for token, learned in zip(encoded.tokens.tolist(), [*encoded.learned.tolist()[1:], False], strict=True):
+    for token, learned in zip(encoded.tokens.tolist(), [*encoded.loss_mask.tolist()[1:], False], strict=True):
         current += [token] if current else []
         if learned and not current:
             current = [None]
@@ -101,7 +101,7 @@ def test_question_text_is_not_mistaken_for_the_answer(tmp_path: Path) -> None:
     reasoning = CHATML.replace(r"assistant\n", r"assistant\n<think>\n")
     assert reasoning != CHATML
     encoder = encoder_of(tmp_path, reasoning)
-    review = Message("user", "line or file? The line was cold."), Message("assistant", "line")
+    review = ChatMessage("user", "line or file? The line was cold."), ChatMessage("assistant", "line")
     assert masked_text(encoder, Conversation(review)) == ["line<|im_end|>"]
     encoder.close()
 
@@ -127,9 +127,9 @@ def test_fallback_template_uses_plain_role_lines(tmp_path: Path) -> None:
 def test_loss_covers_all_of_a_text_but_not_a_prompt(encoder: ModelEncoder) -> None:
     text, completion = encoder.encode([Text("file 1 line 1"), Completion("file 1", " line 1")])
     end = encoder.tokenizer.token_to_id("<|im_end|>")
-    assert text.learned.all()
+    assert text.loss_mask.all()
     assert text.tokens[-1] == completion.tokens[-1] == end
-    learned = encoder.tokenizer.decode(completion.tokens[completion.learned].tolist())
+    learned = encoder.tokenizer.decode(completion.tokens[completion.loss_mask].tolist())
     assert learned == " line 1"
     assert encoder.vocabulary == end + 1
 
@@ -154,7 +154,7 @@ def test_rejected_role_is_named(tmp_path: Path) -> None:
     encoder = encoder_of(tmp_path, refusing)
     assert masked_text(encoder, TALK) == ANSWERS
     with pytest.raises(DataError, match="no system role") as caught:
-        encoder.encode([Conversation((Message("system", "x"), *TALK.messages))])
+        encoder.encode([Conversation((ChatMessage("system", "x"), *TALK.messages))])
     assert "system, user" in str(caught.value.why)
     assert masked_text(encoder, TALK) == ANSWERS, "the renderer survives a rejection"
     encoder.close()

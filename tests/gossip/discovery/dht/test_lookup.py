@@ -6,14 +6,14 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.gossip.discovery.dht.lookup import ALPHA, ASKED_MAX, NAMED_MAX, Lookup
+from gossamer.gossip.discovery.dht.lookup import ALPHA, CANDIDATES_MAX, QUERIES_MAX, Lookup
 from gossamer.gossip.discovery.dht.routing_table import BUCKET_MAX, RoutingTable, closest, distance, peer_key
 from gossamer.p2p.identity.keys import peer_id_of
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.test_address_ranges import at
 
 RECORDS = [
-    PeerRecord(
+    PeerInfo(
         peer_id_of(blake3(b"lookup" + bytes([number >> 8, number & 255])).digest()), (at(1, number % 256),)
     )
     for number in range(300)
@@ -85,8 +85,8 @@ def test_endless_referrals_terminate_and_leave_queries_for_honest_peers(seed, th
     rng = random.Random(seed)
     key = rng.randbytes(32)
     ordered = sorted(RECORDS, key=lambda each: distance(peer_key(each.peer), key))
-    false = [PeerRecord(each.peer, (at(99, 1),)) for each in ordered[:100]]
-    existing = [PeerRecord(each.peer, (at(number % 6, 1),)) for number, each in enumerate(ordered[100:])]
+    false = [PeerInfo(each.peer, (at(99, 1),)) for each in ordered[:100]]
+    existing = [PeerInfo(each.peer, (at(number % 6, 1),)) for number, each in enumerate(ordered[100:])]
     members, answer = network(rng, 40, existing)
     begin = rng.sample(members, 8)
     lying = {record.peer for record in begin[:liars]}
@@ -101,15 +101,15 @@ def test_endless_referrals_terminate_and_leave_queries_for_honest_peers(seed, th
 
     lookup = Lookup(key, begin, local=LOCAL)
     queried = search(lookup, reply, rng)
-    assert len(queried) <= ASKED_MAX
-    assert len(lookup._candidates) <= NAMED_MAX
+    assert len(queried) <= QUERIES_MAX
+    assert len(lookup._candidates) <= CANDIDATES_MAX
     honest = [record for record in closest(members, key) if record.peer not in lying]
     assert set(queried) & set(honest)
 
 
 def test_no_peer_is_queried_twice_and_the_local_node_never():
     lookup = Lookup(bytes(32), RECORDS[:1], local=LOCAL)
-    myself = PeerRecord(LOCAL, (at(1, 1),))
+    myself = PeerInfo(LOCAL, (at(1, 1),))
     queried = search(lookup, lambda record: [myself, *RECORDS[:4]], random.Random(1))
     assert sorted(record.peer for record in queried) == sorted(record.peer for record in RECORDS[:4])
 

@@ -11,16 +11,16 @@ from hypothesis import strategies as st
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.discovery.dht import provider_records
 from gossamer.gossip.discovery.dht.provider_records import (
-    CLOCK_OFF_S,
-    RECORD_S,
+    CLOCK_SKEW_S,
+    RECORD_LIFETIME_S,
     RENEWED_S_MIN,
+    ProviderStore,
     RecordRefused,
-    RecordStore,
     check_record,
     sign_record,
 )
 from gossamer.gossip.discovery.dht.routing_table import run_key
-from gossamer.gossip.discovery.messages import DHT_RECORDS_TOLD_MAX
+from gossamer.gossip.discovery.messages import DHT_RECORDS_PER_REPLY_MAX
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from tests.gossip.test_address_ranges import at
 from tests.gossip.world import IDENTITIES
@@ -36,7 +36,7 @@ def check(record, key=KEY, now_s=NOW_S):
 
 
 def new_store(signer=OURS):
-    return RecordStore(signer=signer, limits=DEFAULT_LIMITS, rng=random.Random(1))
+    return ProviderStore(signer=signer, limits=DEFAULT_LIMITS, rng=random.Random(1))
 
 
 def stub(number):
@@ -46,9 +46,9 @@ def stub(number):
 def test_record_is_valid_for_its_key_until_it_expires():
     record = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     check(record)
-    check(record, now_s=NOW_S + RECORD_S - 1)
-    check(record, now_s=NOW_S - CLOCK_OFF_S)  # Their clock is ahead of ours.
-    for now_s in (NOW_S + RECORD_S, NOW_S - CLOCK_OFF_S - 1):
+    check(record, now_s=NOW_S + RECORD_LIFETIME_S - 1)
+    check(record, now_s=NOW_S - CLOCK_SKEW_S)  # Their clock is ahead of ours.
+    for now_s in (NOW_S + RECORD_LIFETIME_S, NOW_S - CLOCK_SKEW_S - 1):
         with pytest.raises(RecordRefused, match="expired"):
             check(record, now_s=now_s)
     with pytest.raises(RecordRefused, match="malformed"):
@@ -60,7 +60,7 @@ def test_record_is_valid_for_its_key_until_it_expires():
     [
         {"peer": OURS.peer},
         {"addresses": ["/ip4/192.0.2.8/tcp/4100"]},
-        {"expires_unix_s": NOW_S + RECORD_S + 1},
+        {"expires_unix_s": NOW_S + RECORD_LIFETIME_S + 1},
         {"signature": bytes(64)},
     ],
 )
@@ -80,9 +80,9 @@ def test_store_returns_a_record_until_it_expires():
     store = new_store()
     record = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     store.put(record, now_unix_s=NOW_S)
-    assert store.of(KEY, now_unix_s=NOW_S) == [record]
-    assert store.of(OTHER, now_unix_s=NOW_S) == []
-    assert store.of(KEY, now_unix_s=NOW_S + RECORD_S) == []
+    assert store.sample(KEY, now_unix_s=NOW_S) == [record]
+    assert store.sample(OTHER, now_unix_s=NOW_S) == []
+    assert store.sample(KEY, now_unix_s=NOW_S + RECORD_LIFETIME_S) == []
     assert len(store) == 0
 
 
@@ -92,7 +92,7 @@ def test_newest_record_wins():
     new = sign_record(THEIRS, KEY, ["/ip4/192.0.2.9/tcp/4100"], now_unix_s=NOW_S + RENEWED_S_MIN)
     for record in (new, old, new):
         store.put(record, now_unix_s=NOW_S + RENEWED_S_MIN)
-    assert store.of(KEY, now_unix_s=NOW_S) == [new]
+    assert store.sample(KEY, now_unix_s=NOW_S) == [new]
 
 
 def test_duplicate_record_is_ignored_without_a_signature_check():
@@ -100,13 +100,15 @@ def test_duplicate_record_is_ignored_without_a_signature_check():
     record = sign_record(THEIRS, KEY, ADDRESSES, now_unix_s=NOW_S)
     store.put(record, now_unix_s=NOW_S)
     store.put(msgspec.structs.replace(record, signature=bytes(64)), now_unix_s=NOW_S)
-    assert store.of(KEY, now_unix_s=NOW_S) == [record]
+    assert store.sample(KEY, now_unix_s=NOW_S) == [record]
 
 
 @settings(max_examples=30, deadline=None)
 @given(
     st.lists(
-        st.tuples(st.integers(0, 30), st.integers(0, 6), st.integers(1, 3), st.integers(0, 2 * RECORD_S)),
+        st.tuples(
+            st.integers(0, 30), st.integers(0, 6), st.integers(1, 3), st.integers(0, 2 * RECORD_LIFETIME_S)
+        ),
         max_size=120,
     )
 )
@@ -141,7 +143,7 @@ def test_flood_from_one_range_leaves_space_for_others():
     store.put(honest, now_unix_s=NOW_S)
     assert honest in store._of_key(KEY)
     assert len(store) == provider_records.RECORDS_PER_KEY_MAX
-    assert len(store.of(KEY, now_unix_s=NOW_S)) == DHT_RECORDS_TOLD_MAX
+    assert len(store.sample(KEY, now_unix_s=NOW_S)) == DHT_RECORDS_PER_REPLY_MAX
 
 
 def test_run_key_does_not_reveal_the_run_id():

@@ -15,7 +15,7 @@ from gossamer.gossip.discovery.dht.routing_table import (
     run_key,
 )
 from gossamer.p2p.identity.keys import peer_id_of
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.test_address_ranges import at
 
 PEERS = [peer_id_of(blake3(bytes([number >> 8, number & 255])).digest()) for number in range(400)]
@@ -27,7 +27,7 @@ blocks = st.integers(1, 4)
 
 
 def record(number, block=1):
-    return PeerRecord(PEERS[number], (at(block, number % 256),))
+    return PeerInfo(PEERS[number], (at(block, number % 256),))
 
 
 def table_of(records):
@@ -69,7 +69,7 @@ def test_half_of_the_closest_come_from_other_ranges_if_there_are_any(chosen, key
         (record(number, 1) for number in chosen), key=lambda each: distance(peer_key(each.peer), key)
     )
     # All but the farthest eight are in one range.
-    diverse = [PeerRecord(each.peer, (at(2 + i, i),)) for i, each in enumerate(ordered[-8:])]
+    diverse = [PeerInfo(each.peer, (at(2 + i, i),)) for i, each in enumerate(ordered[-8:])]
     found = closest([*ordered[:-8], *diverse], key)
     assert len(found) == BUCKET_MAX
     assert sum(each in diverse for each in found) == BUCKET_MAX // 2
@@ -78,10 +78,10 @@ def test_half_of_the_closest_come_from_other_ranges_if_there_are_any(chosen, key
 def test_full_bucket_evicts_only_for_a_less_crowded_range():
     far = [number for number in range(1, 400) if distance(peer_key(PEERS[number]), peer_key(LOCAL)) >> 255]
     table = table_of(record(number) for number in far[:BUCKET_MAX])
-    assert not table.has_room_for(record(far[8]))
+    assert not table.would_accept(record(far[8]))
     table.answered(record(far[8]), 1.0)
     assert PEERS[far[8]] not in table
-    assert table.has_room_for(record(far[9], block=2))
+    assert table.would_accept(record(far[9], block=2))
     table.answered(record(far[9], block=2), 1.0)
     assert PEERS[far[9]] in table
     assert PEERS[far[7]] not in table  # The newest contact of the crowded range.

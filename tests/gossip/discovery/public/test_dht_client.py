@@ -11,21 +11,26 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message
 from gossamer.common.errors import AddressError, GossamerError, StreamBroken
 from gossamer.gossip.discovery.public.bootstrap import (
     LIBP2P_BOOTSTRAP,
-    check_entrance,
-    entrances,
-    look_up_entrances,
+    bootstrap_peers_or_default,
+    check_bootstrap_peer,
+    resolve_bootstrap_peers,
 )
-from gossamer.gossip.discovery.public.dht_client import PublicTable, leads_there, members, nodes
+from gossamer.gossip.discovery.public.dht_client import (
+    PublicDhtClient,
+    is_global_address,
+    usable_members,
+    usable_nodes,
+)
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols import kad_messages
 from gossamer.p2p.libp2p.protocols.delimited import varint
-from gossamer.p2p.libp2p.protocols.kad_messages import KAD_PROTOCOL, ask_providers, content_key
-from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.protocols.kad_messages import KAD_PROTOCOL, content_key, get_providers
+from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import mangled
-from tests.p2p.libp2p.kad_nodes import die, open_nodes
+from tests.p2p.libp2p.kad_nodes import make_unresponsive, open_nodes
 
 KEY = content_key(b"anything")
 RSA_PEER = PeerId("QmaCpDMGvV2BGHeYERUEnRQAwe3N8SzbUtfsmvsqQLuvuJ")
@@ -37,39 +42,47 @@ async def test_provider_is_found_through_any_node_after_a_third_have_died(
 ) -> None:
     monkeypatch.setattr(kad_messages, "CALL_TIMEOUT_S", 2.0)
     async with open_nodes(9) as table:
-        provider, non_dht_peers = Identity.generate(), list[PeerRecord]()
-        async with open_abroad(provider) as public_transport:
-            first = await look_up_entrances([table[0].address])
-            public = PublicTable(non_dht_peers.append)
+        provider, non_dht_peers = Identity.generate(), list[PeerInfo]()
+        async with open_public_transport(provider) as public_transport:
+            first = await resolve_bootstrap_peers([table[0].address])
+            public = PublicDhtClient(non_dht_peers.append)
             holders = await public.find(public_transport, first, KEY, non_dht_peers.append)
             assert len(holders) == 9
             assert await public.provide(public_transport, KEY, holders, [PLACE]) == 9
-        await die(table[:3])
-        async with open_abroad(Identity.generate()) as public_transport:
-            found: list[PeerRecord] = []
-            known = await look_up_entrances([table[0].address, table[8].address])
+        await make_unresponsive(table[:3])
+        async with open_public_transport(Identity.generate()) as public_transport:
+            found: list[PeerInfo] = []
+            known = await resolve_bootstrap_peers([table[0].address, table[8].address])
             assert (
-                len(await PublicTable(non_dht_peers.append).find(public_transport, known, KEY, found.append))
+                len(
+                    await PublicDhtClient(non_dht_peers.append).find(
+                        public_transport, known, KEY, found.append
+                    )
+                )
                 == 6
             )
-        assert found == [PeerRecord(provider.peer, (PLACE,))]
+        assert found == [PeerInfo(provider.peer, (PLACE,))]
         assert non_dht_peers == []
 
 
 async def test_bootstrap_peer_without_the_dht_protocol_is_reported() -> None:
     async with (
         open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as ours,
-        open_abroad(Identity.generate()) as public_transport,
+        open_public_transport(Identity.generate()) as public_transport,
     ):
-        heard: list[PeerRecord] = []
-        assert await PublicTable(heard.append).find(public_transport, [ours.local], KEY, heard.append) == []
+        heard: list[PeerInfo] = []
+        assert (
+            await PublicDhtClient(heard.append).find(public_transport, [ours.local], KEY, heard.append) == []
+        )
         assert heard == [ours.local]
 
 
 async def test_replies_are_validated() -> None:
     """Any reply yields either peer records or a GossamerError."""
     honest = Message(type=Message.GET_PROVIDERS, key=KEY)
-    honest.providerPeers.add(id=kad_messages.id_bytes(RSA_PEER), addrs=[kad_messages.packed(PLACE), b"\xff"])
+    honest.providerPeers.add(
+        id=kad_messages.id_bytes(RSA_PEER), addrs=[kad_messages.pack_address(PLACE), b"\xff"]
+    )
     honest.closerPeers.add(id=b"nobody", addrs=[b""])
     for _ in range(100):
         honest.closerPeers.add(id=kad_messages.id_bytes(RSA_PEER))
@@ -77,7 +90,7 @@ async def test_replies_are_validated() -> None:
     answers = [data, *(mangled(data, rng) for _ in range(150))]
     async with (
         open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as liar,
-        open_abroad(Identity.generate()) as public_transport,
+        open_public_transport(Identity.generate()) as public_transport,
     ):
 
         async def answer(peer: PeerId, stream: FlowStream) -> None:
@@ -86,12 +99,12 @@ async def test_replies_are_validated() -> None:
 
         liar.serve(KAD_PROTOCOL, answer)
         await public_transport.connect(liar.local)
-        named = await ask_providers(public_transport, liar.local.peer, KEY)
-        assert named.providers == [PeerRecord(RSA_PEER, (PLACE,))]
-        assert named.closer == [PeerRecord(RSA_PEER, ())] * 19
+        named = await get_providers(public_transport, liar.local.peer, KEY)
+        assert named.providers == [PeerInfo(RSA_PEER, (PLACE,))]
+        assert named.closer == [PeerInfo(RSA_PEER, ())] * 19
         while answers:
             try:
-                await ask_providers(public_transport, liar.local.peer, KEY)
+                await get_providers(public_transport, liar.local.peer, KEY)
             except GossamerError:
                 continue
 
@@ -102,10 +115,10 @@ async def test_provide_fails_if_the_node_resets_the_stream(monkeypatch: pytest.M
         raise trio.BrokenResourceError("the peer reset the stream")
 
     monkeypatch.setattr(kad_messages, "_wait_closed", hangs_up)
-    async with open_nodes(1) as (node,), open_abroad(Identity.generate()) as public_transport:
+    async with open_nodes(1) as (node,), open_public_transport(Identity.generate()) as public_transport:
         await public_transport.connect(node.transport.local)
         with pytest.raises(StreamBroken, match="reset the stream"):
-            await kad_messages.tell_provider(
+            await kad_messages.add_provider(
                 public_transport, node.transport.local.peer, KEY, public_transport.local
             )
 
@@ -121,22 +134,22 @@ def test_public_node_cannot_refer_us_to_local_addresses() -> None:
         ),
     )
     named = [
-        PeerRecord(ours, addresses),
-        PeerRecord(RSA_PEER, (*addresses, f"{addresses[1]}/p2p/{RSA_PEER}")),
+        PeerInfo(ours, addresses),
+        PeerInfo(RSA_PEER, (*addresses, f"{addresses[1]}/p2p/{RSA_PEER}")),
     ]
-    assert nodes(named, routed=True) == [
-        PeerRecord(ours, addresses[1:2]),
-        PeerRecord(RSA_PEER, (addresses[1], addresses[1])),
+    assert usable_nodes(named, routed=True) == [
+        PeerInfo(ours, addresses[1:2]),
+        PeerInfo(RSA_PEER, (addresses[1], addresses[1])),
     ]
-    assert nodes(named[:1], routed=False) == [PeerRecord(ours, addresses[:2])]
+    assert usable_nodes(named[:1], routed=False) == [PeerInfo(ours, addresses[:2])]
     # A member may announce a DNS name, and must have an Ed25519 key.
-    assert members(named, routed=True) == [PeerRecord(ours, (addresses[1], addresses[3]))]
+    assert usable_members(named, routed=True) == [PeerInfo(ours, (addresses[1], addresses[3]))]
 
 
 def test_global_addresses_are_distinguished_from_local_ones() -> None:
     relay = f"p2p/{Identity.generate().peer}/p2p-circuit"
     assert [
-        leads_there(address)
+        is_global_address(address)
         for address in (
             "/ip4/45.1.2.3/tcp/1",
             f"/ip4/45.1.2.3/tcp/1/{relay}",
@@ -149,12 +162,12 @@ def test_global_addresses_are_distinguished_from_local_ones() -> None:
 
 
 def test_bootstrap_peers_default_to_those_of_libp2p() -> None:
-    assert entrances([]) == LIBP2P_BOOTSTRAP
-    assert [check_entrance(each) for each in LIBP2P_BOOTSTRAP] == list(LIBP2P_BOOTSTRAP)
+    assert bootstrap_peers_or_default([]) == LIBP2P_BOOTSTRAP
+    assert [check_bootstrap_peer(each) for each in LIBP2P_BOOTSTRAP] == list(LIBP2P_BOOTSTRAP)
     given = f"/ip4/45.1.2.3/tcp/4001/p2p/{RSA_PEER}"
-    assert entrances([given]) == (given,)
+    assert bootstrap_peers_or_default([given]) == (given,)
     # A peer id in the newer CID encoding.
-    assert entrances(
+    assert bootstrap_peers_or_default(
         ["/ip4/45.1.2.3/tcp/4001/p2p/bafzbeifsiduvfmh4a5xxxt3rr5aekxp3ssxwoyqakiyizzrbmv6lwmj5tu"]
     )
     for wrong in (
@@ -165,7 +178,7 @@ def test_bootstrap_peers_default_to_those_of_libp2p() -> None:
         "/dnsaddr/a/p2p/b",
     ):
         with pytest.raises(AddressError, match="public DHT"):
-            entrances([wrong])
+            bootstrap_peers_or_default([wrong])
 
 
 async def test_dnsaddr_names_resolve_to_the_addresses_of_their_peers() -> None:
@@ -188,6 +201,6 @@ async def test_dnsaddr_names_resolve_to_the_addresses_of_their_peers() -> None:
         await trio.lowlevel.checkpoint()
         return records[name]
 
-    found = await look_up_entrances([f"/dnsaddr/a.example/p2p/{RSA_PEER}"], look_up)
-    assert found == [PeerRecord(RSA_PEER, ("/ip4/45.1.2.3/tcp/4001",))]
+    found = await resolve_bootstrap_peers([f"/dnsaddr/a.example/p2p/{RSA_PEER}"], look_up)
+    assert found == [PeerInfo(RSA_PEER, ("/ip4/45.1.2.3/tcp/4001",))]
     assert lookups == list(records)

@@ -21,8 +21,8 @@ from gossamer.gossip.discovery.public.relays import PATH, SOURCE, PublicRelays
 from gossamer.node.home.disk import LocalDisk
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import Libp2pTransport
-from gossamer.p2p.transport import PeerId, PeerRecord
-from tests.conftest import Entries
+from gossamer.p2p.transport import PeerId, PeerInfo
+from tests.conftest import LogEntries
 from tests.p2p.libp2p.kad_nodes import open_nodes
 from tests.p2p.libp2p.public_relays import PublicRelay, eventually, open_public_relay
 from tests.p2p.libp2p.relay.test_server import ask_echo, open_host
@@ -59,7 +59,7 @@ class Home:
 async def open_home(
     folder: Path,
     *dht_peers: str,
-    invited: Sequence[PeerRecord] = (),
+    invited: Sequence[PeerInfo] = (),
     limits: Limits = Limits(),  # noqa: B008
 ) -> AsyncIterator[Home]:
     async with open_host(listens=False, limits=limits) as transport, open_service_nursery() as services:
@@ -80,7 +80,7 @@ async def open_home(
 
 @pytest.mark.parametrize("rsa_key", [False, True], ids=["ed25519", "rsa"])
 async def test_two_slots_are_held_and_a_lost_relay_is_replaced(
-    tmp_path: Path, told: Entries, rsa_key
+    tmp_path: Path, log_entries: LogEntries, rsa_key
 ) -> None:
     async with (
         open_network(3, rsa_key=rsa_key) as (bootstrap, relays),
@@ -95,7 +95,7 @@ async def test_two_slots_are_held_and_a_lost_relay_is_replaced(
         lost = next(relay for relay in relays if relay.circuit in home.circuits)
         await lost.shut_down()
         await eventually(lambda: home.circuits == {relay.circuit for relay in relays if relay is not lost})
-    (warning,) = [entry for entry in told if entry["log_level"] == "warning"]
+    (warning,) = [entry for entry in log_entries if entry["log_level"] == "warning"]
     assert warning["relay"] == lost.record.addresses[0]
     assert "gossamer invite" in warning["event"]
 
@@ -173,13 +173,13 @@ async def test_no_public_node_is_contacted_without_opt_in(
             await eventually((tmp_path / PATH).exists)
         dialled = []
         monkeypatch.setattr(trio, "open_tcp_stream", lambda *target: dialled.append(target))
-        monkeypatch.setattr(public_relays, "look_up_entrances", dialled.append)
+        monkeypatch.setattr(public_relays, "resolve_bootstrap_peers", dialled.append)
         polls = []
         async with open_home(tmp_path) as home:
             home.relays.needed = lambda: polls.append(1) or True
             await eventually(lambda: len(polls) > 5)
             with pytest.raises(PeerUnreachable, match="start with --relays"):
-                await home.transport.connect(PeerRecord(Identity.generate().peer, (relays[0].circuit,)))
+                await home.transport.connect(PeerInfo(Identity.generate().peer, (relays[0].circuit,)))
             assert (dialled, home.addresses.pending, home.relays.problem()) == ([], set(), "")
 
 
@@ -192,23 +192,27 @@ async def test_slots_are_released_while_they_are_not_needed(tmp_path: Path) -> N
         await eventually(lambda: len(home.circuits) == 2)
 
 
-async def test_missing_relays_are_reported_and_invite_stops_waiting(tmp_path: Path, told: Entries) -> None:
+async def test_missing_relays_are_reported_and_invite_stops_waiting(
+    tmp_path: Path, log_entries: LogEntries
+) -> None:
     async with open_network(0) as (bootstrap, _), open_home(tmp_path, bootstrap) as home:
         await eventually(lambda: not home.addresses.pending)
         assert "forward a TCP port" in home.relays.problem()
-    assert [entry["log_level"] for entry in told if "no public relay" in entry["event"]] == ["warning"]
+    assert [entry["log_level"] for entry in log_entries if "no public relay" in entry["event"]] == ["warning"]
 
 
 async def test_gossamer_node_among_the_bootstrap_peers_is_reported(tmp_path: Path) -> None:
     async with open_host() as member:
         async with open_home(tmp_path, f"{member.local.addresses[0]}/p2p/{member.local.peer}") as home:
             await eventually(lambda: not home.addresses.pending)
-            met: list[PeerRecord] = []
+            met: list[PeerInfo] = []
             home.relays.on_member(met.append)
         assert met[0] == member.local
 
 
-def test_peer_that_stays_behind_a_limited_relay_is_reported_once_within_a_minute(told: Entries) -> None:
+def test_peer_that_stays_behind_a_limited_relay_is_reported_once_within_a_minute(
+    log_entries: LogEntries,
+) -> None:
     watch, stuck, lucky = RelayWatch(), PeerId("stuck"), PeerId("lucky")
     watch.update([stuck, lucky], [stuck, lucky], 0.0)
     watch.update([lucky], [], 15.0)  # A reconnect does not restart the wait.
@@ -218,7 +222,7 @@ def test_peer_that_stays_behind_a_limited_relay_is_reported_once_within_a_minute
         watch.update([stuck, lucky], [stuck], now_s)
         assert all(word in watch.problem() for word in ("stuck", "forward", "--bootstrap-only", "Tailscale"))
         assert "lucky" not in watch.problem()
-    assert [entry["event"] for entry in told] == [watch.problem()]
+    assert [entry["event"] for entry in log_entries] == [watch.problem()]
     watch.update([stuck], [], 70.0)
     assert not watch.problem()
     watch.update([stuck], [stuck], 80.0)

@@ -12,12 +12,12 @@ from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.messages import ADVERTS_PROTOCOL, Adverts, WantAdverts
 from gossamer.gossip.discovery.public import runs
-from gossamer.gossip.discovery.public.bootstrap import look_up_entrances
-from gossamer.gossip.discovery.public.dht_client import PublicTable
+from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
+from gossamer.gossip.discovery.public.dht_client import PublicDhtClient
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS, find_adverts, find_members, key_of_run
-from gossamer.p2p.identity.advert import Advert, Claim, sign_advert
+from gossamer.p2p.identity.advert import Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.p2p.transport import PeerId, Transport
@@ -28,7 +28,7 @@ RUN = b"r" * 32
 
 
 def advert(signer: Identity, name: str, address: str, run: str = RUN.hex()) -> Advert:
-    claim = Claim(name=name, about="", run=run, parameters=1, addresses=[address], expires_unix_s=SOON)
+    claim = AdvertClaim(name=name, about="", run=run, parameters=1, addresses=[address], expires_unix_s=SOON)
     return sign_advert(signer, claim)
 
 
@@ -53,8 +53,8 @@ async def member(
         serve_adverts(
             transport, [each.line().encode() for each in (advert(identity, name, address), *others)]
         )
-        async with open_abroad(identity) as public_transport:
-            table, known = PublicTable(print), await look_up_entrances([bootstrap])
+        async with open_public_transport(identity) as public_transport:
+            table, known = PublicDhtClient(print), await resolve_bootstrap_peers([bootstrap])
             for key in (PUBLIC_RUNS, key_of_run(RUN)):
                 holders = await table.find(public_transport, known, key, lambda record: None)
                 assert await table.provide(public_transport, key, holders, transport.local.addresses)

@@ -37,7 +37,7 @@ async def test_hung_device_is_reported(autojump_clock: SimClock) -> None:
         compute = node.runtime.compute.run
 
         async def hang(work: object, **how: object) -> object:
-            return await (trio.sleep_forever() if how["lane"] == "train" else compute(work, **how))
+            return await (trio.sleep_forever() if how["worker"] == "train" else compute(work, **how))
 
         world.machines[0].compute.run = hang
         await trio.sleep(STALL_S / 2)

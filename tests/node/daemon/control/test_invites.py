@@ -22,7 +22,7 @@ from gossamer.node.daemon.control.socket import MakeInvite
 from gossamer.node.daemon.network.port_mapping import RETRY_S, PortMapping
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.libp2p.relay.client import circuit_address
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES
 from tests.node.daemon.network.test_port_mapping import OUTSIDE, FakeRouter
 
@@ -41,7 +41,7 @@ class Transport:
         self.announce(())
 
     def announce(self, addresses, relayed=()):
-        self.local = PeerRecord(PEER, tuple(dict.fromkeys((*addresses, *self.interfaces, *relayed))))
+        self.local = PeerInfo(PEER, tuple(dict.fromkeys((*addresses, *self.interfaces, *relayed))))
 
 
 def node(*interfaces, listening=("/ip4/0.0.0.0/tcp/4100",)):

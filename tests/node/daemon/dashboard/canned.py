@@ -12,10 +12,10 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from gossamer.node.daemon.dashboard.live import Subject
-from gossamer.node.daemon.dashboard.samples import Written
-from gossamer.node.daemon.dashboard.scene import Watched
-from gossamer.node.daemon.dashboard.server import serve_page
+from gossamer.node.daemon.dashboard.live import DashboardSource
+from gossamer.node.daemon.dashboard.samples import GeneratedSample
+from gossamer.node.daemon.dashboard.scene import MonitoredNode
+from gossamer.node.daemon.dashboard.server import serve_dashboard
 from gossamer.node.status import PeerStatus
 from tests.cli.fake_node import MERGE, PEERS, status_of
 
@@ -28,56 +28,56 @@ def member(peer: str, **changes: object) -> PeerStatus:
     return replace(status_of(0).peers[0], peer=peer, **(known | changes))
 
 
-def watched(index: int = 0, *, state: str = "training", merges: int = 0, **changes: object) -> Watched:
+def watched(index: int = 0, *, state: str = "training", merges: int = 0, **changes: object) -> MonitoredNode:
     """Return ``PEERS[index]`` as a monitored node that has just completed merge number ``merges``."""
     merged = {"last_merge": replace(MERGE, height=merges), "last_merge_s_ago": 0.0} if merges else {}
     status = status_of(index, **(merged | changes))
-    return Watched(status.name, state, status)
+    return MonitoredNode(status.name, state, status)
 
 
 @dataclass
-class Canned:
+class ScriptedSource:
     """A dashboard source that returns ``seen`` on each poll."""
 
-    seen: Sequence[Watched] = field(default_factory=lambda: [watched(peers=[member(PEERS[1])])])
-    text: Written | None = None
-    looks: int = 0
-    asked: list[int] = field(default_factory=list)
+    nodes: Sequence[MonitoredNode] = field(default_factory=lambda: [watched(peers=[member(PEERS[1])])])
+    text: GeneratedSample | None = None
+    polls: int = 0
+    requests: list[int] = field(default_factory=list)
 
-    async def look(self) -> Sequence[Watched]:
-        self.looks += 1
-        return self.seen
+    async def poll(self) -> Sequence[MonitoredNode]:
+        self.polls += 1
+        return self.nodes
 
-    async def write(self, count: int) -> Written | None:
-        self.asked.append(count)
+    async def write(self, count: int) -> GeneratedSample | None:
+        self.requests.append(count)
         return self.text
 
 
 @dataclass
-class Learning(Canned):
+class LearningSource(ScriptedSource):
     """A source that takes one step per poll, with a falling loss."""
 
     steps: int = 0
     taken: threading.Event = field(default_factory=threading.Event)
     """Set after ``steps`` polls."""
 
-    async def look(self) -> Sequence[Watched]:
-        self.looks += 1
-        if self.looks == self.steps:
+    async def poll(self) -> Sequence[MonitoredNode]:
+        self.polls += 1
+        if self.polls == self.steps:
             self.taken.set()
-        loss = 1.5 + 4 * math.exp(-self.looks / 2000) + 0.1 * math.sin(self.looks)
-        return [watched(step=self.looks, steps_total=1 << 20, loss=loss, peers=[])]
+        loss = 1.5 + 4 * math.exp(-self.polls / 2000) + 0.1 * math.sin(self.polls)
+        return [watched(step=self.polls, steps_total=1 << 20, loss=loss, peers=[])]
 
 
 @contextlib.contextmanager
-def page_about(subject: Subject) -> Iterator[str]:
+def running_dashboard(subject: DashboardSource) -> Iterator[str]:
     """Serve a dashboard for the duration of the block, and yield its URL."""
     ready, started, scope = threading.Event(), [], trio.CancelScope()
 
     async def serve() -> None:
         with scope:
             async with trio.open_nursery() as nursery:
-                url = await nursery.start(partial(serve_page, subject, port=0, key=KEY))
+                url = await nursery.start(partial(serve_dashboard, subject, port=0, key=KEY))
                 started.append((trio.lowlevel.current_trio_token(), url))
                 ready.set()
 

@@ -1,6 +1,6 @@
 """The dashboard's history stays bounded and keeps its shape in long runs."""
 
-from gossamer.node.daemon.dashboard.history import MERGES_MAX, POINTS_MAX, Curve, Merge, MergeMarks
+from gossamer.node.daemon.dashboard.history import MERGES_MAX, POINTS_MAX, Curve, MergeMark, MergeMarks
 
 
 def test_month_of_losses_is_downsampled_evenly() -> None:
@@ -26,9 +26,9 @@ def test_a_node_that_takes_no_steps_adds_no_points() -> None:
 
 def test_merge_reported_by_several_nodes_is_marked_once() -> None:
     marks = MergeMarks()
-    assert marks.add(Merge(1.0, 1, 4))
-    assert not marks.add(Merge(1.2, 1, 4))
+    assert marks.add(MergeMark(1.0, 1, 4))
+    assert not marks.add(MergeMark(1.2, 1, 4))
     for height in range(2, 5 * MERGES_MAX):
-        assert marks.add(Merge(float(height), height, 4))
-        assert len(marks.kept) < MERGES_MAX
-    assert marks.kept[0].height == 1
+        assert marks.add(MergeMark(float(height), height, 4))
+        assert len(marks.marks) < MERGES_MAX
+    assert marks.marks[0].height == 1

@@ -9,10 +9,16 @@ from typing import Any
 import pytest
 
 from gossamer.node.daemon.dashboard import live
-from gossamer.node.daemon.dashboard.samples import Written
-from gossamer.node.daemon.dashboard.scene import Watched
+from gossamer.node.daemon.dashboard.samples import GeneratedSample
+from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from tests.cli.fake_node import PEERS
-from tests.node.daemon.dashboard.canned import Canned, Learning, member, page_about, watched
+from tests.node.daemon.dashboard.canned import (
+    LearningSource,
+    ScriptedSource,
+    member,
+    running_dashboard,
+    watched,
+)
 from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
 
 A, B, C = PEERS
@@ -27,14 +33,14 @@ def chromium() -> Iterator[Any]:
 
 
 def test_dead_peer_and_merge_appear_live(chromium: Any) -> None:
-    subject = Canned([watched(peers=[member(B), member(C, relay=B)])])
-    with page_about(subject) as url, window(chromium, url) as page:
+    subject = ScriptedSource([watched(peers=[member(B), member(C, relay=B)])])
+    with running_dashboard(subject) as url, window(chromium, url) as page:
         assert page.locator("#swarm g.up").count() == 3
         assert page.locator("#swarm line.relayed").count() == 2, "one line to the relay and one from it"
         assert page.locator("#loss .merge-mark").count() == 0
 
         dead = member(C, state="suspect", connected=False)
-        subject.seen = [watched(peers=[member(B), dead], merges=1, problems=["alone: gossamer peers"])]
+        subject.nodes = [watched(peers=[member(B), dead], merges=1, problems=["alone: gossamer peers"])]
         page.wait_for_selector("#swarm g.silent")
         page.wait_for_selector("#loss .merge-mark")
         assert page.locator("#swarm line").count() == 1
@@ -43,11 +49,11 @@ def test_dead_peer_and_merge_appear_live(chromium: Any) -> None:
 
 def test_selected_command_stays_selected_across_updates(chromium: Any) -> None:
     typed = "/home/u/my venv/bin/gossamer"
-    subject = Canned([watched(peers=[], step=1, problems=[f"alone: '{typed}' peers"])])
-    with page_about(subject) as url, window(chromium, url) as page:
+    subject = ScriptedSource([watched(peers=[], step=1, problems=[f"alone: '{typed}' peers"])])
+    with running_dashboard(subject) as url, window(chromium, url) as page:
         page.locator("#problems code").click()
         assert page.evaluate("getSelection().toString()") == f"'{typed}' peers"
-        subject.seen = [watched(peers=[], step=2, problems=[f"alone: '{typed}' peers"])]
+        subject.nodes = [watched(peers=[], step=2, problems=[f"alone: '{typed}' peers"])]
         page.wait_for_selector("#nodes .number:text-is('2')")
         assert page.evaluate("getSelection().toString()") == f"'{typed}' peers"
 
@@ -55,7 +61,10 @@ def test_selected_command_stays_selected_across_updates(chromium: Any) -> None:
 def test_markup_from_peers_is_shown_as_text(chromium: Any) -> None:
     hostile = member(MARKUP, last_problem=MARKUP, state=MARKUP)
     snapshot = watched(peers=[hostile], name=MARKUP, run_name=MARKUP, phase=MARKUP, problems=[MARKUP])
-    with page_about(Canned([snapshot], Written(MARKUP, MARKUP, 0.0))) as url, window(chromium, url) as page:
+    with (
+        running_dashboard(ScriptedSource([snapshot], GeneratedSample(MARKUP, MARKUP, 0.0))) as url,
+        window(chromium, url) as page,
+    ):
         page.wait_for_selector("#writes pre")
         assert page.locator("#writes pre").inner_text() == MARKUP
         assert page.locator("#run").inner_text() == MARKUP
@@ -69,9 +78,9 @@ def test_long_curve_is_downsampled_to_two_points_per_pixel(
 ) -> None:
     monkeypatch.setattr(live, "POLL_S", 0.0)
     monkeypatch.setattr(live, "IDLE_POLL_S_MAX", 0.0)
-    subject = Learning(steps=MANY)
-    monkeypatch.setattr(live.Dashboard, "_now_s", lambda _: float(subject.looks))
-    with page_about(subject) as url:
+    subject = LearningSource(steps=MANY)
+    monkeypatch.setattr(live.Dashboard, "_now_s", lambda _: float(subject.polls))
+    with running_dashboard(subject) as url:
         assert subject.taken.wait(SECONDS_MAX)
         monkeypatch.setattr(live, "POLL_S", 3600.0)
         with window(chromium, url) as page:
@@ -86,15 +95,15 @@ def test_long_curve_is_downsampled_to_two_points_per_pixel(
 
 
 def test_node_appears_after_its_first_response(chromium: Any) -> None:
-    subject = Canned([Watched("node-1", "starting", None)])
-    with page_about(subject) as url, window(chromium, url) as page:
+    subject = ScriptedSource([MonitoredNode("node-1", "starting", None)])
+    with running_dashboard(subject) as url, window(chromium, url) as page:
         assert page.locator("#phase").inner_text() == "starting"
-        subject.seen = [watched(peers=[])]
+        subject.nodes = [watched(peers=[])]
         page.wait_for_selector("#loss .curve", state="attached")
 
 
 def test_page_keeps_last_state_when_node_stops(chromium: Any) -> None:
-    with page_about(Canned()) as url:
+    with running_dashboard(ScriptedSource()) as url:
         page = chromium.new_page()
         page.goto(url)
         page.wait_for_selector("#nodes tbody tr")
@@ -104,9 +113,9 @@ def test_page_keeps_last_state_when_node_stops(chromium: Any) -> None:
     page.close()
 
 
-def test_window_over_the_limit_shows_a_notice(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_window_over_the_limit_shows_a_register(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "WINDOWS_MAX", 0)
-    with page_about(Canned()) as url:
+    with running_dashboard(ScriptedSource()) as url:
         page = chromium.new_page()
         page.goto(url)
         page.wait_for_selector("#lost")
@@ -121,8 +130,8 @@ def test_window_over_the_limit_shows_a_notice(chromium: Any, monkeypatch: pytest
 def test_page_fits_a_phone_screen(chromium: Any, scheme: str) -> None:
     phone = {"viewport": {"width": 360, "height": 740}, "color_scheme": scheme}
     snapshot = watched(name="w" * 32, run_name="r" * 48, problems=["a " * 99 + "gossamer status"], merges=3)
-    text = Written("", "x" * 300, 0.0)
-    with page_about(Canned([snapshot], text)) as url, window(chromium, url, **phone) as page:
+    text = GeneratedSample("", "x" * 300, 0.0)
+    with running_dashboard(ScriptedSource([snapshot], text)) as url, window(chromium, url, **phone) as page:
         assert page.evaluate("document.documentElement.scrollWidth") == 360
         ground = page.evaluate("getComputedStyle(document.body).backgroundColor")
         assert (min(map(int, re.findall(r"\d+", ground))) < 128) is (scheme == "dark")

@@ -11,19 +11,19 @@ from gossamer.node.daemon.dashboard.live import (
     POLL_S,
     WINDOWS_MAX,
     Dashboard,
-    Message,
+    DashboardEvent,
 )
-from gossamer.node.daemon.dashboard.samples import PAUSE_S_MIN, SHARE, Written
+from gossamer.node.daemon.dashboard.samples import PAUSE_S_MIN, SHARE, GeneratedSample
 from tests.cli.fake_node import PEERS
-from tests.node.daemon.dashboard.canned import Canned, Learning, watched
+from tests.node.daemon.dashboard.canned import LearningSource, ScriptedSource, watched
 
 
-def read(event: bytes) -> Message:
-    return msgspec.json.decode(event.removeprefix(b"data: "), type=Message)
+def read(event: bytes) -> DashboardEvent:
+    return msgspec.json.decode(event.removeprefix(b"data: "), type=DashboardEvent)
 
 
 async def test_new_window_gets_full_history_then_updates(autojump_clock: SimClock) -> None:
-    dashboard = Dashboard(Learning())
+    dashboard = Dashboard(LearningSource())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
         await trio.sleep(100.5)
@@ -38,14 +38,14 @@ async def test_new_window_gets_full_history_then_updates(autojump_clock: SimCloc
 
 
 async def test_polling_slows_down_without_open_windows(autojump_clock: SimClock) -> None:
-    subject = Learning()
+    subject = LearningSource()
     dashboard = Dashboard(subject)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
         await trio.sleep(86_400)
-        looks = subject.looks
+        looks = subject.polls
         await trio.sleep(1000)
-        assert subject.looks - looks == 1000 / IDLE_POLL_S_MAX
+        assert subject.polls - looks == 1000 / IDLE_POLL_S_MAX
         window = dashboard.open_window()
         assert window is not None
         await window.receive()
@@ -55,7 +55,7 @@ async def test_polling_slows_down_without_open_windows(autojump_clock: SimClock)
 
 
 async def test_merge_is_sent_with_the_next_poll(autojump_clock: SimClock) -> None:
-    subject = Canned()
+    subject = ScriptedSource()
     dashboard = Dashboard(subject)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
@@ -63,7 +63,7 @@ async def test_merge_is_sent_with_the_next_poll(autojump_clock: SimClock) -> Non
         window = dashboard.open_window()
         assert window is not None
         assert read(await window.receive()).merges == []
-        subject.seen = [watched(merges=7)]
+        subject.nodes = [watched(merges=7)]
         with trio.fail_after(2 * POLL_S):
             (merge,) = read(await window.receive()).merges
         assert (merge.height, merge.contributors) == (7, 3)
@@ -72,9 +72,9 @@ async def test_merge_is_sent_with_the_next_poll(autojump_clock: SimClock) -> Non
 
 
 async def test_sampling_error_does_not_stop_the_dashboard(autojump_clock: SimClock) -> None:
-    class Faulty(Canned):
-        async def write(self, count: int) -> Written | None:
-            self.asked.append(count)
+    class Faulty(ScriptedSource):
+        async def write(self, count: int) -> GeneratedSample | None:
+            self.requests.append(count)
             raise MemoryError("out of device memory")
 
     subject = Faulty()
@@ -87,13 +87,13 @@ async def test_sampling_error_does_not_stop_the_dashboard(autojump_clock: SimClo
         with trio.move_on_after(2.5 * FAULT_PAUSE_S):
             async for _ in window:
                 pass
-        assert len(subject.asked) == 3
-        assert subject.looks > 100
+        assert len(subject.requests) == 3
+        assert subject.polls > 100
         nursery.cancel_scope.cancel()
 
 
 async def test_slow_window_is_disconnected(autojump_clock: SimClock) -> None:
-    dashboard = Dashboard(Canned())
+    dashboard = Dashboard(ScriptedSource())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
         await trio.sleep(0.5)
@@ -109,13 +109,13 @@ async def test_slow_window_is_disconnected(autojump_clock: SimClock) -> None:
 async def test_samples_are_generated_only_for_open_windows_and_within_budget(
     autojump_clock: SimClock,
 ) -> None:
-    subject = Canned(text=Written("", "def f():", cpu_s=1.0))
+    subject = ScriptedSource(text=GeneratedSample("", "def f():", cpu_s=1.0))
     assert subject.text is not None
     dashboard = Dashboard(subject)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
         await trio.sleep(1000)
-        assert subject.asked == []
+        assert subject.requests == []
         window = dashboard.open_window()
         assert window is not None
         text = None
@@ -124,15 +124,15 @@ async def test_samples_are_generated_only_for_open_windows_and_within_budget(
                 text = read(event).text
         assert text is not None
         assert text.text == "def f():"
-        assert 1000 * SHARE <= len(subject.asked) * subject.text.cpu_s < 1000 * SHARE + 1
+        assert 1000 * SHARE <= len(subject.requests) * subject.text.cpu_s < 1000 * SHARE + 1
         window.close()
         await trio.sleep(1000)
-        asked = len(subject.asked)
+        asked = len(subject.requests)
         await trio.sleep(1000)
-        assert len(subject.asked) == asked, "no window is open"
+        assert len(subject.requests) == asked, "no window is open"
 
         subject.text = None
         assert dashboard.open_window() is not None
         await trio.sleep(PAUSE_S_MIN)
-        assert len(subject.asked) > asked
+        assert len(subject.requests) > asked
         nursery.cancel_scope.cancel()

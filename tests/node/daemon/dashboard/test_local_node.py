@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-from gossamer.cli.common import Common
+from gossamer.cli.common import CommandContext
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.startup import Startup
 from tests.cli.fake_node import status_of
@@ -17,8 +17,8 @@ async def test_commands_name_the_home_that_the_node_was_started_with(tmp_path: P
         return status_of(0, problems=["too few members answered; to see which: gossamer peers"])
 
     startup = cast(Startup, SimpleNamespace(handlers={"status": status}))
-    home = Common(home_path=tmp_path).home
-    (seen,) = await LocalNodeSource(startup, home.typed).look()
+    home = CommandContext(home_path=tmp_path).home
+    (seen,) = await LocalNodeSource(startup, home.adapt_commands).poll()
     assert seen.status is not None
     assert seen.status.problems == [
         f"too few members answered; to see which: gossamer peers --home {tmp_path}"

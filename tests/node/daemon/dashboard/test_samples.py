@@ -7,8 +7,8 @@ from gossamer.node.daemon.dashboard.samples import (
     BYTES_MIN,
     PAUSE_S_MIN,
     SHARE,
-    Allowance,
-    Written,
+    GeneratedSample,
+    SampleBudget,
 )
 
 
@@ -19,15 +19,15 @@ from gossamer.node.daemon.dashboard.samples import (
 def test_slow_models_generate_less_and_stay_within_the_cpu_share(
     cpu_s_per_byte: float, least: int, most: int
 ) -> None:
-    budget, spent_s, paused_s = Allowance(), 0.0, 0.0
+    budget, spent_s, paused_s = SampleBudget(), 0.0, 0.0
     for _ in range(20):
         cpu_s = budget.bytes * cpu_s_per_byte
         spent_s += cpu_s
-        paused_s += budget.pause_s(Written("", "", cpu_s))
+        paused_s += budget.pause_s(GeneratedSample("", "", cpu_s))
     assert least <= budget.bytes <= most
     assert spent_s <= SHARE * paused_s * 1.001
 
 
 def test_samples_are_more_frequent_when_nodes_take_turns() -> None:
-    assert Allowance().pause_s(Written("", "", 0.3, writers=3)) == pytest.approx(0.1 / SHARE)
-    assert Allowance().pause_s(None) == PAUSE_S_MIN
+    assert SampleBudget().pause_s(GeneratedSample("", "", 0.3, writers=3)) == pytest.approx(0.1 / SHARE)
+    assert SampleBudget().pause_s(None) == PAUSE_S_MIN

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from gossamer.node.daemon.dashboard.scene import NODES_MAX, Link, Problem, Watched, scene_of
+from gossamer.node.daemon.dashboard.scene import NODES_MAX, MonitoredNode, NodeProblem, SceneEdge, scene_of
 from tests.cli.fake_node import PEERS, status_of
 from tests.node.daemon.dashboard.canned import member, watched
 
@@ -24,8 +24,8 @@ def test_scene_includes_the_peers_of_a_monitored_node() -> None:
         ("dead", "silent", False),
         ("left", "gone", False),
     ]
-    assert scene.links == [Link(A, B), Link(A, C, relay=B)]
-    assert scene.problems == [Problem("node-1", "no room: gossamer status")]
+    assert scene.links == [SceneEdge(A, B), SceneEdge(A, C, relay=B)]
+    assert scene.problems == [NodeProblem("node-1", "no room: gossamer status")]
 
 
 def test_testnet_nodes_are_drawn_from_their_own_status() -> None:
@@ -39,14 +39,14 @@ def test_testnet_nodes_are_drawn_from_their_own_status() -> None:
     }
     assert scene.sent == 3 * status_of(0).bytes_sent
 
-    killed = Watched("node-3", "killed", all_linked[2].status)
+    killed = MonitoredNode("node-3", "killed", all_linked[2].status)
     scene = scene_of([*all_linked[:2], killed])
     assert [dot.health for dot in scene.dots] == ["up", "up", "gone"]
     assert len(scene.links) == 1, "stale connections to a killed node are hidden"
 
 
 def test_node_without_a_status_is_drawn() -> None:
-    silent = Watched("node-1", "starting", None)
+    silent = MonitoredNode("node-1", "starting", None)
     scene = scene_of([silent, watched(1, peers=[])])
     assert [(dot.name, dot.health) for dot in scene.dots] == [("node-1", "silent"), ("node-2", "up")]
     assert [(dot.name, dot.state) for dot in scene_of([silent]).dots] == [("node-1", "starting")]

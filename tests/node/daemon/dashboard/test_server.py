@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from gossamer.node.daemon.dashboard.live import WINDOWS_MAX
-from gossamer.node.daemon.dashboard.server import FILES, HOST, serve_page
-from tests.node.daemon.dashboard.canned import KEY, Canned
+from gossamer.node.daemon.dashboard.server import FILES, HOST, serve_dashboard
+from tests.node.daemon.dashboard.canned import KEY, ScriptedSource
 
 FROM_ELSEWHERE = "http://example.org"
 
@@ -22,7 +22,7 @@ FROM_ELSEWHERE = "http://example.org"
 async def served(port: int = 0) -> AsyncIterator[int]:
     """Serve a dashboard and yield its port."""
     async with trio.open_nursery() as nursery:
-        url = await nursery.start(partial(serve_page, Canned(), port=port, key=KEY))
+        url = await nursery.start(partial(serve_dashboard, ScriptedSource(), port=port, key=KEY))
         match = re.fullmatch(rf"http://127\.0\.0\.1:(\d+)/{KEY}/", url)
         assert match is not None
         yield int(match[1])
@@ -117,4 +117,4 @@ async def test_dashboard_is_disabled_without_loopback(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(trio, "open_tcp_listeners", fail)
     async with trio.open_nursery() as nursery:
-        assert await nursery.start(partial(serve_page, Canned(), port=0, key=KEY)) == ""
+        assert await nursery.start(partial(serve_dashboard, ScriptedSource(), port=0, key=KEY)) == ""

@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
-from gossamer.cli.testnet.dashboard import NodesShown
-from gossamer.cli.testnet.folder import Plan
+from gossamer.cli.testnet.dashboard import SwarmDashboard
+from gossamer.cli.testnet.folder import LaunchPlan
 from gossamer.node.daemon.control.socket import Sample
 from gossamer.node.params import Params
 from gossamer.training.spec.run_spec import RunSpec
 from tests.cli.fake_node import status_of
-from tests.cli.testnet.test_supervisor import Process
+from tests.cli.testnet.test_supervisor import FakeProcess
 
 
-class Writing(Process):
+class Writing(FakeProcess):
     """A node process that answers sample requests."""
 
     async def ask(self, method: str, params: Params) -> dict[str, Any]:
@@ -36,12 +36,12 @@ async def test_nodes_take_turns_and_commands_refer_to_the_testnet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: list[Writing]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    plan = Plan(tmp_path / "mine", RunSpec(name="demo"), 3, 0, keep=False, kill_demo=False, fresh=False)
-    shown = NodesShown(nodes, plan)
-    nodes[0].says = status_of(0, problems=["no peer is up: gossamer peers"])
+    plan = LaunchPlan(tmp_path / "mine", RunSpec(name="demo"), 3, 0, keep=False, kill_demo=False, fresh=False)
+    shown = SwarmDashboard(nodes, plan)
+    nodes[0].reported_status = status_of(0, problems=["no peer is up: gossamer peers"])
     nodes[1].runs = False
 
-    seen = await shown.look()
+    seen = await shown.poll()
     assert [watched.name for watched in seen] == ["node-1", "node-2", "node-3"]
     assert seen[0].status is not None
     assert seen[0].status.problems[0].endswith("testnet status --dir mine")

@@ -135,7 +135,7 @@ def test_sighup_stops_the_node_on_terminal_hangup_and_otherwise_rotates(
     signal.signal(signal.SIGTERM, lambda *_: happened.append("stopped"))
     try:
         monkeypatch.setattr(os, "isatty", lambda _: terminal_before)
-        hangups.heed_hangups(Sink(), log_file)  # type: ignore[arg-type]
+        hangups.handle_sighup(Sink(), log_file)  # type: ignore[arg-type]
         monkeypatch.setattr(os, "isatty", lambda _: terminal_now)
         signal.raise_signal(signal.SIGHUP)
     finally:

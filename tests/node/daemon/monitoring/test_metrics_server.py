@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from gossamer.common.errors import AddressError, PortInUse
 from gossamer.node.daemon.monitoring import http_server
-from gossamer.node.daemon.monitoring.http_server import CLIENTS_MAX, REQUEST_BYTES_MAX, Reply
+from gossamer.node.daemon.monitoring.http_server import CLIENTS_MAX, REQUEST_BYTES_MAX, HttpReply
 from gossamer.node.daemon.monitoring.metrics_server import Page, listen_for_metrics, serve_metrics
 
 TEXT = b"gossamer_step 7.0\n"
@@ -79,8 +79,8 @@ async def test_responses(request_: bytes, status: int, body: bytes) -> None:
 
 @given(head=st.sampled_from([b"", b"GET /metrics HTTP/1.1\r\n", GET[:-2]]), rest=st.binary(max_size=200))
 def test_arbitrary_input_gets_a_response(head: bytes, rest: bytes) -> None:
-    async def answer(_: h11.Request) -> Reply:
-        return Reply(200, TEXT)
+    async def answer(_: h11.Request) -> HttpReply:
+        return HttpReply(200, TEXT)
 
     async def serve() -> bytes:
         theirs, ours = trio.testing.memory_stream_pair()

@@ -10,7 +10,7 @@ import structlog
 
 from gossamer.node.daemon.monitoring.activity import CLEAR_LINE, Activity, StatusLine
 from gossamer.node.daemon.monitoring.logs import set_up_logging
-from gossamer.node.daemon.monitoring.progress_log import Summary, progress_text
+from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.unmerged import far_behind
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -28,7 +28,7 @@ def summary_in(capsys):
     def make(log_format, **settings):
         config = NodeConfig(log_format=log_format, **settings)
         set_up_logging(config)
-        return Summary(SPEC, config, lambda text: f"{text} --home h")
+        return RunSummary(SPEC, config, lambda text: f"{text} --home h")
 
     yield make
     structlog.configure(**before)

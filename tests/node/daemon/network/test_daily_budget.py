@@ -16,7 +16,7 @@ from gossamer.node.daemon.network.daily_budget import (
     DayBudget,
     DayTraffic,
 )
-from tests.conftest import Entries
+from tests.conftest import LogEntries
 from tests.gossip.world import MemoryDisk
 
 NOON = 20_000.5 * DAY_S
@@ -100,16 +100,16 @@ class FakeContact:
     def __init__(self) -> None:
         self.sent = self.received = 0
         self.bytes_sent_today = self.bytes_received_today = 0
-        self.ledger = SimpleNamespace(resting="")
+        self.reputation = SimpleNamespace(pause_reason="")
         self.transport = SimpleNamespace(
             traffic=lambda: SimpleNamespace(bytes_sent=self.sent, bytes_received=self.received)
         )
 
-    async def rest(self, why: str) -> None:
-        self.ledger.resting = why
+    async def pause(self, why: str) -> None:
+        self.reputation.pause_reason = why
 
     def resume(self) -> None:
-        self.ledger.resting = ""
+        self.reputation.pause_reason = ""
 
 
 async def keeper_on(disk: MemoryDisk, contact: FakeContact, **changes: Any) -> BudgetKeeper:
@@ -135,18 +135,20 @@ async def test_count_is_saved_periodically_and_survives_a_restart() -> None:
     await later._poll()
     assert (again.bytes_sent_today, again.bytes_received_today) == (UNSAVED_BYTES_MAX + 4, 1)
     # The budget is already spent, so the node pauses before sending anything.
-    assert again.ledger.resting == later.budget.problem != ""
+    assert again.reputation.pause_reason == later.budget.problem != ""
     now += DAY_S
     await later._poll()
-    assert again.ledger.resting == ""
+    assert again.reputation.pause_reason == ""
 
 
 @pytest.mark.parametrize("damaged", [b"", b"{}x", b'{"day":-1}', b'{"day":1,"else":2}', b"\xff\xfe"])
-async def test_damaged_file_is_reported_and_count_starts_at_zero(damaged: bytes, told: Entries) -> None:
+async def test_damaged_file_is_reported_and_count_starts_at_zero(
+    damaged: bytes, log_entries: LogEntries
+) -> None:
     disk, contact = MemoryDisk(), FakeContact()
     disk.files[PATH] = damaged
     keeper = await keeper_on(disk, contact)
-    assert [entry["log_level"] for entry in told] == ["warning"]
+    assert [entry["log_level"] for entry in log_entries] == ["warning"]
     contact.sent = 7
     await keeper.finish()
     assert json.loads(disk.files[PATH]) == {"day": 20_000, "bytes_sent": 7, "bytes_received": 0}

@@ -85,22 +85,22 @@ def test_invalid_or_remote_announcement_is_ignored(
     ids=["nothing", "another kind of key", "a space", "no text", "far too long"],
 )
 def test_invalid_peer_id_is_ignored(data: bytes) -> None:
-    assert OPEN.heard(data) is None
-    assert PRIVATE.heard(data) is None
+    assert OPEN.decode_peer(data) is None
+    assert PRIVATE.decode_peer(data) is None
 
 
 def test_private_announcement_is_readable_only_with_the_key() -> None:
-    data = PRIVATE.told(PEER)
+    data = PRIVATE.encode_peer(PEER)
     assert len(data) <= ENCODED_PEER_BYTES_MAX
-    assert LanNames(RUN, KEY).heard(data) == PEER
+    assert LanNames(RUN, KEY).decode_peer(data) == PEER
     assert PEER.encode() not in data
     assert public_key_of(PEER) not in data
-    assert data != PRIVATE.told(PEER)
-    assert LanNames(RUN, SwarmKey(b"o" * 32)).heard(data) is None
-    assert OPEN.heard(data) is None
-    assert LanNames(bytes([1]) * 32, KEY).heard(data) is None, "an announcement is bound to its run"
-    assert PRIVATE.heard(data[:-1] + bytes([data[-1] ^ 1])) is None
-    assert PRIVATE.heard(PEER.encode()) is None, "unencrypted ids are rejected"
+    assert data != PRIVATE.encode_peer(PEER)
+    assert LanNames(RUN, SwarmKey(b"o" * 32)).decode_peer(data) is None
+    assert OPEN.decode_peer(data) is None
+    assert LanNames(bytes([1]) * 32, KEY).decode_peer(data) is None, "an announcement is bound to its run"
+    assert PRIVATE.decode_peer(data[:-1] + bytes([data[-1] ^ 1])) is None
+    assert PRIVATE.decode_peer(PEER.encode()) is None, "unencrypted ids are rejected"
     # The run id alone, without the key, does not reveal that a member is here.
     assert PRIVATE.tag != OPEN.tag
     assert PRIVATE.service(PEER).partition("-")[2] != OPEN.service(PEER).partition("-")[2]
@@ -109,7 +109,9 @@ def test_private_announcement_is_readable_only_with_the_key() -> None:
 @given(
     names=st.sampled_from([OPEN, PRIVATE]),
     data=st.one_of(
-        st.binary(max_size=2 * ENCODED_PEER_BYTES_MAX), st.just(PEER.encode()), st.just(PRIVATE.told(PEER))
+        st.binary(max_size=2 * ENCODED_PEER_BYTES_MAX),
+        st.just(PEER.encode()),
+        st.just(PRIVATE.encode_peer(PEER)),
     ),
     port=st.one_of(st.none(), st.integers()),
     addresses=st.lists(IPS, max_size=20),
@@ -120,7 +122,7 @@ def test_candidates_are_always_dialable_and_local(
     port: int | None,
     addresses: list[ipaddress.IPv4Address | ipaddress.IPv6Address],
 ) -> None:
-    peer = names.heard(data)
+    peer = names.decode_peer(data)
     record = None if peer is None else candidate(peer, port, addresses, HERE)
     if record is None:
         return

@@ -30,7 +30,7 @@ from gossamer.node.daemon.network.port_mapping import (
     mapped_address,
     worth_mapping,
 )
-from tests.conftest import Entries
+from tests.conftest import LogEntries
 from tests.gossip.world import MemoryDisk
 
 PORT = 4100
@@ -164,14 +164,14 @@ async def test_mappings_of_other_hosts_are_not_removed(autojump_clock: trio.abc.
 
 @pytest.mark.parametrize("external", ["192.168.0.7", "100.64.0.7", "0.0.0.0", "2001:db8::7", "\x1b[2J", ""])
 async def test_non_public_external_address_is_not_announced(
-    autojump_clock: trio.abc.Clock, told: Entries, external: str
+    autojump_clock: trio.abc.Clock, log_entries: LogEntries, external: str
 ) -> None:
     router = FakeRouter()
     router.external = external
     async with router.mapped():
         await trio.sleep(3 * LEASE_S)
         assert router.changes == [()]
-        (entry,) = told
+        (entry,) = log_entries
         assert "not on the internet" in entry["event"]
         assert str(entry["address"]).isprintable()
         router.external = OUTSIDE
@@ -180,13 +180,13 @@ async def test_non_public_external_address_is_not_announced(
 
 
 async def test_mapping_is_restored_when_the_router_returns(
-    autojump_clock: trio.abc.Clock, told: Entries
+    autojump_clock: trio.abc.Clock, log_entries: LogEntries
 ) -> None:
     router = FakeRouter()
     router.online = False
     async with router.mapped():
         await trio.sleep(3 * RETRY_S)
-        assert len(told) == 1, "logged once"
+        assert len(log_entries) == 1, "logged once"
         for _ in range(2):
             router.online = True
             await trio.sleep(RETRY_S)

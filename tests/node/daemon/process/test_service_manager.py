@@ -35,7 +35,7 @@ def datagrams(sock: socket.socket) -> Iterator[str]:
 async def notify_for(seconds: float, environ: dict[str, str], status: str = "training") -> None:
     """Notify the manager in ``environ`` for ``seconds``."""
     with trio.move_on_after(seconds):
-        await ServiceManager(environ, pid=PID).keep_told(lambda: status)
+        await ServiceManager(environ, pid=PID).run(lambda: status)
 
 
 async def test_ready_comes_first_and_once(manager_socket: socket.socket, autojump_clock: MockClock) -> None:
@@ -61,7 +61,7 @@ async def test_blocked_event_loop_sends_no_watchdog_pings(manager_socket: socket
     environ = {"NOTIFY_SOCKET": manager_socket.getsockname(), "WATCHDOG_USEC": "100000"}
     manager = ServiceManager(environ, pid=PID)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(manager.keep_told, lambda: "")
+        nursery.start_soon(manager.run, lambda: "")
         await trio.sleep(0.02)
         before = list(datagrams(manager_socket))
         manager_socket.setblocking(True)
@@ -97,7 +97,7 @@ async def test_manager_that_does_not_read_does_not_block_the_daemon(
     manager, counter = ServiceManager(environ, pid=PID), itertools.count()
     with trio.move_on_after(1):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(manager.keep_told, lambda: str(next(counter)))
+            nursery.start_soon(manager.run, lambda: str(next(counter)))
             while next(counter) < 20_000:
                 await trio.sleep(1e-4)
             nursery.cancel_scope.cancel()

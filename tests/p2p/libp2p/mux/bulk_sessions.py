@@ -43,9 +43,9 @@ class Carrier(BulkNoiseStream):
 
 
 @dataclass
-class Line:
+class SessionPair:
     sending: Carrier
-    reading: Carrier
+    lazy_read: Carrier
     sender: YamuxSession
     reader: YamuxSession
 
@@ -53,22 +53,22 @@ class Line:
         inward = await self.reader.open_stream()
         return await self.sender.accept_stream(), inward
 
-    async def quick_stream(self) -> tuple[FlowStream, FlowStream]:
+    async def fast_stream(self) -> tuple[FlowStream, FlowStream]:
         outward, inward = await self.stream()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(outward.send_all, CHUNK)
             assert await receive_exactly(inward, len(CHUNK)) == CHUNK
-        inward.expect_much()
+        inward.expect_bulk()
         await inward.send_all(b"after the credit")
         assert await outward.receive_some() == b"after the credit"
         return outward, inward
 
 
 @asynccontextmanager
-async def connected(*, sender: bool = True, reader: bool = True) -> AsyncIterator[Line]:
+async def connected(*, sender: bool = True, reader: bool = True) -> AsyncIterator[SessionPair]:
     left, right = trio.socket.socketpair()
     sending, reading = Carrier(left, KEYS), Carrier(right, KEYS[::-1])
-    link = Line(
+    link = SessionPair(
         sending,
         reading,
         YamuxSession(sending, initiator=True, limits=Limits(), admit=lambda: True, bulk=sender),

@@ -32,16 +32,18 @@ async def transfer(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outward.send_all, data)
         while filled < len(data):
-            inward.expect_much()
+            inward.expect_bulk()
             filled += await inward.receive_into(arrived[filled : filled + read_size()])
     return bytes(arrived)
 
 
 async def test_fast_link_uses_long_frames_and_meters_every_byte() -> None:
     async with connected() as link:
-        assert await transfer(*await link.quick_stream(), CHUNK * 5) == CHUNK * 5
+        assert await transfer(*await link.fast_stream(), CHUNK * 5) == CHUNK * 5
         assert link.sending.bulk_frames == 2
-        assert link.sending.meter.bytes_sent == link.reading.meter.bytes_received == link.reading.arrived()
+        assert (
+            link.sending.meter.bytes_sent == link.lazy_read.meter.bytes_received == link.lazy_read.arrived()
+        )
 
 
 async def test_slow_link_keeps_small_frames(mock_clock: trio.testing.MockClock) -> None:
@@ -57,16 +59,16 @@ async def test_slow_link_keeps_small_frames(mock_clock: trio.testing.MockClock) 
 async def test_long_frames_are_sent_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossamer.p2p.libp2p.mux.yamux.LONG", 0)
     async with connected() as link:
-        assert await transfer(*await link.quick_stream(), CHUNK * 5) == CHUNK * 5
+        assert await transfer(*await link.fast_stream(), CHUNK * 5) == CHUNK * 5
         assert link.sending.bulk_frames == 5
 
 
 async def test_later_streams_on_fast_link_start_with_bulk_frames() -> None:
     async with connected() as link:
-        await link.quick_stream()
+        await link.fast_stream()
         before = link.sending.bulk_frames
         outward, inward = await link.stream()
-        inward.expect_much()
+        inward.expect_bulk()
         await inward.send_all(b"request")
         await outward.receive_some()
         assert outward.send_now(CHUNK)
@@ -78,7 +80,7 @@ async def test_link_that_slows_down_returns_to_small_frames(
     mock_clock: trio.testing.MockClock,
 ) -> None:
     async with connected() as link:
-        outward, inward = await link.quick_stream()
+        outward, inward = await link.fast_stream()
         frame = link.sending.seal_bulk(memoryview(CHUNK))
         await link.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
         await trio.testing.wait_all_tasks_blocked()
@@ -86,16 +88,16 @@ async def test_link_that_slows_down_returns_to_small_frames(
         await link.sending.send_bulk(frame)
         assert await receive_exactly(inward, len(CHUNK)) == CHUNK
         _, later = await link.stream()
-        later.expect_much()
+        later.expect_bulk()
         assert later.window_bytes == Limits().receive_window_bytes
 
 
 @pytest.mark.parametrize("without", ["sender", "reader"])
 async def test_bulk_frames_need_support_on_both_sides(without: str) -> None:
     async with connected(**{without: False}) as link:
-        outward, inward = await link.quick_stream()
+        outward, inward = await link.fast_stream()
         assert await transfer(outward, inward, CHUNK * 3) == CHUNK * 3
-        await outward.wait_taken()
+        await outward.wait_consumed()
         assert link.sending.bulk_frames == 0
 
 
@@ -116,17 +118,17 @@ async def test_data_is_intact_for_any_write_and_read_sizes(seed: int) -> None:
         for size in rng.sample(sizes * 2, 2 * len(sizes)):
             data = rng.randbytes(size)
             assert await transfer(outward, inward, data, lambda: rng.choice(sizes)) == data
-            await outward.wait_taken()
+            await outward.wait_consumed()
 
     async with connected() as link, trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(exercise, *await link.quick_stream())
+            nursery.start_soon(exercise, *await link.fast_stream())
     assert link.sending.bulk_frames >= 30
 
 
 async def test_frames_for_closed_stream_are_discarded() -> None:
     async with connected() as link:
-        (outward, inward), other = await link.quick_stream(), await link.quick_stream()
+        (outward, inward), other = await link.fast_stream(), await link.fast_stream()
         assert outward.send_now(CHUNK)
         inward.close()
         assert await transfer(*other, CHUNK) == CHUNK
@@ -135,7 +137,7 @@ async def test_frames_for_closed_stream_are_discarded() -> None:
 
 async def test_bulk_data_sent_before_close_is_readable() -> None:
     async with connected() as link:
-        outward, inward = await link.quick_stream()
+        outward, inward = await link.fast_stream()
         await outward.send_all(CHUNK + b"end")
         outward.close()
         assert await receive_exactly(inward, len(CHUNK) + 3) == CHUNK + b"end"
@@ -145,7 +147,7 @@ async def test_bulk_data_sent_before_close_is_readable() -> None:
 @pytest.mark.parametrize("read_size", [1, BULK_FRAME_BYTES])
 async def test_corrupted_frame_and_later_data_are_not_readable(read_size: int) -> None:
     async with connected() as link:
-        outward, inward = await link.quick_stream()
+        outward, inward = await link.fast_stream()
         link.sending.corrupts = True
         await outward.send_all(CHUNK + b"after it")
         with pytest.raises(trio.BrokenResourceError, match="does not decrypt"):
@@ -170,8 +172,8 @@ async def test_unrequested_or_invalid_bulk_frame_ends_connection(
 ) -> None:
     async with connected() as link:
         if asked == "on another stream":
-            await link.quick_stream()
-        outward, inward = await (link.quick_stream() if asked == "here" else link.stream())
+            await link.fast_stream()
+        outward, inward = await (link.fast_stream() if asked == "here" else link.stream())
         await outward.send_all(b"all else has left")
         await inward.receive_some()
         await link.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, size) + behind)
@@ -181,7 +183,7 @@ async def test_unrequested_or_invalid_bulk_frame_ends_connection(
 
 async def test_receive_window_applies_to_bulk_frames() -> None:
     async with connected() as link:
-        outward, _ = await link.quick_stream()
+        outward, _ = await link.fast_stream()
         outward.add_credit(1 << 30)
         with pytest.raises(trio.BrokenResourceError):
             await outward.send_all(bytes(3 * BULK_CREDIT_BYTES))
@@ -190,7 +192,7 @@ async def test_receive_window_applies_to_bulk_frames() -> None:
 
 async def test_eof_inside_bulk_frame_breaks_stream() -> None:
     async with connected() as link:
-        outward, inward = await link.quick_stream()
+        outward, inward = await link.fast_stream()
         await link.sending.send_all(HEADER.pack(0, DATA, BULK, outward.stream_id, len(CHUNK)))
         await link.sending.send_bulk(link.sending.seal_bulk(memoryview(CHUNK))[:-1])
         await link.sending.aclose()

@@ -126,10 +126,10 @@ async def test_wait_consumed_returns_within_one_credit_step(
     await stream.send_all(bytes(LIMITS.receive_window_bytes))
     for _ in range(LIMITS.receive_window_bytes // step - 1):
         with trio.move_on_after(0.1) as timeout:
-            await stream.wait_taken()
+            await stream.wait_consumed()
         assert timeout.cancelled_caught
         stream.add_credit(step)
-    await stream.wait_taken()
+    await stream.wait_consumed()
 
 
 class SlowLink(trio.abc.Stream):
@@ -375,7 +375,7 @@ async def test_proposal_and_first_message_share_one_write(
         await send_message(stream, Hello(text="hello"))
         await trio.testing.wait_all_tasks_blocked()
         assert len(writes) == number
-        stream.break_off("enough")
+        stream.mark_broken("enough")
     assert (await ours.receive_some()).count(b"hello") == 10
 
 

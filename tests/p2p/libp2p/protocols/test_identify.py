@@ -14,7 +14,7 @@ from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols import delimited
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed, unpack_addresses
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address, unpack_addresses
 from gossamer.p2p.libp2p.protocols.identify import (
     IDENTIFY_BYTES_MAX,
     IDENTIFY_PROTOCOL,
@@ -36,11 +36,11 @@ async def test_identify_reports_listen_and_observed_addresses() -> None:
         await dialler.connect(host.local)
         reply = await dialler.identify.ask(host.local.peer)
         assert reply.agent == "gossamer"
-        assert reply.listens == host.local.addresses
+        assert reply.listen_addresses == host.local.addresses
         assert {IDENTIFY_PROTOCOL, PING_PROTOCOL} <= reply.protocols
         # Each side reports the address that it observes on the same connection.
         reverse_reply = await host.identify.ask(dialler.local.peer)
-        assert reverse_reply.listens == ()
+        assert reverse_reply.listen_addresses == ()
         assert reverse_reply.observed == host.local.addresses[0]
         assert reply.observed is not None
         assert reply.observed.startswith("/ip4/127.0.0.1/tcp/")
@@ -78,9 +78,9 @@ async def test_untrusted_identify_reply_is_bounded() -> None:
     honest = IdentifyMessage(
         agent_version="go-libp2p",
         listen_addrs=[
-            packed("/ip4/45.1.2.3/tcp/4001"),
+            pack_address("/ip4/45.1.2.3/tcp/4001"),
             b"\xff" * 20,
-            packed("/ip4/45.1.2.3/udp/4001/quic-v1"),
+            pack_address("/ip4/45.1.2.3/udp/4001/quic-v1"),
         ],
         protocols=["/ipfs/kad/1.0.0"],
     ).SerializeToString()
@@ -96,7 +96,7 @@ async def test_untrusted_identify_reply_is_bounded() -> None:
         host = _ScriptedHost(answers)
         dialler.open_stream = host.open_stream  # type: ignore[method-assign,assignment]
         reply = await dialler.identify.ask(PeerId("it"))
-        assert reply.listens == ("/ip4/45.1.2.3/tcp/4001", "/ip4/45.1.2.3/udp/4001/quic-v1")
+        assert reply.listen_addresses == ("/ip4/45.1.2.3/tcp/4001", "/ip4/45.1.2.3/udp/4001/quic-v1")
         assert reply.observed is None
         with pytest.raises(MalformedMessage, match="the limit is 8192"):
             await dialler.identify.ask(PeerId("it"))
@@ -104,7 +104,7 @@ async def test_untrusted_identify_reply_is_bounded() -> None:
             await dialler.identify.ask(PeerId("it"))
         with pytest.raises(StreamBroken):
             await dialler.identify.ask(PeerId("it"))
-        while host.left:
+        while host.forget:
             try:
                 await dialler.identify.ask(PeerId("it"))
             except GossamerError:
@@ -113,7 +113,7 @@ async def test_untrusted_identify_reply_is_bounded() -> None:
 
 def test_invalid_binary_addresses_are_skipped() -> None:
     rng = random.Random(7)
-    known = [packed(text) for text in ("/ip4/45.1.2.3/tcp/4001", "/dnsaddr/bootstrap.example")]
+    known = [pack_address(text) for text in ("/ip4/45.1.2.3/tcp/4001", "/dnsaddr/bootstrap.example")]
     assert unpack_addresses(known, 1) == ("/ip4/45.1.2.3/tcp/4001",)
     assert unpack_addresses([b"", b"\x04" * 300], 9) == ()
     for _ in range(2000):
@@ -125,11 +125,11 @@ class _ScriptedHost:
     """Each stream that it opens delivers the next entry of ``left`` and ends."""
 
     def __init__(self, left: list[bytes]) -> None:
-        self.left = left
+        self.forget = left
 
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
         near, far = trio.testing.memory_stream_pair()
-        await far.send_all(self.left.pop(0))
+        await far.send_all(self.forget.pop(0))
         await far.send_eof()
         return resettable(near)
 

@@ -10,14 +10,14 @@ import trio
 
 from gossamer.common.errors import PeerUnreachable
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.p2p.libp2p.protocols.binary_addresses import packed
+from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
 from gossamer.p2p.libp2p.relay import hole_punching
 from gossamer.p2p.libp2p.relay.hole_punching import DCUTR_PROTOCOL, MESSAGE_BYTES_MAX, TRIES_MAX
 from gossamer.p2p.libp2p.relay.messages import HolePunch
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.libp2p.tcp.port_reuse import Endpoint, dial_from, local_endpoint, share_port
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 from tests.p2p.libp2p.relay.test_server import ECHO, RelayedPair, ask_echo, open_relayed_pair
 
 
@@ -67,8 +67,8 @@ async def go_direct(hosts: RelayedPair) -> None:
     """Try a direct connection from both ends. Only the side that accepted the circuit initiates a hole punch."""
     no_addresses = ()
     with pytest.raises(PeerUnreachable):
-        await hosts.dialler.connect(PeerRecord(hosts.hidden.local.peer, no_addresses), direct=True)
-    await hosts.hidden.connect(PeerRecord(hosts.dialler.local.peer, no_addresses), direct=True)
+        await hosts.dialler.connect(PeerInfo(hosts.hidden.local.peer, no_addresses), direct=True)
+    await hosts.hidden.connect(PeerInfo(hosts.dialler.local.peer, no_addresses), direct=True)
 
 
 @pytest.mark.parametrize("failures", [0, TRIES_MAX - 1])
@@ -132,7 +132,7 @@ async def test_non_public_addresses_are_not_dialled() -> None:
     [
         [HolePunch(type=HolePunch.SYNC)],
         [HolePunch(type=HolePunch.CONNECT), HolePunch(type=HolePunch.CONNECT)],
-        [HolePunch(type=HolePunch.CONNECT, ObsAddrs=[b"none", packed("/ip4/10.0.0.1/tcp/1")])],
+        [HolePunch(type=HolePunch.CONNECT, ObsAddrs=[b"none", pack_address("/ip4/10.0.0.1/tcp/1")])],
         [],
     ],
     ids=["no connect", "no sync", "no address and no sync", "nothing"],

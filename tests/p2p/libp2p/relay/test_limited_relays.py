@@ -25,7 +25,7 @@ from gossamer.p2p.libp2p.relay.messages import (
     receive,
     send,
 )
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.libp2p.relay.test_server import (
     ECHO,
     FAST,
@@ -44,7 +44,7 @@ async def spend(hosts: RelayedPair, size: int) -> None:
     """Transfer ``size`` bytes through the circuit in requests of the recommended size."""
     hidden = hosts.hidden.local.peer
     while size > 0:
-        portion = await hosts.dialler.portion(hidden)
+        portion = await hosts.dialler.request_size(hidden)
         assert portion is not None
         data = bytes(portion // 2)
         assert await ask_echo(hosts.dialler, hidden, data) == data
@@ -93,16 +93,16 @@ async def test_circuit_with_tiny_limit_is_not_renewed() -> None:
 async def test_generous_relay_needs_no_request_size() -> None:
     async with open_relayed_pair() as hosts:
         await hosts.dialler.connect(hosts.circuit)
-        assert await hosts.dialler.portion(hosts.hidden.local.peer) is None
-        assert await hosts.dialler.portion(hosts.relay.local.peer) is None
+        assert await hosts.dialler.request_size(hosts.hidden.local.peer) is None
+        assert await hosts.dialler.request_size(hosts.relay.local.peer) is None
 
 
 async def test_relay_limits_are_parsed() -> None:
-    assert CircuitBudget(Limit()).portion is None, "no limit"
+    assert CircuitBudget(Limit()).request_size is None, "no limit"
     by_js = CircuitBudget(Limit(duration=120_000, data=1 << 17))
     assert by_js._seconds_max == 120
-    assert by_js.portion == 3 * (1 << 17) // 8
-    assert CircuitBudget(Limit(duration=21_600, data=4 << 30)).portion is None
+    assert by_js.request_size == 3 * (1 << 17) // 8
+    assert CircuitBudget(Limit(duration=21_600, data=4 << 30)).request_size is None
     assert CircuitBudget(Limit(data=1 << 17))._seconds_max == math.inf
 
 
@@ -119,7 +119,7 @@ async def test_limit_from_reservation_applies_if_stop_message_has_none() -> None
         with trio.fail_after(5):
             while hosts.dialler.local.peer not in hosts.hidden.peers():
                 await trio.sleep(0.01)
-        assert await hosts.hidden.portion(hosts.dialler.local.peer) is not None
+        assert await hosts.hidden.request_size(hosts.dialler.local.peer) is not None
 
 
 # --- listening through a relay ------------------------------------------------------------------------------
@@ -136,7 +136,7 @@ async def test_node_listening_through_relay_is_reachable(monkeypatch: pytest.Mon
                 while hidden.local.addresses != (address,):
                     await trio.sleep(0.01)
             assert hidden.relays() == {relay.local.peer}
-            await dialler.connect(PeerRecord(hidden.local.peer, (address,)))
+            await dialler.connect(PeerInfo(hidden.local.peer, (address,)))
             assert dialler.relays() == {relay.local.peer}
             assert await ask_echo(dialler, hidden.local.peer, b"here") == b"here"
             await relay.disconnect(hidden.local.peer, "enough")

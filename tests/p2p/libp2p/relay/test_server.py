@@ -26,13 +26,13 @@ from gossamer.p2p.libp2p.relay.messages import (
     receive,
     send,
 )
-from gossamer.p2p.libp2p.relay.server import RelayTerms
+from gossamer.p2p.libp2p.relay.server import RelayConfig
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord, ProtocolName
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
 
 ECHO = ProtocolName("/test/echo/1")
 LIMITS = Limits(dial_timeout_s=2.0, stream_timeout_s=2.0, peer_silence_s=4.0)
-FAST = RelayTerms(bytes_per_s_max=1e9, wall_time_s=lambda: 1_700_000_000.0)
+FAST = RelayConfig(bytes_per_s_max=1e9, wall_time_s=lambda: 1_700_000_000.0)
 
 
 async def echo(_: PeerId, stream: trio.abc.HalfCloseableStream) -> None:
@@ -58,12 +58,12 @@ async def open_host(
     listens: bool = True,
     through: Sequence[str] = (),
     limits: Limits = LIMITS,
-    terms: RelayTerms | None = None,
+    terms: RelayConfig | None = None,
     **more: Any,
 ) -> AsyncIterator[Libp2pTransport]:
     listen = ["/ip4/127.0.0.1/tcp/0", *through] if listens else through
     async with open_libp2p(
-        Identity.generate(), listen=listen, limits=limits, relay_terms=terms, **more
+        Identity.generate(), listen=listen, limits=limits, relay_config=terms, **more
     ) as transport:
         transport.serve(ECHO, echo)
         yield transport
@@ -76,15 +76,15 @@ class RelayedPair:
         self.relay, self.hidden, self.dialler = relay, hidden, dialler
 
     @property
-    def circuit(self) -> PeerRecord:
+    def circuit(self) -> PeerInfo:
         """The circuit address of the hidden host."""
         address = circuit_address(self.relay.local.addresses[0], self.relay.local.peer)
-        return PeerRecord(self.hidden.local.peer, (address,))
+        return PeerInfo(self.hidden.local.peer, (address,))
 
 
 @contextlib.asynccontextmanager
 async def open_relayed_pair(
-    *, limits: Limits = LIMITS, terms: RelayTerms = FAST, reserve: bool = True, **more: Any
+    *, limits: Limits = LIMITS, terms: RelayConfig = FAST, reserve: bool = True, **more: Any
 ) -> AsyncIterator[RelayedPair]:
     async with (
         open_host(limits=limits, terms=terms, **more) as relay,

@@ -16,13 +16,13 @@ from libp2p.peer.id import ID
 
 from gossamer.common.errors import MalformedMessage, PeerUnreachable, StreamBroken
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.public_transport import open_abroad
+from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.security import foreign_handshake
 from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes, is_id, peer_of_key, verify_signature
 from gossamer.p2p.libp2p.tcp import dnsaddr
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerRecord
+from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import mangled
 
 
@@ -32,10 +32,10 @@ async def test_peer_with_other_key_type_is_authenticated(kind) -> None:
     peer = PeerId(ID.from_pubkey(keys.public_key).to_base58())
     async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host:
         host._handshake._keys = (ID.from_pubkey(keys.public_key), keys.private_key, host._handshake._keys[2])
-        async with open_abroad(Identity.generate()) as public:
-            await public.connect(PeerRecord(peer, host.local.addresses))
+        async with open_public_transport(Identity.generate()) as public:
+            await public.connect(PeerInfo(peer, host.local.addresses))
             assert public.peers() == {peer}
-        async with open_abroad(Identity.generate()) as public:
+        async with open_public_transport(Identity.generate()) as public:
             with pytest.raises(PeerUnreachable, match="different node"):
                 await public.connect(host.local)
 
@@ -85,7 +85,7 @@ async def test_peer_with_invalid_signature_is_rejected(monkeypatch: pytest.Monke
     monkeypatch.setattr(foreign_handshake, "verify_signature", lambda *_: False)
     async with (
         open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host,
-        open_abroad(Identity.generate()) as public,
+        open_public_transport(Identity.generate()) as public,
     ):
         with pytest.raises(PeerUnreachable, match="prove its id"):
             await public.connect(host.local)
@@ -105,6 +105,6 @@ async def test_dns_failure_yields_no_records(
 
     monkeypatch.setattr(dnsaddr, "Resolver", lambda: SimpleNamespace(resolve=answers))
     assert await dnsaddr.text_records("example") == ["dnsaddr=/ip4/45.1.2.3/tcp/4001"]
-    assert await dnsaddr.addresses_behind("/dnsaddr/example") == ["/ip4/45.1.2.3/tcp/4001"]
+    assert await dnsaddr.resolve_dnsaddr("/dnsaddr/example") == ["/ip4/45.1.2.3/tcp/4001"]
     monkeypatch.setattr(dnsaddr, "Resolver", lambda: SimpleNamespace(resolve=fails))
     assert await dnsaddr.text_records("example") == []

@@ -14,7 +14,7 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.tcp.dialled_socket import describe_other_server
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerRecord
+from gossamer.p2p.transport import PeerInfo
 
 BANNERS = {
     "web": b"HTTP/1.1 400 Bad Request\r\nServer: nginx\r\n\r\n",
@@ -42,7 +42,7 @@ async def test_other_server_is_named_in_error(kind: str, private: bool) -> None:
         nursery.start_soon(trio.serve_listeners, answer, [listener])
         address = f"/ip4/127.0.0.1/tcp/{listener.socket.getsockname()[1]}"
         with trio.fail_after(5), pytest.raises(PeerUnreachable) as refused:
-            await transport.connect(PeerRecord(Identity.generate().peer, (address,)))
+            await transport.connect(PeerInfo(Identity.generate().peer, (address,)))
         assert "not a Gossamer node" in refused.value.what
         assert BANNERS[kind].decode(errors="replace").strip()[:8] in refused.value.what or kind == "tls"
         nursery.cancel_scope.cancel()

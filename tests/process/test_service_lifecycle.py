@@ -18,7 +18,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, merged_alike, small_swarm, until
+from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, report_same_merge, small_swarm, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -152,12 +152,12 @@ async def test_hand_over_gives_bit_identical_weights(tmp_path: Path) -> None:
 async def test_node_keeps_its_membership_after_a_hand_over(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=2, steps=16_000, merges=64) as (first, second):
         nodes = [first, second]
-        before = (await until(nodes, lambda s: merged_alike(s, 1)))[1]
+        before = (await until(nodes, lambda s: report_same_merge(s, 1)))[1]
         assert (await handed_over(second.home, lambda: second.up))["settled"]
         second.start([first.address])
         (back,) = await until([second], lambda s: s[0].phase == "training")
         assert (back.peer, back.step >= before.step) == (before.peer, True)
         height = (await until(nodes, lambda s: True))[0].last_merge.height
-        both = await until(nodes, lambda s: merged_alike(s, height + 1))
+        both = await until(nodes, lambda s: report_same_merge(s, height + 1))
         assert before.peer in both[0].last_merge.contributors
         assert all(not status.refusals for status in both)

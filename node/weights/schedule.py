@@ -44,7 +44,7 @@ class Exchange:
     step: int
 
 
-class Rounds:
+class NodeSchedule:
     """One node's schedule. Every ``every_steps`` inner steps (H), it exchanges the next of ``fragments`` fragments."""
 
     def __init__(
@@ -148,7 +148,7 @@ class MemberProgress(NamedTuple):
         return missing / self.steps_per_s if self.steps_per_s > 0 else None
 
 
-def are_awaited(members: Sequence[MemberProgress], *, longer_s: float) -> bool:
+def has_stragglers(members: Sequence[MemberProgress], *, longer_s: float) -> bool:
     """Return whether any member needs more than ``longer_s`` to reach its last step. Stalled members are ignored."""
     return any((eta := member.eta_s(1.0)) is not None and eta > longer_s for member in members)
 

@@ -4,19 +4,19 @@ import itertools
 
 import pytest
 
-from gossamer.node.weights.rounds import (
+from gossamer.node.weights.schedule import (
     AwaitFinalMerge,
     Exchange,
     Finished,
     MemberProgress,
     MergeWatch,
-    Rounds,
+    NodeSchedule,
     Train,
-    are_awaited,
+    has_stragglers,
 )
 
 
-def make_schedule(**changes: object) -> Rounds:
+def make_schedule(**changes: object) -> NodeSchedule:
     settings: dict = {
         "steps_total": 20,
         "every_steps": 5,
@@ -24,7 +24,7 @@ def make_schedule(**changes: object) -> Rounds:
         "merge_points": [1.0],
         "exchanging": True,
     }
-    return Rounds(**{**settings, **changes})
+    return NodeSchedule(**{**settings, **changes})
 
 
 def test_training_runs_to_the_boundary_then_exchanges_fragments_in_turn() -> None:
@@ -242,8 +242,8 @@ def test_polling_pauses_until_a_merge_can_be_due(steps: list[float], pause_s: fl
     ids=["far", "nearly there", "done", "standing still"],
 )
 def test_straggler_is_awaited_unless_it_has_stalled(member: MemberProgress, awaited: bool) -> None:
-    assert are_awaited([member], longer_s=5.0) is awaited
-    assert are_awaited([MemberProgress(100, 100, 1.0), member], longer_s=5.0) is awaited
+    assert has_stragglers([member], longer_s=5.0) is awaited
+    assert has_stragglers([MemberProgress(100, 100, 1.0), member], longer_s=5.0) is awaited
 
 
 def test_members_that_are_all_behind_the_schedule_merge_outside_it() -> None:
@@ -261,7 +261,7 @@ def test_members_that_are_all_behind_the_schedule_merge_outside_it() -> None:
 
 def test_a_node_behind_the_schedule_agrees_to_merges_at_its_own_pace_and_no_faster() -> None:
     points = [point / 20 for point in range(1, 21)]
-    late = Rounds(steps_total=2000, every_steps=100, fragments=1, merge_points=points, exchanging=False)
+    late = NodeSchedule(steps_total=2000, every_steps=100, fragments=1, merge_points=points, exchanging=False)
     late.merge_committed(10)
     for point in range(11, 15):
         # Each merge is called an interval after the one before, and takes up to 40 % of an interval.

@@ -5,13 +5,13 @@ from __future__ import annotations
 import trio
 
 
-class Progress:
+class ChangeNotifier:
     """Wakes all tasks that are currently waiting. A task that starts waiting later waits for the next change."""
 
     def __init__(self) -> None:
         self._changed = trio.Event()
 
-    def made(self) -> None:
+    def notify(self) -> None:
         self._changed.set()
         self._changed = trio.Event()
 
