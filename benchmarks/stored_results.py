@@ -14,7 +14,7 @@ import logging
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable
 from concurrent.futures import ProcessPoolExecutor
 from functools import cache
 from multiprocessing import get_context
@@ -83,13 +83,6 @@ class ResultStore(Generic[R]):
             os.fsync(out.fileno())
         self._by_key[row.key] = row
         return row
-
-
-def made_by(rows: Iterable[StoredRow]) -> str:
-    """Return a sentence naming the commits that produced ``rows``."""
-    commits = sorted({row.commit for row in rows if row.commit})
-    named = " and ".join(filter(None, [", ".join(commits[:-1]), *commits[-1:]]))
-    return f"Measured with the code of {named}." if commits else ""
 
 
 @cache

@@ -44,6 +44,3 @@ class Disk(Protocol):
 
     async def list(self, folder: str) -> list[tuple[str, int]]:
         """Return (path, size) of each file directly in ``folder``, sorted by path. A missing folder is empty."""
-
-    async def free_bytes(self) -> int:
-        """Return how many bytes can still be written."""

@@ -250,10 +250,6 @@ class Merger:
         round_ = self.chain.round_after(parent) if self._rules.downweight_newcomers else None
         return round_.voters(absent=()) if round_ is not None else frozenset()
 
-    async def wait_committed(self, height: int) -> None:
-        while self._adopter.height < height:
-            await self._changed.wait()
-
     def due(self, point: int) -> None:
         """Request the scheduled merge for ``point``. Idempotent."""
         if self._rotation.due(point, self.chain.current_round, trio.current_time()):

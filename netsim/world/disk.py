@@ -200,10 +200,6 @@ class SimDisk:
             await self._run_effect_hook(number, "list", folder)
         return listing
 
-    async def free_bytes(self) -> int:
-        await trio.lowlevel.checkpoint()
-        return max(0, self.capacity_bytes - self._used_bytes)
-
     # --- faults -----------------------------------------------------------------------------------------------
 
     def power_cut(self) -> None:

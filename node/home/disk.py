@@ -8,7 +8,6 @@ or the new contents.
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -56,10 +55,6 @@ class LocalDisk:
     async def list(self, folder: str) -> _Listing:
         """Return (path, size) for each file directly in ``folder``, and delete leftovers of interrupted writes."""
         return await trio.to_thread.run_sync(self._list, folder)
-
-    async def free_bytes(self) -> int:
-        usage = await trio.to_thread.run_sync(shutil.disk_usage, self._root)
-        return usage.free
 
     def _inside(self, path: str) -> Path:
         parts = PurePosixPath(path).parts

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.stored_results import ResultStore, StoredRow, made_by
+from benchmarks.stored_results import ResultStore, StoredRow
 
 
 class Figure(StoredRow, frozen=True, kw_only=True):
@@ -21,11 +21,3 @@ def test_truncated_last_line_is_skipped(tmp_path: Path) -> None:
     second = rows.add(Figure(key="b", value=2.0))
     again = ResultStore(file, Figure)
     assert [again.get(key) for key in "abc"] == [first, second, None]
-
-
-def test_table_names_the_commits_that_produced_it() -> None:
-    rows = [
-        Figure(key=key, value=1.0, commit=commit) for key, commit in [("a", "12ab"), ("b", ""), ("c", "0f1e")]
-    ]
-    assert made_by(rows) == "Measured with the code of 0f1e and 12ab."
-    assert made_by(rows[1:2]) == ""

@@ -40,7 +40,7 @@ class MemoryDisk:
         return (await self.read(path))[start : start + size]
 
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
-        if await self.free_bytes() + len(self.files.get(path, b"")) < len(data):
+        if self._free_bytes() + len(self.files.get(path, b"")) < len(data):
             raise OSError(errno.ENOSPC, "No space left on device", path)
         self.files[path] = bytes(data)
 
@@ -59,7 +59,7 @@ class MemoryDisk:
             (path, len(data)) for path, data in self.files.items() if path.rpartition("/")[0] == folder
         )
 
-    async def free_bytes(self) -> int:
+    def _free_bytes(self) -> int:
         return self.capacity_bytes - sum(len(data) for data in self.files.values())
 
     def flip_bit(self, path: str, byte: int) -> None:

@@ -12,12 +12,13 @@ from dataclasses import dataclass, field
 
 import trio
 
-from gossamer.netsim.world.crash_injection import Moment, StepCounter, at_operation
+from gossamer.netsim.world.crash_injection import Moment, at_operation
 from gossamer.netsim.world.network import SimHost
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
+from tests.sim.step_counter import StepCounter
 
 SPEC = parse_run_spec("""
 name = "deaths"
@@ -85,7 +86,7 @@ class TimeoutFinder(StepCounter):
         self._timed_steps = result.timed_steps
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        if task in self.living and enclosing_timeout(task) is not None:
+        if task in self.tasks and enclosing_timeout(task) is not None:
             self._timed_steps[self.steps] = task.name
         super().before_task_step(task)
 
@@ -185,7 +186,7 @@ async def run_incarnation(world: World, machine: SimMachine, death: Death) -> li
     with trio.move_on_after(STOP_S_MAX if death.terminate is World.stop else 1e-3):
         await machine.ended.wait()
     problems = [
-        f"task {task.name} is still running" for task in sorted(counter.living, key=lambda task: task.name)
+        f"task {task.name} is still running" for task in sorted(counter.tasks, key=lambda task: task.name)
     ]
     trio.lowlevel.remove_instrument(counter)
     await trio.sleep(AWAY_S)

@@ -31,6 +31,7 @@ from gossamer.gossip.merge.record import (
     sign_contribution,
 )
 from gossamer.p2p.streams.rpc import call
+from tests.gossip.merge.waiting import wait_adopted
 from tests.gossip.merge.world import PARTITIONS, POINTS, CheapSigner, Member, World, open_world
 
 LAST_ATTEMPT = 2**40
@@ -72,7 +73,7 @@ async def check_merged(world: World, honest: list[Member]) -> None:
     world.due(2)
     with trio.fail_after(60):
         for member in honest:
-            await member.merger.wait_committed(2)
+            await wait_adopted(member.merger, 2)
     assert len({member.merger.head for member in honest}) == 1
     assert len(honest[0].merger.head_record.record.contributors) >= len(honest)
     blamed = {peer for member in world.up for peer, _ in member.offences}
@@ -170,7 +171,7 @@ async def test_false_acceptance_does_not_block_merges(accepted_before, autojump_
         world.due(2)
         with trio.fail_after(60):
             for member in honest:
-                await member.merger.wait_committed(2)
+                await wait_adopted(member.merger, 2)
         contributors = {c.peer for c in honest[0].merger.head_record.record.contributors}
         assert liar.peer not in contributors
         assert len(contributors) == (1 if accepted_before else len(honest))
@@ -207,7 +208,7 @@ async def test_proposer_that_keeps_calling_delays_only_one_merge(every_s, autoju
             world.due(point)
             with trio.fail_after(600):
                 for member in honest:
-                    await member.merger.wait_committed(point)
+                    await wait_adopted(member.merger, point)
             took_s.append(trio.current_time() - began_s)
         assert took_s[0] < 60
         assert max(took_s[1:]) < 1

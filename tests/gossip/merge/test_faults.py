@@ -27,6 +27,7 @@ from gossamer.gossip.merge.record import MergeRound, genesis_hash, owners, sign_
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.streams.rpc import call
 from tests.gossip.merge.test_record import FIRST
+from tests.gossip.merge.waiting import wait_adopted
 from tests.gossip.merge.world import PARTITIONS, CheapSigner, open_world, peer_named, proposer_of
 from tests.gossip.world import RUN
 
@@ -53,7 +54,7 @@ async def test_inputs_of_the_wrong_size_exclude_only_their_author(liar, autojump
         world.due(1)
         with trio.fail_after(30):
             for n in honest:
-                await world[n].merger.wait_committed(1)
+                await wait_adopted(world[n].merger, 1)
         assert [c.peer for c in world[honest[0]].merger.head_record.record.contributors] == [
             peer_named(n) for n in honest
         ]
@@ -71,7 +72,7 @@ async def test_owner_of_an_invalid_sum_is_dropped_from_the_plan(liar, autojump_c
         with trio.fail_after(60):
             for n in range(4):
                 if n != liar:
-                    await world[n].merger.wait_committed(1)
+                    await wait_adopted(world[n].merger, 1)
         record = world[(liar + 1) % 4].merger.head_record.record
         summed_by = {peer for per_partition in owners_of(record) for peer in per_partition}
         assert peer_named(liar) not in summed_by

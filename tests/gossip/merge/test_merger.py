@@ -14,6 +14,7 @@ from gossamer.gossip.merge import member as merge_member
 from gossamer.gossip.merge.chain import RECORDS
 from gossamer.gossip.merge.messages import RosterEntry
 from gossamer.gossip.merge.record import MergeRound, check_record, record_hash
+from tests.gossip.merge.waiting import wait_adopted
 from tests.gossip.merge.world import LIMITS, PARTITIONS, PERIOD_S, World, open_world, peer_named, proposer_of
 
 
@@ -71,7 +72,7 @@ async def test_slow_adopter_is_waited_for_briefly(adoption_s, contributors, auto
         for point in range(1, 9):
             world.due(point)
             with trio.fail_after(5):
-                await world[0].merger.wait_committed(point)
+                await wait_adopted(world[0].merger, point)
             counts.append(len(world[0].merger.head_record.record.contributors))
         assert counts[1:] == [contributors] * 7
 

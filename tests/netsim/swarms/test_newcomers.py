@@ -13,6 +13,7 @@ from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec
+from tests.gossip.merge.waiting import wait_adopted
 from tests.netsim.checked_world import SPEC, simulate, with_merge
 
 LIGHT = with_merge(SPEC, newcomers="light")
@@ -37,7 +38,7 @@ def capture_weights(node: GossipNode, weights: Weights) -> None:
 
 async def wait_for_merge(node: GossipNode, height: int) -> None:
     with trio.fail_after(200):
-        await node.merger.wait_committed(height)
+        await wait_adopted(node.merger, height)
 
 
 @pytest.mark.parametrize("spec", [LIGHT, BY_UPDATES], ids=["weights", "updates"])

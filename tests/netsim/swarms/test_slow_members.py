@@ -17,6 +17,7 @@ from gossamer.node.checkpoints import FOLDER
 from gossamer.node.costs import Costs
 from gossamer.node.node import rate_limiter_for
 from gossamer.training.spec.run_spec import parse_run_spec
+from tests.gossip.merge.waiting import wait_adopted
 from tests.netsim import checked_world
 from tests.netsim.checked_world import SPEC, simulate
 
@@ -92,7 +93,7 @@ def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> Non
 
         monkeypatch.setattr(newcomer.fetcher, "fetch_blob", slowly)
         with trio.fail_after(2 * takes_s):
-            await newcomer.merger.wait_committed(1)
+            await wait_adopted(newcomer.merger, 1)
 
     spec = parse_run_spec(BY_UPDATES.format(steps=300, every=3))
     assert simulate(script, machines=3, spec=spec, checked=False) == []

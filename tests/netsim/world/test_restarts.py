@@ -7,9 +7,10 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from gossamer.netsim.world.crash_injection import StepCounter, at_operation
+from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.world import RESTART_S, World
 from tests.netsim.checked_world import simulate
+from tests.sim.step_counter import StepCounter
 
 ENDS: dict[str, Callable[[World, int], None]] = {
     "kill": World.kill,
@@ -178,13 +179,13 @@ def test_step_counter_covers_one_machine_across_incarnations() -> None:
         await world.start(0)
         await trio.sleep(5)
         first, second = counters
-        assert (second.steps, second.living, second.acted) == (0, set(), False)
+        assert (second.steps, second.tasks, second.acted) == (0, set(), False)
         assert first.steps > 50
         assert acted == [0]
-        assert len(first.living) > 10
+        assert len(first.tasks) > 10
         world.kill(0)
         await trio.sleep(1)
-        assert first.living == set()
+        assert first.tasks == set()
         before = first.steps
         await world.start(0)
         await world.start(1)

@@ -61,7 +61,6 @@ async def test_missing_files(disk: LocalDisk) -> None:
             await read
     await disk.delete("nothing")
     assert await disk.list("nothing") == []
-    assert await disk.free_bytes() > 0
 
 
 @pytest.mark.parametrize("path", ["../outside", "/etc/passwd", "a/../../b", ""])
