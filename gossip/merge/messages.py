@@ -12,11 +12,17 @@ import msgspec
 from msgspec import Meta
 
 from gossamer.common.cbor import Broadcast
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.messages import Ack, BlobRef, Count, GossipMessage, Hash, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
 
 MERGE_PROTOCOL = ProtocolName("/gossamer/merge/1")
 REJOIN_PROTOCOL = ProtocolName("/gossamer/rejoin/1")
+
+# These bounds are part of the wire format, so they use the default limits whatever limits a node runs with.
+_PARTICIPANTS_MAX = DEFAULT_LIMITS.merge_participants_max
+_PARTITIONS_MAX = DEFAULT_LIMITS.merge_fragments_max
+HOLDERS_MAX = 16
 
 
 # --- merges ---------------------------------------------------------------------------------------------------
@@ -34,9 +40,9 @@ class Contribution(GossipMessage, frozen=True):
 
     peer: PeerText
     weight: Annotated[int, Meta(ge=1, le=2**40)]
-    moved: Annotated[list[Count], Meta(min_length=1, max_length=1024)]
+    moved: Annotated[list[Count], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
     """The partitions covered, ascending."""
-    inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=1024)]
+    inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
     """One blob for each entry of ``moved``."""
 
 
@@ -72,17 +78,17 @@ class MergeRecord(GossipMessage, frozen=True, dict=True):
     """Number of scheduled merge points passed once this record is committed. Never decreases along the chain."""
     ballot: Ballot
     """The ballot under which the record was first proposed."""
-    contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=1024)]
+    contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=_PARTICIPANTS_MAX)]
     """Sorted by peer, which is the order of summation."""
-    results: Annotated[list[BlobRef], Meta(min_length=1, max_length=1024)]
+    results: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
     """One blob per partition for all members to adopt: averaged weights, or the state after the update."""
-    moved: Annotated[list[Count], Meta(min_length=1, max_length=1024)]
+    moved: Annotated[list[Count], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
     """The partitions that this merge averaged, ascending. All others keep the parent's results."""
-    updates: Annotated[list[BlobRef], Meta(max_length=1024)]
+    updates: Annotated[list[BlobRef], Meta(max_length=_PARTITIONS_MAX)]
     """For each averaged partition, the update from the parent's result. Empty if the merge exchanges weights."""
-    roster: Annotated[list[RosterEntry], Meta(min_length=1, max_length=1024)]
+    roster: Annotated[list[RosterEntry], Meta(min_length=1, max_length=_PARTICIPANTS_MAX)]
     """The members that may vote in the next round, sorted by peer."""
-    absent: Annotated[list[PeerText], Meta(max_length=1024)]
+    absent: Annotated[list[PeerText], Meta(max_length=_PARTICIPANTS_MAX)]
     """Members of the parent's roster that are left out of this round as departed or long silent, sorted."""
     participants_total: Count
     """Total number of contributions in this record and its ancestors."""
@@ -111,7 +117,7 @@ class CommittedRecord(GossipMessage, frozen=True):
 
     record: MergeRecord
     ballot: Ballot
-    acknowledgements: Annotated[list[Acknowledgement], Meta(min_length=1, max_length=1024)]
+    acknowledgements: Annotated[list[Acknowledgement], Meta(min_length=1, max_length=_PARTICIPANTS_MAX)]
     """Sorted by peer."""
 
 
@@ -122,7 +128,7 @@ class MergeCall(GossipMessage, frozen=True):
     height: Annotated[int, Meta(ge=1, le=2**53)]
     point: Count
     ballot: Ballot
-    absent: Annotated[list[PeerText], Meta(max_length=1024)]
+    absent: Annotated[list[PeerText], Meta(max_length=_PARTICIPANTS_MAX)]
 
 
 class AcceptedRecord(GossipMessage, frozen=True):
@@ -158,7 +164,7 @@ class MergePlan(GossipMessage, Broadcast, frozen=True):
 
     parent: Hash
     ballot: Ballot
-    contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=1024)]
+    contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=_PARTICIPANTS_MAX)]
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
 
 
@@ -174,8 +180,8 @@ class PartitionResult(GossipMessage, frozen=True, tag="PieceResult"):
 class MergeResults(GossipMessage, frozen=True):
     """An owner's sums, and the contributors whose inputs it could not fetch or had to refuse."""
 
-    results: Annotated[list[PartitionResult], Meta(max_length=1024)]
-    missing: Annotated[list[PeerText], Meta(max_length=1024)]
+    results: Annotated[list[PartitionResult], Meta(max_length=_PARTITIONS_MAX)]
+    missing: Annotated[list[PeerText], Meta(max_length=_PARTICIPANTS_MAX)]
 
 
 class MergeAccept(GossipMessage, Broadcast, frozen=True):
@@ -183,9 +189,9 @@ class MergeAccept(GossipMessage, Broadcast, frozen=True):
 
     ballot: Ballot
     record: MergeRecord
-    holders: Annotated[list[PeerText], Meta(max_length=16)]
+    holders: Annotated[list[PeerText], Meta(max_length=HOLDERS_MAX)]
     """Members known to hold all results, besides the owners and the proposer."""
-    disputed: Annotated[list[Count], Meta(max_length=1024)]
+    disputed: Annotated[list[Count], Meta(max_length=_PARTITIONS_MAX)]
     """Partitions whose owners disagreed. Acceptors recompute them from the inputs."""
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
 

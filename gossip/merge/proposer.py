@@ -30,6 +30,7 @@ from gossamer.gossip.merge.effects import (
     StartTimer,
 )
 from gossamer.gossip.merge.messages import (
+    HOLDERS_MAX,
     Acknowledgement,
     Ballot,
     CommittedRecord,
@@ -62,8 +63,6 @@ from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
-HOLDERS_MAX = 16
-"""Limit on the result holders that a MergeAccept lists."""
 OWNER_MARGIN = 0.8
 """The share of the proposer's timeout that owners get, so that they can report missing inputs before it expires."""
 CALLS_MAX = 4
