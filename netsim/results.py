@@ -18,7 +18,6 @@ import msgspec
 from gossamer.common.errors import GossamerError
 
 FORMAT = 1
-"""The version of the file format. Readers reject other versions."""
 
 METRICS = {
     "final_loss": "final loss, mean over running nodes",
@@ -56,11 +55,8 @@ class _Line(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Header(_Line, frozen=True, kw_only=True, tag="header"):
-    """The first line of a results file."""
-
     format: int
     version: str
-    """The Gossamer version that wrote the file."""
     scenario: str
     """The complete scenario as TOML, with all overrides applied."""
 
@@ -72,7 +68,6 @@ class Sample(_Line, frozen=True, kw_only=True, tag="sample"):
     variant: str = ""
     at_s: float
     up: int
-    """The number of machines with a running node."""
     seen: list[int | None]
     """How many members each node considers alive, including itself."""
     step: list[int | None]
@@ -89,7 +84,6 @@ class Sample(_Line, frozen=True, kw_only=True, tag="sample"):
     accuracy: list[float | None] = []
     """Each node's accuracy on the shared held-out set. Empty without labelled data."""
     merged_accuracy: float | None = None
-    """The accuracy of the average of all live weights."""
     variance_ratio: float | None = None
     """A layer's weight variance relative to the start: the minimum over layers, averaged over nodes."""
 
@@ -108,8 +102,6 @@ class Event(_Line, frozen=True, kw_only=True, tag="event"):
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A violation reported by a checker."""
-
     checker: str
     what: str
     at_s: float
@@ -117,8 +109,6 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class SeedResult(_Line, frozen=True, kw_only=True, tag="seed"):
-    """The outcome of one seed."""
-
     seed: int
     variant: str = ""
     verdict: Literal["passed", "failed"]
@@ -130,7 +120,6 @@ class SeedResult(_Line, frozen=True, kw_only=True, tag="seed"):
     virtual_s: float
     wall_s: float
     deliveries: int
-    """The number of frames delivered."""
     summary: dict[str, float]
     """Metrics by name. ``[[expect]]`` bounds them, and the final table shows them."""
 
@@ -155,7 +144,7 @@ def encode_line(line: ResultLine) -> bytes:
 
 
 def read_header(path: Path) -> Header:
-    """Return the header of a results file. Raises ResultsError."""
+    """Return the first line of a results file. Raises ResultsError."""
     return next(_lines(path))  # type: ignore[return-value]
 
 
@@ -209,13 +198,13 @@ def _lines(path: Path) -> Iterator[ResultLine]:
 
 def _header(path: Path, data: bytes) -> Header:
     try:
-        form = msgspec.json.decode(data, type=_VersionHeader)
-        if form.line != "header":
-            raise msgspec.ValidationError(f"it begins with a {form.line}")
-        if form.format != FORMAT:
+        versioned = msgspec.json.decode(data, type=_VersionHeader)
+        if versioned.line != "header":
+            raise msgspec.ValidationError(f"it begins with a {versioned.line}")
+        if versioned.format != FORMAT:
             raise ResultsError(
-                f"{path} has format {form.format}, this program reads format {FORMAT}",
-                why=f"it was written by gossamer {form.version}, which uses a different format",
+                f"{path} has format {versioned.format}, this program reads format {FORMAT}",
+                why=f"it was written by gossamer {versioned.version}, which uses a different format",
                 fix="read it with that version, or generate it again: gossamer sim run",
             )
         return msgspec.json.decode(data, type=Header)

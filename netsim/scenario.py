@@ -1,10 +1,8 @@
 """The schema of a scenario: the swarm, its network and machines, the faults to inject, and the expected results.
 
-A scenario and a seed determine everything that happens (``netsim.world.determinism``).
-``netsim.plan.registry`` loads scenarios and applies ``--set``, and ``netsim.plan.draw`` samples their ranges.
-
-A ``Range`` is either a number or ``[low, high]``, which is sampled per machine, pair or seed. It is typed as
-a length-bounded sequence because msgspec 0.22 crashes on a union of a number and a fixed-length tuple.
+A scenario and a seed determine everything that happens. A ``Range`` is either a number or ``[low, high]``,
+which is sampled per machine, pair or seed. It is typed as a length-bounded sequence because msgspec 0.22
+crashes on a union of a number and a fixed-length tuple.
 """
 
 from __future__ import annotations
@@ -17,9 +15,6 @@ from msgspec import Meta
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import Init, OuterSpec
 
-FORMAT = 1
-"""The version of the schema."""
-
 NODES_MAX = 1024
 """The largest allowed swarm (``Limits.members_max``)."""
 
@@ -31,7 +26,6 @@ Amount = Annotated[float, Meta(ge=0, le=1e15)]
 Range: TypeAlias = Amount | Annotated[tuple[Amount, ...], Meta(min_length=2, max_length=2)]
 Share = Annotated[float, Meta(ge=0, le=1)]
 Setting: TypeAlias = bool | int | float | str | list[bool | int | float | str]
-"""The TOML value of one key."""
 Seconds = Annotated[float, Meta(ge=0, le=1e7)]
 Machines: TypeAlias = (
     Annotated[int, Meta(ge=0, lt=NODES_MAX)] | Annotated[str, Meta(pattern=r"^(all|founder)\Z")]
@@ -224,8 +218,6 @@ Fault: TypeAlias = (
 
 
 class ChurnSpec(_Section, frozen=True, kw_only=True):
-    """Continuous departures and arrivals of machines."""
-
     per_hour: Range = 0.0
     """Departures per hour as a share of the running machines, sampled per seed."""
     killed: Share = 0.5
@@ -288,8 +280,6 @@ class ExperimentSpec(_Section, frozen=True, kw_only=True):
 
 
 class Scenario(_Section, frozen=True, kw_only=True):
-    """A complete scenario, as written in its TOML file."""
-
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9/._-]{0,63}\Z")]
     about: str = ""
     """One line for ``sim ls``."""
@@ -319,12 +309,10 @@ class Scenario(_Section, frozen=True, kw_only=True):
 
     @property
     def parameters(self) -> int:
-        """The number of parameters that each machine trains."""
         return self.learner.dimension if self.learner.kind == "quadratic" else self.run.model.parameters
 
     @property
     def disk_bytes(self) -> int:
-        """The capacity of each machine's disk."""
         configured = self.machines.disk_bytes
         return (
             max(configured, 4 * WEIGHT_COPIES * self.parameters) if configured == DISK_BYTES else configured

@@ -1,8 +1,7 @@
-"""Small-scale reproductions of published findings, and the criteria that judge them.
+"""Small-scale reproductions of published findings, and the criteria that judge them (see docs/EXPERIMENTS.md).
 
-An experiment is a scenario with variants (``netsim.scenario.ExperimentSpec``). Its criterion takes the
-results of all variants and seeds, and reports whether the finding was reproduced, with the supporting
-figures. docs/EXPERIMENTS.md has the results.
+An experiment is a scenario with variants. Its criterion takes the results of all variants and seeds, and
+reports whether the finding was reproduced, with the supporting figures.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ CRITERIA: dict[str, Callable[[Sequence[SeedResult]], ExperimentVerdict]] = {
     "disruption": disruption.judge,
     "mixing-rates": mixing_rates.judge,
 }
-"""Keyed by the value of ``experiment.criterion``."""
 VARIANTS = {
     "mergeability": mergeability.NAME,
     "disruption": disruption.NAME,

@@ -1,7 +1,7 @@
 """The criterion of ``paper/disruption``: if a fifth of the nodes fail, lost connectivity costs more than lost data.
 
 See Palmieri, Boldrini, Valerio, Passarella, Conti (arXiv 2310.02986, and 2405.02377 with Kertesz). Variants
-are named ``DATA GRAPH VICTIMS``. All nodes hold equally much data. The cost of lost connectivity is therefore
+are named ``DATA GRAPH VICTIMS``. All nodes hold the same amount of data, so the cost of lost connectivity is
 the difference between removing the ``hubs`` of a Barabasi-Albert graph and removing ``random`` nodes from a
 graph that stays connected.
 """
@@ -21,7 +21,6 @@ HUB_GRAPH = "barabasi-albert"
 WELL_CONNECTED = ("k-regular", "full")
 """Graphs that stay connected when a random fifth of the nodes is removed."""
 COST_RATIO_MIN = 2.0
-"""Lost connectivity must cost this many times as much accuracy as lost data."""
 COST_MIN = 0.01
 """Smaller costs are noise, given 180 held-out examples and a mean over many nodes."""
 RETAINED_MIN = 0.7
@@ -51,13 +50,11 @@ def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
 def _judge_data_kind(
     by_variant: VariantResults, costs: Mapping[str, Sequence[float]], kind: str
 ) -> tuple[bool, str]:
-    """Return whether the finding holds for one kind of data, and a summary of the figures."""
     data = max(_mean(costs.get(f"{kind} {graph} random", ())) for graph in WELL_CONNECTED)
     hubs = f"{kind} {HUB_GRAPH} hubs"
     cost = _mean(costs.get(hubs, ()))
-    retained = by_variant.median(hubs, "local_accuracy") / by_variant.median(
-        f"{kind} {HUB_GRAPH} none", "local_accuracy"
-    )
+    undisturbed = by_variant.median(f"{kind} {HUB_GRAPH} none", "local_accuracy")
+    retained = by_variant.median(hubs, "local_accuracy") / undisturbed
     passed = (
         cost - max(0.0, data) >= max(COST_MIN, COST_RATIO_MIN * data)
         and cost > _mean(costs.get(f"{kind} {HUB_GRAPH} random", ()))

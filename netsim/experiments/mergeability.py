@@ -35,9 +35,8 @@ def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
     gains: dict[str, list[float]] = {}
     for variant in by_variant.variants:
         start, chance = _parse_variant(variant)
-        local, after = (
-            by_variant.by_seed(variant, metric) for metric in ("local_accuracy", "final_accuracy")
-        )
+        local = by_variant.by_seed(variant, "local_accuracy")
+        after = by_variant.by_seed(variant, "final_accuracy")
         gains[variant] = [after[seed] - local[seed] for seed in local]
         table.append(
             (
@@ -58,11 +57,13 @@ def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
     )
     never = max(by_variant.values("start=own p=0", "final_accuracy"), default=1.0)
     seldom = min(by_variant.values(rare, "final_accuracy"), default=0.0)
+    rare_gain = statistics.fmean(gains.get(rare) or [0.0])
+    mixed_gains = [gain for variant in mixed for gain in gains[variant]]
     passed = (
         never < USELESS_ACCURACY
         and seldom > GOOD_ACCURACY
-        and _mean(gains, rare) >= GAIN_MIN
-        and all(gain > -ONE_EXAMPLE for variant in mixed for gain in gains[variant])
+        and rare_gain >= GAIN_MIN
+        and all(gain > -ONE_EXAMPLE for gain in mixed_gains)
         and all(_matches_preview(by_variant, variant) for variant in by_variant.variants)
     )
     return ExperimentVerdict(
@@ -71,8 +72,8 @@ def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
         sentence=(
             f"from different initial weights, the merged model's accuracy is at most {never:.3f} without any exchange "
             f"and at least {seldom:.3f} after {by_variant.median(rare, 'mixes_per_node'):.0f} mixes per node, "
-            f"{_mean(gains, rare):+.3f} over the local models; after any mixing, a merge loses at most one example "
-            f"(smallest gain {_least(gains, mixed):+.3f})"
+            f"{rare_gain:+.3f} over the local models; after any mixing, a merge loses at most one example "
+            f"(smallest gain {min(mixed_gains, default=0.0):+.3f})"
         ),
     )
 
@@ -81,14 +82,6 @@ def _parse_variant(variant: str) -> tuple[str, float]:
     match = NAME.fullmatch(variant)
     assert match is not None, f"{variant} is not a variant of this experiment"
     return match[1], float(match[2])
-
-
-def _mean(gains: dict[str, list[float]], variant: str) -> float:
-    return statistics.fmean(gains.get(variant) or [0.0])
-
-
-def _least(gains: dict[str, list[float]], variants: Sequence[str]) -> float:
-    return min((gain for variant in variants for gain in gains[variant]), default=0.0)
 
 
 def _matches_preview(by_variant: VariantResults, variant: str) -> bool:

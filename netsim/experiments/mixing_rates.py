@@ -20,7 +20,6 @@ from gossamer.netsim.results import SeedResult
 NAME = re.compile(r"n=([0-9]+) s=([0-9]+) (lockstep|staggered)")
 
 ROUNDS = 13
-"""The number of mixing rounds in the scenario."""
 RELATIVE_ERROR_MAX = 0.06
 """The allowed deviation of a measured rate, averaged over seeds, from theory."""
 DRIFT_MAX = 1.5
@@ -28,37 +27,32 @@ DRIFT_MAX = 1.5
 
 
 def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
-    """Check that the measured contraction matches theory and that the mean barely drifts."""
     by_variant = VariantResults(results)
     table: list[tuple[str, ...]] = [
         ("nodes", "exchange", "models sent", "rho", "theory", "rho per model", "mean moves")
     ]
     worst, drift = 0.0, 0.0
-    sizes = sorted({_parse_variant(variant)[0] for variant in by_variant.variants})
-    for members in sizes:
-        for variant in by_variant.variants:
-            size, s, pace = _parse_variant(variant)
-            if size != members:
-                continue
-            theory = (staggered_rho if pace == "staggered" else lockstep_rho)(members, s)
-            measured = float(np.mean(by_variant.values(variant, "contraction") or [np.nan]))
-            moved = float(np.mean(by_variant.values(variant, "mean_drift") or [np.nan]))
-            # A missing figure is NaN, which fails these comparisons and counts as infinitely far off.
-            worst = max(worst, abs(measured / theory - 1)) if measured > 0 else np.inf
-            drift = max(drift, moved) if moved >= 0 else np.inf
-            table.append(
-                (
-                    str(members),
-                    f"Gossamer, s={s}, {pace}",
-                    str(s),
-                    by_variant.format_range(variant, "contraction"),
-                    f"{theory:.3f}",
-                    f"{measured ** (1 / s):.3f}",
-                    f"{moved:.2f}",
-                )
+    for variant in sorted(by_variant.variants, key=lambda name: _parse_variant(name)[0]):
+        members, s, pace = _parse_variant(variant)
+        theory = (staggered_rho if pace == "staggered" else lockstep_rho)(members, s)
+        measured = float(np.mean(by_variant.values(variant, "contraction") or [np.nan]))
+        moved = float(np.mean(by_variant.values(variant, "mean_drift") or [np.nan]))
+        # A missing figure is NaN, which fails these comparisons and counts as infinitely far off.
+        worst = max(worst, abs(measured / theory - 1)) if measured > 0 else np.inf
+        drift = max(drift, moved) if moved >= 0 else np.inf
+        table.append(
+            (
+                str(members),
+                f"Gossamer, s={s}, {pace}",
+                str(s),
+                by_variant.format_range(variant, "contraction"),
+                f"{theory:.3f}",
+                f"{measured ** (1 / s):.3f}",
+                f"{moved:.2f}",
             )
+        )
     return ExperimentVerdict(
-        passed=bool(sizes) and worst <= RELATIVE_ERROR_MAX and drift <= DRIFT_MAX,
+        passed=bool(results) and worst <= RELATIVE_ERROR_MAX and drift <= DRIFT_MAX,
         table=tuple(table),
         sentence=(
             f"Gossamer's exchange contracts within {worst:.1%} of the theoretical rate, in lockstep and staggered, and "
@@ -80,7 +74,7 @@ def staggered_rho(members: int, s: int, rounds: int = ROUNDS) -> float:
     initially uncorrelated values through each member's mix with ``s`` random others.
     """
     moments = np.eye(members)
-    each, both = s / (members - 1), s * (s - 1) / ((members - 1) * max(1, members - 2))
+    p_one, p_both = s / (members - 1), s * (s - 1) / ((members - 1) * max(1, members - 2))
 
     def deviation() -> float:
         return float(np.trace(moments) - moments.sum() / members)
@@ -92,8 +86,8 @@ def staggered_rho(members: int, s: int, rounds: int = ROUNDS) -> float:
             with_others = moments[member].sum() - own
             squares = np.trace(moments) - own
             products = moments.sum() - own - 2 * with_others - squares
-            row = (moments[member] + each * (moments.sum(axis=0) - moments[member])) / (s + 1)
-            square = (own + 2 * each * with_others + each * squares + both * products) / (s + 1) ** 2
+            row = (moments[member] + p_one * (moments.sum(axis=0) - moments[member])) / (s + 1)
+            square = (own + 2 * p_one * with_others + p_one * squares + p_both * products) / (s + 1) ** 2
             moments[member] = moments[:, member] = row
             moments[member, member] = square
     return float((deviation() / first) ** (1 / (2 * rounds)))

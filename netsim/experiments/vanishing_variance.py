@@ -15,7 +15,6 @@ from gossamer.netsim.results import SeedResult
 
 RULES = ("none", "mean", "corrected")
 SAME_START = "same-start"
-"""Marks settings in which all nodes start from the same weights."""
 DEEP = "depth=6"
 """Marks settings that are deep enough for signals to vanish."""
 
@@ -29,10 +28,7 @@ ACCURACY_TOLERANCE = 0.03
 
 
 def judge(results: Sequence[SeedResult]) -> ExperimentVerdict:
-    """Check that plain averaging stalls deep networks, while corrected averaging learns as fast as training alone.
-
-    With equal initial weights, the correction must make no difference.
-    """
+    """Check that plain averaging stalls deep networks, and that correction matters only if initial weights differ."""
     by_variant = VariantResults(results)
     settings = list(dict.fromkeys(variant.rpartition(" ")[0] for variant in by_variant.variants))
     table: list[tuple[str, ...]] = [
@@ -88,7 +84,6 @@ def _learns(by_variant: VariantResults, setting: str) -> bool:
 
 
 def _makes_no_difference(by_variant: VariantResults, setting: str) -> bool:
-    plain, corrected = (
-        by_variant.median(f"{setting} {rule}", "local_accuracy") for rule in ("mean", "corrected")
-    )
+    plain = by_variant.median(f"{setting} mean", "local_accuracy")
+    corrected = by_variant.median(f"{setting} corrected", "local_accuracy")
     return abs(plain - corrected) <= ACCURACY_TOLERANCE

@@ -15,49 +15,35 @@ from gossamer.netsim.results import SeedResult
 
 
 class ExperimentVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of judging an experiment."""
-
     passed: bool
     table: tuple[tuple[str, ...], ...]
     """Rows of text. The first is the header."""
     sentence: str
-    """A summary of the finding and its measurements."""
 
 
 class VariantResults:
-    """The results of an experiment, grouped by variant."""
-
     def __init__(self, results: Sequence[SeedResult]) -> None:
         self._by_variant: dict[str, list[SeedResult]] = {}
         for result in results:
             self._by_variant.setdefault(result.variant, []).append(result)
-
-    @property
-    def variants(self) -> list[str]:
-        """The names of the variants that were run, in order."""
-        return list(self._by_variant)
+        self.variants = list(self._by_variant)
 
     def __contains__(self, variant: str) -> bool:
         return variant in self._by_variant
 
     def seeds(self, variant: str) -> int:
-        """Return the number of seeds that were run."""
         return len(self._by_variant.get(variant, ()))
 
     def values(self, variant: str, metric: str) -> list[float]:
-        """Return the finite values of ``metric``, one per seed."""
-        figures = (result.summary.get(metric, math.nan) for result in self._by_variant.get(variant, ()))
-        return [value for value in figures if math.isfinite(value)]
+        return list(self.by_seed(variant, metric).values())
 
     def by_seed(self, variant: str, metric: str) -> dict[int, float]:
-        """Return the finite values of ``metric``, keyed by seed."""
         figures = {
             result.seed: result.summary.get(metric, math.nan) for result in self._by_variant.get(variant, ())
         }
         return {seed: value for seed, value in figures.items() if math.isfinite(value)}
 
     def median(self, variant: str, metric: str) -> float:
-        """Return the median of ``metric`` over seeds, or NaN if no seed has it."""
         values = self.values(variant, metric)
         return statistics.median(values) if values else math.nan
 

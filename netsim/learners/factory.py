@@ -30,14 +30,14 @@ def learner_factory(scenario: Scenario, seed: int) -> LearnerFactory:
     learner, model = scenario.learner, scenario.run.model
     if learner.kind == "quadratic":
         _reject_dataset(learner)
-        return _quadratics(scenario)
+        return _quadratic_learners(scenario)
     if isinstance(model, MlpSpec):
-        return _labelled_learners(scenario.run, _parts(scenario, model, seed))
+        return _labelled_learners(scenario.run, _data_per_machine(scenario, model, seed))
     _reject_dataset(learner)
     return text_learners(scenario.run, _standard_library(), machines=scenario.nodes)
 
 
-def _quadratics(scenario: Scenario) -> LearnerFactory:
+def _quadratic_learners(scenario: Scenario) -> LearnerFactory:
     learner, spec = scenario.learner, scenario.run
     problem = QuadraticProblem(
         dimension=learner.dimension,
@@ -65,8 +65,7 @@ def _labelled_learners(spec: RunSpec, parts: Sequence[LabelledData]) -> LearnerF
     return build
 
 
-def _parts(scenario: Scenario, model: MlpSpec, seed: int) -> list[LabelledData]:
-    """Return the labelled data of each machine."""
+def _data_per_machine(scenario: Scenario, model: MlpSpec, seed: int) -> list[LabelledData]:
     learner = scenario.learner
     if learner.dataset != "digits":
         raise ScenarioError(

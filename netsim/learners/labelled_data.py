@@ -1,10 +1,8 @@
 """Split labelled data among simulated machines, either IID or with label skew.
 
-The functions depend only on their arguments and an RNG. All machines share one held-out set, so their losses
-are comparable.
-
-``alpha`` is the concentration of the symmetric Dirichlet distribution from which each machine draws its class
-mix. 100 is nearly uniform, and 0.1 leaves a machine with about three classes out of ten.
+All machines share one held-out set, so their losses are comparable. ``alpha`` is the concentration of the
+symmetric Dirichlet distribution from which each machine draws its class mix. 100 is nearly uniform, and 0.1
+leaves a machine with about three classes out of ten.
 """
 
 from __future__ import annotations
@@ -75,10 +73,7 @@ def split_disjoint(
 def with_class_weights(
     data: LabelledData, machines: int, *, alpha: float, rng: random.Random
 ) -> list[LabelledData]:
-    """Give every machine all of ``data``, with its own class weights for sampling batches.
-
-    arXiv 2507.06542 uses this to make nodes heterogeneous without shrinking their datasets.
-    """
+    """Give every machine all of ``data``, but its own class weights for sampling, as in arXiv 2507.06542."""
     generator = _numpy_generator(rng)
     classes = np.unique(data.train.y)
     parts = []

@@ -42,9 +42,7 @@ CHECKPOINT_FORMAT = 1
 NOISE_STEPS = 64
 """The number of steps whose noise is drawn at once, because seeking the generator costs more than drawing."""
 FRAGMENT_SIZE_MIN = 32
-"""The minimum number of elements in a fragment. The moments of smaller tensors vary so much by chance that
-honest members would ban each other.
-"""
+"""The moments of smaller fragments vary so much by chance that honest members would ban each other."""
 LOSS_MIN = 1.0
 """Added to every loss, to mimic the irreducible loss of real data."""
 
@@ -72,9 +70,7 @@ class QuadraticProblem:
             )
 
 
-class _Saved(GossipMessage, frozen=True):
-    """A checkpoint, stored with its hash."""
-
+class _Checkpoint(GossipMessage, frozen=True):
     format: int
     run: Hash
     layout: Hash
@@ -84,23 +80,16 @@ class _Saved(GossipMessage, frozen=True):
 
 
 class Quadratic:
-    """One machine's learner. Implements the ``Learner`` interface."""
+    """One machine's ``Learner``. Raises GossamerError if its fragments would be too small.
+
+    ``part = (k, n)`` selects the centre of machine k of n (k > n for a later joiner), and None selects the
+    optimum. ``spec`` supplies the fragments, the batch size (a sample counts as a token) and the
+    initialization mode.
+    """
 
     def __init__(
-        self,
-        spec: RunSpec,
-        problem: QuadraticProblem,
-        *,
-        run: bytes,
-        peer: str,
-        part: tuple[int, int] | None,
+        self, spec: RunSpec, problem: QuadraticProblem, *, run: bytes, peer: str, part: tuple[int, int] | None
     ) -> None:
-        """``part = (k, n)`` selects the centre of machine k of n, where k > n is a later joiner. None uses
-        the optimum.
-
-        ``spec`` supplies the fragments, the batch size (a sample counts as a token) and the initialization
-        mode. Raises GossamerError if fragments would be too small.
-        """
         self.spec = spec
         self.problem = problem
         self.layout = quadratic_layout(problem.dimension, spec.exchange.fragments)
@@ -128,13 +117,10 @@ class Quadratic:
 
     @property
     def optimum(self) -> Tensor:
-        """A copy of the weights that minimise the mean of all f_i."""
+        """A copy of the weights that minimize the mean of all f_i."""
         return torch.from_numpy(self._optimum.copy())
 
-    # --- training ---------------------------------------------------------------------------------------------
-
     def run_slice(self, steps: int) -> SliceReport:
-        """Take ``steps`` inner steps and report f_i after the last one."""
         if steps != self._slice_steps:
             self._prepare(steps)
         live = self._live
@@ -168,8 +154,6 @@ class Quadratic:
             self._noise_block = block
         return self._noise[row]
 
-    # --- weights ----------------------------------------------------------------------------------------------
-
     def read(self, fragment: int | None = None) -> Tensor:
         return torch.from_numpy(self._slot(fragment).copy())
 
@@ -178,35 +162,28 @@ class Quadratic:
         return lambda: values
 
     def add(self, fragment: int | None, delta: Tensor) -> None:
-        """Add ``delta`` to the live weights, or to one fragment. Raises ValueError unless every element is finite."""
         slot = self._slot(fragment)
         slot += _checked(delta, len(slot))
 
     def write(self, values: Tensor) -> None:
-        """Replace the live weights. Raises ValueError unless every element is finite."""
         self._live[:] = _checked(values, len(self._live))
 
     def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
-        """Rebase the live weights from ``start`` onto the new global weights, keeping their progress since ``base``."""
         rebase(torch.from_numpy(self._live[start : start + len(global_weights)]), global_weights, base)
 
     def _slot(self, fragment: int | None) -> Floats:
         return self._live if fragment is None else self._live[self._slices[fragment]]
-
-    # --- evaluation -------------------------------------------------------------------------------------------
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return ``LOSS_MIN`` plus the excess of the mean f_i over its minimum, at ``values`` or the live weights."""
         distance = (self._live if values is None else values.numpy()) - self._optimum
         return LOSS_MIN + float(np.dot(self._half_curvature * distance, distance))
 
-    # --- checkpoints ------------------------------------------------------------------------------------------
-
     def snapshot(self) -> Snapshot:
         return [self.save()]
 
     def save(self) -> bytes:
-        saved = _Saved(
+        saved = _Checkpoint(
             format=CHECKPOINT_FORMAT,
             run=self._run,
             layout=self.layout.digest,
@@ -217,9 +194,8 @@ class Quadratic:
         return sealed(encode(saved))
 
     def load(self, data: bytes) -> None:
-        """Restore a checkpoint from ``save``. If it is invalid, raise CheckpointError and change nothing."""
         try:
-            saved = decode(unsealed(data), _Saved, bytes_max=len(data))
+            saved = decode(unsealed(data), _Checkpoint, bytes_max=len(data))
         except MalformedMessage as error:
             raise _bad_checkpoint(error.what) from error
         if (saved.format, saved.run, saved.layout) != (CHECKPOINT_FORMAT, self._run, self.layout.digest):
@@ -235,10 +211,7 @@ class Quadratic:
 
 @lru_cache(maxsize=8)
 def quadratic_layout(dimension: int, fragments: int) -> ParameterLayout:
-    """Lay out ``dimension`` elements in equal fragments, each with a weight (three quarters), a bias and a norm.
-
-    Raises GossamerError if a fragment would have fewer than FRAGMENT_SIZE_MIN elements.
-    """
+    """Lay out ``dimension`` elements in equal fragments, each with a weight (three quarters), a bias and a norm."""
     if dimension < fragments * FRAGMENT_SIZE_MIN:
         raise GossamerError(
             f"a quadratic of {dimension} elements is too small for {fragments} fragments",
@@ -275,21 +248,20 @@ def _landscape(
     start, optimum = np.empty(layout.total, np.float32), np.empty(layout.total, np.float32)
     curvature = np.ones(layout.total)
     for span in layout.spans:
-        place, size = slice(span.start, span.stop), span.stop - span.start
+        indices, size = slice(span.start, span.stop), span.stop - span.start
         signs = _signs(size, "optimum", run.hex(), span.name)
         if span.kind == "weight":
-            start[place] = _signs(size, "start", run.hex(), span.name, author)
-            optimum[place] = signs
-            curvature[place] = problem.curvature_spread ** -np.linspace(0.0, 1.0, size)
+            start[indices] = _signs(size, "start", run.hex(), span.name, author)
+            optimum[indices] = signs
+            curvature[indices] = problem.curvature_spread ** -np.linspace(0.0, 1.0, size)
         elif span.kind == "bias":
-            start[place], optimum[place] = 0.5 * signs, signs
+            start[indices], optimum[indices] = 0.5 * signs, signs
         else:
-            start[place], optimum[place] = 1.0, 1.0 + 0.25 * signs
+            start[indices], optimum[indices] = 1.0, 1.0 + 0.25 * signs
     return start, optimum, curvature
 
 
 def _signs(size: int, *names: str) -> Floats:
-    """Return a random arrangement of +1 and -1 in nearly equal numbers."""
     signs: Floats = np.where(_generator(*names).permutation(size) % 2, -1.0, 1.0).astype(np.float32)
     return signs
 

@@ -15,37 +15,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gossamer.netsim.scenario import (
-    Attack,
-    BitFlip,
-    Break,
-    Crash,
-    DiskFull,
-    DiskSlow,
-    Fault,
-    Kill,
-    Leave,
-    Partition,
-    PowerCut,
-    Range,
-    Scenario,
-    Slow,
-    Stall,
-    Suspend,
-    Throttle,
-)
+from gossamer.netsim import scenario as schema
+from gossamer.netsim.scenario import Fault, Range, Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.links import LinkModel
 from gossamer.training.spec.sections import Init, OuterSpec
 
-ATTACKER_NAMES = tuple(sorted(ATTACKERS))
-"""The attackers from which random faults choose."""
-
 
 @dataclass(frozen=True, slots=True)
 class Hardware:
-    """The sampled hardware of one machine."""
-
     slowness: float
     up_bytes_per_s: float
     down_bytes_per_s: float
@@ -65,8 +43,6 @@ class ScheduledFault:
 
 @dataclass(frozen=True, slots=True)
 class SeedPlan:
-    """The choices that a seed makes before the simulation starts."""
-
     faults: tuple[ScheduledFault, ...]
     rates: dict[str, float]
     """The enabled kinds of random faults, and their rates per hour."""
@@ -74,17 +50,13 @@ class SeedPlan:
     calm_at_s: float
     """When faults stop and the liveness phase begins, or the end of the run if there is no such phase."""
     outer: OuterSpec | None
-    """The outer optimizer, if the scenario lets the seed choose it."""
     init: Init | None
-    """The initialization mode, if the scenario lets the seed choose it."""
 
     def apply_to(self, scenario: Scenario) -> Scenario:
-        """Return ``scenario`` with the chosen outer optimizer and initialization mode."""
         run = scenario.run
         return replace(scenario, run=replace(run, outer=self.outer or run.outer, init=self.init or run.init))
 
     def summary(self) -> dict[str, Any]:
-        """Return a summary for display and for results files."""
         run: dict[str, Any] = {} if self.outer is None else {"outer": msgspec.to_builtins(self.outer)}
         if self.init is not None:
             run["init"] = self.init
@@ -97,12 +69,10 @@ class SeedPlan:
 
 
 def generator(seed: int, *names: object) -> random.Random:
-    """Return an independent RNG for the choice identified by ``names``."""
     return random.Random("/".join(map(str, (seed, *names))))
 
 
 def sample_range(rng: random.Random, value: Range, *, logarithmic: bool = False) -> float:
-    """Sample a number from a range. A plain number is returned as it is."""
     if not isinstance(value, tuple):
         return value
     low, high = value
@@ -125,7 +95,6 @@ def hardware(scenario: Scenario, seed: int, number: int) -> Hardware:
 
 
 def link(scenario: Scenario, seed: int, source: int, target: int) -> LinkModel:
-    """Return the link model between two machines. Sampled latencies are symmetric."""
     network = scenario.network
     if matrix := network.latency_matrix_s:
         latency_s = matrix[source % len(matrix)][target % len(matrix)]
@@ -142,11 +111,8 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
     scheduled = []
     for number, fault in enumerate(scenario.fault):
         rng = generator(seed, "fault", number)
-        scheduled.append(
-            ScheduledFault(
-                f"fault/{number}", sample_range(rng, fault.at_s), sample_range(rng, fault.for_s), fault
-            )
-        )
+        at_s, for_s = sample_range(rng, fault.at_s), sample_range(rng, fault.for_s)
+        scheduled.append(ScheduledFault(f"fault/{number}", at_s, for_s, fault))
     rates = {}
     spec = scenario.random_faults
     for kind in spec.kinds:
@@ -176,12 +142,11 @@ def core(scenario: Scenario, seed: int, machines: list[int]) -> tuple[int, ...]:
 
 
 def _target_count(rng: random.Random) -> int:
-    """Sample how many machines a fault affects: usually one, occasionally many."""
     return 1 + min(int(rng.expovariate(1.0)), 15)
 
 
-def _partition(rng: random.Random) -> Partition:
-    return Partition(
+def _partition(rng: random.Random) -> Fault:
+    return schema.Partition(
         at_s=0.0,
         count=_target_count(rng) if rng.random() < 0.5 else 0,
         parts=rng.randint(2, 4),
@@ -191,21 +156,22 @@ def _partition(rng: random.Random) -> Partition:
 
 
 RANDOM_FAULTS: dict[str, Callable[[random.Random], Fault]] = {
-    "kill": lambda rng: Kill(at_s=0.0, count=_target_count(rng)),
-    "power-cut": lambda rng: PowerCut(at_s=0.0, count=_target_count(rng)),
-    "leave": lambda rng: Leave(at_s=0.0, count=_target_count(rng)),
+    "kill": lambda rng: schema.Kill(at_s=0.0, count=_target_count(rng)),
+    "power-cut": lambda rng: schema.PowerCut(at_s=0.0, count=_target_count(rng)),
+    "leave": lambda rng: schema.Leave(at_s=0.0, count=_target_count(rng)),
     "partition": _partition,
-    "stall": lambda rng: Stall(at_s=0.0, count=_target_count(rng)),
-    "suspend": lambda rng: Suspend(at_s=0.0, count=_target_count(rng)),
-    "slow": lambda rng: Slow(at_s=0.0, count=_target_count(rng), times=rng.uniform(2, 20)),
-    "throttle": lambda rng: Throttle(
+    "stall": lambda rng: schema.Stall(at_s=0.0, count=_target_count(rng)),
+    "suspend": lambda rng: schema.Suspend(at_s=0.0, count=_target_count(rng)),
+    "slow": lambda rng: schema.Slow(at_s=0.0, count=_target_count(rng), times=rng.uniform(2, 20)),
+    "throttle": lambda rng: schema.Throttle(
         at_s=0.0, count=_target_count(rng), bytes_per_s=math.exp(rng.uniform(math.log(4e3), math.log(1e6)))
     ),
-    "break": lambda rng: Break(at_s=0.0, count=_target_count(rng)),
-    "disk-full": lambda rng: DiskFull(at_s=0.0, count=_target_count(rng)),
-    "disk-slow": lambda rng: DiskSlow(at_s=0.0, count=_target_count(rng), operation_s=rng.uniform(0.05, 2.0)),
-    "bit-flip": lambda rng: BitFlip(at_s=0.0, count=1),
-    "crash": lambda rng: Crash(at_s=0.0, count=_target_count(rng)),
-    "attack": lambda rng: Attack(at_s=0.0, attacker=rng.choice(ATTACKER_NAMES)),
+    "break": lambda rng: schema.Break(at_s=0.0, count=_target_count(rng)),
+    "disk-full": lambda rng: schema.DiskFull(at_s=0.0, count=_target_count(rng)),
+    "disk-slow": lambda rng: schema.DiskSlow(
+        at_s=0.0, count=_target_count(rng), operation_s=rng.uniform(0.05, 2.0)
+    ),
+    "bit-flip": lambda rng: schema.BitFlip(at_s=0.0, count=1),
+    "crash": lambda rng: schema.Crash(at_s=0.0, count=_target_count(rng)),
+    "attack": lambda rng: schema.Attack(at_s=0.0, attacker=rng.choice(sorted(ATTACKERS))),
 }
-"""For each kind of random fault, a function that samples one fault and its severity."""

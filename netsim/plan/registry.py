@@ -31,7 +31,6 @@ class ScenarioError(GossamerError):
 
 
 def builtin_names() -> list[str]:
-    """Return the names of the built-in scenarios, with ``paper/...`` last."""
     names = [path.relative_to(_folder()).with_suffix("").as_posix() for path in _folder().rglob("*.toml")]
     return sorted(names, key=lambda name: ("/" in name, name))
 
@@ -67,7 +66,7 @@ def parse_scenario(toml: str, *, origin: str = "given as text") -> Scenario:
     if len(toml.encode()) > SCENARIO_BYTES_MAX:
         raise _unusable(origin, f"it is longer than {SCENARIO_BYTES_MAX:,} bytes")
     try:
-        return _converted(tomllib.loads(toml), origin)
+        return _to_scenario(tomllib.loads(toml), origin)
     except tomllib.TOMLDecodeError as error:
         raise _unusable(origin, f"it is not TOML: {error}") from error
 
@@ -78,10 +77,7 @@ def scenario_as_toml(scenario: Scenario) -> str:
 
 
 def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
-    """Parse ``--set`` arguments of the form ``a.b.c=value``. Raises ScenarioError.
-
-    Values are TOML, and bare words are strings.
-    """
+    """Parse ``--set a.b.c=value`` arguments. Values are TOML, and bare words are strings. Raises ScenarioError."""
     changes: dict[str, Any] = {}
     for setting in settings:
         key, equals, text = setting.partition("=")
@@ -103,7 +99,7 @@ def with_changes(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
     data = _without_defaults(scenario)
     for key, value in changes.items():
         _set_key(data, key, value)
-    return _converted(data, f"{scenario.name} with {', '.join(changes)} changed")
+    return _to_scenario(data, f"{scenario.name} with {', '.join(changes)} changed")
 
 
 def variant_of(scenario: Scenario, name: str) -> Scenario:
@@ -123,7 +119,7 @@ def variant_of(scenario: Scenario, name: str) -> Scenario:
 
 
 def small_form(scenario: Scenario) -> Scenario:
-    """Return an experiment's small form, with its overrides and only its variants. Raises ScenarioError."""
+    """Return the scenario with its ``--small`` overrides, and only the small variants. Raises ScenarioError."""
     assert scenario.experiment is not None, "only experiments have a small form"
     small = with_changes(scenario, scenario.experiment.small)
     assert small.experiment is not None
@@ -142,7 +138,7 @@ def _folder() -> Path:
     return Path(str(resources.files("gossamer.netsim"))) / "scenarios"
 
 
-def _converted(data: dict[str, Any], origin: str) -> Scenario:
+def _to_scenario(data: dict[str, Any], origin: str) -> Scenario:
     data = with_default_kinds(data, Scenario)
     try:
         return msgspec.convert(data, Scenario)
@@ -163,8 +159,8 @@ def _unusable(origin: str, reason: str) -> ScenarioError:
 
 def _did_you_mean(path: Path) -> str:
     near = nearest(path.stem, [name.rpartition("/")[2] for name in builtin_names()])
-    beside = nearest(path.name, [other.name for other in path.parent.glob("*.toml")])
-    suggestion = str(path.parent / beside) if beside else near
+    sibling = nearest(path.name, [other.name for other in path.parent.glob("*.toml")])
+    suggestion = str(path.parent / sibling) if sibling else near
     return f"did you mean {suggestion}?" if suggestion else ""
 
 
@@ -186,21 +182,24 @@ def _parse_value(text: str, setting: str) -> Any:
 
 def _set_key(data: dict[str, Any], key: str, value: Any) -> None:
     """Set the dotted ``key`` in ``data``. Unknown keys are rejected later, during conversion."""
-    at: Any = data
+    container: Any = data
     *sections, last = steps = _INDEX.sub(r".\1", key).split(".")
     for number, step in enumerate(sections):
         missing: list[Any] | dict[str, Any] = [] if steps[number + 1].isdecimal() else {}
-        at = at[_list_index(at, step, key)] if isinstance(at, list) else at.setdefault(step, missing)
-        if not isinstance(at, dict | list):
+        if isinstance(container, list):
+            container = container[_list_index(container, step, key)]
+        else:
+            container = container.setdefault(step, missing)
+        if not isinstance(container, dict | list):
             raise ScenarioError(
                 f"cannot set {key}: {'.'.join(sections[: number + 1])} is a value",
                 why="only sections and lists contain keys",
                 fix=f"set {'.'.join(sections[: number + 1])} as a whole",
             )
-    if isinstance(at, list):
-        at[_list_index(at, last, key)] = value
+    if isinstance(container, list):
+        container[_list_index(container, last, key)] = value
     else:
-        at[last] = value
+        container[last] = value
 
 
 def _list_index(items: list[Any], step: str, key: str) -> int:
@@ -220,11 +219,11 @@ def _without_defaults(value: Any) -> Any:
     if not isinstance(value, msgspec.Struct):
         return msgspec.to_builtins(value)
     config = value.__struct_config__
-    written = {config.tag_field: config.tag} if config.tag_field is not None else {}
+    plain = {config.tag_field: config.tag} if config.tag_field is not None else {}
     for field in fields_of(type(value)):
         if (inner := getattr(value, field.name)) != field.default:
-            written[field.encode_name] = _without_defaults(inner)
-    return written
+            plain[field.encode_name] = _without_defaults(inner)
+    return plain
 
 
 def _without_none(value: Any) -> Any:

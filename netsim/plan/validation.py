@@ -9,6 +9,7 @@ import math
 import os
 import random
 import re
+from bisect import bisect_right
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,16 +21,8 @@ from gossamer.netsim.experiments import CRITERIA, VARIANTS
 from gossamer.netsim.plan.draw import RANDOM_FAULTS
 from gossamer.netsim.plan.registry import ScenarioError, small_form, variant_of
 from gossamer.netsim.results import METRICS
-from gossamer.netsim.scenario import (
-    NODES_MAX,
-    Attack,
-    ExperimentSpec,
-    Fault,
-    Join,
-    Range,
-    Scenario,
-    Throttle,
-)
+from gossamer.netsim.scenario import NODES_MAX, Attack, ExperimentSpec, Fault, Join, Range, Scenario, Throttle
+from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.topology import draw_topology
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import SpecError
@@ -46,7 +39,6 @@ MEMBER_BYTES = 2 << 10
 MODEL_COPIES = 12
 """Copies of the weights per node: live, global, two optimizer moments, snapshots, and blobs on the simulated disk."""
 MEMORY_SHARE = 0.9
-"""The share of available memory that simulations may use."""
 
 NOT_ZERO = ("step_s", "slowness", "times", "per_hour")
 """Keys that must not be 0, because they are divisors or virtual time would stop advancing."""
@@ -88,20 +80,17 @@ def check_memory(scenario: Scenario, *, processes: int, available_bytes: int | N
 
 
 def processes_that_fit(scenario: Scenario, *, available_bytes: int | None = None) -> int:
-    """Return how many simultaneous seeds of ``scenario`` fit in memory, which may be 0."""
     available = memory_available_bytes() if available_bytes is None else available_bytes
     return int(available * MEMORY_SHARE) // memory_bytes(scenario)
 
 
 def memory_bytes(scenario: Scenario) -> int:
-    """Estimate the memory of a process that runs one seed of ``scenario``."""
     machines = scenario.nodes + sum(fault.count for fault in scenario.fault if isinstance(fault, Join))
     weights_bytes = 4 * scenario.parameters
     return PROCESS_BYTES + machines * (NODE_BYTES + machines * MEMBER_BYTES + MODEL_COPIES * weights_bytes)
 
 
 def memory_available_bytes() -> int:
-    """Return the memory that is available without swapping."""
     try:
         for line in Path("/proc/meminfo").read_text("ascii").splitlines():
             if line.startswith("MemAvailable:"):
@@ -134,7 +123,9 @@ def _problems(scenario: Scenario) -> Iterator[Problem]:
     yield from _time_problems(scenario)
     for number, fault in enumerate(scenario.fault):
         yield from _fault_problems(scenario, fault, f"fault[{number}]")
-    yield from _random_fault_problems(scenario)
+    for kind in scenario.random_faults.kinds:
+        if kind not in RANDOM_FAULTS:
+            yield _unknown("random_faults.kinds", kind, list(RANDOM_FAULTS))
     yield from _expect_problems(scenario)
     try:
         check_fan_out(scenario.run, scenario.nodes)
@@ -143,7 +134,6 @@ def _problems(scenario: Scenario) -> Iterator[Problem]:
 
 
 def _range_problems(scenario: Scenario) -> Iterator[Problem]:
-    """Check that ranges are ordered and that the NOT_ZERO keys are positive."""
     sections: dict[str, msgspec.Struct] = {
         "network": scenario.network,
         "machines": scenario.machines,
@@ -171,7 +161,6 @@ def _range_problems(scenario: Scenario) -> Iterator[Problem]:
 
 
 def _size_problems(scenario: Scenario) -> Iterator[Problem]:
-    """Check the topology, the latency matrix and the number of machines."""
     if scenario.nodes > 1 or scenario.topology != "full":
         try:
             draw_topology(scenario.topology, scenario.nodes, random.Random(0))
@@ -200,7 +189,6 @@ def _size_problems(scenario: Scenario) -> Iterator[Problem]:
 
 
 def _time_problems(scenario: Scenario) -> Iterator[Problem]:
-    """Check that merges, the liveness phase and arrivals fit within the duration."""
     end_s = scenario.duration_s
     if every_s := scenario.merge_every_s:
         merges = int(end_s / every_s + 1e-9)
@@ -250,8 +238,7 @@ def _fault_problems(scenario: Scenario, fault: Fault, where: str) -> Iterator[Pr
             "the scenario does not have that many machines",
             f"use a count of at most {scenario.nodes}",
         )
-    named = [bool(fault.machines), bool(fault.count), bool(fault.share)]
-    if sum(named) > 1:
+    if sum(map(bool, (fault.machines, fault.count, fault.share))) > 1:
         yield (
             f"{where} ({kind}) sets more than one of machines, count and share",
             "each of them selects the affected machines",
@@ -265,22 +252,12 @@ def _fault_problems(scenario: Scenario, fault: Fault, where: str) -> Iterator[Pr
         )
     if isinstance(fault, Join) and not fault.count:
         yield (f"{where} (join) adds no machines", "it has no count", f"for example count = 4 in {where}")
-    if isinstance(fault, Attack):
-        from gossamer.netsim.world.attackers import ATTACKERS  # which brings torch
-
-        if fault.attacker not in ATTACKERS:
-            yield _unknown(f"{where}.attacker", fault.attacker, list(ATTACKERS))
+    if isinstance(fault, Attack) and fault.attacker not in ATTACKERS:
+        yield _unknown(f"{where}.attacker", fault.attacker, list(ATTACKERS))
 
 
 def _lowest(value: Range) -> float:
     return value[0] if isinstance(value, tuple) else value
-
-
-def _random_fault_problems(scenario: Scenario) -> Iterator[Problem]:
-    known = list(RANDOM_FAULTS)
-    for kind in scenario.random_faults.kinds:
-        if kind not in known:
-            yield _unknown("random_faults.kinds", kind, known)
 
 
 def _expect_problems(scenario: Scenario) -> Iterator[Problem]:
@@ -327,12 +304,10 @@ def _unknown(key: str, value: str, known: list[str]) -> Problem:
 
 
 def _nodes_that_fit(scenario: Scenario, allowed_bytes: int) -> int:
-    low, high = 1, scenario.nodes
-    while low < high:
-        middle = (low + high + 1) // 2
-        fits = memory_bytes(msgspec.structs.replace(scenario, nodes=middle)) <= allowed_bytes
-        low, high = (middle, high) if fits else (low, middle - 1)
-    return low
+    def needed_bytes(nodes: int) -> int:
+        return memory_bytes(msgspec.structs.replace(scenario, nodes=nodes))
+
+    return max(1, bisect_right(range(1, scenario.nodes + 1), allowed_bytes, key=needed_bytes))
 
 
 def _gib(count: int) -> str:

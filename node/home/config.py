@@ -1,8 +1,6 @@
 """Node settings (ports, disk, device, bandwidth) and their defaults.
 
-Settings are local to one node and are not part of a run. A flag overrides a ``GOSSAMER_*`` environment
-variable, which overrides ``config.toml``. Everything that a swarm must agree on is in the run spec
-(``training.spec.run_spec``).
+Settings are local to one node. Everything that a swarm must agree on is in the run spec instead.
 """
 
 from __future__ import annotations
@@ -296,7 +294,6 @@ SETTING_TYPES = get_type_hints(NodeConfig, include_extras=True)
 
 
 def default_config_text() -> str:
-    """Return a config.toml in which every setting is documented and commented out."""
     lines = ["# Settings of this node. They are local and not part of any run.", ""]
     for key, (about, default) in describe_settings().items():
         lines += [*(f"# {line}" for line in textwrap.wrap(about, 100)), f"# {key} = {default}", ""]
@@ -316,7 +313,6 @@ def describe_settings() -> dict[str, tuple[str, str]]:
 
 
 def setting_as_toml(key: str, value: Any) -> str:
-    """Format ``value`` of the setting ``key`` as a one-line TOML value."""
     match value:
         case tuple((int(), int())):
             value = f"{value[0]}/{value[1]}"
@@ -339,7 +335,6 @@ def parse_bytes(text: str) -> int:
 
 
 def format_bytes(count: float) -> str:
-    """Format a byte count in binary units: 1536 becomes ``1.5 KiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if count < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -371,7 +366,6 @@ def parse_host_and_port(text: str) -> tuple[str, int]:
 
 
 def _check_peer_ids(peers: Iterable[str]) -> None:
-    """Raise ValueError if any of ``peers`` is not a peer id."""
     # Imported lazily, so that --help does not load the cryptography libraries.
     from gossamer.p2p.identity.keys import public_key_of
     from gossamer.p2p.transport import PeerId

@@ -23,6 +23,10 @@ from gossamer.node.home.config import (
 
 ENVIRONMENT_PREFIX = "GOSSAMER_"
 _NOT_SETTINGS = frozenset({"GOSSAMER_HOME"})
+_MAY_BE_EMPTY = ("name", "display_name", "announce", "allow", "swarms", "advertise", "measure")
+"""Settings for which an empty string is a valid value. For all others, an empty environment variable is ignored."""
+_OPTIONAL = (Path | None, str | None, tuple[int, int] | None)
+"""Types of the settings without a default. An empty string in the file leaves them unset, as in ``config show``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,17 +38,19 @@ class LoadedConfig:
 def load_config(
     file: Path, environ: Mapping[str, str], flags: Mapping[str, object | None] | None = None
 ) -> LoadedConfig:
-    """Return the effective settings: ``flags`` that are not None override the environment, which overrides
-    ``file``.
+    """Return the effective settings. Flags that are None are ignored, and ``file`` need not exist.
 
-    ``file`` need not exist. Raises ConfigError for invalid TOML, an unknown key or an out-of-range value.
+    Raises ConfigError for invalid TOML, an unknown key or an out-of-range value.
     """
     values: dict[str, object] = {}
     origins = dict.fromkeys(NodeConfig.__struct_fields__, "default")
     for key, origin, value in [
         *_from_file(file),
         *_from_environment(environ),
-        *((key, _flag_of(key), value) for key, value in (flags or {}).items()),
+        *(
+            (key, "--" + key.removesuffix("_path").replace("_", "-"), value)
+            for key, value in (flags or {}).items()
+        ),
     ]:
         if value is None:
             continue
@@ -52,7 +58,11 @@ def load_config(
             raise _unknown_key(key, origin)
         if value == "" and key not in _MAY_BE_EMPTY:
             if origin.startswith("--"):
-                raise _empty_flag(origin)
+                raise ConfigError(
+                    f"{origin} is empty",
+                    why="the command may use a shell variable that is not set",
+                    fix=f"give it a value: {origin} VALUE    or leave {origin} out",
+                )
             if origin in environ or SETTING_TYPES[key].__origin__ in _OPTIONAL:
                 continue
         values[key] = _convert(key, value, origin)
@@ -74,7 +84,7 @@ def _from_file(file: Path) -> list[tuple[str, str, object]]:
         raise _unreadable(file, str(error), error.fix) from error
     entries: list[tuple[str, str, object]] = []
     for name, value in table.items():
-        origin = f"{file}:{_line_of(name, text)}"
+        origin = f"{file}:{_line_number(name, text)}"
         if isinstance(value, dict):
             entries += [(f"{name}_{key}", origin, inner) for key, inner in value.items()]
         else:
@@ -122,18 +132,6 @@ def _convert(key: str, written: object, origin: str) -> object:
         ) from error
 
 
-def _flag_of(key: str) -> str:
-    return "--" + key.removesuffix("_path").replace("_", "-")
-
-
-def _empty_flag(flag: str) -> ConfigError:
-    return ConfigError(
-        f"{flag} is empty",
-        why="the command may use a shell variable that is not set",
-        fix=f"give it a value: {flag} VALUE    or leave {flag} out",
-    )
-
-
 def _unknown_key(key: str, origin: str) -> ConfigError:
     near = difflib.get_close_matches(key, NodeConfig.__struct_fields__, n=1)
     return ConfigError(
@@ -143,14 +141,6 @@ def _unknown_key(key: str, origin: str) -> ConfigError:
     )
 
 
-def _line_of(key: str, text: str) -> int:
-    """Return the line number of the top-level key or table named ``key``."""
+def _line_number(key: str, text: str) -> int:
     pattern = re.compile(rf"\s*(\[+\s*)?[\"']?{re.escape(key)}\b")
     return next((number for number, line in enumerate(text.splitlines(), 1) if pattern.match(line)), 1)
-
-
-_MAY_BE_EMPTY = ("name", "display_name", "announce", "allow", "swarms", "advertise", "measure")
-"""Settings for which an empty string is a valid value. For all others, an empty environment variable is ignored."""
-
-_OPTIONAL = (Path | None, str | None, tuple[int, int] | None)
-"""Types of the settings without a default. An empty string in the file leaves them unset, as in ``config show``."""

@@ -1,10 +1,8 @@
 """The home: the paths of a node's files, the lock that allows one daemon per home, and disk error messages.
 
-A home is a single folder if the user names one (``--home`` or ``GOSSAMER_HOME``, as in containers and
-testnets). Otherwise it consists of the platform's configuration, data and state folders. All folders have
-mode 0700.
-
-The lock is a flock, which the kernel releases however the process dies.
+A home is a single folder if the user names one. Otherwise it consists of the platform's configuration, data
+and state folders. All folders have mode 0700. The lock is a flock, which the kernel releases however the
+process dies.
 """
 
 from __future__ import annotations
@@ -27,14 +25,9 @@ from gossamer.common.private_file import permission_fix
 SOCKET_PATH_BYTES_MAX = 100
 """Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating zero."""
 SHORT_FOLDER = Path("/tmp")  # noqa: S108 - TMPDIR and XDG_RUNTIME_DIR differ between a login, cron and sudo
-
-
+SPEC_FILE = "spec.cbor"
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _DENIED = (errno.EACCES, errno.EPERM)
-
-
-SPEC_FILE = "spec.cbor"
-"""The run spec's file name in the run folder."""
 
 
 class AlreadyRunning(GossamerError):
@@ -65,7 +58,6 @@ class Home:
 
     @classmethod
     def locate(cls, folder: Path | None, environ: Mapping[str, str]) -> Home:
-        """Return the home in ``folder``, else in ``GOSSAMER_HOME``, else in the platform's folders for this user."""
         if folder is not None:
             return cls.at(folder)
         if named := environ.get("GOSSAMER_HOME"):
@@ -84,7 +76,6 @@ class Home:
 
     @property
     def runs_folder(self) -> Path:
-        """Contains one folder for each run that this home has joined."""
         return self.data_folder / "runs"
 
     @property
@@ -98,7 +89,6 @@ class Home:
 
     @property
     def day_traffic_file(self) -> Path:
-        """Today's traffic across all runs. See ``node.daemon.network.daily_budget``."""
         return self.state_folder / "day_traffic.json"
 
     @property
@@ -118,7 +108,6 @@ class Home:
         return self.run_folder(run) / "swarm.key"
 
     def run_folder(self, run: bytes) -> Path:
-        """Return the folder with a run's spec, blobs, consensus promises and checkpoints."""
         return self.runs_folder / run.hex()[:16]
 
     def remember_run(self, run: bytes) -> None:
@@ -129,7 +118,6 @@ class Home:
         partial.replace(self.runs_folder / "current")
 
     def remembered_run(self) -> bytes | None:
-        """Return the run last passed to ``remember_run``, or None if there is none or the file is damaged."""
         try:
             with self.translate_errors():
                 run = bytes.fromhex((self.runs_folder / "current").read_text())
@@ -138,7 +126,6 @@ class Home:
         return run if len(run) == 32 else None
 
     def last_run(self) -> bytes:
-        """Like ``remembered_run``, but raise GossamerError if there is none."""
         run = self.remembered_run()
         if run is None:
             raise GossamerError(
@@ -150,7 +137,6 @@ class Home:
         return run
 
     def create(self) -> None:
-        """Create any missing folders, accessible only to this user."""
         folders = (
             self.config_folder,
             self.data_folder,
@@ -177,7 +163,6 @@ class Home:
             )
 
     def lock_holder(self) -> str | None:
-        """Return the id of the process that has locked this home, or None."""
         try:
             descriptor = os.open(self.lock_file, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -203,7 +188,7 @@ class Home:
             disk_errors, others = group.split(_is_disk_error)
             if disk_errors is None:
                 raise
-            explained = self._to_home_error(_first(disk_errors))
+            explained = self._to_home_error(_first_error(disk_errors))
             if others is None:
                 raise explained from group
             raise BaseExceptionGroup(group.message, [explained, others]) from group
@@ -211,11 +196,11 @@ class Home:
     def _to_home_error(self, error: OSError) -> HomeError:
         path = Path(os.fsdecode(error.filename)) if error.filename is not None else self.data_folder
         folders = (self.data_folder, self.state_folder, self.config_folder)
-        ours = next((folder for folder in folders if path.is_relative_to(folder)), None)
-        if ours is None and error.errno in _DENIED:
+        home_folder = next((folder for folder in folders if path.is_relative_to(folder)), None)
+        if home_folder is None and error.errno in _DENIED:
             fix = f"check its owner and permissions: ls -ld {shlex.quote(str(path))}"
         else:
-            fix = fix_for(error, ours or path)
+            fix = fix_for(error, home_folder or path)
         return (DiskFull if error.errno in _FULL else HomeError)(
             f"cannot use {path}: {error.strerror}",
             why="the node cannot continue without it; files that it wrote earlier are intact",
@@ -247,7 +232,6 @@ class Home:
 
 
 def fix_for(error: OSError, path: Path) -> str:
-    """Return the suggested fix for the file system error ``error`` on ``path``."""
     quoted = shlex.quote(str(path))
     move = "or move the home to another disk and always pass: --home PATH"
     fixes = {
@@ -255,9 +239,7 @@ def fix_for(error: OSError, path: Path) -> str:
         errno.EDQUOT: f"free some of your quota: quota    df -h {quoted}",
         errno.EROFS: f"remount it read-write: findmnt -T {quoted}    {move}",
     }
-    if error.errno in fixes:
-        return fixes[error.errno]
-    return permission_fix(path)
+    return fixes[error.errno] if error.errno in fixes else permission_fix(path)
 
 
 def runtime_fix_for(error: OSError) -> str:
@@ -274,7 +256,7 @@ def _is_disk_error(error: BaseException) -> bool:
     return error.errno in (*_FULL, errno.EROFS) or (error.errno in _DENIED and error.filename is not None)
 
 
-def _first(group: BaseExceptionGroup[BaseException]) -> OSError:
+def _first_error(group: BaseExceptionGroup[BaseException]) -> OSError:
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

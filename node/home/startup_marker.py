@@ -19,8 +19,6 @@ MARKER_BYTES_MAX = 4096
 
 
 class StartupInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """The status of a node that is not listening yet."""
-
     pid: int
     name: str
     doing: str
@@ -60,7 +58,6 @@ class StartupMarker:
 
 
 def remove_startup_marker(home: Home) -> None:
-    """Remove the marker once the node answers on its control socket."""
     with contextlib.suppress(OSError):
         _path(home).unlink()
 

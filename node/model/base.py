@@ -1,8 +1,4 @@
-"""Maps between a run spec and its base model, which the spec identifies by hash.
-
-This module reads the blob references from a spec, and builds the spec for a run that starts from a local or
-Hub model. ``node.model.base_source`` fetches the referenced blobs.
-"""
+"""Reads base model references from a run spec, and builds the spec of a run that starts from a given model."""
 
 from __future__ import annotations
 
@@ -41,9 +37,6 @@ _PLACEHOLDER_HASH = "0" * 64
 log = structlog.get_logger()
 
 
-# --- blob references in a spec ----------------------------------------------------------------------------------------
-
-
 def weights_ref(spec: RunSpec) -> BlobRef | None:
     """Return the blob of a one-byte run's base weights, or None if they are randomly initialized."""
     if not isinstance(spec.one_byte, OneByteSpec) or not spec.one_byte.base:
@@ -61,9 +54,6 @@ def files_ref(spec: RunSpec) -> BlobRef | None:
 def start_ref(spec: RunSpec, trained: int) -> BlobRef | None:
     """Return the blob with the initial values of the ``trained`` parameters, or None if the model's own are used."""
     return None if spec.start is UNSET else BlobRef(root=bytes.fromhex(spec.start), size=4 * trained)
-
-
-# --- building a spec from a base model --------------------------------------------------------------------------------
 
 
 async def spec_based_on(
@@ -110,22 +100,21 @@ async def _based_on_model(
     spec: RunSpec, model: HuggingFaceSpec, folder: Path, has_run: Callable[[bytes], bool]
 ) -> RunSpec:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
-    sketch = await trio.to_thread.run_sync(_inspect_config, spec, model, pretrained.config)
+    info = await trio.to_thread.run_sync(_inspect_config, spec, model, pretrained.config)
     await trio.to_thread.run_sync(
-        partial(pretrained.check, parameters=sketch.parameters, context=model.context)
+        partial(pretrained.check, parameters=info.parameters, context=model.context)
     )
     if not isinstance(spec.one_byte, OneByteSpec):
         packed = await pack_model(folder, pretrained)
-        return _validated(
-            msgspec.structs.replace(spec, model=await _with_file_hashes(model, packed, sketch)), folder
-        )
+        hashed = await _with_file_hashes(model, packed, info)
+        return _validated(msgspec.structs.replace(spec, model=hashed), folder)
     weights = await trio.to_thread.run_sync(pretrained.read_weights, folder)
     ref, _ = await manifest_of(base_to_bytes(weights))
     one_byte = msgspec.structs.replace(spec.one_byte, base=ref.root.hex())
 
     async def spec_with(packed: Pretrained) -> RunSpec:
-        named = await _with_file_hashes(model, packed, sketch)
-        return _validated(msgspec.structs.replace(spec, model=named, one_byte=one_byte), folder)
+        hashed = await _with_file_hashes(model, packed, info)
+        return _validated(msgspec.structs.replace(spec, model=hashed, one_byte=one_byte), folder)
 
     legacy = await spec_with(pretrained.without_extra_files())
     return legacy if has_run(run_id(legacy)) else await spec_with(pretrained)
@@ -133,17 +122,17 @@ async def _based_on_model(
 
 def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggingface.ModelInfo:
     """Inspect the model that the config.json text describes. Raises GossamerError if this run cannot train it."""
-    sketch = huggingface.inspect_config(config, model.context)
+    info = huggingface.inspect_config(config, model.context)
     try:
-        msgspec.structs.replace(model, files=_PLACEHOLDER_HASH, files_bytes=1, parameters=sketch.parameters)
+        msgspec.structs.replace(model, files=_PLACEHOLDER_HASH, files_bytes=1, parameters=info.parameters)
     except ValueError as error:
         adapters = "train adapters: add a section [model.lora] to the run spec    or "
         raise PretrainedError(
-            f"this {sketch.architecture} is too large: {error}",
+            f"this {info.architecture} is too large: {error}",
             why="all trained parameters are sent to every member",
             fix=f"{'' if isinstance(spec.one_byte, OneByteSpec) else adapters}choose a smaller model",
         ) from error
-    return sketch
+    return info
 
 
 async def pack_model(folder: Path, pretrained: Pretrained) -> Pretrained:
@@ -157,11 +146,11 @@ async def pack_model(folder: Path, pretrained: Pretrained) -> Pretrained:
 
 
 async def _with_file_hashes(
-    model: HuggingFaceSpec, pretrained: Pretrained, sketch: huggingface.ModelInfo
+    model: HuggingFaceSpec, pretrained: Pretrained, info: huggingface.ModelInfo
 ) -> HuggingFaceSpec:
     files, _ = await manifest_of(pretrained.to_bytes())
     return msgspec.structs.replace(
-        model, files=files.root.hex(), files_bytes=files.size, parameters=sketch.parameters
+        model, files=files.root.hex(), files_bytes=files.size, parameters=info.parameters
     )
 
 
@@ -170,13 +159,8 @@ def _validated(spec: RunSpec, origin: object) -> RunSpec:
     return parse_run_spec(spec_as_toml(spec), origin=f"for {origin}")
 
 
-# --- from the hub -----------------------------------------------------------------------------------------------------
-
-
 async def _from_hub(spec: RunSpec, model: HuggingFaceSpec) -> tuple[HuggingFaceSpec, Path]:
-    """Download ``model``, and return it with its revision and its folder. It is validated before its weights
-    are fetched.
-    """
+    """Download ``model``, validating it before fetching its weights. Return it with its revision, and its folder."""
     if model.name is UNSET:
         raise GossamerError(
             "the run spec does not say which Hugging Face model it starts from",

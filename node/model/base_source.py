@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -33,53 +34,40 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
 
 
+@dataclass(frozen=True, kw_only=True)
 class BaseSource:
-    """Provides a run's base model. ``path`` is the user's own file or directory, if any.
+    """Provides a run's base model. All methods raise GossamerError.
 
-    Everything obtained is put in ``store`` for other members. ``downloading()`` is entered during network
-    transfers.
+    ``path`` is the user's own file or directory, if any. ``downloading()`` is entered during network transfers.
     """
 
-    def __init__(
-        self,
-        *,
-        path: Path | None,
-        store: BlobStore,
-        holders: BaseProviders,
-        downloading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
-    ) -> None:
-        self._downloading = downloading
-        self._path = path
-        self._store = store
-        self._holders = holders
+    path: Path | None
+    store: BlobStore
+    holders: BaseProviders
+    downloading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
 
     async def pretrained(self, ref: BlobRef, spec: RunSpec) -> Pretrained:
-        """Return the description of the Hugging Face model ``ref``, without its weights. Raises GossamerError."""
-        folder = await _cached_folder(spec) if self._path is None else self._path
+        """Return the description of the Hugging Face model ``ref``, without its weights."""
+        folder = await _cached_folder(spec) if self.path is None else self.path
         own = None
         if folder is not None and folder.is_dir():
             own = partial(_packed_files, folder, with_weights=not isinstance(spec.one_byte, OneByteSpec))
-            if self._path is None:
+            if self.path is None:
                 own = partial(_empty_if_incomplete, own)
         # A directory may have the run's weights even if its config or tokenizer files differ.
-        strict = self._path == folder and not self._holders.has_peers
+        strict = self.path == folder and not self.holders.has_peers
         return Pretrained.from_bytes(await self._obtain(ref, own, strict=strict))
 
     async def weights(self, ref: BlobRef, shapes: Shapes, pretrained: Pretrained | None) -> dict[str, Tensor]:
-        """Return the weights ``ref`` of a model with ``shapes``. Raises GossamerError.
-
-        ``pretrained`` describes the model if it is a Hugging Face model.
-        """
-        own = None
-        if self._path is not None:
-            own = partial(_packed_weights, self._path, shapes, pretrained)
+        """Return the weights ``ref`` of a model with ``shapes``. ``pretrained`` is set for a Hugging Face model."""
+        own = None if self.path is None else partial(_packed_weights, self.path, shapes, pretrained)
         return base_from_bytes(await self._obtain(ref, own, strict=True), shapes)
 
     async def start(self, ref: BlobRef, layout: ParameterLayout) -> Tensor:
-        """Return the initial values of the trained parameters, flattened in ``layout`` order. Raises GossamerError."""
+        """Return the initial values of the trained parameters, flattened in ``layout`` order."""
         own = None
-        if self._path is not None and self._path.is_file():
-            own = partial(_packed_start, self._path, layout)
+        if self.path is not None and self.path.is_file():
+            own = partial(_packed_start, self.path, layout)
         data = await self._obtain(ref, own, strict=True)
         try:
             return await trio.to_thread.run_sync(FP32.decode, data, ref.size // 4)
@@ -91,14 +79,13 @@ class BaseSource:
             ) from error
 
     async def folder(self, run_folder: Path, pretrained: Pretrained, spec: RunSpec) -> Path:
-        """Return a directory in the run folder that contains the complete model. Raises GossamerError."""
-        folder = ModelFolder(run_folder, self._store)
+        folder = ModelFolder(run_folder, self.store)
         downloaded = await _cached_folder(spec)
         elsewhere = [] if downloaded is None else [downloaded]
         elsewhere += [other for other in run_folder.parent.glob(f"*/{FOLDER}") if other != folder.path]
-        await folder.fill_from_local(pretrained, own=self._path, elsewhere=elsewhere)
-        with self._downloading():
-            await ModelFetch(folder, self._holders, _on_hub(spec)).run()
+        await folder.fill_from_local(pretrained, own=self.path, elsewhere=elsewhere)
+        with self.downloading():
+            await ModelFetch(folder, self.holders, _hub_source(spec)).run()
         return folder.path
 
     async def _obtain(
@@ -106,7 +93,7 @@ class BaseSource:
     ) -> bytes:
         """Return the blob ``ref``. ``own`` produces local candidates; with ``strict``, one of them must match."""
         with contextlib.suppress(BlobMissing):
-            return await self._store.get(ref)
+            return await self.store.get(ref)
         data = None
         if own is not None:
             for candidate in await own():
@@ -114,18 +101,18 @@ class BaseSource:
                     data = candidate
             if data is None and strict:
                 raise BaseError(
-                    f"{self._path} is not the base model of this run",
+                    f"{self.path} is not the base model of this run",
                     why="the run spec identifies the weights, config and tokenizer by hash",
                     fix="remove --base or base_path, so that the model is fetched from other members",
                 )
         if data is None:
-            with self._downloading():
-                data = await self._holders.fetch(ref)
-        await self._store.put(data, owner="base", sync=True)
+            with self.downloading():
+                data = await self.holders.fetch(ref)
+        await self.store.put(data, owner="base", sync=True)
         return data
 
 
-def _on_hub(spec: RunSpec) -> HubSource | None:
+def _hub_source(spec: RunSpec) -> HubSource | None:
     model = spec.model
     if not isinstance(model, HuggingFaceSpec) or model.name is UNSET or model.revision is UNSET:
         return None
@@ -133,17 +120,14 @@ def _on_hub(spec: RunSpec) -> HubSource | None:
 
 
 async def _cached_folder(spec: RunSpec) -> Path | None:
-    """Return the model's folder in the local Hugging Face cache, if it is there."""
-    source = _on_hub(spec)
+    source = _hub_source(spec)
     if source is None:
         return None
     return await trio.to_thread.run_sync(hub.downloaded, source.name, source.revision)
 
 
 async def _empty_if_incomplete(packed: Callable[[], Awaitable[list[bytes]]]) -> list[bytes]:
-    """Return ``packed()``, or no candidates if files are missing. The Hugging Face cache may hold only part
-    of a model.
-    """
+    """Return ``packed()``, or no candidates if the Hugging Face cache holds only part of the model."""
     try:
         return await packed()
     except GossamerError:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
-from gossamer.gossip.blobs.store import BlobStore
-from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.model.last_result import live_weights
+from gossamer.node.model.last_result import live_weights, open_store
 from gossamer.node.model.past_runs import PastRun
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.spec.run_spec import RunSpec
@@ -21,13 +19,12 @@ from gossamer.training.spec.sections import MuonSpec, OptimizerSpec
 async def continue_run(
     home: Home, run: PastRun, *, steps: int | None, learning_rate: float | None
 ) -> RunSpec:
-    """Return a spec like that of ``run`` that starts from its weights in ``home``. None leaves a value unchanged.
+    """Return the spec of ``run``, changed to start from its weights in ``home``. None leaves a value unchanged.
 
     The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
-    weights = await live_weights(home, run)
-    store = BlobStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62)
-    await store.load()
+    weights, _ = await live_weights(home, run)
+    store = await open_store(home, run)
     start = await store.put(FP32.encode(weights), owner="start", sync=True)
     spec = run.spec
     optimizer = spec.optimizer if learning_rate is None else with_learning_rate(spec.optimizer, learning_rate)

@@ -10,10 +10,9 @@ from gossamer.training.spec.run_spec import RunSpec
 
 
 def fit_for(config: NodeConfig, spec: RunSpec, model: str | None = None) -> MemoryPlan | None:
-    """Return the execution plan for the model of ``spec``. ``model`` is a Hugging Face model's config text.
+    """Return the execution plan for the model of ``spec``, or None for a model that fits on any machine.
 
-    Returns None for a model that fits on any machine. Raises FitError if the model does not fit. No weights
-    are needed.
+    ``model`` is a Hugging Face model's config text. No weights are needed. Raises FitError if it does not fit.
     """
     work = workload_of(spec, model)
     if work is None:

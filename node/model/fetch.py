@@ -21,8 +21,7 @@ from gossamer.node.model import hub
 from gossamer.node.model.files import ModelFolder, Segment
 from gossamer.node.model.providers import ATTEMPTS, RETRY_S, BaseProviders, base_unavailable
 
-FROM_HUB, FROM_MEMBERS = 2, 3
-"""Concurrent segment requests to each source."""
+HUB_REQUESTS_MAX, MEMBER_REQUESTS_MAX = 2, 3
 HUB_FALLBACK_S = 5.0
 """Members are asked too once the hub has sent nothing for this long."""
 HUB_STALL_S = 20.0
@@ -42,10 +41,9 @@ class HubSource:
 
 
 class ModelFetch:
-    def __init__(self, folder: ModelFolder, holders: BaseProviders, source: HubSource | None) -> None:
-        """``source`` is None if the model is not on the hub."""
+    def __init__(self, folder: ModelFolder, providers: BaseProviders, source: HubSource | None) -> None:
         self._folder = folder
-        self._holders = holders
+        self._providers = providers
         self._source = source
         self._wanted = deque(folder.missing)
         self._in_flight: dict[Segment, int] = {}
@@ -58,9 +56,8 @@ class ModelFetch:
 
     @property
     def received(self) -> int:
-        """Bytes received so far, including incomplete segments."""
         in_flight = sum(
-            max(size, self._holders.received(segment.ref)) for segment, size in self._in_flight.items()
+            max(size, self._providers.received(segment.ref)) for segment, size in self._in_flight.items()
         )
         return self._size_stored + in_flight
 
@@ -72,26 +69,25 @@ class ModelFetch:
         async with trio.open_nursery() as nursery:
             if self._source is not None:
                 self._hub_heard_s = trio.current_time()
-                for _ in range(FROM_HUB):
+                for _ in range(HUB_REQUESTS_MAX):
                     nursery.start_soon(self._ask_hub, self._source)
-            for _ in range(FROM_MEMBERS if self._holders.has_peers else 0):
+            for _ in range(MEMBER_REQUESTS_MAX if self._providers.has_peers else 0):
                 nursery.start_soon(self._ask_members)
-            nursery.start_soon(self._watch, nursery.cancel_scope)
+            nursery.start_soon(self._log_progress_until_stalled, nursery.cancel_scope)
             while self._size_stored < self._size:
                 await self._changed.wait()
             nursery.cancel_scope.cancel()
         if self._size_stored < self._size:
             raise base_unavailable(self._last_error)
 
-    async def _watch(self, scope: trio.CancelScope) -> None:
-        """Log progress, and cancel ``scope`` if the download stalls."""
-        most, grown_s = 0, trio.current_time()
-        while trio.current_time() - grown_s < GIVE_UP_S:
+    async def _log_progress_until_stalled(self, scope: trio.CancelScope) -> None:
+        received_max, progressed_s = 0, trio.current_time()
+        while trio.current_time() - progressed_s < GIVE_UP_S:
             await trio.sleep(LOG_EVERY_S)
             received = self.received
             log.info("fetching the model", received=format_bytes(received), of=format_bytes(self._size))
-            if received > most:
-                most, grown_s = received, trio.current_time()
+            if received > received_max:
+                received_max, progressed_s = received, trio.current_time()
         scope.cancel()
 
     async def _ask_hub(self, source: HubSource) -> None:
@@ -132,11 +128,11 @@ class ModelFetch:
                 continue
             segment = await self._next()
             try:
-                await self._store(segment, await self._holders.fetch_now(segment.ref))
+                await self._store(segment, await self._providers.fetch_now(segment.ref))
             except GossamerError as error:
                 self._requeue(segment, error)
                 await trio.sleep(RETRY_S)
-                await self._holders.refresh()
+                await self._providers.refresh()
 
     async def _next(self) -> Segment:
         while not self._wanted:

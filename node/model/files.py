@@ -30,7 +30,6 @@ from gossamer.training.models.base_weights import BaseError
 from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, WeightsFile
 
 FOLDER = "base"
-"""Relative to the run folder."""
 PART_SUFFIX = ".part"
 
 log = structlog.get_logger()
@@ -60,7 +59,7 @@ async def describe_files(files: Iterable[Path]) -> tuple[WeightsFile, ...]:
     for file in files:
         size = file.stat().st_size
         roots = [
-            ref_of(await trio.to_thread.run_sync(_manifest_in, file, start, SEGMENT_BYTES)).root.hex()
+            ref_of(await trio.to_thread.run_sync(_read_manifest, file, start, SEGMENT_BYTES)).root.hex()
             for start in range(0, size, SEGMENT_BYTES)
         ]
         described.append(WeightsFile(name=file.name, size=size, segments=tuple(roots)))
@@ -78,7 +77,6 @@ class ModelFolder:
 
     @property
     def missing(self) -> list[Segment]:
-        """The segments that still have to be fetched, in file order."""
         return [
             segment
             for name, missing in self._missing.items()
@@ -89,11 +87,10 @@ class ModelFolder:
     async def fill_from_local(
         self, pretrained: Pretrained, *, own: Path | None, elsewhere: Sequence[Path]
     ) -> None:
-        """Fill the folder from local copies of the model. Whatever is not found is then listed in ``missing``.
+        """Fill the folder from local copies of the model, and list the remaining segments in ``missing``.
 
         ``own`` is a directory that must contain exactly this model, and ``elsewhere`` lists directories that
-        might. Raises BaseError if ``own`` differs, or if there is not enough disk space for the missing
-        segments.
+        might. Raises BaseError if ``own`` differs, or if the missing segments would not fit on the disk.
         """
         await trio.to_thread.run_sync(_write_texts, self.path, pretrained.files())
         size = sum(file.size for file in pretrained.weights)
@@ -126,15 +123,14 @@ class ModelFolder:
     async def _link_if_local(self, file: WeightsFile, own: Path | None, elsewhere: Sequence[Path]) -> bool:
         """Return whether the complete file is in the folder, after linking it there from a local copy if possible."""
         target = self.path / file.name
-        places = [self.path, *([own] if own is not None else elsewhere)]
-        for place in places:
-            valid = await _valid_segments(place / file.name, segments_of(file), require_all=True)
+        for folder in [self.path, *([own] if own is not None else elsewhere)]:
+            valid = await _valid_segments(folder / file.name, segments_of(file), require_all=True)
             if valid:
-                if place != self.path:
-                    await trio.to_thread.run_sync(_link, place / file.name, target)
+                if folder != self.path:
+                    await trio.to_thread.run_sync(_link, folder / file.name, target)
                 self._serve_from(valid, target)
                 return True
-            if place == own:
+            if folder == own:
                 raise BaseError(
                     f"{own / file.name} does not match the base model of this run",
                     why="all members start from the same files, which the run spec identifies by hash",
@@ -166,21 +162,17 @@ class ModelFolder:
             )
 
 
-# --- in threads -------------------------------------------------------------------------------------------------------
-
-
 async def _valid_segments(
     path: Path, segments: Sequence[Segment], *, require_all: bool
 ) -> dict[Segment, Manifest]:
     """Return the intact segments in ``path`` with their manifests. With ``require_all``, return all of them or none."""
     valid: dict[Segment, Manifest] = {}
-    if require_all and await trio.to_thread.run_sync(_size_of, path) != sum(
-        segment.ref.size for segment in segments
-    ):
+    size = sum(segment.ref.size for segment in segments)
+    if require_all and await trio.to_thread.run_sync(_size_of, path) != size:
         return {}
     for segment in segments:
         try:
-            manifest = await trio.to_thread.run_sync(_manifest_in, path, segment.start, segment.ref.size)
+            manifest = await trio.to_thread.run_sync(_read_manifest, path, segment.start, segment.ref.size)
         except OSError:
             return {}
         if ref_of(manifest) == segment.ref:
@@ -197,7 +189,7 @@ def _size_of(path: Path) -> int | None:
         return None
 
 
-def _manifest_in(path: Path, start: int, size: int) -> Manifest:
+def _read_manifest(path: Path, start: int, size: int) -> Manifest:
     hashes, left = [], size
     with path.open("rb") as file:
         file.seek(start)
@@ -233,7 +225,8 @@ def _link(source: Path, target: Path) -> None:
     with contextlib.suppress(OSError):
         if source.is_relative_to(target.parents[2].resolve()):
             # The source is in another run's folder, which may be deleted at any time, so use a hard link.
-            return os.link(source, target)
-        return target.symlink_to(source)
+            os.link(source, target)
+        else:
+            target.symlink_to(source)
+        return
     shutil.copyfile(source, target)
-    return None

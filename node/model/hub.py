@@ -1,10 +1,8 @@
 """All access to the Hugging Face hub: model lookup, downloads and user-facing errors.
 
-The huggingface_hub library chooses the cache folder, mirror, token and timeouts as usual (HF_HOME,
-HF_ENDPOINT, HF_TOKEN, HF_HUB_ETAG_TIMEOUT and so on). It blocks, so every call runs in a thread that is
-abandoned on cancellation.
-
-Downloads are trusted only after a hash check, or because the creator of a run chose them.
+The huggingface_hub library chooses the cache folder, mirror, token and timeouts as usual (HF_HOME and so on).
+It blocks, so every call runs in a thread that is abandoned on cancellation. Downloads are trusted only after
+a hash check, or because the creator of a run chose them.
 """
 
 from __future__ import annotations
@@ -45,8 +43,6 @@ class HubSilent(HubError):
 
 @dataclass(frozen=True, slots=True)
 class HubModel:
-    """A model at one commit."""
-
     name: str
     revision: str
     files: frozenset[str]
@@ -95,14 +91,8 @@ def downloaded(name: str, revision: str | None) -> Path | None:
 async def read_part(
     name: str, revision: str, file: str, start: int, size: int, on_progress: Callable[[int], None]
 ) -> bytes:
-    """Download ``size`` bytes of a file from offset ``start``. Raises HubError.
-
-    ``on_progress`` is called with the size of each chunk that arrives.
-    """
+    """Download ``size`` bytes from offset ``start``, passing each chunk's size to ``on_progress``. Raises HubError."""
     return await _call_hub(name, partial(_read_part, name, revision, file, start, size, on_progress))
-
-
-# --- in threads -------------------------------------------------------------------------------------------------------
 
 
 def _find(name: str, revision: str | None) -> HubModel:
@@ -151,8 +141,8 @@ def _read_part(
 
 def _timeouts() -> tuple[float, float, float, float]:
     """Return the connect, read, write and pool timeouts for the library's HTTP client."""
-    answer_s = _library().constants.HF_HUB_ETAG_TIMEOUT
-    return CONNECT_S, answer_s, answer_s, answer_s
+    response_s = _library().constants.HF_HUB_ETAG_TIMEOUT
+    return CONNECT_S, response_s, response_s, response_s
 
 
 async def _log_waiting(name: str) -> None:
@@ -165,23 +155,20 @@ async def _log_waiting(name: str) -> None:
 
 
 async def _log_download_progress(blobs: Path, size: int) -> None:
-    before = await trio.to_thread.run_sync(_bytes_below, blobs)
+    before = await trio.to_thread.run_sync(_folder_bytes, blobs)
     while True:
         await trio.sleep(LOG_EVERY_S)
-        received = await trio.to_thread.run_sync(_bytes_below, blobs) - before
+        received = await trio.to_thread.run_sync(_folder_bytes, blobs) - before
         log.info("downloading", received=format_bytes(max(received, 0)), of=format_bytes(size))
 
 
-def _bytes_below(folder: Path) -> int:
+def _folder_bytes(folder: Path) -> int:
     total = 0
     with contextlib.suppress(OSError):
         for file in folder.iterdir():
             with contextlib.suppress(OSError):  # It may have just been renamed.
                 total += file.stat().st_size
     return total
-
-
-# --- the library ------------------------------------------------------------------------------------------------------
 
 
 async def _call_hub(name: str, call: Callable[[], T]) -> T:

@@ -19,15 +19,12 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 CONTEXT_MIN = 8
-"""The shortest context length that a run may have."""
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class ModelInfo:
-    """A model as described by its config and tokenizer."""
-
     name: str | None
     """The name on the hub; None for a local directory."""
     revision: str | None
@@ -35,32 +32,29 @@ class ModelInfo:
     sketch: huggingface.ModelInfo
 
 
-async def inspect_model(named: str | Path, revision: str | None = None) -> ModelInfo:
-    """Inspect the model in a directory, or the one with that name on the hub (by default its latest revision).
-
-    Raises GossamerError if the model cannot be trained. No weights are downloaded.
-    """
-    if isinstance(named, Path):
-        return await _inspect_folder(named, name=None, revision=None)
+async def inspect_model(source: str | Path, revision: str | None = None) -> ModelInfo:
+    """Inspect a local or hub model without downloading its weights. Raises GossamerError if it cannot be trained."""
+    if isinstance(source, Path):
+        return await _inspect_folder(source, name=None, revision=None)
     try:
-        hub_model, folder, _ = await download_metadata(named, revision, _sketch)
+        hub_model, folder, _ = await download_metadata(source, revision, _inspect_config)
     except hub.HubSilent:
-        downloaded = await trio.to_thread.run_sync(hub.downloaded, named, revision)
-        if downloaded is None:
+        cached = await trio.to_thread.run_sync(hub.downloaded, source, revision)
+        if cached is None:
             raise
-        log.info("the hub is not responding; using the cached model", folder=str(downloaded))
-        return await _inspect_folder(downloaded, name=named, revision=downloaded.name)
-    return await _inspect_folder(folder, name=named, revision=hub_model.revision)
+        log.info("the hub is not responding; using the cached model", folder=str(cached))
+        return await _inspect_folder(cached, name=source, revision=cached.name)
+    return await _inspect_folder(folder, name=source, revision=hub_model.revision)
 
 
 async def _inspect_folder(folder: Path, *, name: str | None, revision: str | None) -> ModelInfo:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
-    sketch = await trio.to_thread.run_sync(_sketch, pretrained.config)
+    sketch = await trio.to_thread.run_sync(_inspect_config, pretrained.config)
     await trio.to_thread.run_sync(pretrained.check_tokenizer, sketch.vocabulary)
     return ModelInfo(name, revision, pretrained, sketch)
 
 
-def _sketch(config: str) -> huggingface.ModelInfo:
+def _inspect_config(config: str) -> huggingface.ModelInfo:
     return huggingface.inspect_config(config, CONTEXT_MIN)
 
 

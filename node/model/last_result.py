@@ -47,32 +47,31 @@ from gossamer.training.tokens.tokenization import ModelEncoder
 
 T = TypeVar("T")
 
-DATA = {
+DATA_DESCRIPTIONS = {
     "stdlib": "Python's standard library",
     "text": "its own texts",
     "jsonl": "its own examples",
     "npz": "its own examples",
 }
-"""Descriptions of the training data for the model card, by the spec's data source."""
 
 
-async def live_weights(home: Home, run: PastRun) -> Tensor:
-    """Return the flat weights in the newest checkpoint of ``run``. Raises GossamerError if there is none."""
-    return (await _last_checkpoint(home, run))[0]
+async def open_store(home: Home, run: PastRun) -> BlobStore:
+    store = BlobStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62)
+    await store.load()
+    return store
 
 
-async def _last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, str]]:
-    """Return the flat weights and the metadata of the newest checkpoint."""
+async def live_weights(home: Home, run: PastRun) -> tuple[Tensor, dict[str, str]]:
+    """Return the flat weights and the metadata of the newest checkpoint. Raises GossamerError if there is none."""
     checkpoint = await Checkpoints(LocalDisk(home.run_folder(run.id))).load()
-    if checkpoint is None or run.spec.one_byte is not UNSET:
+    missing = f"the run {run.spec.name} has left no weights in this home"
+    if checkpoint is None:
+        raise GossamerError(missing, why="no checkpoint was taken", fix="start the node again: gossamer run")
+    if run.spec.one_byte is not UNSET:
         raise GossamerError(
-            f"the run {run.spec.name} has left no weights in this home",
-            why="no checkpoint was taken"
-            if checkpoint is None
-            else "in one-byte mode the weights are rebuilt from the probe logs",
-            fix="start the node again: gossamer run"
-            if checkpoint is None
-            else "export them from a running node: gossamer run, and then gossamer export --out base.safetensors"
+            missing,
+            why="in one-byte mode the weights are rebuilt from the probe logs",
+            fix="export them from a running node: gossamer run, and then gossamer export --out base.safetensors"
             "    then start the new run with: --base base.safetensors",
         )
     tensors, metadata = read_safetensors(checkpoint.state)
@@ -81,14 +80,14 @@ async def _last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, 
 
 async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, Any]:
     """Export the model of a node that is not running. Raises GossamerError."""
-    live, progress = await _last_checkpoint(home, run)
+    live, progress = await live_weights(home, run)
     model, layout = await _model_of(home, run)
     state = await read_state(LocalDisk(home.run_folder(run.id)))
     values, behind = live, None
     if request.which == "anchor":
         chain = MergeChain(LocalDisk(home.run_folder(run.id)), run=run.id, limits=Limits())
         await chain.load()
-        values = await _merged(home, run, chain, live, layout, state)
+        values = await _global_weights(home, run, chain, live, layout, state)
         if values is not live and chain.head_record is not None:
             behind = far_behind(
                 run.spec,
@@ -102,7 +101,7 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
         run.spec,
         model,
         Weights(layout.views(values), weights_hash(values)),
-        data=DATA[str(run.spec.data.__struct_config__.tag)],
+        data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         tokens=state.tokens_merged,
         loss_at_start=state.loss_at_start,
         merge=state.last_merge if request.which == "anchor" else None,
@@ -110,21 +109,19 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
     return written | {"behind": behind}
 
 
-async def _merged(
+async def _global_weights(
     home: Home, run: PastRun, chain: MergeChain, live: Tensor, layout: ParameterLayout, state: NodeState
 ) -> Tensor:
     """Return the global weights of the last merge. They equal ``live`` if no step was taken since."""
     if state.last_merge is not None and weights_hash(live).hex() == state.last_merge.weights_hash:
         return live
-    disk = LocalDisk(home.run_folder(run.id))
     if chain.head_record is None:
         raise GossamerError(
             "there is no merged model yet",
             why="no global merge has been committed in this run",
             fix="export this node's own weights: --which live",
         )
-    store = BlobStore(disk, quota_bytes=1 << 62)
-    await store.load()
+    store = await open_store(home, run)
     partitions, parts = merge_partitions(layout, run.spec.outer), []
     replay = MergeReplay(chain, store, run.spec)
     for partition in range(len(partitions)):
@@ -154,16 +151,16 @@ class MergeReplay:
         state = await self._read(record.results[partition], lambda data: decode_state(data, count))
         if state is not None or steps == UPDATES_RETAINED:
             return state
-        before, updates = self.chain.get(record.parent), outer_optimizer_of(self.spec.outer)
-        if before is None or updates is None or not record.updates:
+        before, optimizer = self.chain.get(record.parent), outer_optimizer_of(self.spec.outer)
+        if before is None or optimizer is None or not record.updates:
             return None
         base = await self.state_after(before.record, partition, count, steps + 1)
         if base is None or partition not in record.moved:
             return base
         update = record.updates[record.moved.index(partition)]
-        delta = await self._read(update, lambda data: updates.decode(data, count))
-        passed = before.record.point / len(Schedule.of(self.spec).merge_points)
-        return None if delta is None else updates.apply(replace(base, passed=passed), delta)
+        delta = await self._read(update, lambda data: optimizer.decode(data, count))
+        progress = before.record.point / len(Schedule.of(self.spec).merge_points)
+        return None if delta is None else optimizer.apply(replace(base, passed=progress), delta)
 
     async def _read(self, ref: BlobRef, decode: Callable[[bytes], T | RejectedValues]) -> T | None:
         with suppress(BlobMissing):
@@ -186,8 +183,7 @@ async def _model_of(home: Home, run: PastRun) -> tuple[TunedModel | None, Parame
 
 async def _pretrained(home: Home, run: PastRun) -> Pretrained:
     """Return the model description that the spec refers to, which lists the weight files."""
-    store, files = BlobStore(LocalDisk(home.run_folder(run.id)), quota_bytes=1 << 62), files_ref(run.spec)
-    await store.load()
+    store, files = await open_store(home, run), files_ref(run.spec)
     if files is not None:
         with suppress(BlobMissing):
             return Pretrained.from_bytes(await store.get(files))

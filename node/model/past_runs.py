@@ -23,8 +23,6 @@ from gossamer.training.spec.run_spec import RunSpec, SpecError, run_id, spec_fro
 
 @dataclass(frozen=True, slots=True)
 class PastRun:
-    """A run whose folder is in a home."""
-
     id: bytes
     spec: RunSpec
     step: int
@@ -45,10 +43,8 @@ def past_run(home: Home, run: bytes | None) -> PastRun | None:
 
 
 def _newest_step(folder: Path) -> int:
-    names = sorted(
-        path.name for path in (folder / FOLDER).glob("*") if checkpoint_step_of(path.name) is not None
-    )
-    return (checkpoint_step_of(names[-1]) or 0) if names else 0
+    names = [path.name for path in (folder / FOLDER).glob("*") if checkpoint_step_of(path.name) is not None]
+    return checkpoint_step_of(max(names, default="")) or 0
 
 
 def copy_base_from_past_runs(home: Home, spec: RunSpec) -> None:

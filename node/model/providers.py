@@ -29,7 +29,6 @@ FETCH_TIMEOUT_S = 3600.0
 ATTEMPTS, RETRY_S = 40, 3.0
 """Give up after two minutes without progress. That leaves time for the first member to start."""
 OTHERS_S = 2.0
-"""How long to wait for further members after the first has connected."""
 LOG_EVERY_S = 3.0
 
 log = structlog.get_logger()
@@ -48,19 +47,18 @@ class BaseProviders:
         limits: Limits,
         pacer: RateLimiter | None = None,
     ) -> None:
-        """``pacer`` limits the download rate."""
         self._transport = transport
         self._seeds = seeds
         self._run = run
         self._agent = agent
         self._limits = limits
-        self._pacer = pacer
+        self._rate_limiter = pacer
         self._fetcher = BlobFetcher(
             transport=transport,
             reputation=PeerReputation(),
             limits=limits,
             rng=random.Random(),
-            reach=_reach,
+            reach=_no_dial,
         )
         self._known: list[PeerId] = []
         self._refresh_lock = trio.Lock()
@@ -70,64 +68,57 @@ class BaseProviders:
     def has_peers(self) -> bool:
         return bool(self._seeds)
 
-    @property
-    def senders(self) -> set[PeerId]:
-        return set(self._fetcher.bytes_fetched)
-
     def received(self, ref: BlobRef) -> int:
-        """Return how many bytes of a blob in flight have arrived."""
         return self._fetcher.progress_of(ref)[0]
 
     async def refresh(self) -> None:
-        """Refresh the list of reachable peers, unless that was just done."""
         async with self._refresh_lock:
             if trio.current_time() - self._refreshed_s < RETRY_S:
                 return
             connected: dict[PeerId, None] = {}
             await self._connect_all(self._seeds, connected)
             # A rendezvous has no blobs, but it knows members.
-            await self._connect_all(await self._known_to(list(connected)), connected)
+            await self._connect_all(await self._members_known_to(list(connected)), connected)
             self._known = list(connected)
             self._refreshed_s = trio.current_time()
 
-    async def _connect_all(self, records: Iterable[PeerInfo], connected: dict[PeerId, None]) -> None:
-        """Connect to ``records``. After the first success, the others get OTHERS_S more."""
+    async def _connect_all(self, infos: Iterable[PeerInfo], connected: dict[PeerId, None]) -> None:
+        """Connect to all peers. After the first success, the others get OTHERS_S more."""
 
-        async def connect_one(record: PeerInfo) -> None:
+        async def connect_one(info: PeerInfo) -> None:
             with contextlib.suppress(TransportError, MalformedMessage):
-                await self._transport.connect(record)
+                await self._transport.connect(info)
                 # A peer that is still starting may serve blobs but not the handshake.
                 with contextlib.suppress(ProtocolUnsupported):
-                    await send_hello(
-                        self._transport, record.peer, self._run, self._agent, limits=self._limits
-                    )
-                connected[record.peer] = None
+                    await send_hello(self._transport, info.peer, self._run, self._agent, limits=self._limits)
+                connected[info.peer] = None
                 scope.deadline = min(scope.deadline, trio.current_time() + OTHERS_S)
 
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
-                for record in records:
-                    nursery.start_soon(connect_one, record)
+                for info in infos:
+                    nursery.start_soon(connect_one, info)
 
-    async def _known_to(self, peers: Iterable[PeerId]) -> Collection[PeerInfo]:
-        """Return some of the members that ``peers`` know."""
-        records: dict[PeerId, PeerInfo] = {}
+    async def _members_known_to(self, peers: Iterable[PeerId]) -> Collection[PeerInfo]:
+        infos: dict[PeerId, PeerInfo] = {}
 
         async def ask(peer: PeerId) -> None:
             with contextlib.suppress(TransportError, MalformedMessage):
                 known = await members_known_to(self._transport, peer, limits=self._limits)
-                records.update((record.peer, record) for record in known[: self._limits.links_target])
+                infos.update((info.peer, info) for info in known[: self._limits.links_target])
 
         async with trio.open_nursery() as nursery:
             for peer in peers:
                 nursery.start_soon(ask, peer)
-        return [record for peer, record in records.items() if peer != self._transport.local.peer]
+        return [info for peer, info in infos.items() if peer != self._transport.local.peer]
 
     async def fetch_now(self, ref: BlobRef) -> bytes:
         """Fetch a blob from the currently known peers. Raises GossamerError, but keeps partial data for a retry."""
         if self._transport.peers().isdisjoint(self._known):
             await self.refresh()
-        return await self._fetcher.fetch(ref, self._known, timeout_s=FETCH_TIMEOUT_S, pacer=self._pacer)
+        return await self._fetcher.fetch(
+            ref, self._known, timeout_s=FETCH_TIMEOUT_S, pacer=self._rate_limiter
+        )
 
     async def fetch(self, ref: BlobRef) -> bytes:
         """Fetch a blob with retries, because a member that is still starting serves nothing yet. Raises BaseError."""
@@ -158,7 +149,6 @@ class BaseProviders:
 
 
 def base_unavailable(why: str) -> BaseError:
-    """Return the error for a base model that no source could supply."""
     return BaseError(
         "the base model of this run could not be fetched",
         why=why,
@@ -166,5 +156,5 @@ def base_unavailable(why: str) -> BaseError:
     )
 
 
-async def _reach(peer: PeerId) -> None:
+async def _no_dial(peer: PeerId) -> None:
     """Do nothing: only peers that are already connected are asked."""

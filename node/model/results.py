@@ -1,8 +1,4 @@
-"""Exports the trained model in formats that other programs load, from a running or a stopped node.
-
-A Hugging Face model is written as a model directory. Otherwise, or if a file is requested, the format is
-safetensors.
-"""
+"""Exports the trained model as a Hugging Face model directory or as a single safetensors file."""
 
 from __future__ import annotations
 
@@ -99,15 +95,15 @@ def _write_file(
         )
     if isinstance(model, TunedModel):
         check_base_not_overwritten(out, model)
-    beside = {} if model is None else companion_files(model)
-    for name, text in beside.items():
-        _write_beside(out.parent / name, text)
+    if model is not None:
+        for name, text in companion_files(model).items():
+            _write_companion(out.parent / name, text)
     data = export_safetensors(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
     out.write_bytes(data)
     return len(data)
 
 
-def _write_beside(file: Path, data: bytes) -> None:
+def _write_companion(file: Path, data: bytes) -> None:
     """Write ``file`` unless it exists. Raises GossamerError if it exists with different contents."""
     if not file.exists():
         file.write_bytes(data)

@@ -14,11 +14,10 @@ FAR_INTERVALS = 2
 def far_behind(
     spec: RunSpec, *, step: int, tokens: int, tokens_merged: int, point: int
 ) -> dict[str, int] | None:
-    """Return ``{steps, of}``, about how many of this node's steps the last merge lacks, or None if they are few.
+    """Return ``{steps, of}``, roughly how many local steps the last merge lacks, or None if it lacks only a few.
 
     The node trained on ``tokens`` in ``step`` steps, ``tokens_merged`` of them before the merge. ``point`` is
-    how many scheduled merges that merge had reached. A run's final merge is its result and is never reported
-    as behind.
+    the merge's position in the schedule. A run's final merge is its result and is never reported as behind.
     """
     points = Schedule.of(spec).merge_points
     if not tokens or (point >= len(points) and points[-1:] == (1.0,)):

@@ -7,6 +7,7 @@ window that falls behind is disconnected; its browser reconnects and gets the fu
 from __future__ import annotations
 
 import contextlib
+from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
@@ -16,7 +17,6 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
-from gossamer.node.daemon.dashboard.history import Curve, MergeMark, MergeMarks, Points
 from gossamer.node.daemon.dashboard.samples import GeneratedSample, SampleBudget
 from gossamer.node.daemon.dashboard.scene import MonitoredNode, Scene, scene_of
 
@@ -29,13 +29,14 @@ IDLE_POLL_SHARE = 1 / 200
 WINDOWS_MAX = 8
 MESSAGES_BEHIND_MAX = 8
 FAULT_PAUSE_S = 60.0
+POINTS_MAX = 1 << 14
+"""At this size, every second point is dropped and the sampling rate is halved."""
+MERGES_MAX = 1 << 10
 
 log = structlog.get_logger()
 
 
 class DashboardSource(Protocol):
-    """The node or nodes that a dashboard shows."""
-
     async def poll(self) -> Sequence[MonitoredNode]:
         """Return the current state of the nodes."""
 
@@ -43,17 +44,71 @@ class DashboardSource(Protocol):
         """Generate about ``count`` bytes of sample text, or return None if there is nothing to show."""
 
 
-class SampleText(msgspec.Struct, frozen=True):
-    """Sample text, the node that generated it, and when."""
+class Points(msgspec.Struct, frozen=True):
+    at_s: list[float]
+    """Seconds since the dashboard started."""
+    step: list[int]
+    loss: list[float]
 
+
+class Curve:
+    def __init__(self) -> None:
+        self._at_s = array("d")
+        self._step = array("q")
+        self._loss = array("f")
+        self._every_s = 0.0
+
+    def add(self, at_s: float, step: int, loss: float) -> bool:
+        """Add a point and return True, unless the step is unchanged or the sampling interval has not passed."""
+        if self._at_s and (step == self._step[-1] or at_s - self._at_s[-1] < self._every_s):
+            return False
+        self._at_s.append(at_s)
+        self._step.append(step)
+        self._loss.append(loss)
+        if len(self._at_s) == POINTS_MAX:
+            self._every_s = 2 * (at_s - self._at_s[0]) / POINTS_MAX
+            for part in (self._at_s, self._step, self._loss):
+                del part[1::2]
+        return True
+
+    def points(self) -> Points:
+        return Points(
+            [round(at_s, 2) for at_s in self._at_s],
+            self._step.tolist(),
+            [round(loss, 4) for loss in self._loss],
+        )
+
+
+class MergeMark(msgspec.Struct, frozen=True):
+    at_s: float
+    height: int
+    contributors: int
+
+
+class MergeMarks:
+    """The merges of one run, without duplicates if several nodes report them."""
+
+    def __init__(self) -> None:
+        self.marks: list[MergeMark] = []
+        self._height = 0
+
+    def add(self, merge: MergeMark) -> bool:
+        if merge.height <= self._height:
+            return False
+        self._height = merge.height
+        self.marks.append(merge)
+        if len(self.marks) == MERGES_MAX:
+            del self.marks[1::2]
+        return True
+
+
+class SampleText(msgspec.Struct, frozen=True):
     at_s: float
     name: str
     text: str
 
 
 class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """One server-sent event."""
-
     everything: bool
     """True for the full history, False for an incremental update."""
     at_s: float
@@ -64,10 +119,8 @@ class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Dashboard:
-    """Polls ``subject`` and feeds the open windows."""
-
-    def __init__(self, subject: DashboardSource) -> None:
-        self._subject = subject
+    def __init__(self, source: DashboardSource) -> None:
+        self._source = source
         self._began_s = trio.current_time()
         self._nodes: Sequence[MonitoredNode] = ()
         self._curves: dict[str, Curve] = {}
@@ -95,7 +148,7 @@ class Dashboard:
 
     async def _poll_forever(self) -> None:
         while True:
-            self._nodes = await self._subject.poll()
+            self._nodes = await self._source.poll()
             curves, merges = self._update_history()
             if self._windows:
                 self._broadcast(self._message(curves, merges))
@@ -103,25 +156,24 @@ class Dashboard:
                 await self._opened.wait()
 
     def _pause_s(self) -> float:
-        members = max((len(each.status.peers) for each in self._nodes if each.status), default=0)
+        members = max((len(node.status.peers) for node in self._nodes if node.status), default=0)
         pause_s = POLL_S + POLL_S_PER_MEMBER * members
-        return (
-            pause_s if self._windows else max(pause_s, min(IDLE_POLL_S_MAX, IDLE_POLL_SHARE * self._now_s()))
-        )
+        if self._windows:
+            return pause_s
+        return max(pause_s, min(IDLE_POLL_S_MAX, IDLE_POLL_SHARE * self._uptime_s()))
 
     def _update_history(self) -> tuple[dict[str, Points], list[MergeMark]]:
-        """Add the last poll to the history, and return the new points and merges."""
-        at_s, points, merges = self._now_s(), {}, []
-        for watched in self._nodes:
-            status = watched.status
-            if status is None or not watched.up:
+        at_s, points, merges = self._uptime_s(), {}, []
+        for node in self._nodes:
+            status = node.status
+            if status is None or not node.up:
                 continue
             if status.loss is not None:
-                curve = self._curves.setdefault(watched.key, Curve())
+                curve = self._curves.setdefault(node.key, Curve())
                 if curve.add(at_s, status.step, status.loss):
-                    points[watched.key] = Points([round(at_s, 2)], [status.step], [round(status.loss, 4)])
+                    points[node.key] = Points([round(at_s, 2)], [status.step], [round(status.loss, 4)])
             last, ago_s = status.last_merge, status.last_merge_s_ago
-            if last is not None and ago_s is not None and not watched.alone:
+            if last is not None and ago_s is not None and not node.alone:
                 merge = MergeMark(round(at_s - ago_s, 2), last.height, len(last.contributors))
                 if self._merges.add(merge):
                     merges.append(merge)
@@ -132,7 +184,7 @@ class Dashboard:
     ) -> bytes:
         message = DashboardEvent(
             everything=everything,
-            at_s=round(self._now_s(), 2),
+            at_s=round(self._uptime_s(), 2),
             scene=scene_of(self._nodes),
             curves=curves,
             merges=merges,
@@ -156,18 +208,16 @@ class Dashboard:
             sample = None
             # Fails if the node is still starting or has no model.
             with contextlib.suppress(GossamerError):
-                sample = await self._subject.write(budget.bytes)
+                sample = await self._source.write(budget.bytes)
             if sample is not None:
-                self._text = SampleText(round(self._now_s(), 2), sample.name, sample.text)
+                self._text = SampleText(round(self._uptime_s(), 2), sample.name, sample.text)
             await trio.sleep(budget.pause_s(sample))
 
-    def _now_s(self) -> float:
-        """Return the seconds since the dashboard started."""
+    def _uptime_s(self) -> float:
         return trio.current_time() - self._began_s
 
 
 async def _restart_on_error(work: Callable[[], Awaitable[None]]) -> None:
-    """Run the endless task ``work``, and restart it after an exception."""
     while True:
         try:
             await work()

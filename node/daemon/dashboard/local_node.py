@@ -15,10 +15,7 @@ from gossamer.node.status import WAIT_ADVICE, phase_text
 
 
 class LocalNodeSource:
-    """A DashboardSource that calls the control socket's handlers directly.
-
-    ``adapt_commands`` rewrites the commands in a message so that they refer to this home.
-    """
+    """A DashboardSource that calls the control socket's handlers directly."""
 
     def __init__(self, startup: Startup, adapt_commands: Callable[[str], str]) -> None:
         self._startup = startup

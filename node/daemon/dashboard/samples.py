@@ -1,7 +1,4 @@
-"""Rate limiting for the dashboard's sample text, so that generating it does not slow down training.
-
-The CPU time of each sample determines the length of the next one and the pause before it.
-"""
+"""Limits the CPU time spent on the dashboard's sample text, so that generating it does not slow down training."""
 
 from __future__ import annotations
 
@@ -38,15 +35,15 @@ def prompt_of(spec: RunSpec) -> str | None:
 
 
 class SampleBudget:
-    """Chooses the length and timing of the next sample."""
+    """Chooses the length of the next sample and the pause before it from the CPU time of the last one."""
 
     def __init__(self) -> None:
         self.bytes = BYTES_MIN
 
-    def pause_s(self, written: GeneratedSample | None) -> float:
-        """Return how long to wait after this sample (None if there was none), and set the next sample's length."""
-        if written is None:
+    def pause_s(self, sample: GeneratedSample | None) -> float:
+        """Set the next sample's length, and return how long to wait before generating it."""
+        if sample is None:
             return PAUSE_S_MIN
-        affordable = int(self.bytes * WORK_S / max(written.cpu_s, 1e-3))
+        affordable = int(self.bytes * WORK_S / max(sample.cpu_s, 1e-3))
         self.bytes = max(BYTES_MIN, min(BYTES_MAX, affordable))
-        return max(PAUSE_S_MIN, written.cpu_s / SHARE / written.writers)
+        return max(PAUSE_S_MIN, sample.cpu_s / SHARE / sample.writers)

@@ -5,7 +5,7 @@ Monitored nodes report their own status. All other members are drawn from what t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -21,8 +21,6 @@ GONE = ("gone", "left", "banned", "killed", "died")
 
 @dataclass(frozen=True, slots=True)
 class MonitoredNode:
-    """A monitored node and its last status."""
-
     name: str
     state: str
     """Its phase, or how it ended."""
@@ -34,18 +32,14 @@ class MonitoredNode:
 
     @property
     def key(self) -> str:
-        """The node's id in the dashboard."""
         return self.status.peer if self.status is not None else self.name
 
     @property
     def up(self) -> bool:
-        """True if the node is running, so that its status is current."""
         return self.status is not None and self.state.partition(" ")[0] not in GONE
 
 
 class Dot(msgspec.Struct, frozen=True, kw_only=True):
-    """One node in the picture."""
-
     key: str
     name: str
     state: str
@@ -64,8 +58,6 @@ class Dot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SceneEdge(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A connection between two nodes, by their keys."""
-
     a: str
     b: str
     relay: str = ""
@@ -83,14 +75,11 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     phase: str
     dots: list[Dot]
     left_out: int
-    """The number of nodes that are not drawn."""
     links: list[SceneEdge]
     problems: list[NodeProblem]
     run: str = ""
     doing: str = ""
-    """The current activity of a node that is starting."""
     progress: str = ""
-    """The step count as text."""
     waiting: str = ""
     """The ready members and the next command, while training is on hold for more members."""
     private: bool = False
@@ -110,22 +99,26 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
     dots = [*map(_dot, nodes), *others]
     shown = {dot.key for dot in dots[:NODES_MAX]}
     scene = Scene(
-        phase=next((watched.state for watched in sorted(nodes, key=lambda each: not each.up)), "starting"),
+        phase=next((node.state for node in sorted(nodes, key=lambda node: not node.up)), "starting"),
         dots=dots[:NODES_MAX],
         left_out=max(0, len(dots) - NODES_MAX),
-        links=[link for link in _links(nodes) if {link.a, link.b} <= shown],
-        problems=list(_problems(nodes)),
+        links=[edge for edge in _edges(nodes) if {edge.a, edge.b} <= shown],
+        problems=[
+            NodeProblem(node.name, text) for node, status in _running(nodes) for text in status.problems
+        ],
     )
-    statuses = [watched.status for watched in nodes if watched.status is not None]
+    statuses = [node.status for node in nodes if node.status is not None]
     if not statuses:
         return scene
-    first = next((each.status for each in nodes if each.up and each.status is not None), statuses[0])
+    first = next((status for _, status in _running(nodes)), statuses[0])
     return replace(
         scene,
         run=first.run_name,
         doing=first.doing,
-        progress=steps_text(step, first.steps_total) if (step := max(each.step for each in statuses)) else "",
-        waiting=next((each.advice for each in nodes if each.advice), ""),
+        progress=steps_text(step, first.steps_total)
+        if (step := max(status.step for status in statuses))
+        else "",
+        waiting=next((node.advice for node in nodes if node.advice), ""),
         private=first.private,
         steps_total=first.steps_total,
         unit=first.unit,
@@ -145,20 +138,20 @@ def _model(status: NodeStatus) -> str:
     return f"{part}{status.parameters:,} parameters" if status.parameters else ""
 
 
-def _dot(watched: MonitoredNode) -> Dot:
-    status = watched.status
+def _dot(node: MonitoredNode) -> Dot:
+    status = node.status
     if status is None:
-        return Dot(key=watched.key, name=watched.name, state=watched.state, health="silent", watched=True)
+        return Dot(key=node.key, name=node.name, state=node.state, health="silent", watched=True)
     return Dot(
-        key=watched.key,
-        name=watched.name,
-        state=watched.state,
-        health="up" if watched.up else "gone",
+        key=node.key,
+        name=node.name,
+        state=node.state,
+        health="up" if node.up else "gone",
         step=status.step,
         loss=status.loss,
         watched=True,
-        alone=watched.alone,
-        speed=status.tokens_per_s if watched.up else 0.0,
+        alone=node.alone,
+        speed=status.tokens_per_s if node.up else 0.0,
         sent=status.bytes_sent,
         received=status.bytes_received,
     )
@@ -166,14 +159,12 @@ def _dot(watched: MonitoredNode) -> Dot:
 
 def _others(nodes: Sequence[MonitoredNode]) -> Iterable[Dot]:
     """Return dots for the members that are not monitored, each from the most recent report about it."""
-    monitored = {watched.key for watched in nodes}
+    monitored = {node.key for node in nodes}
     latest: dict[str, PeerStatus] = {}
     for _, peer in _reported_peers(nodes):
-        if peer.peer not in monitored and (
-            peer.peer not in latest or peer.heard_s_ago < latest[peer.peer].heard_s_ago
-        ):
+        if peer.peer not in latest or peer.heard_s_ago < latest[peer.peer].heard_s_ago:
             latest[peer.peer] = peer
-    dots = {peer.peer: _peer_dot(peer) for peer in latest.values()}
+    dots = {peer.peer: _peer_dot(peer) for peer in latest.values() if peer.peer not in monitored}
     for _, newcomer in _newcomers(nodes):
         if newcomer.peer not in monitored:
             name = member_label(newcomer.peer, newcomer.name)
@@ -181,11 +172,12 @@ def _others(nodes: Sequence[MonitoredNode]) -> Iterable[Dot]:
     return dots.values()
 
 
-def _newcomers(nodes: Sequence[MonitoredNode]) -> Iterator[tuple[str, JoiningPeer]]:
-    for watched in nodes:
-        if watched.up and watched.status is not None:
-            for newcomer in watched.status.newcomers:
-                yield watched.key, newcomer
+def _running(nodes: Sequence[MonitoredNode]) -> list[tuple[MonitoredNode, NodeStatus]]:
+    return [(node, node.status) for node in nodes if node.up and node.status is not None]
+
+
+def _newcomers(nodes: Sequence[MonitoredNode]) -> list[tuple[str, JoiningPeer]]:
+    return [(node.key, newcomer) for node, status in _running(nodes) for newcomer in status.newcomers]
 
 
 def _peer_dot(peer: PeerStatus) -> Dot:
@@ -202,28 +194,17 @@ def _peer_dot(peer: PeerStatus) -> Dot:
     )
 
 
-def _links(nodes: Sequence[MonitoredNode]) -> Iterable[SceneEdge]:
+def _edges(nodes: Sequence[MonitoredNode]) -> Iterable[SceneEdge]:
     """Return each connection once, even if both ends report it."""
-    gone = {watched.key for watched in nodes if not watched.up}
-    links: dict[frozenset[str], SceneEdge] = {}
+    gone = {node.key for node in nodes if not node.up}
+    edges: dict[frozenset[str], SceneEdge] = {}
     for key, peer in _reported_peers(nodes):
         if peer.connected and peer.peer not in gone:
-            links.setdefault(frozenset((key, peer.peer)), SceneEdge(key, peer.peer, peer.relay or ""))
+            edges.setdefault(frozenset((key, peer.peer)), SceneEdge(key, peer.peer, peer.relay or ""))
     for key, newcomer in _newcomers(nodes):
-        links.setdefault(frozenset((key, newcomer.peer)), SceneEdge(key, newcomer.peer))
-    return links.values()
+        edges.setdefault(frozenset((key, newcomer.peer)), SceneEdge(key, newcomer.peer))
+    return edges.values()
 
 
-def _reported_peers(nodes: Sequence[MonitoredNode]) -> Iterator[tuple[str, PeerStatus]]:
-    """Yield (key of the reporting node, peer status) pairs."""
-    for watched in nodes:
-        if watched.up and watched.status is not None:
-            for peer in watched.status.peers:
-                yield watched.key, peer
-
-
-def _problems(nodes: Sequence[MonitoredNode]) -> Iterator[NodeProblem]:
-    for watched in nodes:
-        if watched.up and watched.status is not None:
-            for text in watched.status.problems:
-                yield NodeProblem(watched.name, text)
+def _reported_peers(nodes: Sequence[MonitoredNode]) -> list[tuple[str, PeerStatus]]:
+    return [(node.key, peer) for node, status in _running(nodes) for peer in status.peers]

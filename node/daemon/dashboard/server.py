@@ -2,12 +2,13 @@
 
 It listens on loopback only. Every path starts with a secret key that is available only through the control
 socket, which keeps out other local users and other web sites. As a second defence against web sites, it
-checks ``Host`` (DNS rebinding) and ``RebaseOrigin`` (cross-site scripts).
+checks ``Host`` (DNS rebinding) and ``Origin`` (cross-site scripts).
 """
 
 from __future__ import annotations
 
 import secrets
+from functools import partial
 from importlib.resources import files
 from typing import Any
 
@@ -40,32 +41,27 @@ log = structlog.get_logger()
 
 
 async def serve_dashboard(
-    subject: DashboardSource, *, port: int, key: str, task_status: Any = trio.TASK_STATUS_IGNORED
+    source: DashboardSource, *, port: int, key: str, task_status: Any = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve the dashboard until cancelled, and pass its URL to ``task_status.started``.
 
-    If ``port`` is in use, a free port is chosen. If listening fails altogether, the URL is empty and the node
-    runs on.
+    If ``port`` is in use, a free port is chosen. If listening fails, the URL is empty and the node keeps running.
     """
     listener = await _listen(port)
     if listener is None:
         task_status.started("")
         return
     async with listener, trio.open_nursery() as nursery:
-        dashboard = Dashboard(subject)
+        dashboard = Dashboard(source)
         nursery.start_soon(dashboard.run)
-        nursery.start_soon(_serve, listener, Site(key, dashboard))
+        nursery.start_soon(partial(serve_http, listener, Site(key, dashboard).answer, served="dashboard"))
         task_status.started(f"http://{HOST}:{listener.socket.getsockname()[1]}/{key}/")
 
 
-async def _serve(listener: trio.SocketListener, site: Site) -> None:
-    await serve_http(listener, site.answer, served="dashboard")
-
-
 async def _listen(port: int) -> trio.SocketListener | None:
-    for each in (port, 0):
+    for candidate in (port, 0):
         try:
-            (listener,) = await trio.open_tcp_listeners(each, host=HOST, backlog=BACKLOG)
+            (listener,) = await trio.open_tcp_listeners(candidate, host=HOST, backlog=BACKLOG)
             return listener
         except OSError as error:
             problem = error.strerror
@@ -74,8 +70,6 @@ async def _listen(port: int) -> trio.SocketListener | None:
 
 
 class Site:
-    """Routes the dashboard's requests."""
-
     def __init__(self, key: str, dashboard: Dashboard) -> None:
         self._key = key.encode()
         self._dashboard = dashboard
@@ -103,7 +97,7 @@ class Site:
 
 
 def _is_same_origin(request: h11.Request) -> bool:
-    """Return whether ``Host`` is a loopback name and ``RebaseOrigin``, if present, matches it."""
+    """Return whether ``Host`` is a loopback name and ``Origin``, if present, matches it."""
     headers = dict(request.headers)
     host = headers.get(b"host", b"")
     name = host if host.endswith(b"]") else host.rpartition(b":")[0] or host

@@ -30,8 +30,6 @@ ActivityReporter = Callable[[str, int], None]
 
 
 class Activity:
-    """The current activity of a process. ``clock`` returns monotonic seconds."""
-
     def __init__(self, clock: Callable[[], float]) -> None:
         self.text = ""
         self.follows_log = True
@@ -48,7 +46,6 @@ class Activity:
         self.text, self._idle = text or kind, idle
 
     def note_output(self) -> None:
-        """Record that something was logged, which postpones the next report."""
         self._output_s = self._clock()
 
     def line(self) -> str:
@@ -60,7 +57,6 @@ class Activity:
         return "" if is_brief else f"[{duration(lasted_s)}] {self.text}"
 
     def report_if_due(self, report: ActivityReporter) -> None:
-        """Call ``report`` if there has been no output for a while."""
         now_s = self._clock()
         silence_s = SILENCE_S if now_s - self._began_s < LONG_WAIT_S else LONG_WAIT_SILENCE_S
         if not self._idle and now_s - self._output_s >= silence_s:
@@ -131,7 +127,7 @@ class StatusLine:
                 return
             self._drawn = text
             columns = os.get_terminal_size(self._terminal.fileno()).columns or 80
-            self._terminal.write(CLEAR_LINE + _fitted(text, columns - 1))
+            self._terminal.write(CLEAR_LINE + _truncate(text, columns - 1))
             self._terminal.flush()
 
     def is_in_foreground(self) -> bool:
@@ -142,15 +138,15 @@ class StatusLine:
             return True
 
 
-def _fitted(text: str, columns: int) -> str:
+def _truncate(text: str, columns: int) -> str:
     """Return the printable characters of ``text`` that fit in ``columns``. A wrapped line could not be erased."""
-    fitted = ""
+    text_that_fits = ""
     for char in filter(str.isprintable, text):
         columns -= 2 if unicodedata.east_asian_width(char) in "WF" else 1
         if columns < 0:
             break
-        fitted += char
-    return fitted
+        text_that_fits += char
+    return text_that_fits
 
 
 ACTIVITY = Activity(time.monotonic)  # noqa: TID251 - also used outside the event loop

@@ -93,7 +93,6 @@ async def _serve(
 
 
 async def _read_request(connection: h11.Connection, stream: trio.abc.Stream) -> h11.Request | None:
-    """Return the request, or None if the client disconnected without sending one."""
     while (event := connection.next_event()) is h11.NEED_DATA:
         connection.receive_data(await stream.receive_some(RECEIVE_BYTES))
     return event if isinstance(event, h11.Request) else None
@@ -112,7 +111,6 @@ async def _send(connection: h11.Connection, stream: trio.abc.Stream, reply: Http
 async def _stream_events(
     connection: h11.Connection, stream: trio.abc.Stream, events: trio.MemoryReceiveChannel[bytes]
 ) -> None:
-    """Send ``events`` as they arrive, until the client stops reading."""
     with events, contextlib.suppress(trio.BrokenResourceError):
         async for event in events:
             with trio.move_on_after(CLIENT_S_MAX) as sending:

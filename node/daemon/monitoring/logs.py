@@ -30,8 +30,7 @@ STDERR_FILENO = 2
 class LogSink:
     """The log destination: standard error, or a file that can be reopened after rotation.
 
-    A line that cannot be written, for example to a closed terminal or a full disk, is dropped so that the
-    node keeps running.
+    A line that cannot be written (closed terminal, full disk) is dropped so that the node keeps running.
     """
 
     def __init__(self, file: Path | None) -> None:
@@ -55,11 +54,9 @@ class LogSink:
         return self._stream.isatty()
 
     def reopen(self) -> None:
-        """Reopen the log file after rotation (SIGHUP). Does nothing when logging to standard error.
+        """Reopen the log file, if any, after rotation. If that fails, the old file stays in use.
 
-        Safe at any time, including in a signal handler: one ``dup2`` call swaps the file under the stream, so
-        every line lands whole in one of the two files. If the file cannot be opened, the old one stays in use
-        and a message goes to standard error.
+        Safe in a signal handler: one ``dup2`` call swaps the file, so every line lands whole in one of the two.
         """
         if self._path is None:
             return
@@ -86,7 +83,6 @@ def _open_log(path: Path) -> IO[str]:
 
 
 def set_up_logging(config: NodeConfig, *, color: bool = True) -> LogSink:
-    """Configure the destination, format and level of this process's log."""
     sink = LogSink(config.log_file)
     as_json = config.log_format == "json" or (config.log_format == "auto" and not sink.isatty())
     level = logging.getLevelNamesMapping()[config.log_level.upper()]
@@ -103,7 +99,7 @@ def set_up_logging(config: NodeConfig, *, color: bool = True) -> LogSink:
         processors += [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     else:
         processors += [
-            shorten_peer_ids,
+            _shorten_peer_ids,
             # Plain tracebacks: the default prints every local variable, keys and weights included.
             structlog.dev.ConsoleRenderer(
                 colors=color and sink.isatty(),
@@ -128,7 +124,6 @@ def announce(event: str, rows: Sequence[tuple[str, str]], **facts: object) -> No
 
 
 def log_progress(doing: str, seconds: int) -> None:
-    """Log that an activity is still in progress."""
     structlog.get_logger().info("progress", doing=doing, seconds=seconds)
 
 
@@ -171,13 +166,11 @@ def _drop_below(level: int, _logger: Any, method: str, event: Any) -> Any:
     return event
 
 
-def shorten_peer_ids(_logger: Any, _method: str, event: Any) -> Any:
-    """Shorten all peer ids in the event to their last eight characters."""
+def _shorten_peer_ids(_logger: Any, _method: str, event: Any) -> Any:
     return {key: _shorten(value) for key, value in event.items()}
 
 
 def short_peer(peer: str) -> str:
-    """Return the last eight characters of a peer id, which are enough to distinguish peers."""
     return peer[-8:]
 
 

@@ -52,31 +52,27 @@ COUNTERS: tuple[tuple[str, str, Read], ...] = (
 )
 
 
-def _of_merge(read: Callable[[MergeReport], float]) -> Read:
+def _merge(read: Callable[[MergeReport], float]) -> Read:
     return lambda status: None if status.last_merge is None else read(status.last_merge)
 
 
 GOSSIP_GAUGES: tuple[tuple[str, str, Read], ...] = (
-    ("gossamer_merge_height", "Number of the last merge.", _of_merge(lambda merge: merge.height)),
+    ("gossamer_merge_height", "Number of the last merge.", _merge(lambda m: m.height)),
     (
         "gossamer_merge_age_seconds",
         "Seconds since this process last adopted a merge.",
         lambda s: s.last_merge_s_ago,
     ),
-    (
-        "gossamer_merge_duration_seconds",
-        "Duration of the last merge.",
-        _of_merge(lambda merge: merge.duration_s),
-    ),
+    ("gossamer_merge_duration_seconds", "Duration of the last merge.", _merge(lambda m: m.duration_s)),
     (
         "gossamer_merge_contributors",
         "Members whose weights are in the last merge.",
-        _of_merge(lambda merge: len(merge.contributors)),
+        _merge(lambda m: len(m.contributors)),
     ),
     (
         "gossamer_merge_contributed",
         "1 if this node's weights are in the last merge.",
-        _of_merge(lambda merge: merge.contributed),
+        _merge(lambda m: m.contributed),
     ),
 )
 GOSSIP_COUNTERS: tuple[tuple[str, str, Read], ...] = (
@@ -91,36 +87,34 @@ GOSSIP_COUNTERS: tuple[tuple[str, str, Read], ...] = (
 )
 
 
-def _of_probes(read: Callable[[ProbeStatus], float | None]) -> Read:
+def _probes(read: Callable[[ProbeStatus], float | None]) -> Read:
     return lambda status: None if status.records is None else read(status.records)
 
 
 # These are gauges too, because a proven fork undoes probes.
 PROBE_GAUGES: tuple[tuple[str, str, Read], ...] = (
-    ("gossamer_records_applied", "Probes applied to the weights.", _of_probes(lambda r: r.applied)),
-    ("gossamer_records_waiting", "Stored probes that do not count yet.", _of_probes(lambda r: r.waiting)),
-    ("gossamer_records_unsent", "Own probes not yet in a batch.", _of_probes(lambda r: r.unsent)),
-    ("gossamer_logs", "Stored probe logs.", _of_probes(lambda r: r.logs)),
-    ("gossamer_logs_forked", "Probe logs with a proven fork.", _of_probes(lambda r: r.forked)),
-    ("gossamer_members_agreeing", "Members with the same probes and weights.", _of_probes(lambda r: r.agree)),
+    ("gossamer_records_applied", "Probes applied to the weights.", _probes(lambda r: r.applied)),
+    ("gossamer_records_waiting", "Stored probes that do not count yet.", _probes(lambda r: r.waiting)),
+    ("gossamer_records_unsent", "Own probes not yet in a batch.", _probes(lambda r: r.unsent)),
+    ("gossamer_logs", "Stored probe logs.", _probes(lambda r: r.logs)),
+    ("gossamer_logs_forked", "Probe logs with a proven fork.", _probes(lambda r: r.forked)),
+    ("gossamer_members_agreeing", "Members with the same probes and weights.", _probes(lambda r: r.agree)),
     (
         "gossamer_peers_ceiling",
         "Peer count above which applying probes costs more than computing them.",
-        _of_probes(lambda r: r.ceiling),
+        _probes(lambda r: r.ceiling),
     ),
 )
 PROBE_COUNTERS: tuple[tuple[str, str, Read], ...] = (
     (
         "gossamer_duplicate_batches_total",
         "Probe batches received more than once.",
-        _of_probes(lambda r: r.duplicates),
+        _probes(lambda r: r.duplicates),
     ),
 )
 
 
 class MetricsPage:
-    """The metrics page, rendered from ``get_status()`` on demand and cached for PAGE_S_MAX."""
-
     def __init__(self, get_status: Callable[[], NodeStatus]) -> None:
         self._get_status = get_status
         self._node = _NodeCollector()
@@ -138,7 +132,6 @@ class MetricsPage:
         self._rendered_s = -PAGE_S_MAX
 
     async def text(self) -> bytes:
-        """Return the metrics in Prometheus' text format."""
         async with self._lock:
             if trio.current_time() - self._rendered_s >= PAGE_S_MAX:
                 tasks = trio.lowlevel.current_statistics().tasks_living
@@ -155,8 +148,6 @@ class MetricsPage:
 
 
 class _NodeCollector(Collector):
-    """Converts ``snapshot``, a status and the number of trio tasks, to metrics."""
-
     def __init__(self) -> None:
         self.snapshot: tuple[NodeStatus, int] | None = None
 
@@ -167,11 +158,11 @@ class _NodeCollector(Collector):
         gauges, counters = (
             (GOSSIP_GAUGES, GOSSIP_COUNTERS) if status.records is None else (PROBE_GAUGES, PROBE_COUNTERS)
         )
-        for family, figures in (
+        for family, metrics in (
             (GaugeMetricFamily, GAUGES + gauges),
             (CounterMetricFamily, COUNTERS + counters),
         ):
-            for name, about, read in figures:
+            for name, about, read in metrics:
                 if (value := read(status)) is not None:
                     yield family(name, about, value=value)
         yield GaugeMetricFamily("gossamer_trio_tasks", "Tasks in the event loop.", value=tasks)

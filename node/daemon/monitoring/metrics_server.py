@@ -1,7 +1,6 @@
 """The HTTP endpoint that Prometheus scrapes.
 
-It uses ``node.daemon.monitoring.http_server`` instead of prometheus-client's server, which starts a thread
-per connection and limits neither their number nor their duration.
+prometheus-client's own server is not used because it starts a thread per connection, without any limits.
 """
 
 from __future__ import annotations
@@ -45,7 +44,6 @@ async def listen_for_metrics(address: str) -> trio.SocketListener:
 
 
 async def serve_metrics(listener: trio.SocketListener, page: Page) -> None:
-    """Answer ``GET /metrics`` with ``page()`` until cancelled."""
 
     async def answer(request: h11.Request) -> HttpReply:
         if request.method != b"GET":

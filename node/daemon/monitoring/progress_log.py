@@ -39,9 +39,7 @@ def progress_text(status: NodeStatus) -> str:
 
 
 class RunSummary:
-    """Announces how a node's part in a run ended. ``adapt_commands`` adapts suggested commands to the
-    node's home.
-    """
+    """Announces how a node's part in a run ended. ``adapt_commands`` adapts suggested commands to its home."""
 
     def __init__(self, spec: RunSpec, config: NodeConfig, adapt_commands: Callable[[str], str]) -> None:
         self._spec = spec
@@ -80,7 +78,6 @@ class RunSummary:
         self.announced = True
 
     def stopped(self, status: NodeStatus) -> None:
-        """Announce that the node has stopped, before or after the end of the run."""
         commands = {}
         if self.announced:
             state = "is complete"

@@ -1,14 +1,12 @@
 """The daily data budget: counts traffic since 00:00 UTC, and pauses the node until the next day once it is spent.
 
-The count survives restarts. It covers the bytes that the transport sees, so TCP/IP overhead, DNS and mDNS
-come on top. ``node.contact`` does the actual disconnecting and reconnecting.
+The count covers the bytes that the transport sees, so TCP/IP overhead, DNS and mDNS come on top. A budget can
+be exceeded by the traffic of one polling interval plus a goodbye. The count survives restarts, but a killed
+process loses up to ``UNSAVED_BYTES_MAX`` plus the traffic since the last poll.
 
-The wall clock may be wrong, and setting it back does not restore the budget. After a jump back of one day,
-traffic still counts towards the later day. After a larger jump, the stored day is considered a clock error:
-its count carries over to the current day, and back again if the clock returns to it.
-
-A budget can be exceeded by the traffic of one polling interval plus a goodbye. A killed process loses at most
-``UNSAVED_BYTES_MAX`` of the count, plus the traffic since the last poll.
+Setting the wall clock back does not restore the budget. After a jump back of one day, traffic still counts
+towards the later day. After a larger jump, the stored day is considered a clock error: its count carries over
+to the current day, and back again if the clock returns to it.
 """
 
 from __future__ import annotations
@@ -28,7 +26,6 @@ from gossamer.node.home.config import format_bytes
 DAY_S = 86_400
 POLL_S = 2.0
 WARN_SHARE = 0.8
-"""A warning is logged when this fraction of a budget is used."""
 UNSAVED_BYTES_MAX = 16 << 20
 """The count is saved after this much traffic, so an idle node rarely writes."""
 
@@ -36,8 +33,6 @@ log = structlog.get_logger()
 
 
 class DayTraffic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One day's traffic, stored as JSON."""
-
     day: Annotated[int, Meta(ge=0)] = 0
     """Days since 1970-01-01, UTC."""
     bytes_sent: Annotated[int, Meta(ge=0)] = 0
@@ -58,10 +53,7 @@ class DayBudget:
         """A day that was considered a clock error but may have been correct."""
 
     def count(self, sent_total: int, received_total: int, now_unix_s: float) -> list[str]:
-        """Add the traffic since the last call, given this process's totals.
-
-        Returns the setting names of the budgets that crossed WARN_SHARE in this call.
-        """
+        """Update the count from this process's totals. Return the settings that have just crossed WARN_SHARE."""
         before = self._traffic_on(int(now_unix_s // DAY_S))
         self.today = DayTraffic(
             before.day,
@@ -69,13 +61,11 @@ class DayBudget:
             before.bytes_received + received_total - self._received_total,
         )
         self._sent_total, self._received_total = sent_total, received_total
-        used_before = [used for _, _, used, _ in self._budgets(before)]
+        used_before = {setting: used for setting, _, used, _ in self._budgets(before)}
         return [
             setting
-            for (setting, _, used, bytes_max), earlier in zip(
-                self._budgets(self.today), used_before, strict=True
-            )
-            if earlier < WARN_SHARE * bytes_max <= used
+            for setting, _, used, bytes_max in self._budgets(self.today)
+            if used_before[setting] < WARN_SHARE * bytes_max <= used
         ]
 
     @property
@@ -129,7 +119,6 @@ class BudgetKeeper:
         self._unsaved_bytes = 0
 
     async def load(self) -> None:
-        """Load the stored count. If the file is damaged, log a warning and start from zero."""
         try:
             self.budget.today = msgspec.json.decode(await self._disk.read(self._path), type=DayTraffic)
         except FileNotFoundError:
@@ -148,7 +137,6 @@ class BudgetKeeper:
             await self._poll()
 
     async def finish(self) -> None:
-        """Write the final count, once ``run`` has ended."""
         self._count()
         await self._save()
 

@@ -1,17 +1,14 @@
 """Discovers peers of the same run on the local network with DNS-SD over mDNS (RFC 6763, RFC 6762), using zeroconf.
 
-This module never dials. Announcements are untrusted hints: a peer proves its id when it is dialled, and its
-run in the handshake. To keep announcements from redirecting dials, only addresses on one of this machine's
-own networks are accepted, excluding loopback and link-local ones.
+Announcements are untrusted hints: a peer proves its id when it is dialled, and its run in the handshake. So
+that they cannot redirect dials, only addresses on this machine's own networks are accepted.
 
-An announcement contains the listening port, this machine's addresses, the peer id and a hash of the run id.
-The hash lets members find each other without revealing the run. In a private swarm the hashes are keyed and
-the peer id is encrypted, so an outsider learns only which machines are listening and that they belong
-together.
+An announcement contains the listening port, this machine's addresses, the peer id and a hash of the run id,
+which lets members find each other without revealing the run. In a private swarm the hashes are keyed and the
+peer id is encrypted, so an outsider learns only which machines are listening and that they belong together.
 
-zeroconf runs its own threads and bounds its cache. The threads pass names through a short queue, and the
-names are resolved one at a time, CANDIDATE_PAUSE_S apart. zeroconf's CPU use is not bounded, so a multicast
-flood costs every node on the network some CPU time.
+zeroconf's threads pass names through a short queue, and the names are resolved one at a time. zeroconf bounds
+its cache but not its CPU use, so a multicast flood costs every node on the network some CPU time.
 """
 
 from __future__ import annotations
@@ -29,14 +26,7 @@ import trio
 from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-from zeroconf import (
-    Error,
-    IPVersion,
-    ServiceBrowser,
-    ServiceInfo,
-    ServiceStateChange,
-    Zeroconf,
-)
+from zeroconf import Error, IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.limits import DEFAULT_LIMITS
@@ -51,11 +41,11 @@ ENCODED_PEER_BYTES_MAX = 64 + NONCE_BYTES + 16
 HASH_KEY_USE = "gossamer 2026-11-29 private swarm lan names"
 SEAL_KEY_USE = "gossamer 2026-11-29 private swarm lan peer ids"
 NAMES_WAITING_MAX = 64
-"""Capacity of the queue of unresolved announcements. Further ones are dropped."""
+"""Further unresolved announcements are dropped."""
 CANDIDATES_WAITING_MAX = 16
 CANDIDATE_PAUSE_S = 1.0
 """Limits discovery to 60 candidates per minute, however many are announced."""
-LOOK_UP_S = 1.0
+RESOLVE_TIMEOUT_S = 1.0
 INTERFACES_LOOK_S = 10.0
 """How often to check for network changes, such as a laptop moving or a cable being plugged in."""
 
@@ -70,17 +60,16 @@ class LanSearch:
     def __init__(
         self, *, run: bytes, peer: PeerId, listening: Sequence[str], swarm_key: SwarmKey | None = None
     ) -> None:
-        self._names_of = LanNames(run, swarm_key)
-        self._name = self._names_of.service(peer)
+        self._codec = LanNames(run, swarm_key)
+        self._name = self._codec.service(peer)
         self._peer = peer
         self._listening = listening
         self._names: queue.Queue[str] = queue.Queue(NAMES_WAITING_MAX)
-        self._named = trio.Event()
+        self._name_queued = trio.Event()
         self._send, self.found = trio.open_memory_channel[PeerInfo](CANDIDATES_WAITING_MAX)
         """``found`` yields the announced peers. They are dropped if the channel is full."""
 
     async def run(self) -> None:
-        """Announce and search until cancelled, following changes of this machine's networks."""
         problem = ""
         while True:
             logged, problem = problem, "this machine is not connected to a network"
@@ -107,7 +96,7 @@ class LanSearch:
                 self._announce, zeroconf, interfaces, trio.lowlevel.current_trio_token()
             )
             async with open_service_nursery() as nursery:
-                nursery.start_soon(self._look_up, zeroconf, interfaces)
+                nursery.start_soon(self._resolve_names, zeroconf, interfaces)
                 while True:
                     await trio.sleep(INTERFACES_LOOK_S)
                     if await trio.to_thread.run_sync(own_interfaces) != interfaces:
@@ -126,7 +115,7 @@ class LanSearch:
                 SERVICE,
                 self._name,
                 port=port,
-                properties={"peer": self._names_of.encode_peer(self._peer)},
+                properties={"peer": self._codec.encode_peer(self._peer)},
                 server=f"{self._name.partition('.')[0]}.local.",
                 parsed_addresses=addresses,
             )
@@ -135,12 +124,12 @@ class LanSearch:
             log.info("announced on the local network", port=port, addresses=addresses)
         else:
             log.warning("not announced on the local network: no listen address is reachable from it")
-        tag = self._names_of.tag
+        tag = self._codec.tag
 
         def on_service(
             zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
         ) -> None:
-            """Handle any announcement. Runs in zeroconf's thread."""
+            """Queue the name if it belongs to this run. Runs in zeroconf's thread."""
             if state_change is ServiceStateChange.Removed or not name.startswith(tag) or name == self._name:
                 return
             with contextlib.suppress(queue.Full):
@@ -150,19 +139,19 @@ class LanSearch:
         ServiceBrowser(zeroconf, SERVICE, handlers=[on_service])
 
     def _wake(self) -> None:
-        self._named.set()
+        self._name_queued.set()
 
-    async def _look_up(self, zeroconf: Zeroconf, interfaces: Sequence[Interface]) -> None:
+    async def _resolve_names(self, zeroconf: Zeroconf, interfaces: Sequence[Interface]) -> None:
         while True:
-            self._named = trio.Event()
+            self._name_queued = trio.Event()
             for name in self._waiting():
                 with contextlib.suppress(Error):  # Any host can announce an invalid name.
                     info = ServiceInfo(SERVICE, name)
-                    look_up = partial(info.request, zeroconf, LOOK_UP_S * 1000)
-                    if await trio.to_thread.run_sync(look_up):
+                    resolve = partial(info.request, zeroconf, RESOLVE_TIMEOUT_S * 1000)
+                    if await trio.to_thread.run_sync(resolve):
                         self._emit_candidate(info, interfaces)
                 await trio.sleep(CANDIDATE_PAUSE_S)
-            await self._named.wait()
+            await self._name_queued.wait()
 
     def _waiting(self) -> Iterator[str]:
         with contextlib.suppress(queue.Empty):
@@ -170,19 +159,16 @@ class LanSearch:
                 yield self._names.get_nowait()
 
     def _emit_candidate(self, info: ServiceInfo, interfaces: Sequence[Interface]) -> None:
-        peer = self._names_of.decode_peer(info.properties.get(b"peer") or b"")
-        record = None
+        peer = self._codec.decode_peer(info.properties.get(b"peer") or b"")
+        peer_info = None
         if peer is not None:
-            record = candidate(peer, info.port, info.ip_addresses_by_version(IPVersion.All), interfaces)
-        if record is None:
+            peer_info = candidate(peer, info.port, info.ip_addresses_by_version(IPVersion.All), interfaces)
+        if peer_info is None:
             log.debug("announcement on the local network ignored", name=info.name)
             return
-        log.debug("found on the local network", peer=record.peer, addresses=record.addresses)
+        log.debug("found on the local network", peer=peer_info.peer, addresses=peer_info.addresses)
         with contextlib.suppress(trio.WouldBlock):
-            self._send.send_nowait(record)
-
-
-# --- encoding and validating announcements ----------------------------------------------------------------------------
+            self._send.send_nowait(peer_info)
 
 
 class LanNames:
@@ -195,7 +181,6 @@ class LanNames:
         """The prefix by which members recognize each other's announcements."""
 
     def service(self, peer: PeerId) -> str:
-        """Return the DNS-SD service name of ``peer``."""
         return f"{self.tag}-{self._hash(peer.encode())}.{SERVICE}"
 
     def encode_peer(self, peer: PeerId) -> bytes:
@@ -205,7 +190,6 @@ class LanNames:
         return nonce + self._cipher.encrypt(nonce, peer.encode(), self.tag.encode())
 
     def decode_peer(self, data: bytes) -> PeerId | None:
-        """Decode an announced peer id, or return None if it is invalid."""
         if len(data) > ENCODED_PEER_BYTES_MAX:
             return None
         if self._cipher is not None:
@@ -235,10 +219,8 @@ def own_interfaces() -> list[Interface]:
         for adapter in ifaddr.get_adapters()
         for entry in adapter.ips
     ]
-    return sorted(
-        (each for each in set(interfaces) if not each.is_loopback and not each.is_link_local),
-        key=lambda each: (each.version, each.packed),
-    )
+    usable = {interface for interface in interfaces if not (interface.is_loopback or interface.is_link_local)}
+    return sorted(usable, key=lambda interface: (interface.version, interface.packed))
 
 
 def announced(listening: Iterable[str], interfaces: Iterable[Interface]) -> tuple[int, list[str]]:
@@ -247,9 +229,9 @@ def announced(listening: Iterable[str], interfaces: Iterable[Interface]) -> tupl
         _, _, host, _, port = multiaddr.split("/")
         listener = ipaddress.ip_address(host)
         addresses = [
-            str(each.ip)
-            for each in interfaces
-            if each.ip == listener or (listener.is_unspecified and each.version == listener.version)
+            str(interface.ip)
+            for interface in interfaces
+            if interface.ip == listener or (listener.is_unspecified and interface.version == listener.version)
         ]
         if addresses:
             return int(port), addresses[: DEFAULT_LIMITS.addresses_per_peer_max]
@@ -262,12 +244,12 @@ def candidate(
     addresses: Iterable[ipaddress.IPv4Address | ipaddress.IPv6Address],
     interfaces: Sequence[Interface],
 ) -> PeerInfo | None:
-    """Return the record for an announced peer, or None if it has no valid address on our networks."""
+    """Return an announced peer with its addresses on this machine's networks, or None if it has none."""
     if port is None or not 0 < port < 1 << 16:
         return None
-    near = [
+    local = [
         f"/ip{address.version}/{address}/tcp/{port}"
         for address in addresses
         if any(address in interface.network for interface in interfaces)
     ]
-    return PeerInfo(peer, tuple(near[: DEFAULT_LIMITS.addresses_per_peer_max])) if near else None
+    return PeerInfo(peer, tuple(local[: DEFAULT_LIMITS.addresses_per_peer_max])) if local else None

@@ -1,8 +1,7 @@
-"""Port mapping clients for PCP and NAT-PMP. Each request is one UDP datagram to the default gateway.
+"""Port mapping clients for PCP (RFC 6887) and NAT-PMP (RFC 6886). Each request is one UDP datagram.
 
-The gateway comes from this machine's routing table, and the socket is connected to it, so datagrams from
-other hosts are ignored. Replies are size-limited and validated (``port_control_messages``). Like UPnP
-replies, their claims are not trusted (``port_mapping``).
+The socket is connected to the default gateway from this machine's routing table, so datagrams from other
+hosts are ignored. Replies are size-limited and validated. As with UPnP, their claims are not trusted.
 """
 
 from __future__ import annotations
@@ -10,39 +9,56 @@ from __future__ import annotations
 import ipaddress
 import re
 import secrets
+import struct
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 from blake3 import blake3
 
-from gossamer.node.daemon.network.port_control_messages import (
-    DATAGRAM_BYTES_MAX,
-    SUCCESS,
-    UNSUPPORTED_VERSION,
-    RouterReply,
-    pcp_answer,
-    pcp_hello,
-    pcp_map,
-    pmp_address,
-    pmp_answer,
-    pmp_map,
-)
 from gossamer.node.daemon.network.port_mapping import Grant, RouterError, is_local
 
 PORT = 5351
-"""The gateway's port for both protocols."""
 TIMEOUTS_S = (0.25, 0.5, 1.0, 2.0)
 """The timeout after each transmission of a request. Any datagram may be lost."""
 ROUTES = Path("/proc/net/route")
-"""Linux's routing table."""
 ROUTE_COMMAND = ("/sbin/route", "-n", "get", "default")
-"""Prints the default route on macOS, which has no such file."""
+"""The source of the default route on macOS, which lacks ROUTES."""
 ROUTE_COMMAND_S_MAX = 5.0
 NONCE_BYTES = 12
 _GATEWAY_FLAG = 2
+
+DATAGRAM_BYTES_MAX = 1100
+SUCCESS = 0
+UNSUPPORTED_VERSION = 1
+
+_REPLY_BIT = 0x80
+
+_PCP_VERSION = 2
+_PCP_ANNOUNCE, _PCP_MAP = 0, 1
+_PCP_REQUEST = struct.Struct(">BBHI16s")  # version, operation, reserved, lifetime, client
+_PCP_ANSWER = struct.Struct(">BBBBII12x")  # version, operation, reserved, result, lifetime, epoch
+_PCP_MAPPING = struct.Struct(">12sB3xHH16s")  # nonce, protocol, internal port, external port and address
+_TCP = 6
+_ANY_ADDRESS = ipaddress.IPv6Address("::ffff:0.0.0.0").packed
+
+_PMP_VERSION = 0
+_PMP_ADDRESS, _PMP_MAP_TCP = 0, 2
+_PMP_MAP = struct.Struct(">BBHHHI")  # version, operation, reserved, internal port, external port, lifetime
+_PMP_ANSWER = struct.Struct(">BBHI")  # version, operation, result, epoch
+_PMP_MAPPING = struct.Struct(">HHI")  # internal port, external port, lifetime
+
+
+@dataclass(frozen=True, slots=True)
+class RouterReply:
+    result: int
+    external_port: int = 0
+    lease_s: int = 0
+    external_address: str = ""
+
 
 Read = Callable[[bytes, bytes], RouterReply | None]
 
@@ -67,14 +83,10 @@ class GatewayRouter:
     async def _find(self) -> None:
         on_macos = sys.platform == "darwin" and not self._routes.exists()
         self._gateway = await macos_gateway() if on_macos else default_gateway(self._routes)
-        self.host = await self._own_address()
-
-    async def _own_address(self) -> str:
         with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
-            return await self._connect(socket)
+            self.host = await self._connect(socket)
 
     async def _connect(self, socket: trio.socket.SocketType) -> str:
-        """Connect ``socket`` to the gateway and return its source address."""
         try:
             await socket.bind((self._listening, 0))
             await socket.connect((self._gateway, PORT))
@@ -98,7 +110,6 @@ class GatewayRouter:
         raise RouterError(f"no router answers by {self.name}")
 
     async def _ask_successfully(self, request: bytes, read: Read) -> RouterReply:
-        """Like ``_ask``, but raise RouterError unless the result is SUCCESS."""
         answer = await self._ask(request, read)
         if answer.result != SUCCESS:
             raise RouterError(f"the router rejected the {self.name} request: result {answer.result}")
@@ -118,7 +129,6 @@ class PcpRouter(GatewayRouter):
         self._external = ""
 
     async def discover(self) -> None:
-        """Find the gateway and check that it supports PCP."""
         self._external = ""
         await self._find()
         if (await self._ask(pcp_hello(self.host), pcp_answer)).result == UNSUPPORTED_VERSION:
@@ -135,7 +145,6 @@ class PcpRouter(GatewayRouter):
         await self._map(0, 0)
 
     async def external_address(self) -> str:
-        """Return the address from the last MAP reply."""
         if not self._external:
             raise RouterError("by PCP a router reports its address only with a mapping")
         return self._external
@@ -151,7 +160,6 @@ class NatPmpRouter(GatewayRouter):
     name = "NAT-PMP"
 
     async def discover(self) -> None:
-        """Find the gateway and check that it supports NAT-PMP."""
         await self._find()
         await self.external_address()
 
@@ -179,13 +187,10 @@ def default_gateway(routes: Path) -> str:
         for _, destination, gateway, flags, _, _, metric, mask, *_ in rows
         if destination == mask == "00000000" and int(flags, 16) & _GATEWAY_FLAG
     ]
-    if not gateways:
-        raise RouterError("this machine has no router")
-    return _local_gateway(min(gateways)[1])
+    return _local_gateway(min(gateways)[1] if gateways else None)
 
 
 async def macos_gateway() -> str:
-    """Like ``default_gateway``, from the output of ROUTE_COMMAND."""
     try:
         with trio.fail_after(ROUTE_COMMAND_S_MAX):
             done = await trio.run_process(
@@ -194,12 +199,76 @@ async def macos_gateway() -> str:
     except (OSError, trio.TooSlowError) as error:
         raise RouterError("cannot determine the default gateway") from error
     match = re.search(rb"^\s*gateway: ([0-9.]+)\s*$", done.stdout, re.MULTILINE)
-    if match is None:
+    return _local_gateway(match[1].decode() if match else None)
+
+
+def _local_gateway(gateway: str | None) -> str:
+    if gateway is None:
         raise RouterError("this machine has no router")
-    return _local_gateway(match[1].decode())
-
-
-def _local_gateway(gateway: str) -> str:
     if not is_local(gateway):  # Mapping requests identify this machine, so they must stay on the LAN.
         raise RouterError(f"the router is not on the local network: {gateway}")
     return gateway
+
+
+def pcp_hello(client: str) -> bytes:
+    """Encode an ANNOUNCE request, which tests for PCP support. ``client`` is the sender's IPv4 address."""
+    return _PCP_REQUEST.pack(_PCP_VERSION, _PCP_ANNOUNCE, 0, 0, _mapped(client))
+
+
+def pcp_map(client: str, nonce: bytes, port: int, external_port: int, lease_s: int) -> bytes:
+    """Request that ``external_port``, or any other, be forwarded to TCP ``port``. A lease of 0 deletes the mapping."""
+    header = _PCP_REQUEST.pack(_PCP_VERSION, _PCP_MAP, 0, lease_s, _mapped(client))
+    return header + _PCP_MAPPING.pack(nonce, _TCP, port, external_port, _ANY_ADDRESS)
+
+
+def pcp_answer(request: bytes, data: bytes) -> RouterReply | None:
+    """Decode ``data``, or return None if it is not a reply to ``request``."""
+    if len(data) >= _PMP_ANSWER.size and data[0] == _PMP_VERSION:
+        return RouterReply(UNSUPPORTED_VERSION)  # The router supports only NAT-PMP.
+    if len(data) < _PCP_ANSWER.size:
+        return None
+    version, operation, _, result, lease_s, _ = _PCP_ANSWER.unpack_from(data)
+    if (version, operation) != (_PCP_VERSION, request[1] | _REPLY_BIT):
+        return None
+    if result != SUCCESS or request[1] != _PCP_MAP:
+        return RouterReply(result)
+    if len(data) < _PCP_ANSWER.size + _PCP_MAPPING.size:
+        return None
+    *mapping, external_port, address = _PCP_MAPPING.unpack_from(data, _PCP_ANSWER.size)
+    if mapping != list(_PCP_MAPPING.unpack_from(request, _PCP_REQUEST.size)[:3]):
+        return None
+    ip = ipaddress.IPv6Address(address)
+    return RouterReply(result, external_port, lease_s, str(ip.ipv4_mapped or ip))
+
+
+def _mapped(client: str) -> bytes:
+    return ipaddress.IPv6Address(f"::ffff:{client}").packed
+
+
+def pmp_address() -> bytes:
+    return bytes([_PMP_VERSION, _PMP_ADDRESS])
+
+
+def pmp_map(port: int, external_port: int, lease_s: int) -> bytes:
+    """Request that ``external_port``, or any other, be forwarded to TCP ``port``. A lease of 0 deletes the mapping."""
+    return _PMP_MAP.pack(_PMP_VERSION, _PMP_MAP_TCP, 0, port, external_port, lease_s)
+
+
+def pmp_answer(request: bytes, data: bytes) -> RouterReply | None:
+    """Decode ``data``, or return None if it is not a reply to ``request``."""
+    if len(data) < _PMP_ANSWER.size:
+        return None
+    version, operation, result, _ = _PMP_ANSWER.unpack_from(data)
+    if (version, operation) != (_PMP_VERSION, request[1] | _REPLY_BIT):
+        return None
+    body = data[_PMP_ANSWER.size :]
+    if result != SUCCESS:
+        return RouterReply(result)
+    if request[1] == _PMP_ADDRESS:
+        if len(body) < 4:
+            return None
+        return RouterReply(result, external_address=str(ipaddress.IPv4Address(body[:4])))
+    if len(body) < _PMP_MAPPING.size:
+        return None
+    port, external_port, lease_s = _PMP_MAPPING.unpack_from(body)
+    return RouterReply(result, external_port, lease_s) if port == _PMP_MAP.unpack(request)[3] else None

@@ -1,12 +1,12 @@
 """Automatic port forwarding: maps one TCP port on the router, renews the mapping and removes it on shutdown.
 
 UPnP is implemented here, and PCP and NAT-PMP in ``port_control``. The mapped address is announced immediately
-(``gossip.discovery.own_addresses``) and withdrawn if neighbours cannot reach it.
+and withdrawn if neighbours cannot reach it. A router that hangs, lies or disappears causes only bounded
+waits.
 
 Only a mapping that the router granted to this machine is ever removed. The mapping of a killed process
 expires with its lease. Some routers support only permanent mappings, so those are recorded on disk before
-they are created, and the next start removes any leftovers. A router that hangs, lies or disappears causes
-only bounded waits, and only in this task.
+they are created, and the next start removes any leftovers.
 
 miniupnpc blocks, so its calls run in threads, one at a time. It follows URLs supplied by devices on the local
 network and does not limit the size of their replies.
@@ -36,28 +36,21 @@ from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 PATH = "port_mapping.json"
 LEASE_S = 3600
 RENEWED_S_MIN, RENEWED_S_MAX = 60.0, 300.0
-"""A mapping is renewed after half of its lease, clamped to this range. Renewal is the only way for a machine
-that slept or changed routers to notice that its port is closed.
-"""
+"""Bounds on the renewal interval. Only a renewal reveals that the port closed during sleep or a change of routers."""
 RETRY_S = 600.0
-"""The retry interval if no router was found or it refused."""
 FIRST_RETRY_S = 30.0
 """The first retry interval after losing a mapping, since the router may be rebooting. It doubles each time."""
 PORTS_TRIED_MAX = 4
 """External ports to try, counting up from the listen port. Another machine on the LAN may be using that one."""
-SEARCH_S_MAX = 30.0
-"""The timeout for discovery, including fetching the device descriptions."""
+DISCOVER_TIMEOUT_S = 30.0
 CALL_S_MAX = 10.0
-"""The timeout for any other request."""
 REMOVE_S_MAX = 2.0
-"""The timeout for removing the mapping on shutdown, while the user is waiting."""
-SSDP = ("239.255.255.250", 1900)
-"""The multicast address for gateway discovery."""
+"""Short, because the user is waiting for the node to stop."""
+SSDP_ADDRESS = ("239.255.255.250", 1900)
 DESCRIPTION = "gossamer"
 """The mapping's label in the router's admin pages."""
 
 PERMANENT = 0
-"""The lease value of a permanent mapping."""
 LEFT_OVER_MAX = 8
 """How many permanent mappings are remembered. A laptop may have left one on each network that it visited."""
 REFUSES_LEASES = ("OnlyPermanentLeasesSupported", "Invalid Args")
@@ -77,8 +70,6 @@ class LeaseRefused(RouterError):
 
 
 class PermanentMapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A mapping that the router keeps until it is deleted."""
-
     external_port: int
     host: str
     """This machine's address as the router saw it."""
@@ -103,10 +94,7 @@ class Router(Protocol):
         """Find the router. The other methods use the one found last."""
 
     async def add(self, external_port: int, port: int, lease_s: int) -> Grant:
-        """Create or renew a mapping from ``external_port`` to this machine's ``port``.
-
-        Raises LeaseRefused if the router may accept a ``lease_s`` of PERMANENT instead.
-        """
+        """Create or renew a mapping to ``port``. Raises LeaseRefused if a PERMANENT lease may succeed instead."""
 
     async def forwards_to(self, external_port: int) -> tuple[str, int] | None:
         """Return the host and port of this program's mapping of ``external_port``, or None if there is none."""
@@ -128,15 +116,14 @@ class PortMapping:
         self._port = port
         self._disk = disk
         self._lease_s = LEASE_S
-        self._granted: int | None = None
-        """The external port."""
+        self._external_port: int | None = None
         self._lost = False
         """True if a mapping was lost in the current round of attempts."""
         self._addresses: tuple[str, ...] = ()
         self._on_change: list[Callable[[Sequence[str]], None]] = []
         self._last_logged: tuple[object, ...] = ()
         self._own: OwnAddresses | None = None
-        self._external = ""
+        self._external_host = ""
         """The external IP address that a router reported in the current round of attempts."""
 
     def report_to(self, own: OwnAddresses) -> None:
@@ -151,23 +138,22 @@ class PortMapping:
         callback(self._addresses)
 
     async def keep_mapped(self) -> None:
-        """Discover, map and renew until cancelled, then remove the mapping."""
         pause_s = RETRY_S
         try:
             while True:
-                self._lost, self._external = False, ""
+                self._lost, self._external_host = False, ""
                 errors = [await self._keep_mapped_with(router) for router in self._routers]
                 self._report()
                 self._log_if_changed("no port forwarded by the router", error="; ".join(errors))
                 pause_s = FIRST_RETRY_S if self._lost else min(2 * pause_s, RETRY_S)
                 await trio.sleep(pause_s)
         finally:
-            if self._granted is not None:
+            if self._external_port is not None:
                 with trio.move_on_after(REMOVE_S_MAX) as deadline, contextlib.suppress(RouterError):
                     deadline.shield = True
-                    await self._router.delete(self._granted)
-                    log.info("port mapping removed", port=self._granted)
-                    await self._forget(PermanentMapping(self._granted, self._router.host, self._port))
+                    await self._router.delete(self._external_port)
+                    log.info("port mapping removed", port=self._external_port)
+                    await self._forget(PermanentMapping(self._external_port, self._router.host, self._port))
 
     async def _keep_mapped_with(self, router: Router) -> str:
         """Keep the port mapped with ``router`` for as long as possible, and return the reason for the failure."""
@@ -182,17 +168,16 @@ class PortMapping:
                 await trio.sleep(max(min(lease_s / 2, RENEWED_S_MAX), RENEWED_S_MIN))
         except RouterError as error:
             # The next discovery may find a different router, whose mapping of that port is not ours to remove.
-            self._lost |= self._granted is not None
-            self._granted = None
+            self._lost |= self._external_port is not None
+            self._external_port = None
             self._set_address(None)
             return str(error)
 
     async def _map(self) -> float:
-        """Create or renew the mapping, and return its lease in seconds."""
         grant = await self._add()
-        self._granted = grant.external_port
+        self._external_port = grant.external_port
         external = await self._router.external_address()
-        address = mapped_address(external, self._granted)
+        address = mapped_address(external, self._external_port)
         self._set_address(address)
         self._note_external(external)
         self._report()
@@ -208,7 +193,7 @@ class PortMapping:
     async def _add(self) -> Grant:
         refusal = RouterError("no port is left")
         wanted = range(self._port, min(self._port + PORTS_TRIED_MAX, 1 << 16))
-        for external_port in dict.fromkeys((self._granted or self._port, *wanted)):
+        for external_port in dict.fromkeys((self._external_port or self._port, *wanted)):
             try:
                 return await self._ask_for(external_port)
             except RouterError as error:
@@ -224,7 +209,7 @@ class PortMapping:
         permanent = PermanentMapping(external_port, self._router.host, self._port)
         # Record it first, so that a crash cannot leave an untracked mapping.
         await self._save_permanent(
-            [permanent, *(each for each in await self._load_permanent() if each != permanent)]
+            [permanent, *(other for other in await self._load_permanent() if other != permanent)]
         )
         try:
             return await self._router.add(external_port, self._port, PERMANENT)
@@ -232,16 +217,12 @@ class PortMapping:
             await self._forget(permanent)
             raise
 
-    # --- permanent mappings -------------------------------------------------------------------------------------------
-
     async def _remove_leftovers(self) -> None:
         """Remove the mappings that earlier processes left on this router. Keep the entries for other routers."""
         for permanent in await self._load_permanent():
             with contextlib.suppress(RouterError):
-                if await self._router.forwards_to(permanent.external_port) == (
-                    permanent.host,
-                    permanent.port,
-                ):
+                target = await self._router.forwards_to(permanent.external_port)
+                if target == (permanent.host, permanent.port):
                     await self._router.delete(permanent.external_port)
                     log.info("leftover port mapping removed", port=permanent.external_port)
                     await self._forget(permanent)
@@ -264,18 +245,18 @@ class PortMapping:
     async def _forget(self, permanent: PermanentMapping) -> None:
         before = await self._load_permanent()
         if permanent in before:
-            await self._save_permanent([each for each in before if each != permanent])
+            await self._save_permanent([other for other in before if other != permanent])
 
     def _note_external(self, text: str) -> None:
         """Record the router's external address. Some routers report an empty one if it is private."""
         with contextlib.suppress(ValueError):
             host = str(ipaddress.IPv4Address(text or NO_HOST))
-            if host != NO_HOST or not self._external:
-                self._external = host
+            if host != NO_HOST or not self._external_host:
+                self._external_host = host
 
     def _report(self) -> None:
         if self._own is not None:
-            self._own.set_router_host(self._external)
+            self._own.set_router_host(self._external_host)
             self._own.pending.discard(ROUTER)
 
     def _set_address(self, address: str | None) -> None:
@@ -301,10 +282,7 @@ def mapped_address(external: str, port: int) -> str | None:
 
 
 def worth_mapping(listening: Sequence[str], own: Sequence[str]) -> tuple[str, int] | None:
-    """Return the host and port of the first IPv4 socket that a router could forward to.
-
-    Returns None if all sockets are on loopback, or if one of our ``own`` addresses is already public.
-    """
+    """Return the host and port of the first non-loopback IPv4 socket, unless an ``own`` address is already public."""
     if any(is_public_host(address.split("/")[2]) for address in own if address.startswith("/ip4/")):
         return None
     for address in listening:
@@ -315,19 +293,16 @@ def worth_mapping(listening: Sequence[str], own: Sequence[str]) -> tuple[str, in
 
 
 class UpnpRouter:
-    """Implements Router with miniupnpc, using the first internet gateway device that answers on the network
-    of ``host``.
-    """
+    """A Router that uses the first UPnP gateway device that answers on the network of ``host``."""
 
     def __init__(self, host: str) -> None:
-        """``host`` is the listen address. If it is unspecified, the routing table determines the network."""
         self._interface = None if ipaddress.IPv4Address(host).is_unspecified else host
         self._upnp = UPnP()
         self._one_at_a_time = trio.CapacityLimiter(1)
         """An abandoned call holds this until its thread finishes."""
 
     async def discover(self) -> None:
-        self._upnp = await self._ask(partial(_search, self._interface), SEARCH_S_MAX)
+        self._upnp = await self._ask(partial(_search, self._interface), DISCOVER_TIMEOUT_S)
 
     @property
     def host(self) -> str:
@@ -392,13 +367,12 @@ def _check_multicast_route(interface: str | None) -> None:
         try:
             if interface is not None:
                 probe.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(interface))
-            probe.connect(SSDP)
+            probe.connect(SSDP_ADDRESS)
         except OSError as error:
             raise RouterError(f"there is no local network to ask: {error.strerror}") from error
 
 
 def is_local(host: str) -> bool:
-    """Return whether ``host`` is a non-public IPv4 address."""
     try:
         return not ipaddress.IPv4Address(host).is_global
     except ValueError:

@@ -1,8 +1,7 @@
 """Allocator tuning for a process that merges models: use huge pages, and reuse freed memory.
 
 Steps, merges and connections allocate and free thousands of vectors and messages. Faulting in fresh pages for
-each takes longer than the arithmetic. This module does not import torch, which must be configured before it
-is imported.
+each takes longer than the arithmetic. This module must not import torch, which reads its settings on import.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import ctypes
 import os
 import sys
 
-KEPT_BYTES = 256 << 20
+RETAINED_BYTES_MAX = 256 << 20
 LARGEST_BYTES = 32 << 20
 """The largest allocation that is reused. This is glibc's maximum."""
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -2, -3, -8
@@ -24,14 +23,13 @@ def use_large_pages() -> None:
 
 
 def keep_freed_memory() -> None:
-    """Make malloc retain up to ``KEPT_BYTES`` of freed memory for reuse by all threads."""
     if sys.platform != "linux":
         return
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # Other C libraries have none.
     if mallopt is not None:
         mallopt(_ARENA_MAX, 1)
         mallopt(_MMAP_THRESHOLD, LARGEST_BYTES)
-        mallopt(_TRIM_THRESHOLD, KEPT_BYTES)
+        mallopt(_TRIM_THRESHOLD, RETAINED_BYTES_MAX)
         mallopt(_TOP_PAD, LARGEST_BYTES)
 
 

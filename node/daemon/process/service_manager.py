@@ -17,10 +17,8 @@ STATUS_CHARS_MAX = 200
 
 
 class ServiceManager:
-    """The service manager named in the environment, if there is one."""
-
     def __init__(self, environ: Mapping[str, str], *, pid: int) -> None:
-        """Read NOTIFY_SOCKET, WATCHDOG_USEC and WATCHDOG_PID. A watchdog meant for another process is ignored."""
+        """A watchdog meant for a process other than ``pid`` is ignored."""
         path = environ.get("NOTIFY_SOCKET", "")
         self._address = "\0" + path[1:] if path.startswith("@") else path if path.startswith("/") else ""
         watched = environ.get("WATCHDOG_PID", str(pid)) == str(pid)
@@ -28,7 +26,6 @@ class ServiceManager:
         self._watchdog_s = int(interval) / 1e6 if watched and interval.isdecimal() and int(interval) else None
 
     async def run(self, status: Callable[[], str]) -> None:
-        """Report readiness, then send the status and watchdog pings until cancelled."""
         if not self._address:
             return
         self._notify("READY=1")

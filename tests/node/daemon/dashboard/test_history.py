@@ -1,6 +1,6 @@
 """The dashboard's history stays bounded and keeps its shape in long runs."""
 
-from gossamer.node.daemon.dashboard.history import MERGES_MAX, POINTS_MAX, Curve, MergeMark, MergeMarks
+from gossamer.node.daemon.dashboard.live import MERGES_MAX, POINTS_MAX, Curve, MergeMark, MergeMarks
 
 
 def test_month_of_losses_is_downsampled_evenly() -> None:

@@ -79,7 +79,7 @@ def test_long_curve_is_downsampled_to_two_points_per_pixel(
     monkeypatch.setattr(live, "POLL_S", 0.0)
     monkeypatch.setattr(live, "IDLE_POLL_S_MAX", 0.0)
     subject = LearningSource(steps=MANY)
-    monkeypatch.setattr(live.Dashboard, "_now_s", lambda _: float(subject.polls))
+    monkeypatch.setattr(live.Dashboard, "_uptime_s", lambda _: float(subject.polls))
     with running_dashboard(subject) as url:
         assert subject.taken.wait(SECONDS_MAX)
         monkeypatch.setattr(live, "POLL_S", 3600.0)

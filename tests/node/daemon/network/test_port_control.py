@@ -14,8 +14,16 @@ import trio
 
 from gossamer.common.background import open_service_nursery
 from gossamer.node.daemon.network import port_control
-from gossamer.node.daemon.network.port_control import NatPmpRouter, PcpRouter, default_gateway, macos_gateway
-from gossamer.node.daemon.network.port_control_messages import pcp_answer, pcp_map, pmp_answer, pmp_map
+from gossamer.node.daemon.network.port_control import (
+    NatPmpRouter,
+    PcpRouter,
+    default_gateway,
+    macos_gateway,
+    pcp_answer,
+    pcp_map,
+    pmp_answer,
+    pmp_map,
+)
 from gossamer.node.daemon.network.port_mapping import LEASE_S, Grant, PortMapping, RouterError
 from tests.gossip.world import MemoryDisk
 

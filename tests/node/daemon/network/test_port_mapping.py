@@ -478,7 +478,7 @@ async def test_gateway_with_a_non_local_control_url_is_rejected() -> None:
 
 
 async def test_missing_router_raises_router_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port_mapping, "SEARCH_S_MAX", 0.1)
+    monkeypatch.setattr(port_mapping, "DISCOVER_TIMEOUT_S", 0.1)
     with pytest.raises(RouterError):
         await UpnpRouter("127.0.0.1").discover()
 
