@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import re
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -21,9 +22,10 @@ import typer
 from rich.console import Console, RenderableType
 
 from gossamer.cli.views.advice import CommandTarget
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 
 if TYPE_CHECKING:
-    from gossamer.node.home.folder import Home
     from gossamer.node.params import Params
 
 T = TypeVar("T")
@@ -39,6 +41,14 @@ def parse_path(text: str | Path) -> Path:
         return Path(text).expanduser()  # Shells do not expand ~ after an equals sign.
     except RuntimeError as error:
         raise typer.BadParameter(f"there is no user {str(text)[1:].split('/')[0]}") from error
+
+
+def parse_duration_s(text: str) -> int:
+    """Convert a duration such as ``90s``, ``30m``, ``12h`` or ``7d`` to seconds."""
+    match = re.fullmatch(r"(\d{1,9})([smhd]?)", text)
+    if match is None or int(match[1]) == 0:
+        raise typer.BadParameter(f"{text!r} is not a duration; write for example 12h or 7d")
+    return int(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]]
 
 
 HomeOption = Annotated[
@@ -78,8 +88,6 @@ class CommandContext:
     @property
     def home(self) -> Home:
         """The home selected by ``--home`` or the environment."""
-        from gossamer.node.home.folder import Home
-
         return replace(
             Home.locate(self.home_path, os.environ), adapt_commands=lambda text: self.target.adapt(text)
         )
@@ -139,7 +147,7 @@ class CommandContext:
         self._console(sys.stderr).print(self.target.adapt(text), markup=False, soft_wrap=True, style="yellow")
 
     def activity(self, description: str) -> AbstractContextManager[None]:
-        """Show ``doing`` on stderr if the block takes a while, unless ``--quiet`` or ``--json`` was given."""
+        """Show ``description`` on stderr if the block takes a while, unless ``--quiet`` or ``--json`` was given."""
         from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
         def report(text: str, seconds: int) -> None:
@@ -152,7 +160,6 @@ class CommandContext:
     def show_log(self) -> None:
         """Send log output to stderr, for commands that do slow work themselves, such as a download."""
         from gossamer.node.daemon.monitoring.logs import set_up_logging
-        from gossamer.node.home.config import NodeConfig
 
         config = NodeConfig(log_level=self.log_level or "info", log_format="console")
         set_up_logging(config, color=not self.no_color)

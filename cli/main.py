@@ -16,43 +16,90 @@ from typing import Any
 
 import msgspec
 import typer
-from rich.console import Console
+from typer.core import TyperGroup
 
-from gossamer.cli.checks import doctor
-from gossamer.cli.commands import control, node, swarms, train
-from gossamer.cli.commands import home as home_commands
-from gossamer.cli.common import CommandContext, store_global_options
+from gossamer.cli.checks.doctor import doctor
+from gossamer.cli.commands import control, dashboard, home, invite, log, node, swarms, top, train
+from gossamer.cli.common import CommandContext, command, store_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
-from gossamer.cli.help_flags import RootGroup
-from gossamer.cli.service import commands as service_commands
-from gossamer.cli.sim import commands as sim_commands
-from gossamer.cli.sim import compare as sim_compare
-from gossamer.cli.testnet import commands as testnet
+from gossamer.cli.service.commands import service_app
+from gossamer.cli.sim.commands import sim_app
+from gossamer.cli.sim.compare import compare
+from gossamer.cli.testnet.commands import testnet_app
 from gossamer.cli.views.advice import CommandTarget
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.process.heap import use_large_pages
+from gossamer.node.home.folder import Home
+
+_PANELS: dict[str, dict[str, Any]] = {
+    "Train with a swarm": {
+        "init": node.init,
+        "run": node.run,
+        "join": node.join,
+        "swarms": swarms.swarms,
+        "train": train.train_app,
+    },
+    "Control a running node": {
+        "advertise": swarms.advertise,
+        "status": control.status,
+        "top": top.top,
+        "dashboard": dashboard.dashboard,
+        "peers": control.peers,
+        "invite": invite.invite,
+        "start": control.start,
+        "merge": control.merge_app,
+        "log": log.log_app,
+        "export": control.export,
+        "eval": control.evaluate,
+        "sample": control.sample,
+        "stop": control.stop,
+    },
+    "Try it locally": {"testnet": testnet_app, "sim": sim_app},
+    "This machine": {
+        "doctor": doctor,
+        "service": service_app,
+        "config": home.config_app,
+        "keys": home.keys_app,
+        "version": home.version,
+        "help": home.help_topic,
+    },
+}
+"""The commands and command groups in each panel of ``--help``."""
+
+
+class _RootGroup(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        _hide_flag_types(self, ctx)
+        return super().parse_args(ctx, args)
+
+
+def _hide_flag_types(group: Any, ctx: Any) -> None:
+    """Stop recent versions of typer from printing ``<bool>`` after flags in ``--help``."""
+    for parameter in group.get_params(ctx):
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    for subcommand in getattr(group, "commands", {}).values():
+        _hide_flag_types(subcommand, ctx)
+
 
 app = typer.Typer(
     name="gossamer",
     help="Train neural networks over a peer-to-peer network with no central server.\n\n"
     "Try it on this machine: [bold]gossamer testnet up[/bold]",
-    cls=RootGroup,
+    cls=_RootGroup,
     callback=store_global_options,
     no_args_is_help=True,
     rich_markup_mode="rich",
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-node.register(app)
-swarms.register(app)
-train.register(app)
-control.register(app)
-testnet.register(app)
-sim_commands.register(app)
-sim_compare.register(sim_commands.sim_app)
-doctor.register(app)
-service_commands.register(app)
-home_commands.register(app)
+for panel, entries in _PANELS.items():
+    for name, entry in entries.items():
+        if isinstance(entry, typer.Typer):
+            app.add_typer(entry, name=name, rich_help_panel=panel)
+        else:
+            command(app, name, rich_help_panel=panel)(entry)
+command(sim_app, "compare")(compare)
 
 _UsageError: Any = typer.BadParameter.__base__
 """The base class of typer's usage errors, which typer does not export."""
@@ -118,32 +165,26 @@ def _explain(error: BaseException, arguments: Sequence[str]) -> ExitCode:
 
 
 def _print_error(shown: GossamerError, code: ExitCode, arguments: Sequence[str]) -> None:
-    place = _place(arguments)
-    what, why, fix = (place.adapt(text) for text in (shown.what, shown.why, shown.fix))
+    target = _command_target(arguments)
+    what, why, fix = (target.adapt(text) for text in (shown.what, shown.why, shown.fix))
     if "--json" in arguments:
         fields = {"code": int(code), "what": what, "why": why, "fix": fix}
         sys.stderr.write(msgspec.json.encode({"error": fields}).decode() + "\n")
         return
-    console: Console = CommandContext(no_color="--no-color" in arguments).err()
-    for label, style, text in [
-        ("error", "bold red", what),
-        ("why", "bold", why),
-        ("fix", "bold green", fix),
-    ]:
+    console = CommandContext(no_color="--no-color" in arguments).err()
+    for label, style, text in [("error", "bold red", what), ("why", "bold", why), ("fix", "bold green", fix)]:
         if text:
             console.print(f"[{style}]{label:<5}[/]", end=" ")
             console.print(text, markup=False, soft_wrap=True)
 
 
-def _place(arguments: Sequence[str]) -> CommandTarget:
+def _command_target(arguments: Sequence[str]) -> CommandTarget:
     """Return the home or testnet that the command line refers to, for use in suggested commands."""
-    from gossamer.node.home.folder import Home
-
     named = CommandTarget.from_arguments(arguments)
     if named.testnet is not None and "--parent" not in arguments:
         return named  # Each node of a testnet has its own settings file.
-    home = Home.locate(Path(named.home) if named.home else None, os.environ)
-    return CommandTarget(named.home, named.testnet, home.config_file)
+    settings = Home.locate(Path(named.home) if named.home else None, os.environ).config_file
+    return CommandTarget(named.home, named.testnet, settings)
 
 
 def _unexpected(error: BaseException) -> GossamerError:

@@ -7,18 +7,16 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
+from gossamer.cli.common import CommandContext
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, ask
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.folder import Home
-from gossamer.node.home.startup_marker import StartupInfo, read_startup_marker
+from gossamer.node.home.startup_marker import read_startup_marker
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
-
-if TYPE_CHECKING:
-    from gossamer.cli.common import CommandContext
 
 T = TypeVar("T")
 START_WAIT_S = 1800.0
@@ -32,19 +30,19 @@ def retry_while_starting(common: CommandContext, request: Callable[[], T]) -> T:
     pause = threading.Event()
     with contextlib.ExitStack() as stack:
         for attempt in range(round(START_WAIT_S / POLL_S)):
-            note = read_startup_marker(common.home)
+            marker = read_startup_marker(common.home)
             # ``join`` asks for swarms before it starts its node, and must not wait for itself.
-            if note is None or note.pid == os.getpid():
+            if marker is None or marker.pid == os.getpid():
                 break
             try:
                 return request()
             except NoDaemon:
-                doing = note.doing
+                doing = marker.doing
             except ControlError as error:
                 # While the model is looked up, a temporary socket answers and then closes.
                 if error.code not in ("NoDaemon", "Gone"):
                     raise
-                doing = error.why if error.code == "NoDaemon" else note.doing
+                doing = error.why if error.code == "NoDaemon" else marker.doing
             if attempt == 0:
                 stack.enter_context(common.activity(WAITING))
             ACTIVITY.set(WAITING, f"{WAITING}: {doing}")
@@ -55,26 +53,22 @@ def retry_while_starting(common: CommandContext, request: Callable[[], T]) -> T:
 async def status_of(home: Home, *, timeout_s: float = 30.0) -> NodeStatus:
     """Return the status of the node in ``home``, even if it is still starting. Raises NoDaemon or ControlError."""
     # Read the startup marker first: a node removes it only after opening its control socket.
-    note = read_startup_marker(home)
+    marker = read_startup_marker(home)
     with explain_unresponsive(home):
         try:
             return await ask(home.control_socket, "status", result_type=NodeStatus, timeout_s=timeout_s)
         except NoDaemon:
-            if note is None:
+            if marker is None:
                 raise
-    return _status_from_marker(note)
-
-
-def _status_from_marker(note: StartupInfo) -> NodeStatus:
     return replace(
         EMPTY_STATUS,
-        peer=note.peer,
-        name=note.name,
-        pid=note.pid,
-        uptime_s=max(0.0, time.time() - note.began_unix_s),  # noqa: TID251 - two processes share no other clock
-        run_name=note.run_name,
+        peer=marker.peer,
+        name=marker.name,
+        pid=marker.pid,
+        uptime_s=max(0.0, time.time() - marker.began_unix_s),  # noqa: TID251 - two processes share no other clock
+        run_name=marker.run_name,
         phase="starting",
-        doing=note.doing,
+        doing=marker.doing,
     )
 
 

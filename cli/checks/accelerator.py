@@ -36,9 +36,9 @@ class _SelfTestOutput(msgspec.Struct):
     unused: _SelfTestError | None = None
 
 
-async def check_accelerator(subject: CheckContext) -> Sequence[Finding]:
+async def check_accelerator(context: CheckContext) -> Sequence[Finding]:
     """Compare a matrix product and its gradients on the device with an fp64 reference from the CPU."""
-    device = subject.config.device
+    device = context.config.device
     with trio.move_on_after(TEST_S_MAX):
         process = await trio.run_process(
             [sys.executable, "-P", "-m", "gossamer.training.inner.self_test", device],
@@ -47,12 +47,8 @@ async def check_accelerator(subject: CheckContext) -> Sequence[Finding]:
             check=False,
         )
         return [_interpret(device, process)]
-    return [
-        _failed(
-            f"{device} did not respond within {TEST_S_MAX:g} s",
-            f'{SEE_KERNEL_LOG}    or train on the CPU: device = "cpu" in config.toml',
-        )
-    ]
+    fix = f'{SEE_KERNEL_LOG}    or train on the CPU: device = "cpu" in config.toml'
+    return [_failed(f"{device} did not respond within {TEST_S_MAX:g} s", fix)]
 
 
 def _interpret(device: str, process: subprocess.CompletedProcess[bytes]) -> Finding:
@@ -64,14 +60,9 @@ def _interpret(device: str, process: subprocess.CompletedProcess[bytes]) -> Find
             'install a torch build that matches the driver, or train on the CPU: device = "cpu" in config.toml',
         )
     outcome = msgspec.json.decode(process.stdout, type=_SelfTestOutput)
-    if outcome.error is not None:
-        return Finding(
-            check="accelerator",
-            level="fail",
-            found=outcome.error.what,
-            why=outcome.error.why or _WHY,
-            fix=outcome.error.fix or 'free its memory, or train on the CPU: device = "cpu" in config.toml',
-        )
+    if (error := outcome.error) is not None:
+        fix = error.fix or 'free its memory, or train on the CPU: device = "cpu" in config.toml'
+        return Finding(check="accelerator", level="fail", found=error.what, why=error.why or _WHY, fix=fix)
     tested = outcome.result
     assert tested is not None
     if tested.error is None or tested.error > ERROR_MAX:
@@ -86,11 +77,8 @@ def _interpret(device: str, process: subprocess.CompletedProcess[bytes]) -> Find
     where = "no accelerator is used, training is on the CPU" if tested.device == "cpu" else tested.name
     if unused is not None:
         where += f" ({unused.what}: {unused.why})"
-    return Finding(
-        check="accelerator",
-        level="ok",
-        found=f"{tested.device}: {where}; accurate to {tested.error:.0e} in {tested.seconds:.2f} s",
-    )
+    found = f"{tested.device}: {where}; accurate to {tested.error:.0e} in {tested.seconds:.2f} s"
+    return Finding(check="accelerator", level="ok", found=found)
 
 
 def _failed(found: str, fix: str) -> Finding:

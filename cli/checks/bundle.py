@@ -38,7 +38,7 @@ _PRIVATE_KEY = re.compile(
 
 
 def write_bundle(
-    file: Path, subject: CheckContext, findings: Sequence[Finding], status: NodeStatus | None
+    file: Path, context: CheckContext, findings: Sequence[Finding], status: NodeStatus | None
 ) -> dict[str, str]:
     """Create ``file`` with mode 0600, and return a description of each entry by name. The file must not exist."""
     contents: dict[str, str] = {}
@@ -49,20 +49,20 @@ def write_bundle(
     with os.fdopen(descriptor, "wb") as out, zipfile.ZipFile(out, "w", zipfile.ZIP_DEFLATED) as archive:
 
         def add(name: str, about: str, content: object) -> None:
-            text = content if isinstance(content, str) else _pretty(content)
+            text = (
+                content
+                if isinstance(content, str)
+                else msgspec.json.format(msgspec.json.encode(content)).decode()
+            )
             archive.writestr(name, without_secrets(text))
             contents[name] = about
 
         add("findings.json", "the results of the checks", findings)
         add("versions.json", "the system, Python and the installed packages", _versions())
-        add(
-            "settings.json",
-            "the effective settings and their origins, secrets removed",
-            _settings(subject),
-        )
+        add("settings.json", "the effective settings and their origins, secrets removed", _settings(context))
         if status is not None:
             add("status.json", "the status of the running node and its peers", status)
-        for log in _log_files(subject):
+        for log in _log_files(context):
             add(f"logs/{log.name}", f"the last lines of {log}, secrets removed", _tail(log))
     return contents
 
@@ -88,9 +88,9 @@ def without_secrets(text: str) -> str:
     return _SECRET_TEXT.sub(rf"\g<1>{REMOVED}", _PRIVATE_KEY.sub(REMOVED, text))
 
 
-def _settings(subject: CheckContext) -> object:
+def _settings(context: CheckContext) -> object:
     try:
-        loaded = load_config(subject.home.config_file, subject.environ)
+        loaded = load_config(context.home.config_file, context.environ)
     except ConfigError as error:
         return {"left out": "they cannot be parsed, so secrets could not be removed", "why": error.what}
     return {
@@ -114,10 +114,10 @@ def _versions() -> object:
     }
 
 
-def _log_files(subject: CheckContext) -> list[Path]:
+def _log_files(context: CheckContext) -> list[Path]:
     """Return the node's configured log file and any logs that a testnet supervisor wrote for it."""
-    named = [subject.config.log_file] if subject.config.log_file is not None else []
-    files = [*named, *sorted(subject.home.logs_folder.glob("*.log"))]
+    named = [context.config.log_file] if context.config.log_file is not None else []
+    files = [*named, *sorted(context.home.logs_folder.glob("*.log"))]
     return [file for file in dict.fromkeys(files) if file.is_file()][:LOG_FILES_MAX]
 
 
@@ -132,7 +132,3 @@ def _tail(file: Path) -> str:
 
 def _plain(value: Any) -> Any:
     return str(value) if isinstance(value, Path) else value
-
-
-def _pretty(content: object) -> str:
-    return msgspec.json.format(msgspec.json.encode(content)).decode()

@@ -12,23 +12,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from msgspec.structs import replace
 from rich.markup import escape
 
-from gossamer.cli.common import CommandContext, command
+from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import read_invite
 from gossamer.common.errors import SwarmKeyError
+from gossamer.node.home.config import ConfigError, NodeConfig
+from gossamer.node.home.config_file import load_config
+from gossamer.node.home.folder import Home
 
 if TYPE_CHECKING:
     from gossamer.cli.checks.finding import CheckContext, Finding
-    from gossamer.node.home.folder import Home
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
 STYLES = {"ok": "green", "warn": "yellow", "fail": "bold red", "skip": "dim"}
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "doctor", rich_help_panel="This machine")(doctor)
 
 
 def doctor(
@@ -60,16 +59,19 @@ def doctor(
     """
     import trio
 
-    from gossamer.cli.checks.bundle import check_bundle_path
+    from gossamer.cli.checks.bundle import check_bundle_path, write_bundle
     from gossamer.cli.checks.finding import CHECK_S_MAX, run_checks
     from gossamer.cli.checks.registry import CHECKS
     from gossamer.cli.checks.running import status_if_any
 
     if bundle is not None:
         check_bundle_path(bundle)
-    subject = _subject(common, invite, bootstrap or [])
+    context = _check_context(common, invite, bootstrap or [])
     common.err().print(f"running checks (up to {CHECK_S_MAX:g} s)")
-    findings = [_adapt_commands(finding, common) for finding in trio.run(run_checks, subject, CHECKS)]
+    findings = [
+        replace(finding, fix=common.target.adapt(finding.fix))
+        for finding in trio.run(run_checks, context, CHECKS)
+    ]
     result: dict[str, Any] = {"findings": findings, "failed": _count(findings, "fail")}
     lines = [text for finding in findings for text in _lines(finding)]
     lines.append(
@@ -77,9 +79,7 @@ def doctor(
         f" {_count(findings, 'skip')} skipped"
     )
     if bundle is not None:
-        from gossamer.cli.checks.bundle import write_bundle
-
-        contents = write_bundle(bundle, subject, findings, trio.run(status_if_any, subject))
+        contents = write_bundle(bundle, context, findings, trio.run(status_if_any, context))
         result["bundle"] = {"file": str(bundle), "holds": contents}
         lines.append(f"wrote {escape(str(bundle))}; review it before you send it. It contains only:")
         lines += [f"      {escape(name):<16} {about}" for name, about in contents.items()]
@@ -88,10 +88,8 @@ def doctor(
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
-def _subject(common: CommandContext, invite: str | None, bootstrap: Sequence[str]) -> CheckContext:
+def _check_context(common: CommandContext, invite: str | None, bootstrap: Sequence[str]) -> CheckContext:
     from gossamer.cli.checks.finding import CheckContext
-    from gossamer.node.home.config import ConfigError, NodeConfig
-    from gossamer.node.home.config_file import load_config
 
     home = common.home
     parsed, invited = (None, None) if invite is None else read_invite(common, invite)
@@ -106,29 +104,18 @@ def _subject(common: CommandContext, invite: str | None, bootstrap: Sequence[str
         environ=os.environ,
         run=run,
         bootstrap=[*(parsed.addresses if parsed is not None else ()), *bootstrap],
-        now_unix_s=_now_unix_s(),
-        swarm_key=(parsed and parsed.swarm_key) or _swarm_key_of(home, run),
+        now_unix_s=datetime.datetime.now(datetime.UTC).timestamp(),
+        swarm_key=(parsed and parsed.swarm_key) or _stored_swarm_key(home, run),
     )
 
 
-def _swarm_key_of(home: Home, run: bytes | None) -> SwarmKey | None:
+def _stored_swarm_key(home: Home, run: bytes | None) -> SwarmKey | None:
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
     try:
         return None if run is None else SwarmKey.load(home.swarm_key_file(run))
     except SwarmKeyError:  # The key check reports this.
         return None
-
-
-def _adapt_commands(finding: Finding, common: CommandContext) -> Finding:
-    """Return ``finding`` with the commands in its fix adapted to this home."""
-    import msgspec
-
-    return msgspec.structs.replace(finding, fix=common.target.adapt(finding.fix))
-
-
-def _now_unix_s() -> float:
-    return datetime.datetime.now(datetime.UTC).timestamp()
 
 
 def _count(findings: Sequence[Finding], level: str) -> int:

@@ -29,8 +29,6 @@ Level = Literal["ok", "warn", "fail", "skip"]
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a check: what was found, why it matters and how to fix it."""
-
     check: str
     level: Level
     found: str
@@ -40,8 +38,6 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckContext:
-    """The home and environment that the checks examine."""
-
     home: Home
     config: NodeConfig
     """The effective settings, or the defaults if the settings cannot be read."""
@@ -59,13 +55,13 @@ Check = Callable[[CheckContext], Awaitable[Sequence[Finding]]]
 
 
 async def run_checks(
-    subject: CheckContext, checks: Mapping[str, Check], *, timeout_s: float = CHECK_S_MAX
+    context: CheckContext, checks: Mapping[str, Check], *, timeout_s: float = CHECK_S_MAX
 ) -> list[Finding]:
     """Run ``checks`` concurrently, and return their findings in the order of ``checks``."""
     results: dict[str, Sequence[Finding]] = {}
 
     async def run(name: str, check: Check) -> None:
-        results[name] = await _run_check(name, check, subject, timeout_s)
+        results[name] = await _run_check(name, check, context, timeout_s)
 
     async with trio.open_nursery() as nursery:
         for name, check in checks.items():
@@ -73,32 +69,22 @@ async def run_checks(
     return [finding for name in checks for finding in results[name]]
 
 
-async def _run_check(name: str, check: Check, subject: CheckContext, timeout_s: float) -> Sequence[Finding]:
+async def _run_check(name: str, check: Check, context: CheckContext, timeout_s: float) -> Sequence[Finding]:
     try:
         with trio.fail_after(timeout_s):
-            return await check(subject)
+            return await check(context)
     except trio.TooSlowError:
-        return [
-            Finding(
-                check=name,
-                level="fail",
-                found=f"no answer within {timeout_s:g} s",
-                why="a hanging disk, driver or network would block a node too",
-                fix=SEE_KERNEL_LOG,
-            )
-        ]
-    except GossamerError as error:
-        return [failure(name, error)]
-    except Exception as error:
-        return [
-            Finding(
-                check=name,
-                level="fail",
-                found=f"the check itself failed: {type(error).__name__}: {error}",
-                why="this is a bug in gossamer, not something you did",
-                fix="please report it with: gossamer doctor --bundle report.zip",
-            )
-        ]
+        why = "a hanging disk, driver or network would block a node too"
+        error = GossamerError(f"no answer within {timeout_s:g} s", why=why, fix=SEE_KERNEL_LOG)
+    except GossamerError as raised:
+        error = raised
+    except Exception as raised:
+        error = GossamerError(
+            f"the check itself failed: {type(raised).__name__}: {raised}",
+            why="this is a bug in gossamer, not something you did",
+            fix="please report it with: gossamer doctor --bundle report.zip",
+        )
+    return [failure(name, error)]
 
 
 def failure(check: str, error: GossamerError) -> Finding:
@@ -108,7 +94,7 @@ def failure(check: str, error: GossamerError) -> Finding:
 def in_thread(blocking_check: Callable[[CheckContext], Sequence[Finding]]) -> Check:
     """Wrap a blocking check. If it hangs, its thread is abandoned and does not keep the program from exiting."""
 
-    async def check(subject: CheckContext) -> Sequence[Finding]:
-        return await trio.to_thread.run_sync(blocking_check, subject, abandon_on_cancel=True)  # type: ignore[call-arg]
+    async def check(context: CheckContext) -> Sequence[Finding]:
+        return await trio.to_thread.run_sync(blocking_check, context, abandon_on_cancel=True)  # type: ignore[call-arg]
 
     return check

@@ -27,57 +27,49 @@ SYNC_S_WANTED = 0.25
 """Every Paxos promise in a merge waits for an fsync, and so does every probe batch."""
 
 
-def check_key(subject: CheckContext) -> Sequence[Finding]:
+def check_key(context: CheckContext) -> Sequence[Finding]:
     """Check that the key files exist, are valid and are readable only by their owner."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
-    file = subject.home.identity_file
+    file = context.home.identity_file
     peer = Identity.load(file).peer
     findings = [Finding(check="key", level="ok", found=f"{file} is peer {peer}; only you can read it")]
-    run = subject.home.remembered_run()
-    if run is not None and SwarmKey.load(swarm_file := subject.home.swarm_key_file(run)) is not None:
-        findings.append(
-            Finding(
-                check="key",
-                level="ok",
-                found=f"{swarm_file} makes the swarm private; only you can read it",
-            )
-        )
+    run = context.home.remembered_run()
+    if run is not None and SwarmKey.load(swarm_file := context.home.swarm_key_file(run)) is not None:
+        found = f"{swarm_file} makes the swarm private; only you can read it"
+        findings.append(Finding(check="key", level="ok", found=found))
     return findings
 
 
-_NAMED = {"data_path": "data_path", "base_path": "base_path", "log_file": "the folder of log_file"}
+_PATH_LABELS = {"data_path": "data_path", "base_path": "base_path", "log_file": "the folder of log_file"}
 
 
-def check_settings(subject: CheckContext) -> Sequence[Finding]:
+def check_settings(context: CheckContext) -> Sequence[Finding]:
     """Check that the settings are valid and that the paths in them exist."""
     from gossamer.gossip.discovery.address_book import check_address
     from gossamer.p2p.libp2p.relay_listening import parse_relay
 
-    file = subject.home.config_file
+    file = context.home.config_file
     try:
-        loaded = load_config(file, subject.environ)
+        loaded = load_config(file, context.environ)
         config = loaded.config
         for address in (*config.announce, *filter(parse_relay, config.listen)):
             check_address(address, chars_max=DEFAULT_LIMITS.address_chars_max)
     except (ConfigError, AddressError) as error:
         return [failure("settings", error)]
-    missing = [
-        (key, path)
-        for key, path in (
-            ("data_path", config.data_path),
-            ("base_path", config.base_path),
-            ("log_file", config.log_file and config.log_file.parent),
-        )
-        if path is not None and not path.exists()
-    ]
+    paths = {
+        "data_path": config.data_path,
+        "base_path": config.base_path,
+        "log_file": config.log_file and config.log_file.parent,
+    }
+    missing = [(key, path) for key, path in paths.items() if path is not None and not path.exists()]
     if missing:
         return [
             Finding(
                 check="settings",
                 level="fail",
-                found=", ".join(f"{_NAMED[key]} does not exist: {path}" for key, path in missing),
+                found=", ".join(f"{_PATH_LABELS[key]} does not exist: {path}" for key, path in missing),
                 why="a node with these settings cannot start",
                 fix=f"correct it where it is set: {', '.join(loaded.origins[key] for key, _ in missing)}",
             )
@@ -86,9 +78,9 @@ def check_settings(subject: CheckContext) -> Sequence[Finding]:
     return [Finding(check="settings", level="ok", found=where)]
 
 
-def check_disk(subject: CheckContext) -> Sequence[Finding]:
+def check_disk(context: CheckContext) -> Sequence[Finding]:
     """Check that the home's folders are writable, have free space and sync fast enough for merges."""
-    home = subject.home
+    home = context.home
     return [_check_folder(folder) for folder in dict.fromkeys((home.data_folder, home.state_folder))]
 
 
@@ -105,7 +97,13 @@ def _check_folder(folder: Path) -> Finding:
             fix="create it: gossamer init    or name another: --home PATH",
         )
     except OSError as error:
-        return _cannot_write(folder, error)
+        return Finding(
+            check="disk",
+            level="fail",
+            found=f"cannot write to {folder}: {error.strerror}",
+            why="a node that cannot write cannot save checkpoints or vote in merges",
+            fix=fix_for(error, folder),
+        )
     found = f"{folder}: {format_bytes(free)} free, written and synced in {1000 * sync_s:.1f} ms"
     if free < FREE_BYTES_WANTED:
         return Finding(
@@ -125,16 +123,6 @@ def _check_folder(folder: Path) -> Finding:
             "    current location: gossamer config paths",
         )
     return Finding(check="disk", level="ok", found=found)
-
-
-def _cannot_write(folder: Path, error: OSError) -> Finding:
-    return Finding(
-        check="disk",
-        level="fail",
-        found=f"cannot write to {folder}: {error.strerror}",
-        why="a node that cannot write cannot save checkpoints or vote in merges",
-        fix=fix_for(error, folder),
-    )
 
 
 def _sync_s(folder: Path) -> float:

@@ -1,7 +1,8 @@
 """Checks of inbound and outbound connectivity, using the same transport as a node.
 
 All dials use a throwaway key, because a second connection with the node's own key would replace the first.
-The checks send nothing in the node's name, and request only what any newcomer may request.
+The checks send nothing in the node's name, and request only what any newcomer may request. Each check imports
+libp2p itself, so that a broken installation fails that check and not the whole command.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import random
 import statistics
 import sys
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -24,7 +26,7 @@ from gossamer.common.errors import (
     PortInUse,
     SwarmKeyError,
 )
-from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
@@ -44,43 +46,51 @@ KEY_POLL_PAUSES_S = (6.0, 11.0)
 """Pauses between polls for heartbeats signed with this home's key. In a small swarm, one is sent every 10 s."""
 
 
-# --- listening --------------------------------------------------------------------------------------------------------
-
-
-async def check_port(subject: CheckContext) -> Sequence[Finding]:
-    """Check that each listen address is free or in use by this home's own node."""
-    return [await _check_listening(subject, address) for address in _sockets(subject.config.listen)]
-
-
-async def _check_listening(subject: CheckContext, address: str) -> Finding:
+def _throwaway_transport(
+    *listen: str, swarm_key: SwarmKey | None = None, limits: Limits = DIAL_LIMITS
+) -> AbstractAsyncContextManager[Transport]:
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p
 
+    return open_libp2p(Identity.generate(), listen=listen, limits=limits, swarm_key=swarm_key)
+
+
+def _own_peer(context: CheckContext) -> PeerId | None:
+    from gossamer.p2p.identity.keys import Identity
+
     try:
-        async with open_libp2p(Identity.generate(), listen=[address], limits=DIAL_LIMITS):
+        return Identity.load(context.home.identity_file).peer
+    except IdentityError:  # The key check reports this.
+        return None
+
+
+async def check_port(context: CheckContext) -> Sequence[Finding]:
+    """Check that each listen address is free or in use by this home's own node."""
+    return [await _check_listening(context, address) for address in _sockets(context.config.listen)]
+
+
+async def _check_listening(context: CheckContext, address: str) -> Finding:
+    try:
+        async with _throwaway_transport(address):
             return Finding(check="port", level="ok", found=f"{address} is free")
     except PortInUse as error:
-        if await _is_own_node(subject, address):
+        if await _is_own_node(context, address):
             return Finding(check="port", level="ok", found=f"{address} is in use by this home's own node")
         return failure("port", error)
 
 
-async def _is_own_node(subject: CheckContext, address: str) -> bool:
+async def _is_own_node(context: CheckContext, address: str) -> bool:
     """Return whether the process listening at ``address`` authenticates with this home's key."""
-    from gossamer.p2p.identity.keys import Identity
-    from gossamer.p2p.libp2p.transport import open_libp2p
-
+    if (own := _own_peer(context)) is None:
+        return False
     try:
-        own = Identity.load(subject.home.identity_file).peer
-        run = subject.home.remembered_run()
-        key = None if run is None else SwarmKey.load(subject.home.swarm_key_file(run))
-        async with open_libp2p(
-            Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=key
-        ) as transport:
+        run = context.home.remembered_run()
+        key = None if run is None else SwarmKey.load(context.home.swarm_key_file(run))
+        async with _throwaway_transport(swarm_key=key) as transport:
             await transport.connect(PeerInfo(own, (_via_loopback(address),)))
     except NotAllowed:  # It authenticated, then rejected our throwaway key.
         return True
-    except (PeerUnreachable, IdentityError, SwarmKeyError):
+    except (PeerUnreachable, SwarmKeyError):
         return False
     return True
 
@@ -89,26 +99,23 @@ def _via_loopback(address: str) -> str:
     return address.replace("/ip4/0.0.0.0/", "/ip4/127.0.0.1/").replace("/ip6/::/", "/ip6/::1/")
 
 
-# --- reachability -----------------------------------------------------------------------------------------------------
-
-
-async def check_addresses(subject: CheckContext) -> Sequence[Finding]:
+async def check_addresses(context: CheckContext) -> Sequence[Finding]:
     """Check who can dial the addresses that the node announces."""
-    listen = subject.config.listen
+    listen = context.config.listen
     everywhere = any("/0.0.0.0/" in address or "/::/" in address for address in listen)
-    addresses, scope = await _addresses_of_running_node(subject)
-    addresses = addresses or subject.config.announce or await _addresses_of_interfaces(listen)
+    addresses, scope = await _addresses_of_running_node(context)
+    addresses = addresses or context.config.announce or await _addresses_of_interfaces(listen)
     return [judge_addresses(addresses, listens_everywhere=everywhere, scope=scope)]
 
 
-async def _addresses_of_running_node(subject: CheckContext) -> tuple[Sequence[str], Scope | None]:
+async def _addresses_of_running_node(context: CheckContext) -> tuple[Sequence[str], Scope | None]:
     """Return the running node's best address and its scope. Unlike the settings, this covers routers and relays."""
     from gossamer.node.daemon.control.socket import MakeInvite, ask
     from gossamer.p2p.identity.invite import Invite
 
     try:
         answer: dict[str, Any] = await ask(
-            subject.home.control_socket, "invite", MakeInvite(peers=1), timeout_s=5.0
+            context.home.control_socket, "invite", MakeInvite(peers=1), timeout_s=5.0
         )
         (address,) = Invite.parse(answer["invite"], now_unix_s=0).addresses
     except GossamerError:
@@ -118,14 +125,11 @@ async def _addresses_of_running_node(subject: CheckContext) -> tuple[Sequence[st
 
 async def _addresses_of_interfaces(listen: Sequence[str]) -> Sequence[str]:
     """Return the addresses that a node would announce. Binds temporary ports, as the real ones may be in use."""
-    from gossamer.p2p.identity.keys import Identity
-    from gossamer.p2p.libp2p.transport import open_libp2p
-
     addresses: list[str] = []
     for address in _sockets(listen):
         host, _, port = address.rpartition("/tcp/")
-        async with open_libp2p(Identity.generate(), listen=[f"{host}/tcp/0"]) as transport:
-            addresses += [f"{each.rpartition('/tcp/')[0]}/tcp/{port}" for each in transport.local.addresses]
+        async with _throwaway_transport(f"{host}/tcp/0", limits=DEFAULT_LIMITS) as transport:
+            addresses += [f"{bound.rpartition('/tcp/')[0]}/tcp/{port}" for bound in transport.local.addresses]
     return addresses + [address for address in listen if address not in _sockets(listen)]
 
 
@@ -170,9 +174,6 @@ def judge_addresses(
     )
 
 
-# --- peers and clocks -------------------------------------------------------------------------------------------------
-
-
 @dataclasses.dataclass(slots=True)
 class _PeerReplies:
     reached: list[PeerId] = dataclasses.field(default_factory=list)
@@ -181,45 +182,30 @@ class _PeerReplies:
     """The verified registers from all replies."""
 
 
-async def check_peers(subject: CheckContext) -> Sequence[Finding]:
+async def check_peers(context: CheckContext) -> Sequence[Finding]:
     """Check that known peers respond, authenticate and follow the run, and compare clocks with them."""
-    from gossamer.p2p.identity.keys import Identity
-    from gossamer.p2p.libp2p.transport import open_libp2p
-
-    try:
-        own: PeerId | None = Identity.load(subject.home.identity_file).peer
-    except IdentityError:
-        own = None
-    records = [record for record in await _known_peers(subject) if record.peer != own]
+    own = _own_peer(context)
+    peers = [info for info in await _known_peers(context) if info.peer != own]
     replies, own_replies = _PeerReplies(), _PeerReplies()
-    async with (
-        open_libp2p(
-            Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=subject.swarm_key
-        ) as transport,
-        trio.open_nursery() as nursery,
-    ):
-        for record in records:
-            nursery.start_soon(_query_peer, transport, record, subject.run, replies)
+    async with _throwaway_transport(swarm_key=context.swarm_key) as transport, trio.open_nursery() as nursery:
+        for info in peers:
+            nursery.start_soon(_query_peer, transport, info, context.run, replies)
         if own is not None:
             # Also ask this home's running node, which knows more members than are dialled here.
-            ours = PeerInfo(own, tuple(_via_loopback(address) for address in subject.config.listen))
-            nursery.start_soon(_query_peer, transport, ours, subject.run, own_replies)
+            ours = PeerInfo(own, tuple(_via_loopback(address) for address in context.config.listen))
+            nursery.start_soon(_query_peer, transport, ours, context.run, own_replies)
     registers = {register.author: register for register in (*replies.registers, *own_replies.registers)}
     own_register = registers.pop(own, None) if own is not None else None
     incarnations = [register.incarnation for register in registers.values()]
-    return [
-        _judge_peers(records, replies),
-        judge_clock(
-            subject.now_unix_s, incarnations, own_register.incarnation if own_register is not None else None
-        ),
-    ]
+    own_incarnation = None if own_register is None else own_register.incarnation
+    return [_judge_peers(peers, replies), judge_clock(context.now_unix_s, incarnations, own_incarnation)]
 
 
-async def check_key_use(subject: CheckContext) -> Sequence[Finding]:
+async def check_key_use(context: CheckContext) -> Sequence[Finding]:
     """Check that no other node uses this home's key, which would mean that one of the homes is a copy."""
-    if subject.home.lock_holder() is not None:
+    if context.home.lock_holder() is not None:
         return [Finding(check="key use", level="ok", found="the running node checks this itself")]
-    if await _is_key_in_use(subject):
+    if await _is_key_in_use(context):
         return [
             Finding(
                 check="key use",
@@ -232,31 +218,28 @@ async def check_key_use(subject: CheckContext) -> Sequence[Finding]:
     return [Finding(check="key use", level="ok", found="no peer has seen another node with this home's key")]
 
 
-async def _is_key_in_use(subject: CheckContext) -> bool:
+async def _is_key_in_use(context: CheckContext) -> bool:
     """Return whether another node is currently sending heartbeats signed with this home's key.
 
     A killed node's last heartbeat circulates for an hour, and may still be spreading at the first poll. So
     the key counts as in use only if the third poll finds a newer heartbeat than the second.
     """
-    from gossamer.p2p.identity.keys import Identity
-    from gossamer.p2p.libp2p.transport import open_libp2p
-
-    try:
-        own = Identity.load(subject.home.identity_file).peer
-    except IdentityError:
+    if (own := _own_peer(context)) is None:
         return False
-    records = [record for record in await _known_peers(subject) if record.peer != own]
+    peers = [info for info in await _known_peers(context) if info.peer != own]
     newest: list[tuple[int, int]] = []
-    async with open_libp2p(
-        Identity.generate(), listen=[], limits=DIAL_LIMITS, swarm_key=subject.swarm_key
-    ) as transport:
+    async with _throwaway_transport(swarm_key=context.swarm_key) as transport:
         for pause_s in (0.0, *KEY_POLL_PAUSES_S):
             await trio.sleep(pause_s)
             replies = _PeerReplies()
             async with trio.open_nursery() as nursery:
-                for record in records:
-                    nursery.start_soon(_query_peer, transport, record, subject.run, replies)
-            beats = [each for each in replies.registers if each.author == own and not _is_goodbye(each)]
+                for info in peers:
+                    nursery.start_soon(_query_peer, transport, info, context.run, replies)
+            beats = [
+                register
+                for register in replies.registers
+                if register.author == own and not _is_goodbye(register)
+            ]
             if not beats:
                 return False
             newest.append(max((beat.incarnation, beat.sequence) for beat in beats))
@@ -270,25 +253,23 @@ def _is_goodbye(register: SignedRegister) -> bool:
     return decode(register.body, Heartbeat, bytes_max=DIAL_LIMITS.notice_bytes_max).leaving
 
 
-async def _known_peers(subject: CheckContext) -> list[PeerInfo]:
+async def _known_peers(context: CheckContext) -> list[PeerInfo]:
     """Return the peers to dial: first those from the command line, then those in the run's address book."""
     from gossamer.gossip.discovery.address_book import AddressBook
     from gossamer.node.contact import bootstrap_records
     from gossamer.node.home.disk import LocalDisk
 
-    records = bootstrap_records(subject.bootstrap, DIAL_LIMITS)
-    folder = None if subject.run is None else subject.home.run_folder(subject.run)
+    peers = bootstrap_records(context.bootstrap, DIAL_LIMITS)
+    folder = None if context.run is None else context.home.run_folder(context.run)
     if folder is not None and folder.is_dir():
         book = AddressBook(LocalDisk(folder), local=PeerId(""), limits=DIAL_LIMITS, rng=random.Random())
         await book.load()
-        chosen = {record.peer for record in records}
-        records += book.due(PEERS_DIALLED, exclude=chosen, now_s=trio.current_time())
-    return records[:PEERS_DIALLED]
+        chosen = {info.peer for info in peers}
+        peers += book.due(PEERS_DIALLED, exclude=chosen, now_s=trio.current_time())
+    return peers[:PEERS_DIALLED]
 
 
-async def _query_peer(
-    transport: Transport, record: PeerInfo, run: bytes | None, replies: _PeerReplies
-) -> None:
+async def _query_peer(transport: Transport, info: PeerInfo, run: bytes | None, replies: _PeerReplies) -> None:
     """Dial and authenticate a peer, then fetch the run spec and the members' registers from it."""
     from gossamer.gossip.discovery.join_queries import fetch_spec
     from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, WantPeers
@@ -297,18 +278,18 @@ async def _query_peer(
 
     timeout_s = DIAL_LIMITS.call_timeout_s
     try:
-        await transport.connect(record)
+        await transport.connect(info)
         if run is not None:
-            await fetch_spec(transport, record.peer, run, timeout_s=timeout_s)
+            await fetch_spec(transport, info.peer, run, timeout_s=timeout_s)
             want = WantPeers(count=REGISTERS_REQUESTED)
-            reply = await call(transport, record.peer, HELLO_PROTOCOL, want, Registers, timeout_s=timeout_s)
+            reply = await call(transport, info.peer, HELLO_PROTOCOL, want, Registers, timeout_s=timeout_s)
             replies.registers += _verified(run, reply.registers)
-        replies.reached.append(record.peer)
+        replies.reached.append(info.peer)
     # The peer is up and authenticated. Its allow list has the node's key, not our throwaway key.
     except NotAllowed:
-        replies.reached.append(record.peer)
+        replies.reached.append(info.peer)
     except GossamerError as error:
-        replies.failures.append(f"{record.peer}: {error.what}")
+        replies.failures.append(f"{info.peer}: {error.what}")
 
 
 def _verified(run: bytes, packed: Sequence[bytes]) -> list[SignedRegister]:
@@ -322,14 +303,14 @@ def _verified(run: bytes, packed: Sequence[bytes]) -> list[SignedRegister]:
     table = RegisterTable(signer=Identity.generate(), run=run, incarnation=1, limits=DIAL_LIMITS)
     now_s = trio.current_time()
     return [
-        decode(each, SignedRegister, bytes_max=DIAL_LIMITS.notice_bytes_max)
-        for each in packed
-        if table.offer(each, now_s) is OfferResult.ACCEPTED
+        decode(data, SignedRegister, bytes_max=DIAL_LIMITS.notice_bytes_max)
+        for data in packed
+        if table.offer(data, now_s) is OfferResult.ACCEPTED
     ]
 
 
-def _judge_peers(records: Sequence[PeerInfo], replies: _PeerReplies) -> Finding:
-    if not records:
+def _judge_peers(peers: Sequence[PeerInfo], replies: _PeerReplies) -> Finding:
+    if not peers:
         return Finding(
             check="peers",
             level="skip",
@@ -337,7 +318,7 @@ def _judge_peers(records: Sequence[PeerInfo], replies: _PeerReplies) -> Finding:
             why="a node without peers trains alone until a peer dials it",
             fix="name one: gossamer doctor --bootstrap ADDRESS    or give the invite: gossamer doctor 'INVITE'",
         )
-    found = f"{len(replies.reached)} of {len(records)} answered"
+    found = f"{len(replies.reached)} of {len(peers)} answered"
     if not replies.reached:
         return Finding(
             check="peers",
@@ -363,34 +344,17 @@ def judge_clock(now_unix_s: float, incarnations: Sequence[int], own: int | None)
         else "sudo timedatectl set-ntp true"
     )
     if own is not None and own - now_unix_s > CLOCK_TOLERANCE_S:
-        return Finding(
-            check="clock",
-            level="fail",
-            found=f"{_duration(own - now_unix_s)} behind the time at which this node was started",
-            why=why,
-            fix=fix,
-        )
-    ahead = sorted(
-        incarnation - now_unix_s
-        for incarnation in incarnations
-        if incarnation - now_unix_s > CLOCK_TOLERANCE_S
-    )
+        found = f"{_duration(own - now_unix_s)} behind the time at which this node was started"
+        return Finding(check="clock", level="fail", found=found, why=why, fix=fix)
+    leads_s = [incarnation - now_unix_s for incarnation in incarnations]
+    ahead = [lead_s for lead_s in leads_s if lead_s > CLOCK_TOLERANCE_S]
     if 2 * len(ahead) > len(incarnations):
-        return Finding(
-            check="clock",
-            level="fail",
-            found=f"at least {_duration(statistics.median_low(ahead))} behind"
-            f" {len(ahead)} of {len(incarnations)} members",
-            why=why,
-            fix=fix,
-        )
+        lag = _duration(statistics.median_low(ahead))
+        found = f"at least {lag} behind {len(ahead)} of {len(incarnations)} members"
+        return Finding(check="clock", level="fail", found=found, why=why, fix=fix)
     if not incarnations and own is None:
-        return Finding(
-            check="clock",
-            level="skip",
-            found="no member responded, so there is no clock to compare with",
-            why=why,
-        )
+        found = "no member responded, so there is no clock to compare with"
+        return Finding(check="clock", level="skip", found=found, why=why)
     others = (
         f"{len(incarnations) - len(ahead)} of {len(incarnations)} members"
         if incarnations

@@ -15,13 +15,13 @@ from gossamer.node.status import NodeStatus
 ANSWER_S_MAX = 10.0
 
 
-async def check_node(subject: CheckContext) -> Sequence[Finding]:
+async def check_node(context: CheckContext) -> Sequence[Finding]:
     """Report the node's phase, problems and refusals, and check that it runs the installed version."""
     try:
-        with explain_unresponsive(subject.home):
-            status = await ask_status(subject)
+        with explain_unresponsive(context.home):
+            status = await ask_status(context)
     except NoDaemon as error:
-        if subject.home.lock_holder() is not None:
+        if context.home.lock_holder() is not None:
             return [Finding(check="node", level="warn", found=error.what, why=error.why, fix=error.fix)]
         return [
             Finding(
@@ -32,6 +32,10 @@ async def check_node(subject: CheckContext) -> Sequence[Finding]:
                 fix="start it: gossamer run",
             )
         ]
+    return [_judge_status(status)]
+
+
+def _judge_status(status: NodeStatus) -> Finding:
     refused = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refusals.items())) or "nothing"
     connected = sum(peer.connected for peer in status.peers)
     found = (
@@ -45,47 +49,31 @@ async def check_node(subject: CheckContext) -> Sequence[Finding]:
     elif status.reach == "private":
         found += "; no router forwards a port to it by UPnP"
     if status.problem:
-        return [
-            Finding(
-                check="node",
-                level="warn",
-                found="; ".join([found, *(status.problems or [status.problem])]),
-                why="the node may not make progress until this is resolved",
-                fix="gossamer peers    gossamer status --watch",
-            )
-        ]
-    if status.reach == "private" and not status.relays:
-        return [
-            Finding(
-                check="node",
-                level="warn",
-                found=found,
-                why="two members that both cannot be dialled cannot connect, so merges miss one of them",
-                fix="forward the port on the router, or keep a reachable machine in the swarm;"
-                " there: gossamer join 'INVITE' --bootstrap-only",
-            )
-        ]
-    installed = installed_version(DISTRIBUTION)
-    if status.version != installed:
-        return [
-            Finding(
-                check="node",
-                level="warn",
-                found=f"{found}; it runs version {status.version}, and {installed} is installed",
-                why="a running process does not pick up fixes that were installed later",
-                fix="gossamer stop --hand-over    then, unless a service restarts it: gossamer run",
-            )
-        ]
-    return [Finding(check="node", level="ok", found=found)]
+        found = "; ".join([found, *(status.problems or [status.problem])])
+        why = "the node may not make progress until this is resolved"
+        fix = "gossamer peers    gossamer status --watch"
+    elif status.reach == "private" and not status.relays:
+        why = "two members that both cannot be dialled cannot connect, so merges miss one of them"
+        fix = (
+            "forward the port on the router, or keep a reachable machine in the swarm;"
+            " there: gossamer join 'INVITE' --bootstrap-only"
+        )
+    elif status.version != (installed := installed_version(DISTRIBUTION)):
+        found += f"; it runs version {status.version}, and {installed} is installed"
+        why = "a running process does not pick up fixes that were installed later"
+        fix = "gossamer stop --hand-over    then, unless a service restarts it: gossamer run"
+    else:
+        return Finding(check="node", level="ok", found=found)
+    return Finding(check="node", level="warn", found=found, why=why, fix=fix)
 
 
-async def ask_status(subject: CheckContext) -> NodeStatus:
+async def ask_status(context: CheckContext) -> NodeStatus:
     """Return the node's status. Raises NoDaemon, or another GossamerError on a timeout."""
-    return await ask(subject.home.control_socket, "status", result_type=NodeStatus, timeout_s=ANSWER_S_MAX)
+    return await ask(context.home.control_socket, "status", result_type=NodeStatus, timeout_s=ANSWER_S_MAX)
 
 
-async def status_if_any(subject: CheckContext) -> NodeStatus | None:
+async def status_if_any(context: CheckContext) -> NodeStatus | None:
     try:
-        return await ask_status(subject)
+        return await ask_status(context)
     except GossamerError:
         return None

@@ -23,7 +23,6 @@ _WHY_PACKAGES = "with other versions a node may fail in the middle of a run, or 
 
 
 def check_python(_: CheckContext) -> Sequence[Finding]:
-    """Check the interpreter's version against the package metadata."""
     try:
         needed = metadata(DISTRIBUTION)["Requires-Python"]
     except PackageNotFoundError:
@@ -60,15 +59,8 @@ def check_packages(_: CheckContext) -> Sequence[Finding]:
         for needed_by, requirement, version in wrong
     ]
     install = sorted({f"{requirement.name}{requirement.specifier}" for _, requirement, _ in wrong})
-    return [
-        Finding(
-            check="packages",
-            level="fail",
-            found="; ".join(mismatches),
-            why=_WHY_PACKAGES,
-            fix=shlex.join(["pip", "install", *install]),
-        )
-    ]
+    fix = shlex.join(["pip", "install", *install])
+    return [Finding(check="packages", level="fail", found="; ".join(mismatches), why=_WHY_PACKAGES, fix=fix)]
 
 
 def check_modules(_: CheckContext) -> Sequence[Finding]:
@@ -97,7 +89,6 @@ def _requirements() -> Iterator[tuple[str, Requirement, str | None]]:
 
 
 def installed_version(name: str) -> str | None:
-    """Return the version of a package, or None if it is not installed."""
     try:
         return version_of(name)
     except PackageNotFoundError:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -13,15 +12,12 @@ import typer
 from rich.live import Live
 from rich.markup import escape
 
-from gossamer.cli.commands.dashboard import dashboard
-from gossamer.cli.commands.invite import invite
-from gossamer.cli.commands.log import WORK_TIMEOUT_S, log_app
-from gossamer.cli.commands.top import top
+from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.views.status import peers_table, printable, status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
-from gossamer.node.status import pluralize
+from gossamer.node.status import MergePreview, MergeReport, NodeStatus, pluralize
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import NoDaemon
@@ -49,30 +45,6 @@ Which = Annotated[
 ]
 
 
-def register(app: typer.Typer) -> None:
-    panel = "Control a running node"
-    before: dict[str, Callable[..., None]] = {
-        "status": status,
-        "top": top,
-        "dashboard": dashboard,
-        "peers": peers,
-        "invite": invite,
-        "start": start,
-    }
-    after: dict[str, Callable[..., None]] = {
-        "export": export,
-        "eval": evaluate,
-        "sample": sample,
-        "stop": stop,
-    }
-    for name, function in before.items():
-        command(app, name, rich_help_panel=panel)(function)
-    app.add_typer(merge_app, name="merge", rich_help_panel=panel)
-    app.add_typer(log_app, name="log", rich_help_panel=panel)
-    for name, function in after.items():
-        command(app, name, rich_help_panel=panel)(function)
-
-
 def status(
     common: CommandContext,
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every two seconds until Ctrl-C.")] = False,
@@ -84,24 +56,23 @@ def status(
     import trio
 
     from gossamer.cli.unresponsive import status_of
-    from gossamer.node.status import NodeStatus
 
     def fetch() -> NodeStatus:
         return trio.run(status_of, common.home)
 
-    def render(now: NodeStatus) -> str:
-        return common.target.adapt(status_text(now))
+    def render(current: NodeStatus) -> str:
+        return common.target.adapt(status_text(current))
 
     if not watch:
-        now = fetch()
-        common.print(now, render(now))
+        current = fetch()
+        common.print(current, render(current))
         return
     pause = threading.Event()
     out = common.out()
     if common.json or not out.is_terminal:
         while True:
-            now = fetch()
-            common.print(now, render(now) + "\n")
+            current = fetch()
+            common.print(current, render(current) + "\n")
             pause.wait(REFRESH_S)
     with Live(render(fetch()), console=out, screen=True, auto_refresh=False) as live:
         while True:
@@ -111,11 +82,9 @@ def status(
 
 def peers(common: CommandContext) -> None:
     """List the known members with their progress, last contact and last problem."""
-    from gossamer.node.status import NodeStatus
-
-    now = common.request("status", result_type=NodeStatus)
-    table = peers_table(now.peers, now.newcomers, steps_total=now.steps_total)
-    common.print(now.peers, table if table.row_count else "no other members are known yet")
+    current = common.request("status", result_type=NodeStatus)
+    table = peers_table(current.peers, current.newcomers, steps_total=current.steps_total)
+    common.print(current.peers, table if table.row_count else "no other members are known yet")
 
 
 def start(common: CommandContext) -> None:
@@ -132,7 +101,6 @@ def start(common: CommandContext) -> None:
 def merge_now(common: CommandContext) -> None:
     """Merge with all live members now, and wait until the merge is committed."""
     from gossamer.node.daemon.control.socket import MergeNow
-    from gossamer.node.status import MergeReport
 
     common.err().print("merging: waiting for the other members' weights")
     with common.activity("merging"):
@@ -154,7 +122,7 @@ def merge_now(common: CommandContext) -> None:
 @command(merge_app, "preview")
 def merge_preview(
     common: CommandContext,
-    text: Annotated[
+    bytes_max: Annotated[
         int, typer.Option("--bytes", min=1, help="Maximum bytes of held-out text to evaluate each model on.")
     ] = 1 << 16,
 ) -> None:
@@ -163,12 +131,14 @@ def merge_preview(
     Downloads every member's weights, averages them locally and evaluates the result on held-out data.
     """
     from gossamer.node.daemon.control.socket import PreviewMerge
-    from gossamer.node.status import MergePreview
 
     common.err().print("downloading the members' weights; nothing will be changed")
     with common.activity("averaging and measuring"):
         preview = common.request(
-            "foretell_merge", PreviewMerge(bytes_max=text), result_type=MergePreview, timeout_s=WORK_TIMEOUT_S
+            "foretell_merge",
+            PreviewMerge(bytes_max=bytes_max),
+            result_type=MergePreview,
+            timeout_s=WORK_TIMEOUT_S,
         )
     verdict = (
         "a merge would lower the loss"
@@ -228,11 +198,11 @@ def export(
             answer, is_running = _export_last(common, request, error), False
     if _modified_ns(out) == before:
         flags = ["--which", which, *format_flags]
-        place = common.home.data_folder / (out.name or "model")
+        visible_path = common.home.data_folder / (out.name or "model")
         raise GossamerError(
             f"the node wrote {out}, but it is not visible from here",
             why="a system service has a private /tmp, which is deleted when it stops",
-            fix=shlex.join(["gossamer", "export", *flags, "--out", str(place)]),
+            fix=shlex.join(["gossamer", "export", *flags, "--out", str(visible_path)]),
         )
     text = f"wrote    {escape(answer['path'])}  ({format_bytes(answer['bytes'])})\nweights  {answer['weights_hash']}"
     common.print(answer, text)
@@ -357,7 +327,6 @@ def stop(
 
 def _hand_over(common: CommandContext) -> None:
     from gossamer.node.daemon.control.socket import HandOver
-    from gossamer.node.status import NodeStatus
 
     before = common.request("status", result_type=NodeStatus)
     common.err().print("handing over: finishing any merge in progress, then writing a checkpoint")

@@ -6,7 +6,7 @@ import dataclasses
 import os
 from importlib.metadata import version as version_of
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import typer
 from rich.markup import escape
@@ -14,9 +14,11 @@ from rich.table import Table
 
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.exit_codes import ExitCode
-
-if TYPE_CHECKING:
-    from gossamer.training.spec.models import ModelSpec
+from gossamer.cli.views.status import plain_table
+from gossamer.common.limits import Limits
+from gossamer.node.home.config import ConfigError, describe_settings, setting_as_toml
+from gossamer.node.home.config_file import load_config
+from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec
 
 config_app = typer.Typer(
     help="Inspect and check this node's settings, paths and limits.", no_args_is_help=True
@@ -24,19 +26,9 @@ config_app = typer.Typer(
 keys_app = typer.Typer(help="Show or replace this node's identity key.", no_args_is_help=True)
 
 
-def register(app: typer.Typer) -> None:
-    app.add_typer(config_app, name="config", rich_help_panel="This machine")
-    app.add_typer(keys_app, name="keys", rich_help_panel="This machine")
-    command(app, "version", rich_help_panel="This machine")(version)
-    command(app, "help", rich_help_panel="This machine")(help_topic)
-
-
 @command(config_app, "show")
 def config_show(common: CommandContext) -> None:
     """Show every setting with its value and where the value comes from."""
-    from gossamer.node.home.config import ConfigError, setting_as_toml
-    from gossamer.node.home.config_file import load_config
-
     try:
         loaded = load_config(common.home.config_file, os.environ)
     except ConfigError:
@@ -44,7 +36,7 @@ def config_show(common: CommandContext) -> None:
         if not common.json:
             common.out().print(_available_settings())
         raise
-    table = _table("setting", "value", "from")
+    table = plain_table("setting", "value", "from", overflow="fold")
     result = {}
     for key, origin in loaded.origins.items():
         value = getattr(loaded.config, key)
@@ -54,9 +46,7 @@ def config_show(common: CommandContext) -> None:
 
 
 def _available_settings() -> Table:
-    from gossamer.node.home.config import describe_settings
-
-    table = _table("setting", "example", "description")
+    table = plain_table("setting", "example", "description", overflow="fold")
     for key, (about, example) in describe_settings().items():
         table.add_row(key, example, about)
     return table
@@ -76,7 +66,7 @@ def config_paths(common: CommandContext) -> None:
         "lock": home.lock_file,
         "control": home.control_socket,
     }
-    table = _table("name", "path", "")
+    table = plain_table("name", "path", "", overflow="fold")
     for name, path in paths.items():
         table.add_row(name, escape(str(path)), "" if path.exists() else "not created yet")
     common.print({name: str(path) for name, path in paths.items()}, table)
@@ -85,10 +75,8 @@ def config_paths(common: CommandContext) -> None:
 @command(config_app, "limits")
 def config_limits(common: CommandContext) -> None:
     """Show the limits on the memory, traffic and time that a peer can make this node spend."""
-    from gossamer.common.limits import Limits
-
     limits = dataclasses.asdict(Limits())
-    table = _table("limit", "value")
+    table = plain_table("limit", "value", overflow="fold")
     for name, value in limits.items():
         table.add_row(name, f"{value:,}")
     common.print(limits, table)
@@ -105,8 +93,6 @@ def config_check(
 
     Prints the run id of a valid spec.
     """
-    from gossamer.node.home.config_file import load_config
-
     file = common.home.config_file
     load_config(file, os.environ)
     settings = str(file) if file.exists() else f"{file} (not found: using defaults)"
@@ -126,8 +112,6 @@ def config_check(
 
 
 def _describe_model(model: ModelSpec) -> str:
-    from gossamer.training.spec.models import HuggingFaceSpec
-
     if model.parameters:
         return f"{model.parameters:,} parameters"
     named = model.name if isinstance(model, HuggingFaceSpec) and model.name else "from --base DIRECTORY"
@@ -188,14 +172,7 @@ def help_topic(
     ] = "exit-codes",
 ) -> None:
     """Show a help topic, such as the exit codes."""
-    table = _table("code", "meaning")
+    table = plain_table("code", "meaning", overflow="fold")
     for code in ExitCode:
         table.add_row(str(int(code)), code.meaning)
     common.print({str(int(code)): code.meaning for code in ExitCode}, table)
-
-
-def _table(*columns: str) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in columns:
-        table.add_column(column, overflow="fold")
-    return table

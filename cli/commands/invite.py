@@ -10,8 +10,7 @@ import msgspec
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import CommandContext
-from gossamer.cli.inputs.durations import parse_duration_s
+from gossamer.cli.common import CommandContext, parse_duration_s
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import MakeInvite

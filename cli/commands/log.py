@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING
 
 import typer
 from rich.markup import escape
@@ -11,10 +10,8 @@ from rich.markup import escape
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.views.status import logs_table
 from gossamer.common.errors import GossamerError
-
-if TYPE_CHECKING:
-    from gossamer.node.home.folder import Home
-
+from gossamer.node.home.folder import Home
+from gossamer.node.status import LogStatus, LogVerification
 
 WORK_TIMEOUT_S = 600.0
 """Timeout for evaluating, sampling and exporting, which first have to wait for the weights."""
@@ -32,8 +29,6 @@ class RecordsDamaged(GossamerError):
 @command(log_app, "show")
 def log_show(common: CommandContext) -> None:
     """List this node's probe logs with their authors, probe counts and last batches."""
-    from gossamer.node.status import LogStatus
-
     logs = common.request("logs", result_type=list[LogStatus])
     common.print(logs, logs_table(logs) if logs else "no probes yet")
 
@@ -42,7 +37,6 @@ def log_show(common: CommandContext) -> None:
 def log_verify(common: CommandContext) -> None:
     """Recheck the signatures and rules of all probe logs, and verify that the weights match them exactly."""
     from gossamer.node.daemon.control.socket import VerifyLogs
-    from gossamer.node.status import LogVerification
 
     result = common.request(
         "verify_logs", VerifyLogs(), result_type=LogVerification, timeout_s=WORK_TIMEOUT_S

@@ -16,29 +16,28 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.hangups import exit_with_parent
-from gossamer.cli.commands.node_options import NodeOptions
+from gossamer.cli.commands.node_options import NodeFlags
 from gossamer.cli.commands.startup import StartupReporter
 from gossamer.cli.commands.swarms import From, advertised_addresses, find_by_name
-from gossamer.cli.common import CommandContext, command
+from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import RUN_ID, read_invite
 from gossamer.cli.inputs.public_network import find_public_members, no_members_error, split_bootstrap
-from gossamer.cli.inputs.swarm_keys import make_private, store_swarm_key
 from gossamer.common.errors import GossamerError
+from gossamer.common.private_file import create_private
+from gossamer.node.home.config import NodeConfig, default_config_text
+from gossamer.node.home.config_file import load_config
+from gossamer.node.home.folder import Home
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.sections import OneByteSpec
 
 if TYPE_CHECKING:
-    from gossamer.node.home.config import NodeConfig
-    from gossamer.node.home.folder import Home
+    from gossamer.p2p.identity.invite import Invite
     from gossamer.training.spec.run_spec import RunSpec
 
 
 NAME = "[a-z0-9][a-z0-9._-]{0,47}"
 """A run's name. It cannot be mistaken for an invite, which has a colon, or a run id, which is longer."""
-
-
-def register(app: typer.Typer) -> None:
-    for name, function in [("init", init), ("run", run), ("join", join)]:
-        command(app, name, rich_help_panel="Train with a swarm")(function)
 
 
 def init(common: CommandContext) -> None:
@@ -47,10 +46,10 @@ def init(common: CommandContext) -> None:
     Existing files are left unchanged.
     """
     home = common.home
-    peer, key, config = prepare_home(home)
+    peer, new_key, new_config = prepare_home(home)
     lines = [
-        f"identity  {peer}  {home.identity_file} ({'created, ' if key else 'kept, '}mode 0600: back it up)",
-        f"config    {home.config_file} ({'created: defaults, commented' if config else 'kept'})",
+        f"identity  {peer}  {home.identity_file} ({'created, ' if new_key else 'kept, '}mode 0600: back it up)",
+        f"config    {home.config_file} ({'created: defaults, commented' if new_config else 'kept'})",
         common.target.adapt(
             "next      try it on this machine: gossamer testnet up    join others: gossamer join 'INVITE'"
         ),
@@ -59,7 +58,7 @@ def init(common: CommandContext) -> None:
         "peer": peer,
         "identity": str(home.identity_file),
         "config": str(home.config_file),
-        "created": {"identity": key, "config": config},
+        "created": {"identity": new_key, "config": new_config},
     }
     common.print(result, escape("\n".join(lines)))
 
@@ -81,7 +80,7 @@ def run(
             "--private", help="Create a swarm key if the run has none. Only peers with the key can connect."
         ),
     ] = False,
-    options: NodeOptions,
+    flags: NodeFlags,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:
     """Start a node for a new run, or resume the last run.
@@ -94,11 +93,11 @@ def run(
 
     if parent is not None:
         exit_with_parent(parent)
-    home, trains = common.home, not options.bootstrap_only
-    config = _config(common, options)
+    home, trains = common.home, not flags.bootstrap_only
+    config = _config(common, flags)
     if private and config.public:
         raise typer.BadParameter("a swarm cannot be both private and public: leave out --private or --public")
-    known, public_peers = split_bootstrap(common, config, options.bootstrap)
+    known, public_peers = split_bootstrap(common, config, flags.bootstrap)
     run_spec, run_id = _parse_run(spec)
     # Fail early: importing torch takes seconds.
     peer = Identity.load(home.identity_file).peer
@@ -110,15 +109,15 @@ def run(
             why="the id of such a run depends on the model, which a rendezvous does not load",
             fix="start the run on a machine that trains, then run here: gossamer join 'INVITE' --bootstrap-only",
         )
-    with StartupReporter(common, config, trains=trains, supervised=parent is not None) as start:
-        start.begin(peer, "" if run_spec is None else run_spec.name)
+    with StartupReporter(common, config, trains=trains, supervised=parent is not None) as startup:
+        startup.begin(peer, "" if run_spec is None else run_spec.name)
         if run_spec is not None:
-            run_spec = resolve_base_model(run_spec, config, explicit=options.base is not None, home=home)
+            run_spec = resolve_base_model(run_spec, config, explicit=flags.base is not None, home=home)
         if run_spec is not None and trains:
             _check_past_runs(common, run_spec)
         if private:
-            make_private(common, run_spec, run_id)
-        _serve(home, config, options, spec=run_spec, run=run_id, bootstrap=known, public_peers=public_peers)
+            _make_private(common, run_spec, run_id)
+        _serve(home, config, flags, spec=run_spec, run=run_id, bootstrap=known, public_peers=public_peers)
 
 
 def join(
@@ -131,7 +130,7 @@ def join(
             "or the name of a swarm listed by `gossamer swarms`.",
         ),
     ],
-    options: NodeOptions,
+    flags: NodeFlags,
     source: From = None,
 ) -> None:
     """Join a swarm by invite, run id or name.
@@ -139,18 +138,18 @@ def join(
     Creates an identity if needed, fetches the run spec and the model from the members, and starts training.
     """
     home = common.home
-    config = _config(common, options)
-    known, public_peers = split_bootstrap(common, config, options.bootstrap)
+    config = _config(common, flags)
+    known, public_peers = split_bootstrap(common, config, flags.bootstrap)
     # Read the invite before showing any progress: the user may have to paste it.
-    given = None if re.fullmatch(NAME, invite) else read_invite(common, invite)
-    with StartupReporter(common, config, trains=not options.bootstrap_only) as start:
-        start.note("looking for the swarm")
+    parsed = None if re.fullmatch(NAME, invite) else read_invite(common, invite)
+    with StartupReporter(common, config, trains=not flags.bootstrap_only) as startup:
+        startup.note("looking for the swarm")
         with common.activity("looking for the swarm"):
             invited = None
-            if given is None:
+            if parsed is None:
                 run_id, listed = find_by_name(common, invite, source, public_peers)
             else:
-                invited, run_id = given
+                invited, run_id = parsed
                 listed = (
                     list(invited.addresses)
                     if invited is not None
@@ -167,20 +166,17 @@ def join(
         err.print(
             f"run       {run_id.hex()[:16]}, by way of {len(addresses)} address{'' if len(addresses) == 1 else 'es'}"
         )
-        key_note = None
         if invited is not None:
             with home.lock():
-                key_note = store_swarm_key(home, invited)
-        if key_note is not None:
-            err.print(f"private   {key_note}", soft_wrap=True)
-        start.begin(peer)
-        _serve(home, config, options, spec=None, run=run_id, bootstrap=addresses, public_peers=public_peers)
+                key_note = _store_swarm_key(home, invited)
+            if key_note is not None:
+                err.print(f"private   {key_note}", soft_wrap=True)
+        startup.begin(peer)
+        _serve(home, config, flags, spec=None, run=run_id, bootstrap=addresses, public_peers=public_peers)
 
 
 def prepare_home(home: Home) -> tuple[str, bool, bool]:
     """Create any missing files of ``home``. Return the peer id, and whether the key and the settings file are new."""
-    from gossamer.common.private_file import create_private
-    from gossamer.node.home.config import default_config_text
     from gossamer.p2p.identity.keys import Identity
 
     home.create()
@@ -193,12 +189,10 @@ def prepare_home(home: Home) -> tuple[str, bool, bool]:
     return identity.peer, new_key, new_config
 
 
-def _config(common: CommandContext, options: NodeOptions) -> NodeConfig:
-    """Validate ``options`` and return the settings with the options applied."""
-    from gossamer.node.home.config_file import load_config
-
-    options.check()
-    overrides = options.settings() | {"log_level": common.log_level}
+def _config(common: CommandContext, flags: NodeFlags) -> NodeConfig:
+    """Validate ``flags`` and return the settings with the flags applied."""
+    flags.check()
+    overrides = flags.settings() | {"log_level": common.log_level}
     return load_config(common.home.config_file, os.environ, overrides).config
 
 
@@ -214,9 +208,6 @@ def _parse_run(text: str | None) -> tuple[RunSpec | None, bytes | None]:
 
 
 def _needs_base_model(spec: RunSpec, *, explicit: bool) -> bool:
-    from gossamer.training.spec.models import HuggingFaceSpec
-    from gossamer.training.spec.sections import OneByteSpec
-
     if isinstance(spec.model, HuggingFaceSpec):
         return not spec.model.files
     if isinstance(spec.one_byte, OneByteSpec):
@@ -242,13 +233,13 @@ def resolve_base_model(
     from gossamer.node.model.base import spec_based_on
     from gossamer.node.model.inspection import check_fits
 
-    def begun(run: bytes) -> bool:
+    def has_run(run: bytes) -> bool:
         return home is not None and home.run_folder(run).exists()
 
     async def find() -> RunSpec:
         if config.base_path is None:
             await check_fits(spec, config)
-        return await spec_based_on(spec, config.base_path, has_run=begun)
+        return await spec_based_on(spec, config.base_path, has_run=has_run)
 
     if home is None:
         return trio.run(find)
@@ -283,10 +274,43 @@ def _check_past_runs(common: CommandContext, spec: RunSpec) -> None:
         common.hint(f"          or stop, and finish the earlier run: gossamer run --run {old}")
 
 
+def _make_private(common: CommandContext, spec: RunSpec | None, run: bytes | None) -> None:
+    """Create a swarm key for the run that is about to start, unless it has one."""
+    from gossamer.p2p.identity.swarm_key import SwarmKey
+    from gossamer.training.spec.run_spec import run_id
+
+    home = common.home
+    run = run_id(spec) if spec is not None else run or home.last_run()
+    file = home.swarm_key_file(run)
+    with home.lock():
+        if SwarmKey.load(file) is not None:
+            return
+        SwarmKey.generate().store(file)
+    common.hint(f"private   {file} (new, mode 0600)")
+    common.hint("next      invite others while this node runs: gossamer invite")
+
+
+def _store_swarm_key(home: Home, invite: Invite) -> str | None:
+    """Store the swarm key from ``invite``, and return a note for the user, if any."""
+    from gossamer.p2p.identity.swarm_key import SwarmKey
+
+    file = home.swarm_key_file(invite.run)
+    stored = SwarmKey.load(file)
+    if invite.swarm_key is None:
+        if stored is None:
+            return None
+        # Never fall back to an open swarm: the invite may have lost its key in transit.
+        return f"{file} is used because the invite has no key; to join an open swarm, move it away"
+    if stored == invite.swarm_key:
+        return f"{file} matches the key in the invite"
+    invite.swarm_key.store(file)
+    return f"{file} ({'new' if stored is None else 'replaced'}, mode 0600), from the invite: both are secret"
+
+
 def _serve(
     home: Home,
     config: NodeConfig,
-    options: NodeOptions,
+    flags: NodeFlags,
     *,
     spec: RunSpec | None,
     run: bytes | None,
@@ -294,7 +318,7 @@ def _serve(
     public_peers: Sequence[str],
 ) -> None:
     """Run the node or rendezvous until it stops."""
-    if options.bootstrap_only:
+    if flags.bootstrap_only:
         from gossamer.node.daemon.rendezvous_daemon import run_rendezvous
 
         handed_over = run_rendezvous(
@@ -310,7 +334,7 @@ def _serve(
             run=run,
             bootstrap=bootstrap,
             public_bootstrap=public_peers,
-            linger=options.linger,
+            linger=flags.linger,
         )
     if handed_over:
         raise typer.Exit(ExitCode.HANDED_OVER)

@@ -70,8 +70,8 @@ BootstrapOnly = Annotated[
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeOptions:
-    """The parsed options. None means that a flag was not given, so the setting applies."""
+class NodeFlags:
+    """The parsed flags. None means that a flag was not given, so the setting applies."""
 
     listen: Annotated[list[str] | None, _LISTEN] = None
     bootstrap: Annotated[list[str] | None, _BOOTSTRAP] = None

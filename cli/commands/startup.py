@@ -6,13 +6,13 @@ import contextlib
 import os
 import sys
 import time
-from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from gossamer.cli.commands.hangups import handle_sighup
 from gossamer.cli.common import CommandContext
-
-if TYPE_CHECKING:
-    from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.startup_marker import StartupInfo, StartupMarker
 
 LOADING = "loading the model"
 
@@ -27,30 +27,18 @@ class StartupReporter(contextlib.ExitStack):
     def __init__(
         self, common: CommandContext, config: NodeConfig, *, trains: bool, supervised: bool = False
     ) -> None:
-        from gossamer.node.home.startup_marker import StartupMarker
-
         super().__init__()
         self._common = common
         self._config = config
         self._explains = trains and not supervised
-        self._began_unix_s = time.time()  # noqa: TID251 - another process computes the uptime from it
-        self._note = self.enter_context(contextlib.closing(StartupMarker(common.home))) if trains else None
+        now_unix_s = time.time()  # noqa: TID251 - another process computes the uptime from it
+        self._info = StartupInfo(pid=os.getpid(), name=config.name, doing="", began_unix_s=now_unix_s)
+        self._marker = self.enter_context(contextlib.closing(StartupMarker(common.home))) if trains else None
 
     def note(self, doing: str, *, peer: str = "", run_name: str = "") -> None:
         """Make ``gossamer status`` report ``doing`` until the node opens its control socket."""
-        from gossamer.node.home.startup_marker import StartupInfo
-
-        if self._note is not None:
-            self._note.write(
-                StartupInfo(
-                    pid=os.getpid(),
-                    name=self._config.name,
-                    doing=doing,
-                    began_unix_s=self._began_unix_s,
-                    peer=peer,
-                    run_name=run_name,
-                )
-            )
+        if self._marker is not None:
+            self._marker.write(replace(self._info, doing=doing, peer=peer, run_name=run_name))
 
     def begin(self, peer: str, run_name: str = "") -> None:
         """Set up logging, suggest the next commands and show progress. Call this after the cheap checks have passed."""

@@ -21,8 +21,11 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.common import CommandContext, command
-from gossamer.common.errors import AdvertError
+from gossamer.cli.common import CommandContext, parse_duration_s
+from gossamer.cli.views.status import one_line, plain_table, short
+from gossamer.common.errors import AdvertError, MalformedMessage, TransportError
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.node.home.config_file import load_config
 
 if TYPE_CHECKING:
     from gossamer.p2p.identity.advert import Advert, UnusableLine
@@ -55,11 +58,6 @@ PublicBootstrap = Annotated[
 ]
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "swarms", rich_help_panel="Train with a swarm")(swarms)
-    command(app, "advertise", rich_help_panel="Control a running node")(advertise)
-
-
 def swarms(
     common: CommandContext,
     source: From = None,
@@ -70,13 +68,11 @@ def swarms(
 
     To join one, run `gossamer join NAME`.
     """
-    from gossamer.cli.views.status import one_line
-
     adverts, unusable = collect_adverts(
         common, source, _public_bootstrap_peers(common, source, public, bootstrap)
     )
-    for origin, each in unusable:
-        skipped = f"skipped   {origin}, line {each.line}: {one_line(each.why)}"
+    for origin, entry in unusable:
+        skipped = f"skipped   {origin}, line {entry.line}: {one_line(entry.why)}"
         common.err().print(skipped, markup=False, soft_wrap=True)
     if common.json:
         for advert in adverts:
@@ -99,7 +95,6 @@ def advertise(
 
     Add the line to a swarm list (a file or a web page) so that others can find the swarm by name.
     """
-    from gossamer.cli.inputs.durations import parse_duration_s
     from gossamer.node.daemon.control.socket import MakeAdvert
 
     answer: dict[str, Any] = common.request(
@@ -129,7 +124,7 @@ def find_by_name(
     try:
         named = adverts_named(adverts, name)
     except AdvertError as error:
-        lists = [word for each in source or () for word in ("--from", each)]
+        lists = [word for origin in source or () for word in ("--from", origin)]
         lists += ["--public"] if public_peers else []
         fix = error.fix.replace("gossamer swarms", shlex.join(["gossamer", "swarms", *lists]))
         raise AdvertError(error.what, why=error.why, fix=fix) from error
@@ -141,7 +136,6 @@ def _public_bootstrap_peers(
     common: CommandContext, source: Sequence[str] | None, public: bool | None, bootstrap: Sequence[str] | None
 ) -> tuple[str, ...]:
     """Return the bootstrap peers of the public DHT, or none if it should not be searched. Raises AddressError."""
-    from gossamer.node.home.config_file import load_config
 
     if public is None:
         public = not source and load_config(common.home.config_file, os.environ).config.public
@@ -164,7 +158,6 @@ def collect_adverts(
     ``public_peers`` is given, also searches the public DHT. Raises AdvertError or PeerUnreachable.
     """
     from gossamer.node.daemon.control.socket import NoDaemon
-    from gossamer.node.home.config_file import load_config
     from gossamer.p2p.identity.advert import read_list
 
     named = source or load_config(common.home.config_file, os.environ).config.swarms
@@ -180,12 +173,14 @@ def collect_adverts(
             " gossamer swarms --from ADDR|FILE|URL",
         )
     now_unix_s = datetime.datetime.now(datetime.UTC).timestamp()
-    adverts = {(each.claim.run, each.peer): each for each in _public_adverts(public_peers, now_unix_s)}
+    adverts = {
+        (advert.claim.run, advert.peer): advert for advert in _public_adverts(public_peers, now_unix_s)
+    }
     unusable: list[tuple[str, UnusableLine]] = []
     for origin, data in lists.items():
         valid, invalid = read_list(data, now_unix_s, origin=origin)
         adverts |= {(advert.claim.run, advert.peer): advert for advert in valid}
-        unusable += [(origin, each) for each in invalid]
+        unusable += [(origin, entry) for entry in invalid]
     return sorted(adverts.values(), key=lambda advert: (advert.claim.name, advert.claim.run)), unusable
 
 
@@ -201,12 +196,9 @@ def _public_adverts(public_peers: Sequence[str], now_unix_s: float) -> list[Adve
 
 
 def swarms_table(adverts: Sequence[Advert]) -> Table:
-    from gossamer.cli.views.status import one_line, short
     from gossamer.p2p.identity.invite import utc_text
 
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for title in ("name", "run", "parameters", "by", "until", "about"):
-        table.add_column(title, justify="right" if title == "parameters" else "left")
+    table = plain_table("name", "run", "parameters", "by", "until", "about", right=["parameters"])
     for advert in adverts:
         claim = advert.claim
         table.add_row(
@@ -249,9 +241,6 @@ def _fetch_from_peer(address: str) -> bytes:
     """Fetch the adverts of the peer at ``address``, one per line. Raises AddressError or AdvertError."""
     import trio
 
-    from gossamer.cli.views.status import one_line
-    from gossamer.common.errors import MalformedMessage, TransportError
-    from gossamer.common.limits import DEFAULT_LIMITS
     from gossamer.gossip.discovery.address_book import parse_peer_address
     from gossamer.gossip.discovery.adverts import fetch_adverts
     from gossamer.p2p.identity.keys import Identity

@@ -20,11 +20,12 @@ from rich.markup import escape
 
 from gossamer.cli.common import CommandContext
 from gossamer.cli.views.top import TopHistory, screen, snapshot_line
+from gossamer.common.errors import GossamerError
+from gossamer.node.status import NodeStatus
 
 if TYPE_CHECKING:
     import trio
 
-    from gossamer.node.status import NodeStatus
 
 REFRESH_S = 1.0
 STATUS_TIMEOUT_S = 5.0
@@ -56,28 +57,26 @@ async def _print_lines(common: CommandContext) -> None:
 
     history = TopHistory()
     while True:
-        moment = history.add(await _fetch_status(common))
-        common.print(moment, escape(snapshot_line(moment)))
+        snapshot = history.add(await _fetch_status(common))
+        common.print(snapshot, escape(snapshot_line(snapshot)))
         await trio.sleep(REFRESH_S)
 
 
 async def _draw(common: CommandContext, out: Console) -> None:
     import trio
 
-    from gossamer.common.errors import GossamerError
-
     history = TopHistory()
-    moment = history.add(await _fetch_status(common))
+    snapshot = history.add(await _fetch_status(common))
     remark = ""
     with _cbreak_mode(), Live(console=out, screen=True, auto_refresh=False) as live:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_quit_on_q, nursery.cancel_scope)
             while True:
-                shown = screen(moment, history, width=out.width, height=out.height, remark=remark)
+                shown = screen(snapshot, history, width=out.width, height=out.height, remark=remark)
                 live.update(shown, refresh=True)
                 await trio.sleep(REFRESH_S)
                 try:
-                    moment, remark = history.add(await _fetch_status(common)), ""
+                    snapshot, remark = history.add(await _fetch_status(common)), ""
                 except GossamerError as error:
                     remark = error.what
 

@@ -29,15 +29,18 @@ from gossamer.cli.inputs.invites import RUN_ID
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
+from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
+from gossamer.training.spec.sections import StdlibDataSpec
 
 if TYPE_CHECKING:
-    from gossamer.node.home.folder import Home
     from gossamer.node.model.inspection import ModelInfo
     from gossamer.training.data.documents import Document, Encoder
     from gossamer.training.inner.memory_plan import Workload
     from gossamer.training.spec.run_spec import RunSpec
 
-app = typer.Typer(help="Create a run spec, the file that defines what a swarm trains.", no_args_is_help=True)
+train_app = typer.Typer(
+    help="Create a run spec, the file that defines what a swarm trains.", no_args_is_help=True
+)
 
 # The comment above each section of a generated run spec. The other ABOUT_ tables override these defaults.
 ABOUT = {
@@ -70,8 +73,11 @@ ABOUT_LABELLED = {
 }
 ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
 
-TOKEN_BYTES = 4
-"""Approximate bytes of text per token."""
+NewFile = Annotated[
+    Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
+]
+
+BYTES_PER_TOKEN = 4
 STEPS_MIN = 20
 MERGES_MIN = 5
 """Even a short run merges this often, so that members learn from each other before the end."""
@@ -80,16 +86,10 @@ DEFERRED_KEYS = ('files = ""', "files_bytes = 0", "parameters = 0")
 """Keys of a Hugging Face model that are left out of the file and filled in when the run starts."""
 
 
-def register(into: typer.Typer) -> None:
-    into.add_typer(app, name="train", rich_help_panel="Train with a swarm")
-
-
-@command(app, "new")
+@command(train_app, "new")
 def new(
     common: CommandContext,
-    file: Annotated[
-        Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
-    ],
+    file: NewFile,
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="Name of the run. Defaults to the file name.")
     ] = None,
@@ -127,7 +127,7 @@ def new(
     if lora and model is None:
         raise typer.BadParameter("--lora needs a pretrained model: name one with --model")
     check_not_exists(file)
-    run_name = name or run_name_from(file)
+    run_name = name or re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
     if data is not None and model is None and is_labelled_file(data):
         _write_labelled(common, file, run_name, data, public=public)
         return
@@ -154,7 +154,7 @@ def _write_new(
     if model_info is not None:
         _warn_of_unused_gpu(common)
     spec = _spec(run_name, model_info, data_info, lora=lora)
-    write_run(file, for_public_run(spec) if public else spec)
+    write_run(file, spec, public=public)
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
     if model_info is not None:
@@ -174,17 +174,10 @@ def _write_new(
     return result, lines
 
 
-def for_public_run(spec: RunSpec) -> RunSpec:
-    """Return ``spec`` with newcomers down-weighted, as a run that anyone can join needs."""
-    return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, newcomers="light"))
-
-
 def _write_labelled(common: CommandContext, file: Path, name: str, data: Path, *, public: bool) -> None:
-    from gossamer.training.spec.models import MlpSpec
-
     spec = labelled_run(name, data)
     assert isinstance(spec.model, MlpSpec)
-    write_run(file, for_public_run(spec) if public else spec)
+    write_run(file, spec, public=public)
     description = f"examples with {spec.model.inputs:,} features, of {spec.model.classes:,} classes"
     lines = [
         f'data     {description}: source = "npz"',
@@ -194,12 +187,10 @@ def _write_labelled(common: CommandContext, file: Path, name: str, data: Path, *
     common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
-@command(app, "continue")
+@command(train_app, "continue")
 def continue_last(
     common: CommandContext,
-    file: Annotated[
-        Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
-    ],
+    file: NewFile,
     steps: Annotated[
         int | None,
         typer.Option(
@@ -225,18 +216,24 @@ def continue_last(
 
     from gossamer.node.model.continuation import continue_run
     from gossamer.node.model.past_runs import past_run
-    from gossamer.training.spec.sections import StdlibDataSpec
 
     check_not_exists(file)
     home = common.home
-    past = past_run(home, home.last_run() if run is None else _run_id(run))
+    if run is not None and not re.fullmatch(RUN_ID, run):
+        raise typer.BadParameter(f"{run!r} is not a run id; expected 64 hexadecimal digits")
+    past = past_run(home, home.last_run() if run is None else bytes.fromhex(run))
     if past is None or not past.step:
         raise GossamerError(
             "there is no run to continue",
             why=f"{'the last run' if run is None else f'the run {run[:16]}'} in this home has no checkpoint",
             fix="train first: gossamer run    or name the home of a node that has trained: --home PATH",
         )
-    _check_stopped(home)
+    if home.lock_holder() is not None:
+        raise AlreadyRunning(
+            "the node in this home is running",
+            why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
+            fix="stop it: gossamer stop",
+        )
     with home.lock(), home.translate_errors():
         spec = trio.run(partial(continue_run, home, past, steps=steps, learning_rate=learning_rate))
     write_run(file, spec)
@@ -253,21 +250,6 @@ def continue_last(
     common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
-def _run_id(text: str) -> bytes:
-    if not re.fullmatch(RUN_ID, text):
-        raise typer.BadParameter(f"{text!r} is not a run id; expected 64 hexadecimal digits")
-    return bytes.fromhex(text)
-
-
-def _check_stopped(home: Home) -> None:
-    if home.lock_holder() is not None:
-        raise AlreadyRunning(
-            "the node in this home is running",
-            why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
-            fix="stop it: gossamer stop",
-        )
-
-
 def check_not_exists(file: Path) -> None:
     """Raise GossamerError if ``file`` exists. Call this before any slow inspection."""
     if file.exists():
@@ -278,14 +260,12 @@ def check_not_exists(file: Path) -> None:
         )
 
 
-def run_name_from(file: Path) -> str:
-    return re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
-
-
-def write_run(file: Path, spec: RunSpec) -> None:
+def write_run(file: Path, spec: RunSpec, *, public: bool = False) -> None:
     """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
     from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 
+    if public:  # Anyone can join, so newcomers get a low weight.
+        spec = msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, newcomers="light"))
     text = add_comments(spec_as_toml(spec), section_comments(spec))
     parse_run_spec(text, origin=f"called {spec.name}")
     try:
@@ -311,8 +291,6 @@ def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[st
 
 
 def section_comments(spec: RunSpec) -> dict[str, str]:
-    from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
-
     about = dict(ABOUT)
     source = str(spec.data.__struct_config__.tag)
     if source in ABOUT_OWN_DATA:
@@ -352,7 +330,7 @@ def _inspect_model(common: CommandContext, model: str, data_info: DataSummary | 
     try:
         model_info = trio.run(inspect_model, directory if is_path else model)
     except GossamerError as error:
-        # The name of the flag in this command.
+        # This command has --model instead of --base.
         error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")
         raise
     if data_info is not None:
@@ -379,7 +357,6 @@ def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None
 
     from gossamer.training.inner.trainer import resolve_device
     from gossamer.training.spec import defaults
-    from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 
     if model_info is None:
         spec = defaults.default_run(name)
@@ -403,10 +380,8 @@ def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None
 
 def _limit_to_one_epoch(spec: RunSpec, data_info: DataSummary) -> RunSpec:
     """Cap the steps at one epoch (but at least STEPS_MIN), and schedule at least MERGES_MIN merges."""
-    from gossamer.training.spec.models import HuggingFaceSpec
-
     assert isinstance(spec.model, HuggingFaceSpec)
-    step_bytes = TOKEN_BYTES * spec.model.context * spec.train.batch
+    step_bytes = BYTES_PER_TOKEN * spec.model.context * spec.train.batch
     steps = min(spec.train.steps, max(STEPS_MIN, data_info.bytes // step_bytes))
     every = min(spec.exchange.every_steps, max(1, steps // MERGES_MIN))
     return msgspec.structs.replace(
@@ -425,7 +400,7 @@ def _warn_of_unused_gpu(common: CommandContext) -> None:
 
 
 def _memory_line(work: Workload) -> str:
-    """Report whether the run fits this machine's memory. A misfit is no error: the file may be for other machines."""
+    """Report whether the run fits in memory. It need not: the file may be meant for other machines."""
     from gossamer.training.devices.capabilities import detect_capabilities
     from gossamer.training.inner.memory_plan import FitError, plan_memory
     from gossamer.training.inner.trainer import resolve_device

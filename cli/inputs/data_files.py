@@ -13,26 +13,32 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from gossamer.common.errors import GossamerError
+from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.sections import (
+    DataSpec,
+    ExchangeSpec,
+    JsonlDataSpec,
+    NpzDataSpec,
+    SgdSpec,
+    StdlibDataSpec,
+    TextDataSpec,
+    TrainSpec,
+)
 
 if TYPE_CHECKING:
     from gossamer.training.data.documents import Document
     from gossamer.training.spec.run_spec import RunSpec
-    from gossamer.training.spec.sections import DataSpec
 
 COUNTED_MAX = 100_000
-"""The most documents to count."""
 SAMPLE_DOCUMENTS = 20
 """The size of the sample. A model must be able to encode at least one document in it."""
 
 
 @dataclass(frozen=True, slots=True)
 class DataSummary:
-    """The format and size of a data set."""
-
     source: Literal["text", "jsonl"]
     """The value for ``data.source`` in a run spec."""
     description: str
-    """One line for the user."""
     sample: tuple[Document, ...]
     bytes: int
     """The text size of the counted documents."""
@@ -51,13 +57,13 @@ def inspect_data(path: Path) -> DataSummary:
             why="an .npz file is for an MLP",
             fix="leave out --model    or name text, JSON Lines, CSV or Parquet files",
         )
-    account = ReadReport()
-    files = find_files(path, None, account)
-    source: Literal["text", "jsonl"] = (
-        "jsonl" if _is_mostly_structured([(file.name, file.size) for file in files]) else "text"
-    )
+    report = ReadReport()
+    files = find_files(path, None, report)
+    structured_bytes = sum(file.size for file in files if format_of(file.name))
+    is_mostly_structured = 2 * structured_bytes > sum(file.size for file in files)
+    source: Literal["text", "jsonl"] = "jsonl" if is_mostly_structured else "text"
     reader = StructuredFiles(path, files) if source == "jsonl" else TextFiles(path, files)
-    documents = reader.documents(account)
+    documents = reader.documents(report)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
     sizes = [
         len(document_bytes(document))
@@ -66,7 +72,7 @@ def inspect_data(path: Path) -> DataSummary:
     count = len(sizes)
     singular, plural = _kind(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
-    remarks = list(account.remarks())
+    remarks = list(report.remarks())
     if source == "text" and (structured := [file.name for file in files if format_of(file.name) == ".jsonl"]):
         remarks.append(
             f"read as plain text, because most of the data is not structured: {printable_name(structured[0])}"
@@ -86,9 +92,7 @@ def labelled_run(name: str, path: Path) -> RunSpec:
     """
     from gossamer.training.data.npz_files import sizes_in
     from gossamer.training.spec.defaults import MERGE
-    from gossamer.training.spec.models import MlpSpec
     from gossamer.training.spec.run_spec import RunSpec
-    from gossamer.training.spec.sections import ExchangeSpec, NpzDataSpec, SgdSpec, TrainSpec
 
     inputs, classes = sizes_in(path)
     return RunSpec(
@@ -103,17 +107,7 @@ def labelled_run(name: str, path: Path) -> RunSpec:
 
 
 def data_spec(summary: DataSummary) -> DataSpec:
-    """Return the ``data`` section of a run spec for the inspected data."""
-    from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
-
     return JsonlDataSpec() if summary.source == "jsonl" else TextDataSpec()
-
-
-def _is_mostly_structured(files: list[tuple[str, int]]) -> bool:
-    """Return whether most bytes are in files with the extension of a structured format."""
-    from gossamer.training.data.structured_files import format_of
-
-    return 2 * sum(size for name, size in files if format_of(name)) > sum(size for _, size in files)
 
 
 def _kind(document: Document) -> tuple[str, str]:
@@ -134,8 +128,6 @@ def resolve_data_path(spec: RunSpec, given: Path | None, environ: Mapping[str, s
 
     As for a single node, ``given`` takes precedence over GOSSAMER_DATA_PATH.
     """
-    from gossamer.training.spec.sections import StdlibDataSpec
-
     if isinstance(spec.data, StdlibDataSpec):
         if given is None:
             return None

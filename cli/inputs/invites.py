@@ -44,9 +44,8 @@ def _pasted(common: CommandContext) -> str:
 
     if sys.stdin.isatty():
         common.err().print("paste the invite and press Enter (input is hidden):")
-    return read_pasted(
-        lambda text: (
-            find_invite(text) is not None
-            or (text.endswith("\n") and _BARE_RUN_ID.fullmatch(text) is not None)
-        )
-    )
+
+    def is_complete(text: str) -> bool:
+        return find_invite(text) is not None or (text.endswith("\n") and bool(_BARE_RUN_ID.fullmatch(text)))
+
+    return read_pasted(is_complete)

@@ -6,15 +6,11 @@ user is shown what that reveals.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from gossamer.cli.common import CommandContext
 from gossamer.common.errors import AddressError, InviteError
-
-if TYPE_CHECKING:
-    from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config import NodeConfig
 
 MEMBERS_MAX = 16
 """The most member addresses that a joining node starts with."""
@@ -60,7 +56,6 @@ def find_public_members(run: bytes, public_peers: Sequence[str]) -> list[str]:
 
 
 def no_members_error(run: bytes, public_peers: Sequence[str]) -> InviteError:
-    """Return the error for a run id for which no member address was found."""
     if public_peers:
         return InviteError(
             "the public network knows no member of this run",
@@ -82,13 +77,12 @@ def _reject_non_gossamer_peer(text: str) -> None:
         return
     from gossamer.gossip.discovery.public.bootstrap import check_bootstrap_peer
 
-    foreign = False
-    with contextlib.suppress(AddressError):  # Node startup reports other malformed addresses.
+    try:
         check_bootstrap_peer(text)
-        foreign = True
-    if foreign:
-        raise AddressError(
-            f"{text!r} is a libp2p node, but not a Gossamer node",
-            why="a Gossamer node has an IP address or a host name, and an id that begins with 12D3Koo",
-            fix="to enter the public libp2p network through it, add --public or --relays    or name a Gossamer node",
-        )
+    except AddressError:  # Node startup reports other malformed addresses.
+        return
+    raise AddressError(
+        f"{text!r} is a libp2p node, but not a Gossamer node",
+        why="a Gossamer node has an IP address or a host name, and an id that begins with 12D3Koo",
+        fix="to enter the public libp2p network through it, add --public or --relays    or name a Gossamer node",
+    )

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from rich.markup import escape
@@ -32,9 +32,7 @@ from gossamer.cli.service.home import (
     user_name,
 )
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, Unit
-
-if TYPE_CHECKING:
-    from gossamer.node.home.folder import Home
+from gossamer.node.home.folder import Home
 
 BOOTED = Path("/run/systemd/system")
 """Exists if and only if the machine was booted with systemd (see sd_booted(3))."""
@@ -61,10 +59,6 @@ Name = Annotated[
         "--name", metavar="N", help="Call the unit gossamer-N, to run several nodes on one machine."
     ),
 ]
-
-
-def register(app: typer.Typer) -> None:
-    app.add_typer(service_app, name="service", rich_help_panel="This machine")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +112,13 @@ def install(
 ) -> None:
     """Install a systemd unit for this home's node, and print the commands that start it."""
     service = _service(name, system)
-    version = _systemd_version()
-    unit = _system_unit(common, service, version) if system else _user_unit(common, service, version)
+    unit = Unit(
+        name=service.name, command=[], home=common.home.data_folder, systemd_version=_systemd_version()
+    )
+    unit = _as_system_unit(common, unit) if system else _as_user_unit(common, unit)
     if bootstrap_only:
         unit = replace(unit, command=[*unit.command, BOOTSTRAP_ONLY])
-    home = _home_at(unit)
+    home = Home.at(unit.home) if "--home" in unit.command else Home.locate(None, os.environ)
     check_startable(home, unit)
     running = _is_running(home)
     if running and now:
@@ -184,10 +180,8 @@ def status(common: CommandContext, system: System = False, name: Name = None) ->
         "says": properties["StatusText"] if active else "",
     }
     if not service.file.exists():
-        lines = [
-            f"service   {service.file.name} is not installed",
-            common.target.adapt(f"next      gossamer service install{_flags(system, name)}"),
-        ]
+        install_command = common.target.adapt(f"gossamer service install{_flags(system, name)}")
+        lines = [f"service   {service.file.name} is not installed", f"next      {install_command}"]
     else:
         enabled = "enabled" if result["enabled"] else "not enabled"
         lines = [
@@ -255,19 +249,19 @@ def _command(home: Path | None) -> list[str]:
     return [sys.executable, "-P", "-m", "gossamer", "run", *([] if home is None else ["--home", str(home)])]
 
 
-def _user_unit(common: CommandContext, service: _Service, version: int) -> Unit:
-    named = common.home_path is not None or bool(os.environ.get("GOSSAMER_HOME"))
+def _is_home_named(common: CommandContext) -> bool:
+    return common.home_path is not None or bool(os.environ.get("GOSSAMER_HOME"))
+
+
+def _as_user_unit(common: CommandContext, unit: Unit) -> Unit:
+    if _is_home_named(common):
+        return replace(unit, command=_command(unit.home))
     folders = ("XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME")
-    return Unit(
-        name=service.name,
-        command=_command(common.home.data_folder if named else None),
-        home=common.home.data_folder,
-        environment={} if named else {key: os.environ[key] for key in folders if os.environ.get(key)},
-        systemd_version=version,
-    )
+    environment = {key: os.environ[key] for key in folders if os.environ.get(key)}
+    return replace(unit, command=_command(None), environment=environment)
 
 
-def _system_unit(common: CommandContext, service: _Service, version: int) -> Unit:
+def _as_system_unit(common: CommandContext, unit: Unit) -> Unit:
     if os.geteuid():
         raise ServiceError(
             "only root can install a system unit",
@@ -275,18 +269,11 @@ def _system_unit(common: CommandContext, service: _Service, version: int) -> Uni
             fix=f"{shlex.join(['sudo', program_path(), *sys.argv[1:]])}"
             "    or install a user unit: gossamer service install",
         )
-    if common.home_path is None and not os.environ.get("GOSSAMER_HOME"):
+    if not _is_home_named(common):
         _check_visible_to_services()
-        home = STATE_FOLDERS / service.name
-        return Unit(
-            name=service.name,
-            command=_command(home),
-            home=home,
-            system=True,
-            state_folder=True,
-            systemd_version=version,
-        )
-    home = common.home.data_folder
+        home = STATE_FOLDERS / unit.name
+        return replace(unit, command=_command(home), home=home, system=True, state_folder=True)
+    home = unit.home
     try:
         owner = home.stat().st_uid
     except OSError as error:
@@ -303,14 +290,7 @@ def _system_unit(common: CommandContext, service: _Service, version: int) -> Uni
             fix=f"{shlex.join([*sudo(), 'chown', '-R'])} USER {shlex.quote(str(home))}"
             "    or leave out --home, and systemd creates a user for it",
         )
-    return Unit(
-        name=service.name,
-        command=_command(home),
-        home=home,
-        system=True,
-        user=user_name(owner),
-        systemd_version=version,
-    )
+    return replace(unit, command=_command(home), system=True, user=user_name(owner))
 
 
 def _check_visible_to_services() -> None:
@@ -323,14 +303,6 @@ def _check_visible_to_services() -> None:
                 fix="install the program elsewhere, for example: python3 -m venv /opt/gossamer"
                 "    or name a home that one of your users owns: --home PATH",
             )
-
-
-def _home_at(unit: Unit) -> Home:
-    from gossamer.node.home.folder import Home
-
-    if "--home" in unit.command:
-        return Home.at(unit.home)
-    return Home.locate(None, os.environ)
 
 
 def _is_running(home: Home) -> bool:

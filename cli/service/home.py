@@ -7,14 +7,12 @@ import pwd
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from gossamer.cli.service.unit import Unit
-from gossamer.common.errors import GossamerError
-
-if TYPE_CHECKING:
-    from gossamer.node.home.folder import Home
-
+from gossamer.common.errors import GossamerError, IdentityError
+from gossamer.node.home.config_file import load_config
+from gossamer.node.home.folder import Home
+from gossamer.training.spec.sections import StdlibDataSpec
 
 HIDDEN = (Path("/home"), Path("/root"), Path("/run/user"), Path("/tmp"), Path("/var/tmp"))  # noqa: S108 - not written to
 """Folders that a system service with a dynamic user cannot see."""
@@ -26,7 +24,6 @@ class ServiceError(GossamerError):
 
 def check_startable(home: Home, unit: Unit) -> None:
     """Raise a GossamerError if ``unit`` would fail at every start in ``home``."""
-    from gossamer.common.errors import IdentityError
     from gossamer.p2p.identity.keys import Identity
 
     if not home.identity_file.exists():
@@ -49,9 +46,7 @@ def check_startable(home: Home, unit: Unit) -> None:
 
 def _check_data(home: Home, unit: Unit) -> None:
     """Check that config.toml names data that the service can read. An earlier ``--data`` flag does not persist."""
-    from gossamer.node.home.config_file import load_config
     from gossamer.node.model.past_runs import past_run
-    from gossamer.training.spec.sections import StdlibDataSpec
 
     past = past_run(home, home.remembered_run())
     if past is None or isinstance(past.spec.data, StdlibDataSpec):
@@ -108,8 +103,6 @@ def sudo() -> list[str]:
 
 def command_line(verb: str, home: Home, unit: Unit) -> str:
     """Return a ``gossamer`` command line for ``home`` that runs as the unit's user, who must own the files."""
-    from gossamer.node.home.folder import Home
-
     default = Home.locate(None, {}).data_folder
     named = [] if home.data_folder == default else ["--home", str(home.data_folder)]
     if not unit.system:

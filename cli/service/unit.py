@@ -84,7 +84,8 @@ class Unit:
 
     def text(self) -> str:
         """Return the unit file. Raises GossamerError if a path contains control characters."""
-        return "\n".join([*self._unit(), "", *self._service(), "", *self._install(), ""])
+        target = "multi-user.target" if self.system else "default.target"
+        return "\n".join([*self._unit(), "", *self._service(), "", "[Install]", f"WantedBy={target}", ""])
 
     def _unit(self) -> list[str]:
         manager = "systemctl" if self.system else "systemctl --user"
@@ -146,9 +147,6 @@ class Unit:
                 "ProtectHome=read-only",
             ]
         return [*identity, *SYSTEM_HARDENING]
-
-    def _install(self) -> list[str]:
-        return ["[Install]", f"WantedBy={'multi-user.target' if self.system else 'default.target'}"]
 
 
 def _quoted(word: str) -> str:

@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from gossamer.cli.common import CommandContext, command
-from gossamer.cli.inputs.durations import parse_duration_s
+from gossamer.cli.common import CommandContext, command, parse_duration_s
 from gossamer.common.errors import GossamerError
 
 if TYPE_CHECKING:
@@ -71,10 +70,6 @@ class SimulationFailed(GossamerError):
     """A seed failed, an experiment missed its criterion, or a replay diverged from the recorded trace."""
 
 
-def register(app: typer.Typer) -> None:
-    app.add_typer(sim_app, name="sim", rich_help_panel="Try it locally")
-
-
 @dataclass(frozen=True, slots=True)
 class ScenarioRequest:
     """A scenario name and the overrides given on the command line."""
@@ -85,13 +80,13 @@ class ScenarioRequest:
     settings: Sequence[str]
     small: bool
 
-    def changed(self, scenario: Scenario) -> Scenario:
+    def apply_to(self, scenario: Scenario) -> Scenario:
         """Return ``scenario`` with ``--small`` applied first, and then the other overrides."""
         from gossamer.netsim.plan.registry import parse_changes, small_form, with_changes
 
-        if self.small and scenario.experiment is None:
-            raise typer.BadParameter(f"{scenario.name} is not an experiment, so --small does not apply")
-        if self.small and scenario.experiment is not None:
+        if self.small:
+            if scenario.experiment is None:
+                raise typer.BadParameter(f"{scenario.name} is not an experiment, so --small does not apply")
             scenario = small_form(scenario)
         changes = {"nodes": self.nodes} if self.nodes is not None else {}
         if self.duration is not None:
@@ -156,7 +151,7 @@ def run(
 
     request = ScenarioRequest(scenario, nodes, duration, settings or [], small)
     base = load_scenario(scenario)
-    changed = request.changed(base)
+    changed = request.apply_to(base)
     chosen = _seeds(seed, seeds, changed)
     check_scenario(changed)
     jobs = _jobs(changed, chosen, trace)
@@ -244,21 +239,16 @@ def replay(
         assert results is not None
         base = parse_scenario(read_header(results).scenario, origin=f"in {results}")
     request = ScenarioRequest(scenario or "", nodes, duration, settings or [], small)
-    changed = request.changed(base)
+    changed = request.apply_to(base)
     check_scenario(changed)
     if changed.experiment is not None and not variant:
-        names = ", ".join(variant.name for variant in changed.experiment.variants)
+        names = ", ".join(_variant_names(changed))
         raise typer.BadParameter(f"an experiment needs --variant, one of: {names}")
     until_s = None if until is None else float(parse_duration_s(until))
     timeline = Timeline(common)
     runner: Runner = importlib.import_module(RUNNER)
     result = runner.run_seed(
-        variant_of(changed, variant),
-        seed,
-        variant=variant,
-        until_s=until_s,
-        trace=trace,
-        emit=timeline.add,
+        variant_of(changed, variant), seed, variant=variant, until_s=until_s, trace=trace, emit=timeline.add
     )
     if not common.json:
         common.out().print(state_view(timeline.last_sample))
@@ -307,13 +297,15 @@ def ls(common: CommandContext) -> None:
             "about": scenario.about,
             "nodes": scenario.nodes,
             "duration_s": scenario.duration_s,
-            "variants": [variant.name for variant in scenario.experiment.variants]
-            if scenario.experiment
-            else [],
+            "variants": _variant_names(scenario),
         }
         for scenario in scenarios
     ]
     common.print(rows, scenarios_table(scenarios))
+
+
+def _variant_names(scenario: Scenario) -> list[str]:
+    return [variant.name for variant in scenario.experiment.variants] if scenario.experiment else []
 
 
 def _seeds(seed: int | None, seeds: str | None, scenario: Scenario) -> range:
@@ -353,7 +345,7 @@ def _jobs(scenario: Scenario, seeds: Sequence[int], trace: Path | None) -> list[
     from gossamer.netsim.plan.registry import variant_of
     from gossamer.netsim.run.campaign import Job
 
-    names = [variant.name for variant in scenario.experiment.variants] if scenario.experiment else [""]
+    names = _variant_names(scenario) if scenario.experiment else [""]
     variants = {name: variant_of(scenario, name) for name in names}
     jobs = [Job(scenario=variants[name], seed=seed, variant=name) for name in names for seed in seeds]
     if trace is None:
@@ -366,9 +358,7 @@ def _jobs(scenario: Scenario, seeds: Sequence[int], trace: Path | None) -> list[
 
 
 def _processes(jobs: Sequence[Job], processes: int | None) -> int:
-    """Return the number of worker processes: the requested number if it fits in memory, or by default one per
-    core, capped by memory.
-    """
+    """Return the number of workers, by default one per core as far as memory allows. Raises if they do not fit."""
     from gossamer.netsim.plan.validation import check_memory, processes_that_fit
 
     variants = [job.scenario for job in {job.variant: job for job in jobs}.values()]
@@ -397,15 +387,15 @@ def _check_criterion(common: CommandContext, scenario: Scenario, results: Sequen
         )
 
 
-def _check_same_trace(results: Path, now: SeedResult) -> None:
+def _check_same_trace(results: Path, result: SeedResult) -> None:
     """Raise SimulationFailed if ``results`` has a different trace for the same seed."""
     from gossamer.netsim.results import SeedResult, read_header, read_lines
 
     for line in read_lines(results):
-        if isinstance(line, SeedResult) and (line.seed, line.variant) == (now.seed, now.variant):
-            if line.trace and line.trace != now.trace:
+        if isinstance(line, SeedResult) and (line.seed, line.variant) == (result.seed, result.variant):
+            if line.trace and line.trace != result.trace:
                 raise SimulationFailed(
-                    f"seed {now.seed} diverged from its trace in {results}",
+                    f"seed {result.seed} diverged from its trace in {results}",
                     why="simulations are deterministic, so the code must have changed",
                     fix=f"use the commit that wrote the file (version {read_header(results).version})",
                 )

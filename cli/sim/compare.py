@@ -14,8 +14,10 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from gossamer.cli.common import CommandContext, command, parse_path
-from gossamer.cli.views.status import duration
+from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.views.status import duration, plain_table
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.sections import OneByteSpec
 
 if TYPE_CHECKING:
     from gossamer.netsim.run.comparison import Comparison, ComparisonRow
@@ -30,10 +32,6 @@ SPLIT_NOTE = """\
 TOO_SHORT_NOTE = """\
 best     none: training ends before the members have found each other.
          Take more steps (--steps), or give the step time of your machines (--step-s SECONDS)"""
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "compare")(compare)
 
 
 def compare(
@@ -81,7 +79,6 @@ def compare(
     from gossamer.netsim.run.comparison import DISCOVERY_S, Comparison, ComparisonSetup, recommended, runs_of
     from gossamer.netsim.run.trained_swarm import LinkSpec
     from gossamer.training.data.corpus import DataLocation
-    from gossamer.training.spec.models import HuggingFaceSpec
     from gossamer.training.spec.run_spec import load_run_spec
 
     specs = {file.stem: load_run_spec(file) for file in runs}
@@ -93,8 +90,8 @@ def compare(
         _check_comparable(spec, next(iter(specs.values())))
     compared = runs_of(specs, steps)
     common.show_log()
-    place = ComparisonSetup(DataLocation(data), base, nodes, LinkSpec(line * 1e6 / 8, LATENCY_S), common.home)
-    comparison = Comparison(place, next(iter(compared.values())), step_s=step_s)
+    setup = ComparisonSetup(DataLocation(data), base, nodes, LinkSpec(line * 1e6 / 8, LATENCY_S), common.home)
+    comparison = Comparison(setup, next(iter(compared.values())), step_s=step_s)
     rows = _train_all(common, comparison, compared, nodes)
     best = recommended(rows[1:])
     if common.json:
@@ -155,8 +152,6 @@ def _train_all(
 
 def _check_comparable(spec: RunSpec, first: RunSpec) -> None:
     """Raise BadParameter if ``spec`` is in one-byte mode, or its model or data differ from those of ``first``."""
-    from gossamer.training.spec.sections import OneByteSpec
-
     if isinstance(spec.one_byte, OneByteSpec):
         raise typer.BadParameter(f"{spec.name} is in one-byte mode, which has no merges to schedule")
     if (spec.model, spec.data) != (first.model, first.data):
@@ -166,10 +161,8 @@ def _check_comparable(spec: RunSpec, first: RunSpec) -> None:
 
 
 def _table(rows: Sequence[ComparisonRow], loss_before: float) -> Table:
-    table = Table(box=None, pad_edge=False)
-    table.add_column("")
-    for heading in ("held-out loss", "sent by each", "busiest second", "time", "merges"):
-        table.add_column(heading, justify="right")
+    columns = ("held-out loss", "sent by each", "busiest second", "time", "merges")
+    table = plain_table("", *columns, right=columns)
     table.add_row("before training", f"{loss_before:.4f}")
     for row in rows:
         sent = (_megabytes(row.bytes_per_node), _megabytes(row.peak_bytes_per_s)) if row.merges else ("", "")

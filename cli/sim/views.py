@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import msgspec
 from rich.console import Group, RenderableType
@@ -14,7 +13,7 @@ from rich.text import Text
 
 from gossamer.cli.common import CommandContext
 from gossamer.cli.sim.progress_view import seed_text
-from gossamer.cli.views.status import duration
+from gossamer.cli.views.status import duration, plain_table
 from gossamer.netsim.experiments import ExperimentVerdict
 from gossamer.netsim.results import METRICS, Event, Sample, SeedResult, encode_line
 from gossamer.netsim.scenario import ExpectSpec, Scenario
@@ -33,9 +32,6 @@ VARIANT_FIGURES = {
     "bytes_per_node": "bytes/node",
 }
 """The metrics shown for each variant, with their column titles."""
-
-
-# --- results ----- -------------------------------------------------------------------------------------------------
 
 
 def figures_view(scenario: Scenario, results: Sequence[SeedResult]) -> RenderableType:
@@ -67,7 +63,8 @@ def failures_text(result: SeedResult, *, until_s: float | None = None) -> Text:
         ended = "passed" if until_s is None else f"has no failures up to {result.virtual_s:g} s"
         return Text(f"{seed_text(result)} {ended}   trace {result.trace[:16]}", style="green")
     text = Text(f"{seed_text(result)} FAILED\n", style="bold red")
-    text.append(f"  drawn    {_drawn(result.drawn)}", style="not bold default")
+    drawn = ", ".join(f"{key} {_plain(value)}" for key, value in result.drawn.items())
+    text.append(f"  drawn    {drawn}", style="not bold default")
     for failure in result.failures[:FAILURES_SHOWN]:
         machine = "" if failure.machine is None else f", machine {failure.machine}"
         text.append(f"\n  {failure.checker} at {failure.at_s:.1f} s{machine}: ", style="not bold yellow")
@@ -101,12 +98,8 @@ def _figures_table(expect: Sequence[ExpectSpec], results: Sequence[SeedResult]) 
     for name in _names(results):
         values = _values(results, name)
         shown = [statistics.median(values), min(values), max(values)] if several else values
-        table.add_row(
-            name,
-            *(_figure(name, value) for value in shown),
-            _bound(name, bounds.get(name)),
-            METRICS.get(name, ""),
-        )
+        figures = [_figure(name, value) for value in shown]
+        table.add_row(name, *figures, _bound(name, bounds.get(name)), METRICS.get(name, ""))
     return table
 
 
@@ -125,12 +118,8 @@ def _variants_table(results: Sequence[SeedResult]) -> Table:
 
 def _names(results: Sequence[SeedResult]) -> list[str]:
     """Return the metrics that any seed reported, with those in METRICS first and in its order."""
-    reported = dict.fromkeys(name for result in results for name in result.summary)
-    return [
-        name
-        for name in (*METRICS, *(name for name in reported if name not in METRICS))
-        if _values(results, name)
-    ]
+    reported = (name for result in results for name in result.summary)
+    return [name for name in dict.fromkeys([*METRICS, *reported]) if _values(results, name)]
 
 
 def _values(results: Sequence[SeedResult], name: str) -> list[float]:
@@ -167,10 +156,6 @@ def _bound(name: str, expected: ExpectSpec | None) -> str:
     return " and ".join(filter(None, (low, high)))
 
 
-def _drawn(drawn: dict[str, Any]) -> str:
-    return ", ".join(f"{key} {_plain(value)}" for key, value in drawn.items())
-
-
 def _plain(value: object) -> str:
     if isinstance(value, dict):
         return "(" + (", ".join(f"{key} {_plain(inner)}" for key, inner in value.items()) or "none") + ")"
@@ -180,13 +165,7 @@ def _plain(value: object) -> str:
 
 
 def _table(*titles: str, right: Sequence[str] = ()) -> Table:
-    table = Table(box=None, header_style="bold", pad_edge=False)
-    for title in titles:
-        table.add_column(title, justify="right" if title in right else "left", no_wrap=title in right)
-    return table
-
-
-# --- timeline ----- ------------------------------------------------------------------------------------------------
+    return plain_table(*titles, right=right, no_wrap=right)
 
 
 class Timeline:
@@ -216,12 +195,10 @@ def event_text(event: Event) -> Text:
 
 
 def state_view(sample: Sample | None) -> RenderableType:
-    """Render the state of all machines at the last sample."""
     if sample is None:
         return Text("nothing was sampled yet")
-    table = _table(
-        "machine", "step", "loss", "sees", "merges", "sent", right=("step", "loss", "sees", "merges", "sent")
-    )
+    columns = ("step", "loss", "sees", "merges", "sent")
+    table = _table("machine", *columns, right=columns)
     for machine, step in enumerate(sample.step):
         sent = format_bytes(sample.bytes_sent[machine])
         if step is None:

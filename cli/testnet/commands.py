@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
@@ -15,6 +15,7 @@ import msgspec
 import typer
 from rich.markup import escape
 
+from gossamer.cli.commands.dashboard import show_page
 from gossamer.cli.commands.node import resolve_base_model
 from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.inputs.data_files import (
@@ -27,7 +28,10 @@ from gossamer.cli.inputs.data_files import (
 from gossamer.cli.views.advice import TESTNET_FOLDER, CommandTarget, display_path
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import AlreadyRunning
 from gossamer.node.status import pluralize
+from gossamer.training.spec.models import HuggingFaceSpec
 
 if TYPE_CHECKING:
     from gossamer.node.params import Params
@@ -48,10 +52,6 @@ Folder = Annotated[
 Number = Annotated[
     int, typer.Argument(min=1, metavar="NODE", help="Number of the node, such as 2 for node-2.")
 ]
-
-
-def register(app: typer.Typer) -> None:
-    app.add_typer(testnet_app, name="testnet", rich_help_panel="Try it locally")
 
 
 @command(testnet_app, "up")
@@ -188,8 +188,6 @@ def status(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
 @command(testnet_app, "dashboard")
 def dashboard(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
     """Open a dashboard of all nodes in a browser."""
-    from gossamer.cli.commands.dashboard import show_page
-
     answer: dict[str, Any] = _ask(folder, "dashboard")
     show_page(common, answer["url"])
 
@@ -247,7 +245,6 @@ def down(
     from gossamer.cli.testnet.folder import lock_folder, supervisor_home
     from gossamer.cli.testnet.folder import purge as purge_folder
     from gossamer.node.daemon.control.socket import NoDaemon
-    from gossamer.node.home.folder import AlreadyRunning
 
     def ended() -> bool:
         # Test the lock, not the socket: the supervisor closes its socket before it stops the nodes.
@@ -277,8 +274,6 @@ def down(
 
 
 def _size(spec: RunSpec) -> str:
-    from gossamer.training.spec.models import HuggingFaceSpec
-
     size = parameters_text(spec.model.parameters)
     return f"adapters for {size}" if isinstance(spec.model, HuggingFaceSpec) and spec.model.lora else size
 
@@ -291,7 +286,6 @@ def _spec(
     nodes: int,
     data: Path | None = None,
 ) -> RunSpec:
-    from gossamer.node.home.config import NodeConfig
     from gossamer.training.spec.defaults import default_run
     from gossamer.training.spec.run_spec import check_startable, load_run_spec
     from gossamer.training.spec.schedules import check_fan_out
@@ -352,10 +346,10 @@ def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> N
     with common.activity("starting the nodes"):
         while not started():  # The supervisor itself gives up when its nodes do not respond.
             pause.wait(POLL_S)
-    here = CommandTarget.for_testnet(folder)
+    target = CommandTarget.for_testnet(folder)
     common.print(
         {"folder": str(folder), "pid": process.pid},
-        here.adapt(
+        target.adapt(
             "running in the background    watch it: gossamer testnet dashboard, or gossamer testnet status"
             "    stop it: gossamer testnet down"
         ),
@@ -390,7 +384,7 @@ def _ask(folder: Path, method: str, params: Params | None = None, *, result_type
         ) from error
 
 
-def _wait_until(condition: Any, seconds_max: float, what: str) -> None:
+def _wait_until(condition: Callable[[], bool], seconds_max: float, what: str) -> None:
     pause = threading.Event()
     for _ in range(int(seconds_max / POLL_S)):
         if condition():

@@ -29,9 +29,7 @@ class SwarmDashboard:
         self._turn = -1
 
     async def serve(self, *, task_status: Any) -> None:
-        """Serve the page until cancelled. Reports its URL to ``task_status``, or an empty string if there is
-        no page.
-        """
+        """Serve the page until cancelled. Reports its URL to ``task_status`` (empty if there is no page)."""
         port, key = NodeConfig().dashboard_port, secrets.token_hex(16)
         await serve_dashboard(self, port=port, key=key, task_status=task_status)
 
@@ -41,10 +39,11 @@ class SwarmDashboard:
             for node in self._nodes:
                 nursery.start_soon(node.refresh)
         return [
-            MonitoredNode(node.name, node.state, self._status_of(node), node.alone) for node in self._nodes
+            MonitoredNode(node.name, node.state, self._adapted_status(node), node.alone)
+            for node in self._nodes
         ]
 
-    def _status_of(self, node: NodeProcess) -> NodeStatus | None:
+    def _adapted_status(self, node: NodeProcess) -> NodeStatus | None:
         """Return the node's status, with the commands in its problems adapted to the testnet."""
         status = node.status
         if status is None or not status.problems:

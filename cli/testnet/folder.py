@@ -53,7 +53,6 @@ class LaunchPlan:
     """The path of the training data. Each node trains on its own part."""
 
     def adapt(self, text: str) -> str:
-        """Return ``text`` with its commands adapted to this testnet."""
         return CommandTarget.for_testnet(self.folder).adapt(text)
 
 
@@ -84,11 +83,12 @@ def _losses_of_first_node(spec: RunSpec) -> list[MeasuredLoss]:
 def _node(
     plan: LaunchPlan, name: str, number: int, port: int, spec_file: Path, *, alone: bool = False
 ) -> NodeProcess:
+    part = f"{number}/{plan.nodes}"
     node = NodeProcess(
         plan.folder,
         name,
         port=port,
-        part=f"{number}/{plan.nodes}",
+        part=part,
         spec_file=spec_file,
         alone=alone,
         base=plan.base,
@@ -101,12 +101,10 @@ def _node(
 def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
     """Return a node that trains in a separate run on the same data as ``node-<number>``."""
     # A different name gives a different run id, so a baseline node can never join another node.
-    spec = msgspec.structs.replace(
-        plan.spec,
-        name=f"{plan.spec.name[:38]}.alone-{number}",
-        schedule=ScheduleSpec(preset="final-only"),
-    )
     name = f"alone-{number}"
+    spec = msgspec.structs.replace(
+        plan.spec, name=f"{plan.spec.name[:38]}.{name}", schedule=ScheduleSpec(preset="final-only")
+    )
     spec_file = plan.folder / f"{name}.toml"
     spec_file.write_text(spec_as_toml(spec))
     node = _node(plan, name, number, port, spec_file, alone=True)
@@ -168,7 +166,13 @@ def claim_folder(plan: LaunchPlan) -> None:
             fix="name another folder: --dir PATH",
         )
     if others and plan.fresh:
-        _check_outside_folder(plan, plan.base, plan.data)
+        for path in (plan.base, plan.data):
+            if path is not None and path.resolve().is_relative_to(plan.folder.resolve()):
+                raise TestnetError(
+                    f"{path} is inside {plan.folder}, which --fresh would empty",
+                    why="this testnet needs it",
+                    fix="name another folder for the testnet: --dir PATH",
+                )
         purge(plan.folder)
     elif others and json.loads(marker.read_text()) != claim:
         raise TestnetError(
@@ -177,17 +181,6 @@ def claim_folder(plan: LaunchPlan) -> None:
             fix="delete it and start over: --fresh    or name another folder: --dir PATH",
         )
     marker.write_text(json.dumps(claim) + "\n")
-
-
-def _check_outside_folder(plan: LaunchPlan, *needed: Path | None) -> None:
-    """Raise TestnetError if ``--fresh`` would delete one of the ``needed`` paths."""
-    for path in needed:
-        if path is not None and path.resolve().is_relative_to(plan.folder.resolve()):
-            raise TestnetError(
-                f"{path} is inside {plan.folder}, which --fresh would empty",
-                why="this testnet needs it",
-                fix="name another folder for the testnet: --dir PATH",
-            )
 
 
 def purge(folder: Path) -> None:

@@ -20,6 +20,7 @@ from gossamer.cli.views.status import (
     loss,
     mix_text,
     one_line,
+    plain_table,
     progress_text,
 )
 from gossamer.node.home.config import format_bytes
@@ -66,7 +67,6 @@ class SupervisorView(Protocol):
 
 
 def view_for(console: Console, title: str) -> SupervisorView:
-    """Return a live table if ``console`` is a terminal, and a line-based view otherwise."""
     return LiveView(console, title) if console.is_terminal else PlainView(console)
 
 
@@ -142,7 +142,6 @@ class PlainView:
 
 
 def names_by_peer(rows: Sequence[NodeRow]) -> dict[str, str]:
-    """Map peer ids to node names, for the nodes that have reported a status."""
     return {row.status.peer: row.name for row in rows if row.status is not None}
 
 
@@ -180,11 +179,10 @@ def exchange_text(status: NodeStatus, names: Mapping[str, str]) -> str:
 
 
 def nodes_table(rows: Sequence[NodeRow]) -> Table:
-    table = Table(box=None, header_style="bold", pad_edge=False)
     speed = next((f"{row.status.unit}s/s" for row in rows if row.status is not None), "bytes/s")
-    for title in ("node", "phase", "progress", "step", "loss", speed, "peers", "up", "down", "exchanged"):
-        right = title in ("step", "loss", speed, "peers", "up", "down")
-        table.add_column(title, justify="right" if right else "left", no_wrap=title != "exchanged")
+    numbers = ("step", "loss", speed, "peers", "up", "down")
+    fixed = ("node", "phase", "progress", *numbers)
+    table = plain_table(*fixed, "exchanged", right=numbers, no_wrap=fixed)
     for row in rows:
         table.add_row(*_cells(row, names_by_peer(rows)))
     return table

@@ -162,7 +162,6 @@ class NodeProcess:
         return parse_final_error(self._log())
 
     def log_tail(self) -> str:
-        """Return the last lines of the log, for an error message."""
         lines = self._log().splitlines()
         return " / ".join(line.strip() for line in lines[-LOG_LINES_SHOWN:]) or "its log is empty"
 
@@ -173,11 +172,9 @@ class NodeProcess:
 def parse_final_error(log: str) -> GossamerError | None:
     """Parse the error at the end of a command's output. Return None if there is none."""
     match = _LAST_ERROR.search(log)
-    return (
-        None
-        if match is None
-        else GossamerError(match["what"], why=match["why"] or "", fix=match["fix"] or "")
-    )
+    if match is None:
+        return None
+    return GossamerError(match["what"], why=match["why"] or "", fix=match["fix"] or "")
 
 
 def free_ports(count: int) -> list[int]:

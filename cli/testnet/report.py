@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossamer.cli.testnet.live_view import NodeRow
-from gossamer.cli.views.status import duration, loss, printable
+from gossamer.cli.views.status import duration, loss, plain_table, printable
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
 
@@ -121,7 +121,6 @@ def check_weights(report: FinalReport) -> None:
 
 
 def report_view(report: FinalReport) -> RenderableType:
-    """Render the table of losses, the verdict and a sample from the model."""
     parts: list[RenderableType] = [Text(), _losses_table(report), Text()]
     holders = sum(node.weights_hash == report.weights_hash for node in report.nodes)
     averaged = sum(node.contributed for node in report.nodes)
@@ -149,9 +148,8 @@ def report_view(report: FinalReport) -> RenderableType:
 
 
 def _losses_table(report: FinalReport) -> Table:
-    table = Table(box=None, header_style="bold", pad_edge=False)
-    for title in ("", "steps", "held-out loss", "sent", "received", "final weights"):
-        table.add_column(title, justify="left" if title in ("", "final weights") else "right")
+    numbers = ("steps", "held-out loss", "sent", "received")
+    table = plain_table("", *numbers, "final weights", right=numbers)
     if report.start_loss is not None:
         table.add_row("before training", "0", loss(report.start_loss), "", "", "")
     for node in report.nodes:
@@ -179,7 +177,7 @@ def _losses_table(report: FinalReport) -> Table:
 
 def _node_result(row: NodeRow) -> NodeResult:
     status, merge = row.status, row.status.last_merge if row.status else None
-    records = status.records if status else None
+    probes = status.records if status else None
     return NodeResult(
         name=row.name,
         peer=status.peer if status else "",
@@ -187,9 +185,9 @@ def _node_result(row: NodeRow) -> NodeResult:
         steps=status.step if status else 0,
         loss_before=merge.loss_before if merge else None,
         loss_merged=merge.loss_merged if merge else None,
-        weights_hash=merge.weights_hash if merge else records.state if records else None,
-        record=merge.record if merge else records.vector if records else None,
-        contributed=merge.contributed if merge else records is not None,
+        weights_hash=merge.weights_hash if merge else probes.state if probes else None,
+        record=merge.record if merge else probes.vector if probes else None,
+        contributed=merge.contributed if merge else probes is not None,
         bytes_sent=status.bytes_sent if status else 0,
         bytes_received=status.bytes_received if status else 0,
         restarts=row.restarts,

@@ -14,7 +14,6 @@ import psutil
 from gossamer.cli.testnet.node_process import NodeProcess
 
 SAMPLE_EVERY_S = 10.0
-"""The interval over which CPU time is measured."""
 BUSY_SHARE = 0.1
 """The fraction of one CPU above which a node counts as busy. An idle node uses less."""
 

@@ -95,7 +95,7 @@ class Supervisor:
         self._prepared_s = prepared_s
         self._plan = plan
         self._view = view
-        self._reported = reported
+        self._on_report = reported
         self._home = supervisor_home(plan.folder)
         self._down = trio.Event()
         self._swarm: list[NodeProcess] = []
@@ -118,24 +118,15 @@ class Supervisor:
                         if self._page_url:
                             self._view.print_line(f"dashboard (on this machine only): {self._page_url}")
                         await self._start_all()
-                        await nursery.start(
-                            partial(
-                                serve_control,
-                                self._home.control_socket,
-                                self._handlers(),
-                                methods=TESTNET_METHODS,
-                            )
-                        )
+                        serve = partial(serve_control, methods=TESTNET_METHODS)
+                        await nursery.start(serve, self._home.control_socket, self._handlers())
                         await self._watch_until_finished()
                         report = await self._collect()
                     (self._plan.folder / "report.json").write_bytes(msgspec.json.encode(report))
-                    self._reported(report)
+                    self._on_report(report)
                     if self._plan.keep:
-                        self._view.print_line(
-                            self._plan.adapt(
-                                "the nodes stay up; stop them with Ctrl-C or: gossamer testnet down"
-                            )
-                        )
+                        hint = "the nodes stay up; stop them with Ctrl-C or: gossamer testnet down"
+                        self._view.print_line(self._plan.adapt(hint))
                         await self._down.wait()
                 finally:
                     with trio.CancelScope(shield=True):
@@ -147,20 +138,19 @@ class Supervisor:
     def _nodes(self) -> list[NodeProcess]:
         return [*self._swarm, *self._alone]
 
-    # --- starting ---------------------------------------------------------------------------------------------
-
     async def _start_all(self) -> None:
         """Start all nodes at once. The swarm's nodes bootstrap from node 1."""
         for node in self._nodes:
             others = [] if node.alone or node is self._swarm[0] else [self._swarm[0].address]
             node.start(others)
-        await self._wait_until_started(self._nodes)
+        await self._wait_until_started()
 
     def _restart(self, node: NodeProcess) -> None:
         """Restart ``node`` with the addresses of all running swarm nodes, because node 1 may be down."""
         node.start([other.address for other in self._swarm if other is not node and other.up])
 
-    async def _wait_until_started(self, nodes: Sequence[NodeProcess]) -> None:
+    async def _wait_until_started(self) -> None:
+        nodes = self._nodes
         detector = StallDetector(nodes, trio.current_time())
         while True:
             await self._poll_and_draw()
@@ -179,8 +169,6 @@ class Supervisor:
                     else f"read its log: {silent.log_file}",
                 )
             await trio.sleep(WATCH_EVERY_S)
-
-    # --- watching ---------------------------------------------------------------------------------------------
 
     async def _watch_until_finished(self) -> None:
         """Wait until all running nodes have finished and the swarm's nodes report the same merge."""
@@ -234,8 +222,6 @@ class Supervisor:
             for node in self._nodes:
                 nursery.start_soon(node.refresh)
 
-    # --- ending -----------------------------------------------------------------------------------------------
-
     async def _collect(self) -> FinalReport:
         """Build the report, and have one node export, evaluate and sample the merged model."""
         plan = self._plan
@@ -269,8 +255,6 @@ class Supervisor:
 
     @contextlib.asynccontextmanager
     async def _showing(self, doing: str) -> AsyncIterator[None]:
-        """Show ``doing`` in the view while the block runs."""
-
         async def show() -> None:
             while True:
                 await trio.sleep(WATCH_EVERY_S)
@@ -293,9 +277,9 @@ class Supervisor:
     async def _handle_signals(self) -> None:
         """Stop the nodes cleanly on the first signal, and kill them on a repeated one."""
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-            ending = StopSignals()
+            stop_signals = StopSignals()
             async for _ in signals:
-                action = ending.classify(trio.current_time())
+                action = stop_signals.classify(trio.current_time())
                 if action == "at once" or (action == "stop" and self._down.is_set()):
                     for node in self._nodes:
                         node.kill()
@@ -306,8 +290,6 @@ class Supervisor:
     async def _cancel_when_down(self, scope: trio.CancelScope) -> None:
         await self._down.wait()
         scope.cancel()
-
-    # --- the control socket -----------------------------------------------------------------------------------
 
     def _handlers(self) -> dict[str, Any]:
         async def status(_: GetRows) -> list[NodeRow]:
@@ -356,15 +338,13 @@ def sample_requests(spec: RunSpec) -> list[Sample]:
 
 
 def best_sample(texts: Sequence[str]) -> str | None:
-    """Return the text with the most non-whitespace characters, or None if there are no texts."""
+    """Return the text with the most non-whitespace characters."""
     return max(texts, key=lambda text: len("".join(text.split())), default=None)
 
 
 def _startup_error(node: NodeProcess) -> TestnetError:
     """Explain why ``node`` exited during startup, with its own error message if it printed one."""
-    error = node.last_error()
-    if error is None:
-        error = GossamerError(node.state, why=node.log_tail())
+    error = node.last_error() or GossamerError(node.state, why=node.log_tail())
     fix = error.fix or f"read its log: {node.log_file}"
     return TestnetError(f"{node.name} ended while starting: {error.what}", why=error.why, fix=fix)
 
@@ -382,7 +362,7 @@ def _agree(swarm: Sequence[NodeProcess]) -> bool:
     """
     probe_states = [node.status.records if node.status else None for node in swarm]
     if any(probe_states):
-        states = {records.state if records else None for records in probe_states}
+        states = {probes.state if probes else None for probes in probe_states}
         return None not in states and len(states) == 1
     merges = [node.status.last_merge if node.status else None for node in swarm]
     records = {merge.record if merge else None for merge in merges}

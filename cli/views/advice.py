@@ -60,7 +60,6 @@ class CommandTarget:
 
     @classmethod
     def from_arguments(cls, arguments: Sequence[str]) -> CommandTarget:
-        """Extract the home or testnet from a command line."""
         words = [word for word in arguments if not word.startswith("-")]
         home = _value_of("--home", arguments)
         if "testnet" in words[:2]:
@@ -103,8 +102,8 @@ class CommandTarget:
 
 def display_path(folder: Path) -> str:
     """Return ``folder`` relative to the working directory if it is inside it, and absolute otherwise."""
-    here, folder = Path.cwd(), folder.resolve()
-    return str(folder.relative_to(here)) if folder.is_relative_to(here) else str(folder)
+    cwd, folder = Path.cwd(), folder.resolve()
+    return str(folder.relative_to(cwd)) if folder.is_relative_to(cwd) else str(folder)
 
 
 @functools.cache

@@ -85,7 +85,9 @@ def _has_global_ipv6() -> bool:
 
 def _how_to_listen() -> str:
     """Return advice for a node whose only address is loopback."""
-    families = [each for each in (4, 6) if any(not ip.is_loopback for ip in listening.interface_ips(each))]
+    families = [
+        version for version in (4, 6) if any(not ip.is_loopback for ip in listening.interface_ips(version))
+    ]
     if not families:
         return "next     connect this machine to a network, then start the node again"
     everywhere = f"/ip4/0.0.0.0/tcp/{DEFAULT_PORT}" if 4 in families else f"/ip6/::/tcp/{DEFAULT_PORT}"

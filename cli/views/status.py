@@ -3,31 +3,47 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
 
+from rich.console import OverflowMethod
 from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.home.config import format_bytes
-from gossamer.node.status import WAIT_ADVICE, phase_text, pluralize, steps_text
+from gossamer.node.status import (
+    WAIT_ADVICE,
+    JoiningPeer,
+    LogStatus,
+    MixReport,
+    NodeStatus,
+    PeerStatus,
+    WeightsDownload,
+    phase_text,
+    pluralize,
+    steps_text,
+)
 from gossamer.node.status import duration as duration
-
-if TYPE_CHECKING:
-    from gossamer.node.status import (
-        JoiningPeer,
-        LogStatus,
-        MixReport,
-        NodeStatus,
-        PeerStatus,
-        WeightsDownload,
-    )
 
 MIX_PEERS_SHOWN = 3
 ARRIVAL_CELLS = 20
 NAMES_SHOWN = 8
+
+
+def plain_table(
+    *titles: str,
+    right: Collection[str] = (),
+    no_wrap: Collection[str] = (),
+    overflow: OverflowMethod = "ellipsis",
+) -> Table:
+    """Return a table without borders. ``right`` and ``no_wrap`` select columns by title."""
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for title in titles:
+        table.add_column(
+            title, justify="right" if title in right else "left", no_wrap=title in no_wrap, overflow=overflow
+        )
+    return table
 
 
 def status_text(status: NodeStatus) -> str:
@@ -43,13 +59,12 @@ def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
     """Return the ``(label, text)`` pairs of the status screen, in rich markup."""
     own = member_label(status.peer, status.name) if status.peer else status.name
     seen_as = f"  others see: {escape(status.display_name)}" if status.display_name else ""
-    lines = [
-        (
-            "node",
-            f"{escape(own)}  up {duration(status.uptime_s)}  v{status.version}{seen_as}",
-        ),
-        *_lines_of_phase(status),
-    ]
+    lines = [("node", f"{escape(own)}  up {duration(status.uptime_s)}  v{status.version}{seen_as}")]
+    if status.phase == "rendezvous":
+        lines.append(("run", f"{_run_text(status)}  [bold]rendezvous[/]: introduces members, does not train"))
+        lines += _network_lines(status)
+    else:
+        lines += _starting_lines(status) if status.doing else _member_lines(status)
     if status.refusals:
         reasons = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refusals.items()))
         lines.append(("refused", escape(reasons)))
@@ -161,11 +176,8 @@ def _probe_cells(peer: PeerStatus) -> tuple[str, str, str, str]:
 
 
 def logs_table(logs: Sequence[LogStatus]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for title in ("log", "author", "batches", "probes", "waiting", "clock", "last batch", ""):
-        table.add_column(
-            title, justify="right" if title in ("batches", "probes", "waiting", "clock") else "left"
-        )
+    numbers = ("batches", "probes", "waiting", "clock")
+    table = plain_table("log", "author", *numbers, "last batch", "", right=numbers)
     for log in logs:
         table.add_row(
             log.log[:8],
@@ -208,14 +220,7 @@ def short(peer: str) -> str:
 
 
 def loss(value: float | None) -> str:
-    """Format a loss with four decimals, or as a dash if it is unknown."""
     return "-" if value is None else f"{value:.4f}"
-
-
-def _lines_of_phase(status: NodeStatus) -> list[tuple[str, str]]:
-    if status.phase == "rendezvous":
-        return _rendezvous_lines(status)
-    return _starting_lines(status) if status.doing else _member_lines(status)
 
 
 def _starting_lines(status: NodeStatus) -> list[tuple[str, str]]:
@@ -231,8 +236,12 @@ def _waiting_lines(status: NodeStatus) -> list[tuple[str, str]]:
     lines = []
     if (waiting := status.waiting) is not None:
         lines.append(("ready", f"{len(waiting.ready)} of {waiting.wanted} members{_listed(waiting.ready)}"))
-    for stage in sorted({each.stage for each in status.newcomers}):
-        labels = [member_label(each.peer, each.name) for each in status.newcomers if each.stage == stage]
+    for stage in sorted({newcomer.stage for newcomer in status.newcomers}):
+        labels = [
+            member_label(newcomer.peer, newcomer.name)
+            for newcomer in status.newcomers
+            if newcomer.stage == stage
+        ]
         lines.append(("joining", f"{len(labels)} still {stage} the model{_listed(labels)}"))
     return lines if waiting is None else [*lines, ("next", WAIT_ADVICE)]
 
@@ -242,35 +251,19 @@ def _listed(labels: Sequence[str]) -> str:
     return escape(f": {', '.join(labels[:NAMES_SHOWN])}{more}") if labels else ""
 
 
-def _rendezvous_lines(status: NodeStatus) -> list[tuple[str, str]]:
-    return [
-        (
-            "run",
-            f"{_run_text(status)}  [bold]rendezvous[/]: introduces members, does not train",
-        ),
-        *_network_lines(status),
-    ]
-
-
 def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
+    steps = steps_text(status.step, status.steps_total)
+    speed = f"{status.tokens_per_s:,.0f} {status.unit}s/s"
+    size = parameters_text(status.parameters, status.parameters_trained)
+    stored = format_bytes(status.disk_bytes)
     return [
-        (
-            "run",
-            f"{_run_text(status)}  {steps_text(status.step, status.steps_total)}  [bold]{phase_text(status)}[/]",
-        ),
+        ("run", f"{_run_text(status)}  {steps}  [bold]{phase_text(status)}[/]"),
         *_waiting_lines(status),
-        (
-            "train",
-            f"loss {loss(status.loss)}  {status.tokens_per_s:,.0f} {status.unit}s/s  {status.device}  "
-            f"{parameters_text(status.parameters, status.parameters_trained)}",
-        ),
+        ("train", f"loss {loss(status.loss)}  {speed}  {status.device}  {size}"),
         *([("data", escape(one_line(status.data)))] if status.data else []),
         *_exchange_lines(status),
         *_network_lines(status),
-        (
-            "disk",
-            f"{format_bytes(status.disk_bytes)} of shared weights  checkpoint at step {status.checkpoint_step:,}",
-        ),
+        ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
     ]
 
 
@@ -304,8 +297,8 @@ def reach_text(status: NodeStatus) -> str:
 
 
 def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
-    records = status.records
-    if records is None:
+    probes = status.records
+    if probes is None:
         names = {peer.peer: member_label(peer.peer, peer.name) for peer in status.peers}
         mix = f"{escape(mix_text(status.last_mix, names))}   {_mixes_text(status)}"
         return [
@@ -314,25 +307,18 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
             *_held_out_lines(status),
             *([("fetch", arrival_text(status.arrival))] if status.arrival is not None else []),
         ]
-    also = "".join(
-        f", {count:,} {what}"
-        for count, what in [(records.unsent, "unsent"), (records.waiting, "waiting")]
-        if count
-    )
-    forked = f", {records.forked} forked" if records.forked else ""
+    backlog = {"unsent": probes.unsent, "waiting": probes.waiting}
+    also = "".join(f", {count:,} {what}" for what, count in backlog.items() if count)
+    forked = f", {probes.forked} forked" if probes.forked else ""
     alive = sum(peer.state == "alive" for peer in status.peers)
-    state = "pending" if records.state is None else records.state[:16]
+    state = "pending" if probes.state is None else probes.state[:16]
     lines = [
-        ("probes", f"{records.applied:,} applied{also}   {records.logs} logs{forked}"),
-        ("state", f"{state}   {records.agree} of {alive} other live members agree"),
+        ("probes", f"{probes.applied:,} applied{also}   {probes.logs} logs{forked}"),
+        ("state", f"{state}   {probes.agree} of {alive} other live members agree"),
     ]
-    if records.ceiling is not None:
-        lines.append(
-            (
-                "ceiling",
-                f"with {records.ceiling:.0f} peers like this one, applying probes takes as long as probing",
-            )
-        )
+    if probes.ceiling is not None:
+        text = f"with {probes.ceiling:.0f} peers like this one, applying probes takes as long as probing"
+        lines.append(("ceiling", text))
     return lines
 
 

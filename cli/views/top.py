@@ -80,8 +80,7 @@ class TopHistory:
             status=status,
         )
 
-    def seconds(self) -> float:
-        """Return the time span of the history."""
+    def span_s(self) -> float:
         return self._samples[-1].uptime_s - self._samples[0].uptime_s
 
     def losses(self) -> list[float]:
@@ -141,7 +140,7 @@ def screen(
         if graph := curves.get(label):
             lines.append(labelled("", graph))
     rows = max(1, height - len(lines) - EXTRA_LINES)
-    hidden = len({each.peer for each in status.peers} | {each.peer for each in status.newcomers}) - rows
+    hidden = len({peer.peer for peer in status.peers} | {peer.peer for peer in status.newcomers}) - rows
     more = f"and {hidden} more: gossamer peers" if hidden > 0 else ""
     body = Group(
         *(_truncate(Text.from_markup(line)) for line in lines),
@@ -173,16 +172,16 @@ def _loss_curve(history: TopHistory, width: int) -> str:
         return ""
     span = f"{loss(max(losses))} .. {loss(min(losses))}"
     cells = max(1, min(CURVE_CELLS, width - CURVE_MARGIN_CELLS))
-    return f"[cyan]{curve(losses, cells)}[/]  {span} in {duration(history.seconds())}"
+    return f"[cyan]{curve(losses, cells)}[/]  {span} in {duration(history.span_s())}"
 
 
-def _speed_curves(moment: TopSnapshot, history: TopHistory) -> str:
+def _speed_curves(snapshot: TopSnapshot, history: TopHistory) -> str:
     sent, received = (curve(values, SPEED_CELLS, low=0.0) for values in history.speeds(SPEED_CELLS))
     return (
-        f"[magenta]{sent}[/] {format_bytes(moment.bytes_sent_per_s)}/s up"
-        f"   [blue]{received}[/] {format_bytes(moment.bytes_received_per_s)}/s down"
+        f"[magenta]{sent}[/] {format_bytes(snapshot.bytes_sent_per_s)}/s up"
+        f"   [blue]{received}[/] {format_bytes(snapshot.bytes_received_per_s)}/s down"
     )
 
 
-def _speed_text(moment: TopSnapshot) -> str:
-    return f"{format_bytes(moment.bytes_sent_per_s)}/s up  {format_bytes(moment.bytes_received_per_s)}/s down"
+def _speed_text(snapshot: TopSnapshot) -> str:
+    return f"{format_bytes(snapshot.bytes_sent_per_s)}/s up  {format_bytes(snapshot.bytes_received_per_s)}/s down"

@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from gossamer.cli.commands import control
+from gossamer.cli.common import parse_duration_s
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.cli.main import main
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Evaluate, HandOver, MakeInvite, Sample, Stop
