@@ -87,7 +87,6 @@ class CommandContext:
 
     @property
     def home(self) -> Home:
-        """The home selected by ``--home`` or the environment."""
         return replace(
             Home.locate(self.home_path, os.environ), adapt_commands=lambda text: self.target.adapt(text)
         )
@@ -97,7 +96,6 @@ class CommandContext:
         return "debug" if self.debug else "warning" if self.quiet else None
 
     def out(self) -> Console:
-        """Return the console for results (stdout)."""
         return self._console(sys.stdout)
 
     def err(self) -> Console:

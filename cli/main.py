@@ -139,7 +139,6 @@ def _usage(text: str, context: typer.Context | None, arguments: Sequence[str]) -
 
 
 def _command_in(arguments: Sequence[str]) -> Iterator[str]:
-    """Yield the words in ``arguments`` that name a command or subcommand."""
     group: Any = typer.main.get_command(app)
     for word in arguments:
         commands = getattr(group, "commands", {})

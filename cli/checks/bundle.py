@@ -14,7 +14,6 @@ import zipfile
 from collections.abc import Sequence
 from importlib.metadata import distributions
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -84,7 +83,6 @@ def _write_error(file: Path, error: OSError) -> GossamerError:
 
 
 def without_secrets(text: str) -> str:
-    """Redact anything in ``text`` that looks like a secret or a private key."""
     return _SECRET_TEXT.sub(rf"\g<1>{REMOVED}", _PRIVATE_KEY.sub(REMOVED, text))
 
 
@@ -93,13 +91,11 @@ def _settings(context: CheckContext) -> object:
         loaded = load_config(context.home.config_file, context.environ)
     except ConfigError as error:
         return {"left out": "they cannot be parsed, so secrets could not be removed", "why": error.what}
-    return {
-        key: {
-            "value": REMOVED if _SECRET_SETTING.search(key) else _plain(getattr(loaded.config, key)),
-            "origin": origin,
-        }
-        for key, origin in loaded.origins.items()
-    }
+    settings = {}
+    for key, origin in loaded.origins.items():
+        value = REMOVED if _SECRET_SETTING.search(key) else getattr(loaded.config, key)
+        settings[key] = {"value": str(value) if isinstance(value, Path) else value, "origin": origin}
+    return settings
 
 
 def _versions() -> object:
@@ -128,7 +124,3 @@ def _tail(file: Path) -> str:
         text = log.read(LOG_BYTES_MAX).decode(errors="replace")
     # Drop the truncated first line: it may hold a secret without the key name that identifies it.
     return text.partition("\n")[2] if skipped else text
-
-
-def _plain(value: Any) -> Any:
-    return str(value) if isinstance(value, Path) else value

@@ -46,7 +46,6 @@ _PATH_LABELS = {"data_path": "data_path", "base_path": "base_path", "log_file": 
 
 
 def check_settings(context: CheckContext) -> Sequence[Finding]:
-    """Check that the settings are valid and that the paths in them exist."""
     from gossamer.gossip.discovery.address_book import check_address
     from gossamer.p2p.libp2p.relay_listening import parse_relay
 

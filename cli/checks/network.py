@@ -293,7 +293,6 @@ async def _query_peer(transport: Transport, info: PeerInfo, run: bytes | None, r
 
 
 def _verified(run: bytes, packed: Sequence[bytes]) -> list[SignedRegister]:
-    """Decode the registers that have valid signatures."""
     from gossamer.common.cbor import decode
     from gossamer.gossip.membership.envelopes import OfferResult
     from gossamer.gossip.membership.messages import SignedRegister

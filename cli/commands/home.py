@@ -10,7 +10,6 @@ from typing import Annotated, Literal
 
 import typer
 from rich.markup import escape
-from rich.table import Table
 
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.exit_codes import ExitCode
@@ -34,7 +33,10 @@ def config_show(common: CommandContext) -> None:
     except ConfigError:
         # Error messages point to this command for the list of settings, so print the list anyway.
         if not common.json:
-            common.out().print(_available_settings())
+            table = plain_table("setting", "example", "description", overflow="fold")
+            for key, (about, example) in describe_settings().items():
+                table.add_row(key, example, about)
+            common.out().print(table)
         raise
     table = plain_table("setting", "value", "from", overflow="fold")
     result = {}
@@ -43,13 +45,6 @@ def config_show(common: CommandContext) -> None:
         table.add_row(key, "" if value is None else escape(setting_as_toml(key, value)), origin)
         result[key] = {"value": str(value) if isinstance(value, Path) else value, "origin": origin}
     common.print(result, table)
-
-
-def _available_settings() -> Table:
-    table = plain_table("setting", "example", "description", overflow="fold")
-    for key, (about, example) in describe_settings().items():
-        table.add_row(key, example, about)
-    return table
 
 
 @command(config_app, "paths")

@@ -10,7 +10,6 @@ from rich.markup import escape
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.views.status import logs_table
 from gossamer.common.errors import GossamerError
-from gossamer.node.home.folder import Home
 from gossamer.node.status import LogStatus, LogVerification
 
 WORK_TIMEOUT_S = 600.0
@@ -52,11 +51,14 @@ def log_verify(common: CommandContext) -> None:
         f" {'damaged' if result.damaged else 'intact'}",
     )
     if not (result.counts_alike and result.comes_back):
+        from gossamer.node.checkpoints import FOLDER
+
+        checkpoints = common.home.run_folder(common.home.last_run()) / FOLDER
         raise RecordsDiffer(
             "the weights do not match the probe logs",
             why="this machine's memory or disk has corrupted them, or this is a bug",
             fix=f"stop the node: gossamer stop    then, once it has exited, replay the logs:"
-            f" rm -r {shlex.quote(_checkpoints(common.home))} && gossamer run",
+            f" rm -r {shlex.quote(str(checkpoints))} && gossamer run",
         )
     if result.damaged:
         raise RecordsDamaged(
@@ -64,9 +66,3 @@ def log_verify(common: CommandContext) -> None:
             why="a failing disk or another program changed them; the logs in memory are valid",
             fix="check the disk; after a restart, the node fetches the missing probes from its peers",
         )
-
-
-def _checkpoints(home: Home) -> str:
-    from gossamer.node.checkpoints import FOLDER
-
-    return str(home.run_folder(home.last_run()) / FOLDER)

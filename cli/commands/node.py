@@ -190,7 +190,6 @@ def prepare_home(home: Home) -> tuple[str, bool, bool]:
 
 
 def _config(common: CommandContext, flags: NodeFlags) -> NodeConfig:
-    """Validate ``flags`` and return the settings with the flags applied."""
     flags.check()
     overrides = flags.settings() | {"log_level": common.log_level}
     return load_config(common.home.config_file, os.environ, overrides).config
@@ -317,7 +316,6 @@ def _serve(
     bootstrap: Sequence[str],
     public_peers: Sequence[str],
 ) -> None:
-    """Run the node or rendezvous until it stops."""
     if flags.bootstrap_only:
         from gossamer.node.daemon.rendezvous_daemon import run_rendezvous
 

@@ -107,7 +107,6 @@ def advertise(
 
 
 def advertised_addresses(common: CommandContext, run: bytes, source: Sequence[str]) -> list[str]:
-    """Return the member addresses that the lists in ``source`` advertise for ``run``."""
     adverts, _ = collect_adverts(common, source)
     return [
         address for advert in adverts if advert.claim.run == run.hex() for address in advert.claim.addresses

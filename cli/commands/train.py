@@ -280,7 +280,6 @@ def write_run(file: Path, spec: RunSpec, *, public: bool = False) -> None:
 
 
 def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
-    """Return the output lines that suggest how to start the run in ``file``."""
     run = ["--run", str(file), *flags]
     compared = ["--alone", "1"] if alone else []
     return [
@@ -305,7 +304,6 @@ def section_comments(spec: RunSpec) -> dict[str, str]:
 
 
 def add_comments(toml: str, about: dict[str, str]) -> str:
-    """Return ``toml`` with a comment from ``about`` above each section."""
     lines = [
         "# A run spec. Nodes with the same spec form one swarm, so make any changes before the run starts."
     ]

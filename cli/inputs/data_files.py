@@ -70,7 +70,7 @@ def inspect_data(path: Path) -> DataSummary:
         for document in chain(sample, islice(documents, COUNTED_MAX + 1 - len(sample)))
     ]
     count = len(sizes)
-    singular, plural = _kind(sample[0])
+    singular, plural = _singular_and_plural(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
     remarks = list(report.remarks())
     if source == "text" and (structured := [file.name for file in files if format_of(file.name) == ".jsonl"]):
@@ -110,8 +110,7 @@ def data_spec(summary: DataSummary) -> DataSpec:
     return JsonlDataSpec() if summary.source == "jsonl" else TextDataSpec()
 
 
-def _kind(document: Document) -> tuple[str, str]:
-    """Return the singular and plural noun for this kind of document."""
+def _singular_and_plural(document: Document) -> tuple[str, str]:
     from gossamer.training.data.documents import Completion, Conversation
 
     match document:

@@ -63,8 +63,6 @@ Name = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class _Service:
-    """The location of a unit file, and the ``systemctl`` command that manages it."""
-
     name: str
     system: bool
 

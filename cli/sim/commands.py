@@ -72,8 +72,6 @@ class SimulationFailed(GossamerError):
 
 @dataclass(frozen=True, slots=True)
 class ScenarioRequest:
-    """A scenario name and the overrides given on the command line."""
-
     scenario: str
     nodes: int | None
     duration: str | None
@@ -341,7 +339,6 @@ def _scenario_in(results: Path) -> str | None:
 
 
 def _jobs(scenario: Scenario, seeds: Sequence[int], trace: Path | None) -> list[Job]:
-    """Return one job per variant and seed, grouped by variant."""
     from gossamer.netsim.plan.registry import variant_of
     from gossamer.netsim.run.campaign import Job
 

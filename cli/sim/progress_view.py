@@ -51,7 +51,9 @@ class LinesView(AbstractContextManager["LinesView"]):
         self._ended += 1
         if result.verdict == "failed":
             self._failed += 1
-            self._console.print(_failed_line(result), style=self._failure_style, markup=False, soft_wrap=True)
+            first = result.failures[0]
+            line = f"{seed_text(result)} failed at {first.at_s:.1f} s: {first.checker}: {first.what}"
+            self._console.print(line, style=self._failure_style, markup=False, soft_wrap=True)
         self._show()
 
     @property
@@ -101,11 +103,6 @@ class BarView(LinesView):
 
     def _show(self) -> None:
         self._bar.update(self._task, completed=self._virtual_s, text=self._summary())
-
-
-def _failed_line(result: SeedResult) -> str:
-    first = result.failures[0]
-    return f"{seed_text(result)} failed at {first.at_s:.1f} s: {first.checker}: {first.what}"
 
 
 def seed_text(result: SeedResult) -> str:

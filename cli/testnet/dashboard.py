@@ -20,8 +20,6 @@ from gossamer.node.status import NodeStatus
 
 
 class SwarmDashboard:
-    """The dashboard's data source for the nodes of a testnet."""
-
     def __init__(self, nodes: Sequence[NodeProcess], plan: LaunchPlan) -> None:
         self._nodes = nodes
         self._plan = plan
@@ -44,7 +42,6 @@ class SwarmDashboard:
         ]
 
     def _adapted_status(self, node: NodeProcess) -> NodeStatus | None:
-        """Return the node's status, with the commands in its problems adapted to the testnet."""
         status = node.status
         if status is None or not status.problems:
             return status

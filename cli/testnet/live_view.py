@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 from rich.console import Console, Group
@@ -49,28 +49,13 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     """The last status that the node reported. It is retained after the process ends."""
 
 
-class SupervisorView(Protocol):
-    """A display of the testnet's progress. It draws only inside its context."""
-
-    def __enter__(self) -> SupervisorView: ...
-
-    def __exit__(self, *exc_info: Any) -> None: ...
-
-    def show(self, rows: Sequence[NodeRow], elapsed_s: float) -> None:
-        """Draw ``rows``, ``elapsed_s`` seconds after the start."""
-
-    def show_work(self, doing: str, elapsed_s: float) -> None:
-        """Show what the supervisor is ``doing``. An empty string clears it."""
-
-    def print_line(self, text: str) -> None:
-        """Print a permanent line."""
-
-
 def view_for(console: Console, title: str) -> SupervisorView:
     return LiveView(console, title) if console.is_terminal else PlainView(console)
 
 
 class LiveView:
+    """Redraws a table of the nodes in place, inside its context."""
+
     def __init__(self, console: Console, title: str) -> None:
         self._title = title
         self._rows: Sequence[NodeRow] = ()
@@ -88,6 +73,7 @@ class LiveView:
         self.show_work("", elapsed_s)
 
     def show_work(self, doing: str, elapsed_s: float) -> None:
+        """Show what the supervisor is ``doing``. An empty string clears it."""
         head = Text.assemble(
             (self._title, "bold"), f"   {duration(elapsed_s)}   Ctrl-C stops everything cleanly"
         )
@@ -141,6 +127,9 @@ class PlainView:
         self._console.print(text, markup=False, soft_wrap=True)
 
 
+SupervisorView = LiveView | PlainView
+
+
 def names_by_peer(rows: Sequence[NodeRow]) -> dict[str, str]:
     return {row.status.peer: row.name for row in rows if row.status is not None}
 
@@ -165,7 +154,6 @@ def _state(row: NodeRow) -> str:
 
 
 def exchange_text(status: NodeStatus, names: Mapping[str, str]) -> str:
-    """Summarize the node's latest merge, mix or probe count."""
     if status.doing:
         return one_line(status.doing)
     if status.arrival is not None:

@@ -16,6 +16,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from gossamer.cli.commands.node import prepare_home
 from gossamer.cli.testnet.live_view import NodeRow
 from gossamer.common.errors import GossamerError
@@ -29,6 +31,9 @@ STATUS_TIMEOUT_S = 10.0
 WORK_S_MAX = 3600.0
 """Timeout for evaluating, sampling or exporting. It allows for a large model on a busy machine."""
 LOG_LINES_SHOWN = 3
+SAMPLE_EVERY_S = 10.0
+BUSY_SHARE = 0.1
+"""The fraction of one CPU above which a node counts as busy. An idle node uses less."""
 _LAST_ERROR = re.compile(
     r"^error (?P<what>.+)\n(?:why   (?P<why>.+)\n)?(?:fix   (?P<fix>.+)\n)?\Z", re.MULTILINE
 )
@@ -87,7 +92,6 @@ class NodeProcess:
 
     @property
     def address(self) -> str:
-        """The node's listen address, including its peer id."""
         return f"/ip4/127.0.0.1/tcp/{self._port}/p2p/{prepare_home(self.home)[0]}"
 
     def start(self, bootstrap: Sequence[str]) -> None:
@@ -158,7 +162,6 @@ class NodeProcess:
         )
 
     def last_error(self) -> GossamerError | None:
-        """Return the error that the process printed before it exited, if any."""
         return parse_final_error(self._log())
 
     def log_tail(self) -> str:
@@ -167,6 +170,44 @@ class NodeProcess:
 
     def _log(self) -> str:
         return self.log_file.read_text(errors="replace") if self.log_file.exists() else ""
+
+
+class StallDetector:
+    """Detects stalled ``nodes`` by their lack of activity rather than by a fixed timeout.
+
+    A large model can take minutes to load or to take a step, especially if many processes share few CPUs. So CPU
+    use also counts as activity: a node that is stuck waiting uses almost none. All times must come from one clock.
+    """
+
+    def __init__(self, nodes: Sequence[NodeProcess], now_s: float) -> None:
+        self._nodes = nodes
+        self._states: list[object] = []
+        self._cpu_s: dict[int, float] = {}
+        self._sampled_s = self._active_s = now_s
+
+    def idle_s(self, now_s: float) -> float:
+        """Return the seconds since any node last changed its state or step, or used the CPU."""
+        states: list[object] = [
+            (node.state, node.status and node.status.step, node.starts) for node in self._nodes
+        ]
+        if states != self._states:
+            self._states, self._active_s = states, now_s
+        if now_s - self._sampled_s >= SAMPLE_EVERY_S:
+            if self._any_busy(now_s - self._sampled_s):
+                self._active_s = now_s
+            self._sampled_s = now_s
+        return now_s - self._active_s
+
+    def _any_busy(self, elapsed_s: float) -> bool:
+        before, self._cpu_s = self._cpu_s, {}
+        for node in self._nodes:
+            if (pid := node.row().pid) is not None:
+                with contextlib.suppress(psutil.Error):
+                    times = psutil.Process(pid).cpu_times()
+                    self._cpu_s[pid] = times.user + times.system
+        return any(
+            cpu_s - before.get(pid, 0.0) > BUSY_SHARE * elapsed_s for pid, cpu_s in self._cpu_s.items()
+        )
 
 
 def parse_final_error(log: str) -> GossamerError | None:

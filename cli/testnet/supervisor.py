@@ -25,9 +25,8 @@ from gossamer.cli.testnet.folder import (
     supervisor_home,
 )
 from gossamer.cli.testnet.live_view import NodeRow, SupervisorView
-from gossamer.cli.testnet.node_process import NodeProcess
+from gossamer.cli.testnet.node_process import NodeProcess, StallDetector
 from gossamer.cli.testnet.report import FinalReport, build_report, with_merged_loss
-from gossamer.cli.testnet.stall_detector import StallDetector
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Evaluate, Sample, serve_control
@@ -143,14 +142,13 @@ class Supervisor:
         for node in self._nodes:
             others = [] if node.alone or node is self._swarm[0] else [self._swarm[0].address]
             node.start(others)
-        await self._wait_until_started()
+        await self._wait_until_started(self._nodes)
 
     def _restart(self, node: NodeProcess) -> None:
         """Restart ``node`` with the addresses of all running swarm nodes, because node 1 may be down."""
         node.start([other.address for other in self._swarm if other is not node and other.up])
 
-    async def _wait_until_started(self) -> None:
-        nodes = self._nodes
+    async def _wait_until_started(self, nodes: Sequence[NodeProcess]) -> None:
         detector = StallDetector(nodes, trio.current_time())
         while True:
             await self._poll_and_draw()

@@ -75,7 +75,6 @@ class CommandTarget:
         return cls(testnet="" if shown == str(TESTNET_FOLDER) else shown)
 
     def adapt(self, text: str) -> str:
-        """Return ``text`` with its commands adapted to this home or testnet."""
         if self.testnet is not None:
             text = text.replace("--home PATH", "--dir FOLDER").replace(", or GOSSAMER_HOME", "")
         if self.settings is not None:

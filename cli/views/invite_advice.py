@@ -25,7 +25,7 @@ def advice(audience: Scope, network: NetworkFacts, pending: Sequence[str]) -> li
     if audience == "anyone":
         return lines
     if audience == "this-machine":
-        return [*lines, _how_to_listen()]
+        return [*lines, _loopback_advice()]
     if audience == "local-network" and network.unverified and not network.second_nat:
         lines = ["warn     for this local network only, unless you have forwarded the port on your router"]
     lines += _labelled("why", _reasons(network, pending))
@@ -83,8 +83,7 @@ def _has_global_ipv6() -> bool:
     return any(scope_of(listening.multiaddr_of(str(ip), 1)) == "ipv6" for ip in listening.interface_ips(6))
 
 
-def _how_to_listen() -> str:
-    """Return advice for a node whose only address is loopback."""
+def _loopback_advice() -> str:
     families = [
         version for version in (4, 6) if any(not ip.is_loopback for ip in listening.interface_ips(version))
     ]

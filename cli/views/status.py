@@ -47,7 +47,6 @@ def plain_table(
 
 
 def status_text(status: NodeStatus) -> str:
-    """Return the status screen in rich markup."""
     return "\n".join(labelled(label, text) for label, text in status_lines(status))
 
 
@@ -75,7 +74,6 @@ def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
 
 
 def members_text(status: NodeStatus) -> str:
-    """Summarize the other members by state."""
     counts = Counter(peer.phase or peer.state for peer in status.peers)
     if not any(peer.state == "alive" for peer in status.peers):
         counts["alive"] = 0
@@ -93,7 +91,6 @@ def parameters_text(parameters: int, trained: int | None = None) -> str:
 
 
 def progress_text(status: NodeStatus) -> str:
-    """Summarize progress, peers and traffic in one line of plain text."""
     return (
         f"step {min(status.step, status.steps_total)}/{status.steps_total}  loss {loss(status.loss)}"
         f"  {status.tokens_per_s:,.0f} {status.unit}s/s  {pluralize(connected_count(status), 'peer')}"
@@ -288,7 +285,6 @@ def _network_lines(status: NodeStatus) -> list[tuple[str, str]]:
 
 
 def reach_text(status: NodeStatus) -> str:
-    """Describe whether peers can dial the node and, if not, which relays it uses."""
     if status.reach == "public":
         return "others can dial this node"
     if not status.relays:
@@ -300,7 +296,11 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
     probes = status.records
     if probes is None:
         names = {peer.peer: member_label(peer.peer, peer.name) for peer in status.peers}
-        mix = f"{escape(mix_text(status.last_mix, names))}   {_mixes_text(status)}"
+        mix = (
+            f"{escape(mix_text(status.last_mix, names))}   {status.mixes} mixes, {status.mixes_failed} failed"
+        )
+        if status.mixes_one_sided:
+            mix += f", {status.mixes_one_sided} one-sided"
         return [
             *([("mix", mix)] if status.mixing else []),
             ("merge", _merge_text(status)),
@@ -323,17 +323,11 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
 
 
 def arrival_text(arrival: WeightsDownload) -> str:
-    """Show the download progress of a merge's weights as a bar with byte counts."""
     filled = ARRIVAL_CELLS * arrival.received // arrival.total
     return (
         f"{'█' * filled}{'░' * (ARRIVAL_CELLS - filled)}  {format_bytes(arrival.received)} of "
         f"{format_bytes(arrival.total)}, from {pluralize(len(arrival.holders), 'member')}"
     )
-
-
-def _mixes_text(status: NodeStatus) -> str:
-    one_sided = f", {status.mixes_one_sided} one-sided" if status.mixes_one_sided else ""
-    return f"{status.mixes} mixes, {status.mixes_failed} failed{one_sided}"
 
 
 def _merge_text(status: NodeStatus) -> str:

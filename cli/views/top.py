@@ -143,7 +143,7 @@ def screen(
     hidden = len({peer.peer for peer in status.peers} | {peer.peer for peer in status.newcomers}) - rows
     more = f"and {hidden} more: gossamer peers" if hidden > 0 else ""
     body = Group(
-        *(_truncate(Text.from_markup(line)) for line in lines),
+        *(_truncated(Text.from_markup(line)) for line in lines),
         "",
         peers_table(status.peers, status.newcomers, steps_total=status.steps_total, rows_max=rows),
         Text(more, style="dim"),
@@ -161,7 +161,7 @@ def _head(status: NodeStatus, remark: str) -> Table:
     return head
 
 
-def _truncate(line: Text) -> Text:
+def _truncated(line: Text) -> Text:
     line.no_wrap, line.overflow = True, "ellipsis"
     return line
 

@@ -78,9 +78,9 @@ def test_long_curve_is_compressed_to_fit() -> None:
 def test_traffic_is_averaged_over_recent_samples() -> None:
     history = TopHistory()
     for status in statuses_over(SPEED_SAMPLES + 10):
-        moment = history.add(status)
-    assert moment.bytes_sent_per_s == pytest.approx(1 << 20)
-    assert moment.bytes_received_per_s == pytest.approx(1 << 19)
+        snapshot = history.add(status)
+    assert snapshot.bytes_sent_per_s == pytest.approx(1 << 20)
+    assert snapshot.bytes_received_per_s == pytest.approx(1 << 19)
     assert history.speeds(3) == ([1 << 20] * 3, [1 << 19] * 3)
     # Two samples with the same uptime must not cause a division by zero.
     assert history.add(status).bytes_sent_per_s > 0
@@ -91,8 +91,8 @@ def test_restart_clears_the_history() -> None:
     history = TopHistory()
     for status in statuses_over(10):
         history.add(status)
-    moment = history.add(status_of(0, uptime_s=1.0, bytes_sent=5, loss=3.0))
-    assert (moment.bytes_sent_per_s, history.seconds(), history.losses()) == (0.0, 0.0, [3.0])
+    snapshot = history.add(status_of(0, uptime_s=1.0, bytes_sent=5, loss=3.0))
+    assert (snapshot.bytes_sent_per_s, history.span_s(), history.losses()) == (0.0, 0.0, [3.0])
 
 
 def test_history_is_bounded() -> None:
@@ -166,8 +166,8 @@ def test_stale_screen_shows_the_reason() -> None:
 def test_plain_line_format() -> None:
     history = TopHistory()
     for status in statuses_over(3):
-        moment = history.add(status)
-    assert snapshot_line(moment) == (
+        snapshot = history.add(status)
+    assert snapshot_line(snapshot) == (
         " 1m17s  training  step 50/100  loss 3.9800  12,345 bytes/s  1 peer  up 2.0 MiB  down 1.0 MiB"
         "  1.0 MiB/s up  512.0 KiB/s down  2 alive"
     )
@@ -201,9 +201,9 @@ def test_json_objects_are_streamed_to_a_pipe(node: FakeNode) -> None:
         top.send_signal(signal.SIGINT)
         assert top.wait(SECONDS_MAX) == ExitCode.INTERRUPTED
         assert top.stderr.read() == b""
-    for moment in moments:
-        assert moment["members"] == {"alive": 2, "suspect": 0, "gone": 0, "left": 0, "banned": 0}
-        assert moment["status"]["bytes_sent"] == 7
+    for snapshot in moments:
+        assert snapshot["members"] == {"alive": 2, "suspect": 0, "gone": 0, "left": 0, "banned": 0}
+        assert snapshot["status"]["bytes_sent"] == 7
 
 
 def test_closed_pipe_ends_top_without_a_traceback(node: FakeNode) -> None:

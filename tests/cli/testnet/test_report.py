@@ -27,7 +27,7 @@ from gossamer.cli.testnet.folder import (
     with_legacy_defaults,
 )
 from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, view_for
-from gossamer.cli.testnet.node_process import free_ports
+from gossamer.cli.testnet.node_process import SAMPLE_EVERY_S, StallDetector, free_ports
 from gossamer.cli.testnet.report import (
     FinalReport,
     WeightsDiffer,
@@ -36,7 +36,6 @@ from gossamer.cli.testnet.report import (
     report_view,
     with_merged_loss,
 )
-from gossamer.cli.testnet.stall_detector import SAMPLE_EVERY_S, StallDetector
 from gossamer.cli.testnet.supervisor import best_sample, sample_requests
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, Sample
@@ -192,7 +191,7 @@ class Worker:
 
 
 def test_cpu_use_counts_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.cli.testnet.stall_detector.BUSY_SHARE", 0.001)
+    monkeypatch.setattr("gossamer.cli.testnet.node_process.BUSY_SHARE", 0.001)
     detector = StallDetector([Worker(None), Worker(os.getpid())], 0.0)  # type: ignore[list-item]
     detector.idle_s(0.0)
     # The first sample counts all of this process's CPU time so far. After that it is idle.
