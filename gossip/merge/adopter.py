@@ -24,10 +24,7 @@ UPDATES_RETAINED = 8
 
 
 class Adopter:
-    """Keeps the host's global weights in step with the head of the chain.
-
-    ``uses_updates`` is true if the run's merges publish updates, from which each state follows from the previous one.
-    """
+    """Keeps the host's global weights in step with the head of the chain."""
 
     def __init__(
         self,
@@ -65,7 +62,7 @@ class Adopter:
         return has_merged and self._uses_updates and not self._host.holds_global_weights(self._chain.head)
 
     def resume(self) -> None:
-        """Treat the head that was loaded from disk as adopted, which an earlier incarnation did."""
+        """Mark the head loaded from disk as adopted, since an earlier incarnation adopted it."""
         self.adopted, self.height = self._chain.head, self._chain.current_round.height - 1
 
     async def run(self) -> None:
@@ -89,18 +86,15 @@ class Adopter:
         Merges continue while a newcomer downloads the full state. Without replaying updates it would download
         one full state after another.
         """
-        committed, digest = self._chain.head_record, self._chain.head
-        if not self._uses_updates or self._skip_to_head or not self._host.holds_global_weights(self.adopted):
-            return committed, digest
-        candidate, candidate_digest = committed, digest
-        for _ in range(UPDATES_RETAINED):
-            if candidate is None:
-                break
-            if candidate.record.parent == self.adopted:
-                return candidate, candidate_digest
-            candidate_digest = candidate.record.parent
-            candidate = self._chain.get(candidate_digest)
-        return committed, digest
+        digest = self._chain.head
+        if self._uses_updates and not self._skip_to_head and self._host.holds_global_weights(self.adopted):
+            for _ in range(UPDATES_RETAINED):
+                if (candidate := self._chain.get(digest)) is None:
+                    break
+                if candidate.record.parent == self.adopted:
+                    return candidate, digest
+                digest = candidate.record.parent
+        return self._chain.head_record, self._chain.head
 
     async def _adopt(self, committed: CommittedRecord, digest: bytes) -> None:
         record = committed.record

@@ -1,8 +1,7 @@
 """The data plane of a merge: a reduce-scatter followed by an all-gather.
 
-The model is split into partitions. The owners of a partition fetch it from every contributor and average it.
-Then every member fetches the results. This module decides which blobs to fetch from whom, and caches the sums
-of the current round. It treats blobs as opaque: the host does the arithmetic.
+The owners of each partition fetch it from every contributor and average it, and then every member fetches the
+results. Blobs are opaque here: the host does the arithmetic.
 """
 
 from __future__ import annotations
@@ -76,9 +75,8 @@ class AllReduce:
             async with trio.open_nursery() as nursery:
                 for partition in owned:
                     nursery.start_soon(sum_one, partition)
-        return MergeResults(
-            results=sorted(results, key=lambda result: result.partition), missing=sorted(missing)
-        )
+        results.sort(key=lambda result: result.partition)
+        return MergeResults(results=results, missing=sorted(missing))
 
     async def recompute(
         self, parent: bytes, partition: int, contributors: Sequence[SignedContribution], timeout_s: float
@@ -92,13 +90,8 @@ class AllReduce:
         failures: list[GossamerError] = []
 
         async def obtain_one(partition: int) -> None:
-            candidates = [
-                peer
-                for peer in dict.fromkeys([*owners_of.get(partition, []), *holders])
-                if peer != self._local
-            ]
             try:
-                await self._obtain(record, partition, candidates, timeout_s)
+                await self._obtain(record, partition, [*owners_of.get(partition, []), *holders], timeout_s)
             except GossamerError as error:
                 failures.append(error)
 
@@ -110,11 +103,9 @@ class AllReduce:
 
     def blobs_to_fetch(self, record: MergeRecord) -> list[BlobRef]:
         """Return the blobs that ``obtain`` fetches: updates if they can be applied here, otherwise full results."""
-        by_update = self._host.holds_global_weights(record.parent)
-        updates = [
-            _update(record, partition) if by_update else None for partition in range(len(record.results))
-        ]
-        return [update or result for update, result in zip(updates, record.results, strict=True)]
+        if not self._host.holds_global_weights(record.parent):
+            return list(record.results)
+        return [_update(record, partition) or result for partition, result in enumerate(record.results)]
 
     async def prefetch(self, record: MergeRecord, timeout_s: float) -> None:
         """Fetch the results from their owners in case ``record`` is proposed. Cancels any previous prefetch."""
@@ -135,10 +126,8 @@ class AllReduce:
             own = self._sums.get(_sum_key(partition, record.contributors))
             if partition in disputed and own is None:
                 raise GossamerError(f"the inputs of disputed piece {partition} cannot be had")
-            if own is not None and (own.blob, own.update) != (
-                record.results[partition],
-                _update(record, partition),
-            ):
+            proposed = record.results[partition], _update(record, partition)
+            if own is not None and (own.blob, own.update) != proposed:
                 raise RecordRefused(
                     "equivocation", f"the record's piece {partition} is not the sum of its inputs"
                 )
@@ -155,11 +144,9 @@ class AllReduce:
         faults: dict[int, GossamerError] = {}
 
         async def inspect_one(partition: int) -> None:
-            result = record.results[partition]
             try:
-                owned_by = [peer for peer in owners_of[partition] if peer != self._local]
-                await self._obtain(record, partition, owned_by, timeout_s)
-                await self._host.check_result(record.parent, partition, result)
+                await self._obtain(record, partition, owners_of[partition], timeout_s)
+                await self._host.check_result(record.parent, partition, record.results[partition])
             except GossamerError as error:
                 faults[partition] = error
 
@@ -180,29 +167,24 @@ class AllReduce:
 
         Raises ResultRefused if the update yields a different result, and GossamerError if both ways fail.
         """
-        lock = self._result_locks.setdefault(record.results[partition], trio.Lock())
-        async with lock:
-            await self._apply_or_fetch(record, partition, holders, timeout_s)
-
-    async def _apply_or_fetch(
-        self, record: MergeRecord, partition: int, holders: Sequence[PeerId], timeout_s: float
-    ) -> None:
         result, update = record.results[partition], _update(record, partition)
-        if update is not None and self._host.holds_global_weights(record.parent):
-            try:
-                await self._fetch(update, holders, timeout_s, volatile=True)
-                applied = await self._host.apply_update(record.parent, partition, update)
-            except ResultRefused:
-                raise
-            except (GossamerError, OSError):
-                applied = None
-            if applied is not None:
-                if applied != result:
-                    raise ResultRefused(
-                        "equivocation", f"the update of piece {partition} leads to something else"
-                    )
-                return
-        await self._fetch(result, holders, timeout_s, volatile=False)
+        holders = [peer for peer in dict.fromkeys(holders) if peer != self._local]
+        async with self._result_locks.setdefault(result, trio.Lock()):
+            applied = None
+            if update is not None and self._host.holds_global_weights(record.parent):
+                try:
+                    await self._fetch(update, holders, timeout_s, volatile=True)
+                    applied = await self._host.apply_update(record.parent, partition, update)
+                except ResultRefused:
+                    raise
+                except (GossamerError, OSError):
+                    pass
+            if applied is None:
+                await self._fetch(result, holders, timeout_s, volatile=False)
+            elif applied != result:
+                raise ResultRefused(
+                    "equivocation", f"the update of piece {partition} leads to something else"
+                )
 
     async def _sum(
         self,
@@ -231,7 +213,9 @@ class AllReduce:
                 if contribution.peer != self._local:
                     nursery.start_soon(pull, contribution)
         if not unusable:
-            weights = self._weights(parent, contributors)
+            members = self._members(parent)
+            newcomers = [i for i, entry in enumerate(contributors) if members and entry.peer not in members]
+            weights = capped_weights([contribution.weight for contribution in contributors], newcomers)
             inputs = [
                 (PeerId(contribution.peer), contribution.inputs[index], weight)
                 for contribution, weight in zip(contributors, weights, strict=True)
@@ -244,13 +228,6 @@ class AllReduce:
                 return None  # A local failure, such as a full disk. No peer is at fault.
         missing |= unusable
         return self._sums.get(key)
-
-    def _weights(self, parent: bytes, contributors: Sequence[SignedContribution]) -> list[int]:
-        members = self._members(parent)
-        newcomers = [
-            index for index, entry in enumerate(contributors) if members and entry.peer not in members
-        ]
-        return capped_weights([contribution.weight for contribution in contributors], newcomers)
 
     async def _fetch(
         self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
@@ -267,11 +244,9 @@ class AllReduce:
 
 
 def _update(record: MergeRecord, partition: int) -> BlobRef | None:
-    return (
-        record.updates[record.moved.index(partition)]
-        if record.updates and partition in record.moved
-        else None
-    )
+    if record.updates and partition in record.moved:
+        return record.updates[record.moved.index(partition)]
+    return None
 
 
 def _sum_key(partition: int, contributors: Sequence[SignedContribution]) -> tuple[int, tuple[bytes, ...]]:

@@ -1,14 +1,8 @@
 """The blob sizes of a run's merges, and which partitions each merge averages.
 
-A merge takes one of two forms:
-
-* Members contribute their *weights*, and the average is the result.
-* Members contribute compressed *pseudo-gradients*, whose average is the *update*. Any node that holds the
-  previous global weights applies the update to compute the next *state*, which is the result. The first merge
-  still averages weights, unless all members start from the same initial weights.
-
-In a streaming run the partitions take turns. The first merge, the last merge and unscheduled merges average
-all partitions, and every other merge averages one group of them.
+Members contribute either their *weights*, whose average is the result, or compressed *pseudo-gradients*,
+whose average is the *update*. A node that holds the previous global weights applies the update to compute the
+result, the next *state*. In a streaming run, most merges average only the partitions whose *turn* it is.
 """
 
 from __future__ import annotations
@@ -34,8 +28,8 @@ class MergeRules:
 class MergeShape:
     """Blob sizes in bytes, per partition. ``updates`` and ``states`` are empty if merges always average weights.
 
-    ``shared_init`` is true if all members start from the same weights, so that the first merge can use
-    updates too. ``turns`` lists the partitions of each streaming turn in ascending order, and is empty
+    ``shared_init`` is true if all members start from the same weights, so that even the first merge can use
+    updates. ``turns`` lists the partitions of each streaming turn in ascending order, and is empty
     without streaming. ``points`` is the number of scheduled merge points.
     """
 

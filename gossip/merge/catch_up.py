@@ -35,10 +35,8 @@ from gossamer.p2p.transport import PeerId
 BLOB_REFS_MAX = 1 << 20
 """Limit on the blob references in one branch. An unverified branch is held in memory, and its sender can forge it."""
 REFUSED_HEADS_MAX = 256
-"""Number of remembered (peer, head) pairs that were invalid or did not outrank this node's head.
-
-They are not fetched again on every heartbeat. The peer is part of the key, so that one peer that corrupts a
-record cannot stop this node from fetching it from another.
+"""Number of remembered (peer, head) pairs that were invalid or outranked, and are not fetched again. The peer
+is part of the key, so that a peer that corrupts a record cannot stop this node from fetching it elsewhere.
 """
 
 
@@ -63,7 +61,6 @@ class MergeCatchUp:
         self._swarm = swarm
         self._chain = chain
         self._shape = shape
-        self._signer = swarm.signer
         self._limits = swarm.limits
         self._ask = ask
         self._extend = extend
@@ -76,10 +73,7 @@ class MergeCatchUp:
         return len(self._hints)
 
     def hint(self, peer: PeerId, head: bytes, participants: float = math.inf) -> None:
-        """Note that ``peer`` holds a record that may lead to a better head.
-
-        ``participants`` is the total that the peer advertises for it. It is unknown for a merge in progress.
-        """
+        """Note that ``peer`` holds the record ``head``. ``participants`` is the advertised total, if known."""
         if (peer, head) in self._refused or self._chain.round_after(head) is not None:
             return
         if peer in self._hints or len(self._hints) < self._limits.members_max:
@@ -122,9 +116,8 @@ class MergeCatchUp:
         if not branch:
             return
         round_ = await self._verify(branch, heads)
-        if outranks(
-            round_.participants_total, head, self._chain.current_round.participants_total, self._chain.head
-        ):
+        own_total = self._chain.current_round.participants_total
+        if outranks(round_.participants_total, head, own_total, self._chain.head):
             await self._extend(branch)
         else:
             self._refused.append((peer, head))  # Worse than advertised, and this node's head only improves.
@@ -136,9 +129,9 @@ class MergeCatchUp:
         # A newcomer holds no record that a longer branch could connect to.
         is_new, limits = self._chain.current_round.is_genesis, self._limits
         length_max = limits.merge_records_kept if is_new else limits.merge_records_kept_max
-        while (
-            self._chain.round_after(wanted) is None and len(branch) < length_max and blob_refs < BLOB_REFS_MAX
-        ):
+        while self._chain.round_after(wanted) is None:
+            if len(branch) >= length_max or blob_refs >= BLOB_REFS_MAX:
+                break
             reply = await self._ask(peer, WantRecord(record=wanted))
             if not isinstance(reply, CommittedRecord):
                 break
@@ -162,10 +155,10 @@ class MergeCatchUp:
                 raise GossamerError("the peer does not hold the branch back to the fork")
             if not followed:
                 raise GossamerError("the branch has no known root, and too few members follow it")
-            check_without_parent(branch[0], self._swarm.run, self._shape, self._signer)
+            check_without_parent(branch[0], self._swarm.run, self._shape, self._swarm.signer)
         for committed in branch:
             if round_ is not None:
-                check_committed(committed, round_, self._shape, self._signer)
+                check_committed(committed, round_, self._shape, self._swarm.signer)
                 if not followed and not has_majority(committed, round_):
                     raise GossamerError("a minority decided the branch, and too few members follow it")
             round_ = MergeRound.after(committed.record)

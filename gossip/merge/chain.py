@@ -22,14 +22,11 @@ DIGEST_BYTES = 32
 
 
 class MergeChain:
-    """Committed records by hash, and the round that follows the head."""
-
     def __init__(self, disk: Disk, *, run: bytes, limits: Limits) -> None:
         self._disk = disk
         self._limits = limits
         self._records: dict[bytes, CommittedRecord] = {}
-        self._sizes: dict[bytes, int] = {}
-        """File sizes in bytes."""
+        self._file_bytes: dict[bytes, int] = {}
         self._writing = trio.Lock()
         """Serializes changes, because a commit and a heartbeat may deliver the same record at once."""
         self._genesis = MergeRound.genesis(run)
@@ -69,7 +66,7 @@ class MergeChain:
                 self.lost.add(digest)
                 continue
             if record_hash(committed.record) == digest and committed.record.run == self.current_round.run:
-                self._records[digest], self._sizes[digest] = committed, len(data)
+                self._records[digest], self._file_bytes[digest] = committed, len(data)
                 self.follow(digest)
         await self._prune()
 
@@ -80,7 +77,7 @@ class MergeChain:
             return
         data = encode(committed)
         await self._disk.write_atomic(_path(digest), sealed(data))
-        self._records[digest], self._sizes[digest] = committed, len(data)
+        self._records[digest], self._file_bytes[digest] = committed, len(data)
         self.lost.discard(digest)
         self.follow(digest)
 
@@ -111,11 +108,11 @@ class MergeChain:
             or (len(retained) < limits.merge_records_kept_max and size < limits.merge_records_bytes_max)
         ):
             retained.add(digest)
-            size += self._sizes[digest]
+            size += self._file_bytes[digest]
             digest = self._records[digest].record.parent
         for stale in self._records.keys() - retained:
             await self._disk.delete(_path(stale))
-            del self._records[stale], self._sizes[stale]
+            del self._records[stale], self._file_bytes[stale]
 
 
 def sealed(data: bytes) -> bytes:

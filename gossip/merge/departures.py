@@ -1,4 +1,4 @@
-"""Which members have stopped cleanly and promised not to vote, this node included.
+"""Tracks the members, including this node, that have stopped cleanly and promised not to vote.
 
 A *departure* at height H says: "I have accepted no record at height H or above, and I will not vote until I have
 rejoined." It travels in the member's signed heartbeat. Departed members can be left out of an electorate at once and
@@ -43,8 +43,6 @@ class _Stored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Departures:
-    """The departures that one node knows of."""
-
     def __init__(self, disk: Disk, *, local: PeerId, limits: Limits) -> None:
         self.own: OwnDeparture | None = None
         """While this is set, the node does not vote."""
@@ -76,8 +74,6 @@ class Departures:
 
     async def _write(self, own: OwnDeparture | None) -> None:
         await self._disk.write_atomic(DEPARTURES, sealed(encode(_Stored(own=own, statuses=self._statuses))))
-
-    # --- other members ----------------------------------------------------------------------------------------
 
     def update(self, peer: PeerId, status: VotingStatus) -> bool:
         """Apply the status in a heartbeat of ``peer``. Return whether its departure began, changed or ended."""
@@ -117,10 +113,8 @@ class Departures:
             peer for peer, height in heights.items() if contributed.get(peer, 0) <= height <= round_.height
         }
 
-    # --- this node --------------------------------------------------------------------------------------------
-
     async def depart(self, round_: MergeRound, *, height: int, alive: Collection[PeerId]) -> None:
-        """Stop voting now, and announce it once that is durable. If this raises OSError, nothing is announced."""
+        """Stop voting now, and announce the departure once it is on disk. On OSError, nothing is announced."""
         if self.own is None:
             departed = self.departed(round_)
             others = set(alive) - departed - {self._local}
@@ -144,7 +138,7 @@ class Departures:
         return roster.union(self.own.successors) - still_away - {self._local}
 
     async def end_departure(self) -> None:
-        """Vote again, once that is durable. Raises OSError."""
+        """Resume voting once the end of the departure is on disk. Raises OSError."""
         async with self._saving:
             await self._write(None)
             self.own, self.announced = None, 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import (
@@ -52,8 +51,6 @@ class InspectResults:
 
 @dataclass(frozen=True, slots=True)
 class ReportPeer:
-    """Lower the reputation of a peer that broke a rule."""
-
     peer: PeerId
     code: str
     what: str
@@ -61,8 +58,6 @@ class ReportPeer:
 
 @dataclass(frozen=True, slots=True)
 class RoundDecided:
-    """The round is decided."""
-
     committed: CommittedRecord
 
 
@@ -77,14 +72,3 @@ class AttemptFailed:
 ProposerEffect = (
     SendRequest | StartTimer | RecomputeSum | InspectResults | ReportPeer | RoundDecided | AttemptFailed
 )
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Liveness:
-    """The proposer's view of which members are alive."""
-
-    alive: Collection[PeerId]
-    absent: Collection[PeerId]
-    """Roster members that the proposal leaves out of the electorate."""
-    select_absent: Callable[[Collection[PeerId]], Collection[PeerId]]
-    """Selects the members that are not waited for: they have departed, or have been silent for long."""

@@ -59,19 +59,13 @@ class MergeHost(Protocol):
     async def fetch(
         self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
-        """Fetch a blob into the store from any of ``holders``. Raises GossamerError or OSError.
-
-        A ``volatile`` blob need not survive a restart.
-        """
+        """Fetch and store a blob. A ``volatile`` one need not survive a restart. Raises GossamerError or OSError."""
 
     def pin_results(self, record: MergeRecord) -> None:
         """Pin the stored results of ``record`` until its round is decided."""
 
     async def persist_results(self, record: MergeRecord) -> None:
-        """Pin all results of ``record``, which are in the store, and make them durable.
-
-        Raises GossamerError or OSError on failure.
-        """
+        """Pin all results of ``record``, which are stored, and make them durable. Raises GossamerError or OSError."""
 
     async def adopt(
         self, committed: CommittedRecord, record_hash: bytes, contributed: bool, *, due_s: float | None
@@ -93,7 +87,7 @@ class MemberCallbacks(Protocol):
         """Return whether the proposer of ``ballot`` may take its turn now."""
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
-        """Return whether any member other than ``proposer`` is near that merge point."""
+        """Return whether any member other than ``proposer`` is near the merge point ``point``."""
 
     def hint(self, peer: PeerId, head: bytes) -> None:
         """Note that ``peer`` holds a record that is missing here."""

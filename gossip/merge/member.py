@@ -67,20 +67,15 @@ from gossamer.p2p.transport import PeerId
 
 PROMISE = "merges/promise"
 ABSENT_PERIODS = 3.0
-"""Merge periods without a heartbeat after which a proposer leaves a member out of the electorate, and
-abandons a record that cannot be decided without such members.
-"""
+"""Merge periods without a heartbeat after which a proposer treats a member as absent."""
+ABSENT_PERIODS_CONFIRMED = 2.0
+"""The same threshold for acceptors. It is lower because heartbeats reach members at different times."""
 ADOPTED_WAIT_S = 1.0
 """How long a call waits for the previous merge to be adopted. Merges may follow each other closely."""
-ABSENT_PERIODS_CONFIRMED = 2.0
-"""The acceptor's threshold for the same. It is lower because heartbeats reach members at different times."""
 
 
 class MergeMember:
-    """Answers all requests on MERGE_PROTOCOL, including this node's own.
-
-    Refusal texts are sent to the proposer, so they are part of the wire format.
-    """
+    """Answers requests on MERGE_PROTOCOL, including this node's own. Refusal texts are part of the wire format."""
 
     def __init__(
         self,
@@ -110,10 +105,10 @@ class MergeMember:
         self._state = AcceptorState(parent=chain.head)
         self._validated: tuple[MergeRound, MergeRecord] | None = None
         """The last record that passed validation, and its round."""
-        self._promising = trio.Lock()
+        self._acceptor_lock = trio.Lock()
         self._cannot_vote_on: set[bytes] = set()
         """Parents of the rounds in which this node may have voted but lost its vote to a damaged file."""
-        self._contributing = trio.Lock()
+        self._contribution_lock = trio.Lock()
         self._contributions: dict[bytes, dict[tuple[int, ...], SignedContribution]] = {}
         """This node's contributions since its last adoption, keyed by parent and by the partitions they cover."""
         self._adopted = chain.head
@@ -179,8 +174,8 @@ class MergeMember:
         return self.silent(members, periods) | departed.intersection(members)
 
     async def depart(self) -> None:
-        """Stop voting, durably. Raises OSError."""
-        async with self._promising:
+        """Stop voting, and write the departure to disk. Raises OSError."""
+        async with self._acceptor_lock:
             round_ = self._chain.current_round
             # An accepted record may be decided by this vote, so its round still has to count this member.
             may_have_accepted = (
@@ -190,8 +185,8 @@ class MergeMember:
             await self._departures.depart(round_, height=height, alive=self._swarm.alive())
 
     async def confirm_return(self, peer: PeerId, request: Rejoin) -> WrongParent | None:
-        """Stop relying on the departure of ``peer``, durably. Raises CallRefused if a vote here already does."""
-        async with self._promising:
+        """Forget the departure of ``peer``, on disk too. Raises CallRefused if this node's vote may rely on it."""
+        async with self._acceptor_lock:
             round_ = self._chain.current_round
             if request.parent != round_.parent:
                 return self._wrong_parent(peer, request.parent)
@@ -237,8 +232,6 @@ class MergeMember:
             raise CallRefused("disk", self.problem) from error
         raise CallRefused("unknown", f"no answer to a {type(request).__name__}")
 
-    # --- requests ---------------------------------------------------------------------------------------------
-
     async def _on_call(self, peer: PeerId, request: MergeCall) -> MergeOffer | Nack | WrongParent:
         round_ = self._chain.current_round
         if request.parent != round_.parent:
@@ -252,13 +245,13 @@ class MergeMember:
         self._check_turn(request.ballot)
         self._check_point(round_, request.point, peer)
         self._check_absent(request.absent)
-        async with self._promising:
-            state, answer = promise(self._acceptor(round_), request.ballot)
+        async with self._acceptor_lock:
+            state, reply = promise(self._acceptor(round_), request.ballot)
             await self.write(round_, state)
         self._merger.heard(request.ballot)
-        if isinstance(answer, Nack):
-            return answer
-        return MergeOffer(contribution=await self._contribute(round_, request.point), accepted=answer)
+        if isinstance(reply, Nack):
+            return reply
+        return MergeOffer(contribution=await self._contribute(round_, request.point), accepted=reply)
 
     async def _on_plan(self, peer: PeerId, request: MergePlan) -> MergeResults | Nack | WrongParent:
         round_ = self._chain.current_round
@@ -313,7 +306,7 @@ class MergeMember:
         self._check_turn(request.ballot)
         self._check_point(round_, record.point, peer)
         self._check_record(record, round_)
-        # A re-proposed record was checked by its first acceptors. Members absent then may be back by now.
+        # A re-proposed record was checked by its first acceptors, and its absent members may have returned.
         if record.ballot == request.ballot:
             self._check_absent(record.absent)
             self._check_founders(round_, record)
@@ -323,7 +316,7 @@ class MergeMember:
         await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
         # An acceptor may be the last holder of the results when the record has to be proposed again.
         await self._host.persist_results(record)
-        async with self._promising:
+        async with self._acceptor_lock:
             if record.ballot == request.ballot:
                 self._check_absent(record.absent)  # A departed member may have rejoined during the transfer.
             proposal = AcceptedRecord(ballot=request.ballot, record=record)
@@ -338,10 +331,10 @@ class MergeMember:
             check_decided(committed, round_, self._signer)
             accepted = self._acceptor(round_).accepted
             if has_majority(committed, round_) or (accepted is not None and accepted.record == record):
-                return await self._merger.extend([committed])
+                await self._merger.extend([committed])
+                return
         # The record is for another round, or a minority decided it without this member. Catch-up handles both.
         self._merger.hint(peer, record_hash(record))
-        return None
 
     def _check_record(self, record: MergeRecord, round_: MergeRound) -> None:
         """Raise RecordRefused if ``record`` is invalid. Success is cached, as a record arrives up to three times."""
@@ -368,10 +361,8 @@ class MergeMember:
 
     def _check_absent(self, absent: list[str]) -> None:
         """Raise CallRefused if ``absent`` lists a member that has a recent heartbeat and has not departed."""
-        present = {PeerId(peer) for peer in absent} - self.absent(
-            [PeerId(peer) for peer in absent], ABSENT_PERIODS_CONFIRMED
-        )
-        if present:
+        peers = [PeerId(peer) for peer in absent]
+        if present := set(peers) - self.absent(peers, ABSENT_PERIODS_CONFIRMED):
             raise CallRefused("present", f"{min(present)} has been heard of lately")
 
     def _check_founders(self, round_: MergeRound, record: MergeRecord) -> None:
@@ -396,13 +387,11 @@ class MergeMember:
         if can_decide(voters, gone):
             raise CallRefused("decidable", "the record that was accepted here can still be decided")
 
-    # --- acceptor state ---------------------------------------------------------------------------------------
-
     def _acceptor(self, round_: MergeRound) -> AcceptorState:
         return self._state if self._state.parent == round_.parent else AcceptorState(parent=round_.parent)
 
     async def write(self, round_: MergeRound, state: AcceptorState) -> None:
-        """Make ``state`` durable. The caller holds ``_promising``."""
+        """Make ``state`` durable. The caller holds ``_acceptor_lock``."""
         if round_.parent != self._chain.head:
             raise CallRefused("decided", "this link has been decided")
         if self._departures.own is not None:
@@ -418,7 +407,7 @@ class MergeMember:
         self.problem = ""
 
     async def _contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
-        async with self._contributing:
+        async with self._contribution_lock:
             # A contribution must be based on the latest global weights.
             with trio.move_on_after(ADOPTED_WAIT_S):
                 while self._adopted != self._chain.head:

@@ -1,11 +1,7 @@
 """The I/O shell of the merge protocol. Start reading at ``Merger.due``.
 
-It runs the trio tasks that serve MERGE_PROTOCOL, propose when it is this node's turn, and adopt committed
-records. The decisions are made elsewhere: ``record`` has the validity rules, ``proposer_rotation`` the
-timing, ``proposer`` and ``member`` the two sides of Paxos, and ``all_reduce`` the data transfers.
-
-Every wait has a deadline. Without a quorum nothing is committed, ``problem`` gives the reason, and the node
-keeps training.
+It runs the trio tasks that serve MERGE_PROTOCOL, propose when it is this node's turn, and adopt committed records.
+Every wait has a deadline. Without a quorum nothing is committed, ``problem`` says why, and the node keeps training.
 """
 
 from __future__ import annotations
@@ -30,7 +26,6 @@ from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.effects import (
     AttemptFailed,
     InspectResults,
-    Liveness,
     ProposerEffect,
     RecomputeSum,
     ReportPeer,
@@ -75,19 +70,11 @@ EventSender = trio.MemorySendChannel[Callable[[], list[ProposerEffect]]]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MergeStatistics:
-    """The state of the chain on this node, and counters of its part in merges."""
-
-    head: bytes
-    height: int
     adopted_height: int
-    participants: int
     attempts: int
-    commits: int
-    """Rounds that this node decided as proposer."""
     records: int
     rounds_offered: int
     pending_hints: int
-    problem: str
 
 
 class Merger:
@@ -113,7 +100,6 @@ class Merger:
         self.is_near = is_near
         self._swarm = swarm
         self._local = swarm.local
-        self._host = host
         self._rules = rules
         self._limits = limits
         self._announce = announce
@@ -172,18 +158,16 @@ class Merger:
             changed=self._changed,
         )
         self._attempts = 0
-        self._commits = 0
         self._problem = ""
         self._refusals: set[str] = set()
         """The codes with which members refused the current attempt."""
         self._failed_with: tuple[frozenset[PeerId], frozenset[PeerId]] | None = None
-        """The members that were alive, and absent, when the last attempt began, if it failed."""
+        """The live and the absent members at the start of the last attempt, if it failed."""
 
     # --- interface to the node --------------------------------------------------------------------------------
 
     @property
     def head(self) -> bytes:
-        """Hash of the newest committed record, or the genesis hash before the first."""
         return self.chain.head
 
     @property
@@ -215,7 +199,7 @@ class Merger:
 
     @property
     def waiting(self) -> str:
-        """User-facing text on which members the next merge waits for and for how long; empty if none."""
+        """User-facing text that names the members that the next merge waits for; empty if there are none."""
         round_, now_s = self.chain.current_round, trio.current_time()
         if self.departures.own is not None:
             left_s = self.rejoiner.deadline_s - now_s
@@ -233,16 +217,11 @@ class Merger:
 
     def statistics(self) -> MergeStatistics:
         return MergeStatistics(
-            head=self.head,
-            height=self.head_height,
             adopted_height=self._adopter.height,
-            participants=self.head_participants,
             attempts=self._attempts,
-            commits=self._commits,
             records=len(self.chain),
             rounds_offered=self.member.rounds_offered,
             pending_hints=self._catch_up.pending_hints,
-            problem=self.problem,
         )
 
     def _established_members(self, parent: bytes) -> frozenset[str]:
@@ -269,7 +248,7 @@ class Merger:
             self._changed.notify()
 
     async def leave(self, deadline_s: float) -> None:
-        """Depart, after waiting until at most ``deadline_s`` for a merge that this node takes part in."""
+        """Depart, after waiting until ``deadline_s`` at the latest for a merge that this node takes part in."""
         self.rejoiner.cancel()
         head = self.head
         with trio.move_on_at(deadline_s):
@@ -353,7 +332,9 @@ class Merger:
             round_=round_,
             ballot=ballot,
             point=self._rotation.point(round_),
-            liveness=Liveness(alive=alive, absent=absent, select_absent=self.member.absent),
+            alive=alive,
+            absent=absent,
+            select_absent=self.member.absent,
             rules=self._rules,
             timeouts=self._timeouts,
             signer=self._swarm.signer,
@@ -374,7 +355,6 @@ class Merger:
 
     async def _conclude(self, committed: CommittedRecord, called: frozenset[PeerId]) -> None:
         """Broadcast the commit and add the record to the chain."""
-        self._commits += 1
         contributors = {PeerId(contribution.peer) for contribution in committed.record.contributors}
         commit = MergeCommit(committed=committed)
         for peer in sorted((called | contributors) - {self._local}):
@@ -426,25 +406,25 @@ class Merger:
                             return effect
                 effects = (await events.receive())()
 
-    async def _ask(self, proposal: Proposal, ask: SendRequest, events: EventSender) -> None:
+    async def _ask(self, proposal: Proposal, effect: SendRequest, events: EventSender) -> None:
         began_s = trio.current_time()
-        calling = isinstance(ask.request, MergeCall)
+        calling = isinstance(effect.request, MergeCall)
         timeout_s = self._timeouts.call_s_max() if calling else self._limits.merge_transfer_timeout_s
         try:
-            reply = await self._request(ask.peer, ask.request, timeout_s)
+            reply = await self._request(effect.peer, effect.request, timeout_s)
         except GossamerError as error:
             if isinstance(error, CallRefused):
                 self._refusals.add(error.code)
-            await events.send(partial(proposal.on_no_reply, ask.peer, ask.stage))
-            return
-        self._timeouts.observe(ask.request, trio.current_time() - began_s)
+            reply = None
+        else:
+            self._timeouts.observe(effect.request, trio.current_time() - began_s)
         if isinstance(reply, WrongParent):
-            self.heads_changed(ask.peer, reply.head, reply.height, reply.participants)
-        await events.send(partial(proposal.on_reply, ask.peer, ask.stage, reply))
+            self.heads_changed(effect.peer, reply.head, reply.height, reply.participants)
+        await events.send(partial(proposal.on_reply, effect.peer, effect.stage, reply))
 
-    async def _wait(self, proposal: Proposal, wait: StartTimer, events: EventSender) -> None:
-        await trio.sleep(wait.seconds)
-        await events.send(partial(proposal.on_deadline, wait.stage))
+    async def _wait(self, proposal: Proposal, effect: StartTimer, events: EventSender) -> None:
+        await trio.sleep(effect.seconds)
+        await events.send(partial(proposal.on_deadline, effect.stage))
 
     async def _recompute(self, proposal: Proposal, effect: RecomputeSum, events: EventSender) -> None:
         size = sum(ref.size for ref in effect.contributors[0].inputs)
@@ -483,6 +463,13 @@ class Merger:
         with contextlib.suppress(GossamerError):
             await self._request(peer, commit, self._limits.call_timeout_s)
 
+    async def _watch_proposer(self) -> None:
+        """Treat a proposer whose connection breaks as dead. At worst, two members then propose at once."""
+        async for event in self._swarm.transport.peer_events():
+            broke = isinstance(event, PeerDown) and event.broken
+            if broke and self._rotation.lost(event.peer, trio.current_time()):
+                self._changed.notify()
+
     # --- MemberCallbacks --------------------------------------------------------------------------------------
 
     def heard(self, ballot: Ballot) -> None:
@@ -496,15 +483,6 @@ class Merger:
 
     def hint(self, peer: PeerId, head: bytes) -> None:
         self._catch_up.hint(peer, head)
-
-    async def _watch_proposer(self) -> None:
-        """Treat a proposer whose connection breaks as dead. At worst, two members then propose at once."""
-        async for event in self._swarm.transport.peer_events():
-            broke = isinstance(event, PeerDown) and event.broken
-            if broke and self._rotation.lost(event.peer, trio.current_time()):
-                self._changed.notify()
-
-    # --- the chain --------------------------------------------------------------------------------------------
 
     async def extend(self, branch: list[CommittedRecord]) -> None:
         """Add verified records, oldest first. If the head changes, discard the state of the old round."""

@@ -1,27 +1,22 @@
-"""The proposer's state machine for one ballot. It does no I/O.
+"""The proposer's state machine for one ballot (docs/PROTOCOL.md, "Ballots"). It does no I/O.
 
-Each public method handles an event and returns effects for ``gossip.merge.merger`` to execute. Requests go to the
-proposer itself too. Effects carry a *stage* number, so that late replies and deadlines are recognized and ignored.
+Each public method handles an event and returns effects for ``gossip.merge.merger`` to execute. Requests go to
+the proposer itself too. Effects carry a *stage* number, so that late replies and deadlines can be ignored.
 
-1. *Calling* (Paxos phase 1): collect promises and contributions from all live members. Once a quorum has promised,
-   propose a previously accepted record again if ``gossip.merge.promises`` requires it. Otherwise, plan.
-2. *Planning* (the all-reduce): the owners sum their partitions. Contributors that do not answer, or whose inputs do not
-   arrive, are dropped and the plan is repeated. The list only shrinks, until every partition has a result for the same
-   list. The proposer then validates the results while the other members prefetch them.
-3. *Accepting* (Paxos phase 2): the record is decided once a quorum has acknowledged it under this ballot.
+The phases are *calling* (Paxos phase 1), *planning* (the all-reduce) and *accepting* (Paxos phase 2). A plan
+that fails is repeated without the contributors at fault, so the list shrinks until every partition has a sum.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Literal
 
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.effects import (
     AttemptFailed,
     InspectResults,
-    Liveness,
     ProposerEffect,
     RecomputeSum,
     ReportPeer,
@@ -31,6 +26,7 @@ from gossamer.gossip.merge.effects import (
 )
 from gossamer.gossip.merge.messages import (
     HOLDERS_MAX,
+    AcceptedRecord,
     Acknowledgement,
     Ballot,
     CommittedRecord,
@@ -45,10 +41,10 @@ from gossamer.gossip.merge.messages import (
     PrefetchResults,
     SignedContribution,
 )
-from gossamer.gossip.merge.promises import Promises
 from gossamer.gossip.merge.record import (
     MergeRound,
     RecordRefused,
+    can_decide,
     check_acknowledgement,
     check_contributions,
     check_record,
@@ -66,17 +62,63 @@ from gossamer.p2p.transport import PeerId
 OWNER_MARGIN = 0.8
 """The share of the proposer's timeout that owners get, so that they can report missing inputs before it expires."""
 CALLS_MAX = 4
-"""Limit on the calls to one member in one attempt.
-
-A member that is still adopting the previous merge answers after a second, without a contribution. If merges
-follow each other closely and it were called only once, a slow member would miss all of them.
+"""Limit on the calls to one member in one attempt. A member that is still adopting the previous merge answers
+without a contribution, so with a single call a slow member would miss every merge in a fast series.
 """
 
-ProposalPhase = Literal["calling", "planning", "accepting", "over"]
+SelectAbsent = Callable[[Collection[PeerId]], Collection[PeerId]]
+"""Selects the members that are not waited for, because they have departed or have long been silent."""
+
+
+class Promises:
+    """The promises that a proposer has collected for one ballot, whose electorate is ``voters``."""
+
+    def __init__(self, round_: MergeRound, voters: frozenset[PeerId], select_absent: SelectAbsent) -> None:
+        self.promised_by: set[PeerId] = set()
+        self.accepted: dict[PeerId, AcceptedRecord] = {}
+        """Previously accepted records, by the member that reported them."""
+        self._round = round_
+        self._voters = voters
+        self._select_absent = select_absent
+
+    def to_propose_again(self) -> AcceptedRecord | None:
+        """Return the accepted record to propose again, or None if the proposer is free to make a new one.
+
+        As in Paxos, this is the record with the highest ballot among those that may have been decided. If a
+        quorum has promised without having accepted a record, that record is not decided and never will be. It
+        is then not binding, and a single member may have forged it.
+
+        If no record is binding, but so many members have accepted one that a new record would find no quorum,
+        the record with the most acceptors is returned.
+        """
+        viable = [a for a in self.accepted.values() if not self._is_abandoned(a.record)]
+        binding = [a for a in viable if not self._is_quorum_without(self.acceptors(a.record), a.record)]
+        if binding:
+            return max(binding, key=lambda a: a.ballot)
+        useful = [a for a in viable if not self._is_quorum_without(self.accepted, a.record)]
+        return max(useful, key=lambda a: (len(self.acceptors(a.record)), a.ballot), default=None)
+
+    def _is_quorum_without(self, acceptors: Collection[PeerId], record: MergeRecord) -> bool:
+        """Return whether the members that promised, excluding ``acceptors``, are a quorum for ``record``."""
+        members = electorate(record, self._round)
+        return len((self.promised_by & members).difference(acceptors)) >= quorum(members)
+
+    def acceptors(self, record: MergeRecord) -> list[PeerId]:
+        return [peer for peer, accepted in self.accepted.items() if accepted.record == record]
+
+    def _is_abandoned(self, record: MergeRecord) -> bool:
+        """Return whether too many voters of ``record`` are gone for it ever to be decided.
+
+        A record's electorate is fixed, so proposing it again would block the survivors forever. Only members outside
+        this attempt's electorate count as gone. If they decided the record before they left, they are on another
+        branch, as after a long network partition, and the fork-choice rule (``outranks``) reunites the two.
+        """
+        members = electorate(record, self._round)
+        return not can_decide(members, self._select_absent(members - self._voters))
 
 
 class Proposal:
-    """One proposer's attempt to decide a round, under one ballot."""
+    """One proposer's attempt to decide a round, under one ballot. ``absent`` is left out of the electorate."""
 
     def __init__(
         self,
@@ -84,7 +126,9 @@ class Proposal:
         round_: MergeRound,
         ballot: Ballot,
         point: int,
-        liveness: Liveness,
+        alive: Collection[PeerId],
+        absent: Collection[PeerId],
+        select_absent: SelectAbsent,
         rules: MergeRules,
         timeouts: MergeTimeouts,
         signer: Signer,
@@ -92,32 +136,27 @@ class Proposal:
         self.round = round_
         self._ballot = ballot
         self._point = point
-        self._alive = frozenset(liveness.alive)
-        self._absent = sorted(liveness.absent)
+        self._alive = frozenset(alive)
+        self._absent = sorted(absent)
         self._shape = rules.shape
         self._moved = rules.shape.partitions_to_merge(round_.point, point, height=round_.height)
         self._replicas = rules.replicas
         self._timeouts = timeouts
         self._signer = signer
 
-        self._phase: ProposalPhase = "calling"
+        self._phase: Literal["calling", "planning", "accepting", "over"] = "calling"
         self._stage = 0
         self._awaited: set[PeerId] = set()
         """The members whose replies the current phase waits for."""
         self._voters = round_.voters(self._absent) or self._alive
         self.called = self._alive | self._voters
-        """The live members and the electorate."""
         self._nack_ballot: Ballot | None = None
 
         self._call = MergeCall(
-            parent=self.round.parent,
-            height=self.round.height,
-            point=self._point,
-            ballot=self._ballot,
-            absent=list(self._absent),
+            parent=round_.parent, height=round_.height, point=point, ballot=ballot, absent=list(self._absent)
         )
         self._calls_answered: Counter[PeerId] = Counter()
-        self._promises = Promises(round_, self._voters, liveness.select_absent)
+        self._promises = Promises(round_, self._voters, select_absent)
         self._offers: dict[PeerId, SignedContribution] = {}
 
         self._sums: PlanSums | None = None
@@ -135,6 +174,7 @@ class Proposal:
         return [*self._ask(sorted(self.called), self._call), StartTimer(self._stage, self._timeouts.call_s())]
 
     def on_reply(self, peer: PeerId, stage: int, reply: object) -> list[ProposerEffect]:
+        """Handle a reply. ``reply`` is None if the request was refused or failed."""
         if stage != self._stage or peer not in self._awaited:
             return []
         self._awaited.discard(peer)
@@ -155,15 +195,7 @@ class Proposal:
             return [ReportPeer(peer, refused.code, refused.what), *self._advance()]
         return self._advance()
 
-    def on_no_reply(self, peer: PeerId, stage: int) -> list[ProposerEffect]:
-        """Handle a request of ``stage`` that ``peer`` refused or that failed."""
-        if stage != self._stage or peer not in self._awaited:
-            return []
-        self._awaited.discard(peer)
-        return self._advance()
-
     def on_deadline(self, stage: int) -> list[ProposerEffect]:
-        """Handle the deadline of ``stage``: stop waiting for outstanding replies."""
         if stage != self._stage:
             return []
         if self._awaited & self._alive:
@@ -180,11 +212,11 @@ class Proposal:
             return self._fail(f"members disagree about partition {partition}, and recomputing it here failed")
         if not sums.resolve(partition, result):
             return []
-        wrong: list[ProposerEffect] = [
+        reports = [
             ReportPeer(owner, "equivocation", f"a wrong sum for partition {partition}")
             for owner, partition in sums.wrong_sums()
         ]
-        return [*wrong, *self._propose_sums(sums)]
+        return [*reports, *self._propose_sums(sums)]
 
     def on_inspected(self, record: MergeRecord, faults: Mapping[int, str | None]) -> list[ProposerEffect]:
         """Handle the validation of the results of ``record``.
@@ -199,29 +231,22 @@ class Proposal:
         if not faults:
             return self._propose(record, holders=[])
         dropped: set[PeerId] = set()
-        blamed: list[ProposerEffect] = []
+        reports: list[ProposerEffect] = []
         for partition, code in sorted(faults.items()):
-            givers = sums.authors(partition)
-            dropped.update(givers)
+            authors = sums.authors(partition)
+            dropped.update(authors)
             if code is not None:
-                blamed += [
-                    ReportPeer(peer, code, f"an invalid sum for partition {partition}") for peer in givers
-                ]
-        return [*blamed, *self._plan(sums.without(dropped))]
+                what = f"an invalid sum for partition {partition}"
+                reports += [ReportPeer(peer, code, what) for peer in authors]
+        return [*reports, *self._plan(sums.without(dropped))]
 
     # --- calling ----------------------------------------------------------------------------------------------
 
     def _take_offer(self, peer: PeerId, offer: MergeOffer) -> None:
         if offer.contribution is not None:
             require(offer.contribution.peer == peer, "malformed", "a contribution in another peer's name")
-            check_contributions(
-                self.round.run,
-                self.round.parent,
-                [offer.contribution],
-                self._moved,
-                self._shape,
-                self._signer,
-            )
+            run, parent = self.round.run, self.round.parent
+            check_contributions(run, parent, [offer.contribution], self._moved, self._shape, self._signer)
         if offer.accepted is not None:
             proposed, accepted = offer.accepted.record.ballot, offer.accepted.ballot
             # Proposing a record with such a ballot again would get this proposer reported.
@@ -238,18 +263,17 @@ class Proposal:
         return peer in self._alive and self._calls_answered[peer] < CALLS_MAX and not self._promises.accepted
 
     def _end_call(self) -> list[ProposerEffect]:
-        if (newest := self._promises.to_propose_again()) is not None:
+        if (accepted := self._promises.to_propose_again()) is not None:
             # That record's electorate may differ from this attempt's. Unless a quorum of it has promised too,
             # it may have decided another record under a ballot in between.
-            members = electorate(newest.record, self.round)
+            members = electorate(accepted.record, self.round)
             promised, needed = len(self._promises.promised_by & members), quorum(members)
             if promised < needed:
                 return self._fail(
                     f"{needed} members must take part to finish an interrupted merge, and {promised} answered"
                 )
-            return self._propose(
-                newest.record, holders=sorted(self._promises.acceptors(newest.record))[:HOLDERS_MAX]
-            )
+            holders = sorted(self._promises.acceptors(accepted.record))[:HOLDERS_MAX]
+            return self._propose(accepted.record, holders)
         return self._plan([self._offers[peer] for peer in sorted(self._offers)])
 
     # --- planning ---------------------------------------------------------------------------------------------
@@ -260,16 +284,11 @@ class Proposal:
         self._phase = "planning"
         self._stage += 1
         self._sums = PlanSums(
-            contributors,
-            round_=self.round,
-            moved=self._moved,
-            shape=self._shape,
-            replicas=self._replicas,
+            contributors, round_=self.round, moved=self._moved, shape=self._shape, replicas=self._replicas
         )
         self._awaited = self._sums.owners()
-        wait_s = self._timeouts.transfer_s(
-            max(sum(ref.size for ref in contribution.inputs) for contribution in contributors)
-        )
+        input_bytes = max(sum(ref.size for ref in contribution.inputs) for contribution in contributors)
+        wait_s = self._timeouts.transfer_s(input_bytes)
         plan = MergePlan(
             parent=self.round.parent,
             ballot=self._ballot,
@@ -281,8 +300,7 @@ class Proposal:
     def _end_plan(self, sums: PlanSums) -> list[ProposerEffect]:
         if not sums.is_complete():
             return self._plan(sums.next_contributors())
-        disputed = sums.disputed()
-        if disputed:
+        if disputed := sums.disputed():
             self._stage += 1
             return [RecomputeSum(partition, tuple(sums.contributors)) for partition in disputed]
         return self._propose_sums(sums)
@@ -290,9 +308,8 @@ class Proposal:
     def _propose_sums(self, sums: PlanSums) -> list[ProposerEffect]:
         peers = [contribution.peer for contribution in sums.contributors]
         new_results = sums.results()
-        results = dict(enumerate(self.round.results)) | {
-            result.partition: result.blob for result in new_results
-        }
+        results = dict(enumerate(self.round.results))
+        results |= {result.partition: result.blob for result in new_results}
         record = MergeRecord(
             run=self.round.run,
             parent=self.round.parent,
@@ -309,8 +326,7 @@ class Proposal:
         )
         self._stage += 1
         self._inspected = record
-        # The others prefetch the results during validation. Otherwise their transfers would start only after
-        # the proposer's had finished.
+        # The others prefetch during validation, so that their transfers overlap with the proposer's.
         prefetch = PrefetchResults(
             ballot=self._ballot, record=record, timeout_s=OWNER_MARGIN * self._results_timeout_s(record)
         )
@@ -346,16 +362,6 @@ class Proposal:
         check_acknowledgement(acknowledgement, self.round.run, self._record_hash, self._ballot, self._signer)
         self._acknowledgements[peer] = acknowledgement
 
-    def _conclude(self) -> list[ProposerEffect]:
-        assert self._record is not None
-        self._phase = "over"
-        acknowledgements = [self._acknowledgements[peer] for peer in sorted(self._acknowledgements)]
-        return [
-            RoundDecided(
-                CommittedRecord(record=self._record, ballot=self._ballot, acknowledgements=acknowledgements)
-            )
-        ]
-
     # --- all phases -------------------------------------------------------------------------------------------
 
     def _ask(
@@ -387,7 +393,11 @@ class Proposal:
     def _accept_progress(self) -> list[ProposerEffect]:
         acknowledged, needed = len(self._acknowledgements), quorum(self._voters)
         if acknowledged >= needed:
-            return self._conclude()
+            assert self._record is not None
+            self._phase = "over"
+            acks = [self._acknowledgements[peer] for peer in sorted(self._acknowledgements)]
+            committed = CommittedRecord(record=self._record, ballot=self._ballot, acknowledgements=acks)
+            return [RoundDecided(committed)]
         if acknowledged + len(self._awaited) < needed:
             return self._fail(f"{needed} members must accept the result, and {acknowledged} did")
         return []

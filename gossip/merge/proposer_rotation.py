@@ -44,12 +44,9 @@ class ProposerRotation:
         """When this node began to want a merge."""
         self._highest: Ballot | None = None
         """The highest ballot seen in this round."""
-        self._began_s = 0.0
-        """When that ballot's proposer began its turn."""
-        self._heard_s = 0.0
-        """When that proposer was last heard from."""
-        self._lost_s: float | None = None
-        """When that proposer was found dead."""
+        self._turn_began_s = 0.0
+        self._proposer_heard_s = 0.0
+        self._proposer_lost_s: float | None = None
         self._expired_turns: Counter[str] = Counter()
         """Turns that each proposer has let expire since it last decided a round."""
         self.model_bytes = 0
@@ -58,8 +55,6 @@ class ProposerRotation:
         self._retry_s = 0.0
         self.began_s: float | None = None
         """When this node first heard of the merge in progress."""
-
-    # --- merge requests ---------------------------------------------------------------------------------------
 
     def due(self, point: int, round_: MergeRound, now_s: float) -> bool:
         """Note that the scheduled merge for ``point`` is due. Return False if that was already known."""
@@ -84,7 +79,7 @@ class ProposerRotation:
     def decided(self, round_: MergeRound, proposer: str, now_s: float) -> None:
         """Reset for ``round_`` after a ballot of ``proposer`` decided the previous round."""
         self._expired_turns.pop(proposer, None)
-        self._highest = self._lost_s = None
+        self._highest = self._proposer_lost_s = None
         self._failures = 0
         self._unscheduled = False
         if self._due_point is not None and self._due_point <= round_.point:
@@ -99,19 +94,17 @@ class ProposerRotation:
         self._wanted_s = min(self._wanted_s, now_s)
         self.called(now_s)
 
-    # --- attempts ---------------------------------------------------------------------------------------------
-
     def heard(self, ballot: Ballot, now_s: float) -> None:
         highest = self._highest
         if highest is not None and ballot < highest:
             return
         if highest is None or ballot.proposer != highest.proposer:
-            if highest is not None and self._lost_s is None and now_s >= self._turn_end_s():
+            if highest is not None and self._proposer_lost_s is None and now_s >= self._turn_end_s():
                 self._expired_turns[highest.proposer] += 1
                 if len(self._expired_turns) > self._limits.members_max:
                     del self._expired_turns[next(iter(self._expired_turns))]
-            self._began_s = now_s
-        self._highest, self._heard_s, self._lost_s = ballot, now_s, None
+            self._turn_began_s = now_s
+        self._highest, self._proposer_heard_s, self._proposer_lost_s = ballot, now_s, None
 
     def may_call(self, ballot: Ballot, now_s: float) -> bool:
         """Return whether the proposer of ``ballot`` may continue or take its turn now.
@@ -123,7 +116,7 @@ class ProposerRotation:
         if highest is None or ballot == highest:
             return True
         if ballot.proposer == highest.proposer:
-            return now_s - self._heard_s >= CALL_GAP_SHARE * self._limits.merge_turn_s
+            return now_s - self._proposer_heard_s >= CALL_GAP_SHARE * self._limits.merge_turn_s
         return (
             self._expired_turns[ballot.proposer] <= self._expired_turns[highest.proposer]
             or now_s >= self._turn_end_s()
@@ -131,16 +124,16 @@ class ProposerRotation:
 
     def _turn_end_s(self) -> float:
         """Return when the current proposer's turn ends if it is not heard from again."""
-        if self._lost_s is not None:
-            return self._lost_s
+        if self._proposer_lost_s is not None:
+            return self._proposer_lost_s
         silence_s = self._timeouts.silence_s(self.model_bytes)
-        return min(self._heard_s + silence_s, self._began_s + TURN_LIMIT_FACTOR * silence_s)
+        return min(self._proposer_heard_s + silence_s, self._turn_began_s + TURN_LIMIT_FACTOR * silence_s)
 
     def lost(self, peer: PeerId, now_s: float) -> bool:
         """Note that ``peer`` died or disconnected. Return whether that ends the current proposer's turn."""
-        if self._highest is None or self._highest.proposer != peer or self._lost_s is not None:
+        if self._highest is None or self._highest.proposer != peer or self._proposer_lost_s is not None:
             return False
-        self._lost_s = now_s
+        self._proposer_lost_s = now_s
         return True
 
     def failed(self, ballot: Ballot, nack_ballot: Ballot | None, now_s: float) -> None:
@@ -159,7 +152,7 @@ class ProposerRotation:
         self._retry_s = min(self._retry_s, now_s + self._limits.merge_turn_s)
 
     def next_ballot(self, promised: Ballot | None) -> Ballot:
-        """Return a ballot above every one that this node has seen or promised, also before a restart."""
+        """Return a ballot above every ballot that this node has seen, or has promised even before a restart."""
         attempts = [ballot.attempt for ballot in (self._highest, promised) if ballot is not None]
         return Ballot(attempt=max(attempts, default=-1) + 1, proposer=self._local)
 
@@ -184,7 +177,7 @@ class ProposerRotation:
             if highest.proposer not in alive:
                 self.lost(PeerId(highest.proposer), now_s)
             comes_first = self._expired_turns[self._local] < self._expired_turns[highest.proposer]
-            since_s = max(self._wanted_s, self._began_s) if comes_first else self._turn_end_s()
+            since_s = max(self._wanted_s, self._turn_began_s) if comes_first else self._turn_end_s()
         ranked = sorted(ranking(parent, alive), key=self._expired_turns.__getitem__)
         return since_s + delay_s + turns_before(self._local, ranked, highest) * self._limits.merge_turn_s
 

@@ -1,21 +1,10 @@
-"""The rules of the merge chain as pure functions: hashes, electorates, owners, weights and record validity.
+"""The rules of the merge chain as pure functions, which all members must compute identically.
 
-All members must compute these identically, so nothing here depends on time, the network or the disk.
-
-The chain starts at the run's genesis hash, and each MergeRecord names its parent. A round is one instance of
-single-decree Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2). Its *electorate* is the parent's
-roster, minus members that have departed (``gossip.merge.departures``) or have long been silent.
-
-At genesis there is no roster, so the first record names its own, and acceptors check that it covers most of the members
-they see alive. The same applies when the whole roster is absent, so a swarm outlives its last contributors.
-
-Because members may disagree about who is absent, a round can have several electorates and the chain can fork:
-
-* In a long network partition, the quorums of two electorates need not intersect.
-* A record is *abandoned* if so many of its voters have long been silent that the rest are no quorum. Both the proposer
-  of its replacement and the first acceptors check this. The silent members may have decided it after all.
-
-In both cases, ``outranks`` chooses the surviving branch when the two sides meet.
+A round is one instance of single-decree Paxos, and its *electorate* is the parent's roster minus the absent
+members (docs/PROTOCOL.md, "Rounds and electorates"). Members may disagree about who is absent, so the chain
+can fork: in a long network partition the quorums of two electorates need not intersect, and a record that was
+*abandoned* because its voters fell silent may have been decided by them. ``outranks`` chooses the surviving
+branch when the two sides meet.
 """
 
 from __future__ import annotations
@@ -26,6 +15,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from blake3 import blake3
+from msgspec.structs import asdict
 
 from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
@@ -122,12 +112,10 @@ def electorate(record: MergeRecord, round_: MergeRound) -> frozenset[PeerId]:
 
 
 def quorum(members: Collection[PeerId]) -> int:
-    """Return the size of a majority of ``members``."""
     return len(members) // 2 + 1
 
 
 def can_decide(members: frozenset[PeerId], gone: Collection[PeerId]) -> bool:
-    """Return whether ``members`` still have a quorum without ``gone``."""
     return len(members.difference(gone)) >= quorum(members)
 
 
@@ -196,22 +184,13 @@ def outranks(participants: int, head: bytes, over_participants: int, over_head: 
 
     A record always outranks its ancestors, so the best known record is always the head to follow.
     """
-    if participants != over_participants:
-        return participants > over_participants
-    return head < over_head
+    return participants > over_participants or (participants == over_participants and head < over_head)
 
 
 def sign_contribution(signer: Signer, round_: MergeRound, contribution: Contribution) -> SignedContribution:
     """Sign ``contribution``. The signature is valid only for ``round_``."""
-    return SignedContribution(
-        peer=contribution.peer,
-        weight=contribution.weight,
-        moved=contribution.moved,
-        inputs=contribution.inputs,
-        signature=signer.sign(
-            CONTRIBUTION_PURPOSE, _contribution_claim(round_.run, round_.parent, contribution)
-        ),
-    )
+    claim = _contribution_claim(round_.run, round_.parent, contribution)
+    return SignedContribution(**asdict(contribution), signature=signer.sign(CONTRIBUTION_PURPOSE, claim))
 
 
 def sign_acknowledgement(signer: Signer, record: MergeRecord, ballot: Ballot) -> Acknowledgement:
@@ -231,16 +210,11 @@ def check_contributions(
     expected = shape.input_sizes(moved, first=parent == genesis_hash(run))
     _check_ascending([contribution.peer for contribution in contributions], "contributors")
     for contribution in contributions:
-        require(
-            contribution.moved == list(moved) and [ref.size for ref in contribution.inputs] == expected,
-            "shape",
-            "a contribution of another shape than the model's",
-        )
-        claim = _contribution_claim(run, parent, contribution)
-        is_valid = signer.verify(
-            PeerId(contribution.peer), CONTRIBUTION_PURPOSE, claim, contribution.signature
-        )
-        require(is_valid, "signature", f"a contribution that {contribution.peer} did not sign")
+        fits = contribution.moved == list(moved) and [ref.size for ref in contribution.inputs] == expected
+        require(fits, "shape", "a contribution of another shape than the model's")
+        peer, claim = PeerId(contribution.peer), _contribution_claim(run, parent, contribution)
+        is_valid = signer.verify(peer, CONTRIBUTION_PURPOSE, claim, contribution.signature)
+        require(is_valid, "signature", f"a contribution that {peer} did not sign")
 
 
 def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, signer: Signer) -> None:
@@ -250,11 +224,8 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     require(record.height == round_.height, "malformed", "a record at the wrong height")
     require(record.point >= round_.point, "malformed", "a record that goes back to an earlier merge point")
     moved = shape.partitions_to_merge(round_.point, record.point, height=round_.height)
-    require(
-        record.moved == list(moved),
-        "malformed",
-        "a record that moves other pieces than those whose turn it is",
-    )
+    has_turn = record.moved == list(moved)
+    require(has_turn, "malformed", "a record that moves other pieces than those whose turn it is")
     _check_results(record, shape)
     skipped = set(range(len(round_.results))).difference(moved)
     unchanged = all(record.results[partition] == round_.results[partition] for partition in skipped)
@@ -267,11 +238,8 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     require(roster.issuperset(record.absent), "malformed", "an absent member that has no voice anyway")
     require(not set(contributors) & set(record.absent), "malformed", "an absent member that contributes")
     founders = [entry.peer for entry in record.roster]
-    require(
-        record.roster == next_roster(round_, contributors, founders, record.absent),
-        "malformed",
-        "a record with a wrong roster",
-    )
+    expected_roster = next_roster(round_, contributors, founders, record.absent)
+    require(record.roster == expected_roster, "malformed", "a record with a wrong roster")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)
 
 
@@ -305,8 +273,7 @@ def has_majority(committed: CommittedRecord, round_: MergeRound) -> bool:
 def check_without_parent(committed: CommittedRecord, run: bytes, shape: MergeShape, signer: Signer) -> None:
     """Raise RecordRefused unless ``committed``, whose parent is unavailable, is internally consistent.
 
-    For the oldest retained record, a newcomer can check only signatures, order and sizes. It has to trust the
-    peers that follow the branch that the signers were a quorum.
+    Only signatures, order and sizes can be checked. A newcomer has to trust that the signers were a quorum.
     """
     record = committed.record
     require(record.height > 1, "malformed", "a first record that does not start at genesis")
@@ -321,19 +288,15 @@ def check_acknowledgement(
     acknowledgement: Acknowledgement, run: bytes, record: bytes, ballot: Ballot, signer: Signer
 ) -> None:
     """Raise RecordRefused unless ``acknowledgement`` is validly signed for that record hash and ``ballot``."""
-    claim = _acknowledgement_claim(run, record, ballot)
-    is_valid = signer.verify(
-        PeerId(acknowledgement.peer), ACKNOWLEDGEMENT_PURPOSE, claim, acknowledgement.signature
-    )
-    require(is_valid, "signature", f"an acknowledgement that {acknowledgement.peer} did not sign")
+    peer, claim = PeerId(acknowledgement.peer), _acknowledgement_claim(run, record, ballot)
+    is_valid = signer.verify(peer, ACKNOWLEDGEMENT_PURPOSE, claim, acknowledgement.signature)
+    require(is_valid, "signature", f"an acknowledgement that {peer} did not sign")
 
 
 def _check_acknowledgements(committed: CommittedRecord, signer: Signer) -> None:
     record = committed.record
     require(committed.ballot >= record.ballot, "malformed", "a record acknowledged before it was proposed")
-    _check_ascending(
-        [acknowledgement.peer for acknowledgement in committed.acknowledgements], "acknowledgements"
-    )
+    _check_ascending([ack.peer for ack in committed.acknowledgements], "acknowledgements")
     digest = record_hash(record)
     for acknowledgement in committed.acknowledgements:
         check_acknowledgement(acknowledgement, record.run, digest, committed.ballot, signer)

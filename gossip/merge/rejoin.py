@@ -1,4 +1,4 @@
-"""How a member that stopped cleanly gets its vote back.
+"""Restores the vote of a member that stopped cleanly.
 
 Other members may still hold its departure and leave it out of their quorums. If it simply voted again, two disjoint
 quorums could decide two records. So it first asks every member that may rely on the departure to forget it. A member
@@ -83,11 +83,10 @@ class Rejoiner:
         announced, departures.announced = departures.announced, 0
         request = Rejoin(parent=self._chain.head, status=self._announce())
         confirmed: set[PeerId] = set()
+        reachable = departures.must_confirm(self._chain.current_round) & set(self._swarm.alive())
         with trio.move_on_after(ATTEMPT_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for peer in sorted(
-                    departures.must_confirm(self._chain.current_round) & set(self._swarm.alive())
-                ):
+                for peer in sorted(reachable):
                     nursery.start_soon(self._ask, peer, request, confirmed)
         if self._is_overdue() or departures.must_confirm(self._chain.current_round) <= confirmed:
             with contextlib.suppress(OSError):  # A node that cannot write this could not vote anyway.
@@ -105,7 +104,7 @@ class Rejoiner:
         except ProtocolUnsupported:
             confirmed.add(peer)  # Versions without this protocol never rely on departures.
         except GossamerError:
-            return
+            pass
         else:
             if isinstance(reply, VotingStatus):
                 self._departures.note_rejoin(peer, reply)

@@ -7,7 +7,7 @@ one list of contributors are useless for another.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import MergeResults, PartitionResult, SignedContribution
@@ -35,10 +35,10 @@ class PlanSums:
         self._sums: dict[int, dict[PeerId, PartitionResult]] = {partition: {} for partition in moved}
         self._missing: set[tuple[PeerId, PeerId]] = set()
         """Pairs (owner, contributor) in which the owner could not fetch or use the contributor's inputs."""
-        self._settled: dict[int, PartitionResult] = {}
+        self._resolved: dict[int, PartitionResult] = {}
 
     def owners(self) -> set[PeerId]:
-        return {owner for per_partition in self._owners.values() for owner in per_partition}
+        return {owner for peers in self._owners.values() for owner in peers}
 
     def add_report(self, owner: PeerId, results: MergeResults) -> None:
         """Add the report of ``owner``. Raises RecordRefused if it does not match the plan."""
@@ -60,13 +60,11 @@ class PlanSums:
 
         A sum is unusable if another owner of the partition lacks its author's inputs, and so could not cross-check it.
         """
-        return all(
-            self._has_usable_sum(self._owners[partition], sums) for partition, sums in self._sums.items()
-        )
-
-    def _has_usable_sum(self, chosen: Sequence[PeerId], sums: Collection[PeerId]) -> bool:
-        lacked = {peer for owner, peer in self._missing if owner in chosen}
-        return any(author not in lacked for author in sums)
+        for partition, sums in self._sums.items():
+            lacked = {peer for owner, peer in self._missing if owner in self._owners[partition]}
+            if lacked.issuperset(sums):
+                return False
+        return True
 
     def disputed(self) -> list[int]:
         """Return the partitions whose owners disagree, ascending."""
@@ -74,21 +72,21 @@ class PlanSums:
 
     def resolve(self, partition: int, result: PartitionResult) -> bool:
         """Set the correct sum of a disputed partition, and return whether all disputes are resolved."""
-        self._settled[partition] = result
-        return len(self._settled) == len(self.disputed())
+        self._resolved[partition] = result
+        return len(self._resolved) == len(self.disputed())
 
     def wrong_sums(self) -> list[tuple[PeerId, int]]:
         """Return (owner, partition) for each sum that proved wrong, sorted by partition and then by owner."""
         return [
             (owner, partition)
-            for partition, correct in sorted(self._settled.items())
+            for partition, correct in sorted(self._resolved.items())
             for owner, result in sorted(self._sums[partition].items())
             if result != correct
         ]
 
     def results(self) -> list[PartitionResult]:
         return [
-            self._settled.get(partition) or next(iter(sums.values()))
+            self._resolved.get(partition) or next(iter(sums.values()))
             for partition, sums in self._sums.items()
         ]
 
@@ -99,17 +97,15 @@ class PlanSums:
 
     def next_contributors(self) -> list[SignedContribution]:
         """Return the contributors for the next plan after an incomplete one. There are always strictly fewer."""
-        dropped = {
+        reporters = {reporter for reporter, _ in self._missing}
+        # An owner that sent neither a sum nor a complaint about an input did not answer.
+        silent = {
             owner
-            for partition, per_partition in self._owners.items()
-            for owner in per_partition
-            # No sum and no complaint about an input: the owner itself did not answer.
-            if owner not in self._sums[partition]
-            and not any(owner == reporter for reporter, _ in self._missing)
+            for partition, peers in self._owners.items()
+            for owner in peers
+            if owner not in self._sums[partition] and owner not in reporters
         }
-        return self.without(
-            dropped | vertex_cover(edge for edge in self._missing if not dropped.intersection(edge))
-        )
+        return self.without(silent | vertex_cover(edge for edge in self._missing if silent.isdisjoint(edge)))
 
     def without(self, dropped: set[PeerId]) -> list[SignedContribution]:
         return [contribution for contribution in self.contributors if contribution.peer not in dropped]

@@ -26,10 +26,7 @@ TRANSFER_FLOOR_S = 3.0
 
 
 class MergeTimeouts:
-    """Observed durations of calls and transfers, and the timeouts derived from them.
-
-    ``slowest_step_s()`` returns the step time of the slowest member, or 0 if no member is training.
-    """
+    """Timeouts of calls and transfers. ``slowest_step_s()`` is the longest step time of any training member, or 0."""
 
     def __init__(self, limits: Limits, slowest_step_s: Callable[[], float] = lambda: 0.0) -> None:
         self._limits = limits
@@ -41,15 +38,9 @@ class MergeTimeouts:
         """Observe how long a request took. A member that never proposes learns from the requests it answers."""
         match request:
             case MergeCall():
-                self.observe_call(duration_s)
+                self._calls_s.append(duration_s)
             case MergePlan() | MergeAccept():
-                self.observe_transfer(duration_s)
-
-    def observe_call(self, duration_s: float) -> None:
-        self._calls_s.append(duration_s)
-
-    def observe_transfer(self, duration_s: float) -> None:
-        self._transfers_s.append(duration_s)
+                self._transfers_s.append(duration_s)
 
     def reset(self) -> None:
         """Forget the observations after a timeout, since they were too optimistic."""
@@ -58,9 +49,7 @@ class MergeTimeouts:
 
     def call_s(self) -> float:
         """Return how long to wait for promises and contributions."""
-        cap_s = self._limits.merge_call_timeout_s
-        seen_s = min(cap_s, max(CALL_FLOOR_S, SLACK * max(self._calls_s))) if self._calls_s else cap_s
-        return max(seen_s, self._steps_s())
+        return max(_adapt(self._calls_s, CALL_FLOOR_S, self._limits.merge_call_timeout_s), self._steps_s())
 
     def call_s_max(self) -> float:
         return max(self._limits.merge_call_timeout_s, self._steps_s())
@@ -70,13 +59,9 @@ class MergeTimeouts:
 
     def transfer_s(self, model_bytes: int) -> float:
         """Return how long to wait for the owners' sums, or for acknowledgements, for a model of ``model_bytes``."""
-        cap_s = min(
-            self._limits.merge_transfer_timeout_s,
-            TRANSFER_FLOOR_S + 2 * model_bytes / self._limits.merge_bytes_per_s_min,
-        )
-        return (
-            min(cap_s, max(TRANSFER_FLOOR_S, SLACK * max(self._transfers_s))) if self._transfers_s else cap_s
-        )
+        slowest_s = TRANSFER_FLOOR_S + 2 * model_bytes / self._limits.merge_bytes_per_s_min
+        cap_s = min(self._limits.merge_transfer_timeout_s, slowest_s)
+        return _adapt(self._transfers_s, TRANSFER_FLOOR_S, cap_s)
 
     def silence_s(self, model_bytes: int) -> float:
         """Return how long a live proposer may stay silent between its call and its record."""
@@ -86,3 +71,7 @@ class MergeTimeouts:
         """Return a proposer's backoff after ``failures`` (at least 1) consecutive failed attempts."""
         pause_s = self._limits.merge_turn_s * 2.0 ** min(failures - 1, 16) / 2
         return min(self._limits.merge_retry_s_max, pause_s)
+
+
+def _adapt(observed_s: deque[float], floor_s: float, cap_s: float) -> float:
+    return min(cap_s, max(floor_s, SLACK * max(observed_s))) if observed_s else cap_s

@@ -1,16 +1,12 @@
 """Anti-entropy for probe logs: two peers compare version vectors, and each pulls what it lacks.
 
 This repairs whatever ``gossip.probes.broadcast`` failed to deliver. It runs after a new connection, and
-whenever a peer turns out to hold something that this node does not.
-
-A sync first asks for the peer's version vector, and the reply is empty if both are equal. It then requests each log
-that the peer holds more of, or a different history of. Both sides pull for themselves, so nothing is sent unrequested.
+whenever a peer turns out to hold something that this node does not. Nothing is sent unrequested.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import structlog
 import trio
@@ -21,7 +17,6 @@ from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.probes.log import LogHead, parse_rows
 from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import LOG_SYNC_PROTOCOL, Batches, Heads, WantBatches, WantHeads
-from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId
 
 UNSERVED_MAX = 64
@@ -29,35 +24,24 @@ UNSERVED_MAX = 64
 REPLY_RESERVE_BYTES = 64 << 10
 """Space reserved in a Batches frame for everything other than the batches."""
 
-T = TypeVar("T")
-
 log = structlog.get_logger()
 
 
 class LogSync:
-    """Pulls missing batches from peers, and serves their requests.
-
-    ``take(batches, sender)`` adds received batches to the logs and returns whether any was new.
-    """
+    """Pulls and serves batches. ``take(batches, sender)`` stores received ones and returns whether any was new."""
 
     def __init__(
         self, swarm: Swarm, logs: ProbeLogs, *, take: Callable[[Sequence[bytes], PeerId], bool]
     ) -> None:
         self._swarm = swarm
-        self._peers = swarm.peer_set
-        self._transport = swarm.transport
         self._logs = logs
         self._reputation = swarm.reputation
-        self._limits = swarm.limits
         self._take = take
         self._syncing: dict[PeerId, bool] = {}
         """Peers with a sync in progress, and whether another sync must follow it."""
         self.synced = trio.Event()
         self._peer_heads: list[LogHead] = []
         """The version vector of the peer that was asked last."""
-        self.syncs = 0
-        """Syncs that this node started and completed."""
-        self.syncs_failed = 0
 
     @property
     def behind(self) -> bool:
@@ -70,13 +54,13 @@ class LogSync:
     async def _answer(self, peer: PeerId, request: WantHeads | WantBatches) -> GossipMessage:
         if self._reputation.is_banned(peer):
             raise CallRefused("banned", "not now")
-        if peer not in self._peers.peers():
+        if peer not in self._swarm.peer_set.peers():
             raise CallRefused("not-greeted", "whose run that is, the greeting says")
         match request:
             case WantHeads(digest=digest):
                 return Heads(rows=b"" if digest == self._logs.digest() else self._logs.rows())
             case WantBatches(log=name, names=names):
-                capacity_bytes = self._limits.frame_bytes_max - REPLY_RESERVE_BYTES
+                capacity_bytes = self._swarm.limits.frame_bytes_max - REPLY_RESERVE_BYTES
                 return Batches(batches=self._logs.after(name, names, capacity_bytes))
 
     async def sync_with(self, peer: PeerId) -> bool:
@@ -91,7 +75,6 @@ class LogSync:
                 self._syncing[peer] = False
                 received |= await self._sync_once(peer)
         except (MalformedMessage, TransportError) as error:
-            self.syncs_failed += 1
             if isinstance(error, MalformedMessage):
                 self._reputation.penalize(peer, "malformed", error.what)
             elif isinstance(error, CallTimeout):
@@ -102,18 +85,17 @@ class LogSync:
         return received
 
     async def _sync_once(self, peer: PeerId) -> bool:
-        heads = await self._call(peer, WantHeads(digest=self._logs.digest()), Heads)
+        heads = await self._swarm.call(peer, LOG_SYNC_PROTOCOL, WantHeads(digest=self._logs.digest()), Heads)
         received, unserved = False, 0
         self._peer_heads = parse_rows(heads.rows)
         for head in self._peer_heads:
             if self._reputation.is_banned(peer) or unserved > UNSERVED_MAX:
                 break
-            news = await self._catch_up(peer, head)
-            received |= bool(news)
-            unserved += news is None
+            grew = await self._catch_up(peer, head)
+            received |= bool(grew)
+            unserved += grew is None
         if unserved:
             self._reputation.penalize(peer, "not-served", "batches that it advertises")
-        self.syncs += 1
         self.synced.set()
         return received
 
@@ -121,22 +103,11 @@ class LogSync:
         """Pull one log until it is complete or replies add nothing. Return whether it grew, or None if nothing came."""
         received = False
         while self._logs.lacks(head):
-            names = self._logs.skeleton(head.log)
-            reply = await self._call(peer, WantBatches(log=head.log, names=names), Batches)
+            request = WantBatches(log=head.log, names=self._logs.skeleton(head.log))
+            reply = await self._swarm.call(peer, LOG_SYNC_PROTOCOL, request, Batches)
             if not reply.batches and not received:
                 return None
             if not self._take(reply.batches, peer):
                 return received
             received = True
         return received
-
-    async def _call(self, peer: PeerId, request: GossipMessage, reply_type: type[T]) -> T:
-        return await call(
-            self._transport,
-            peer,
-            LOG_SYNC_PROTOCOL,
-            request,
-            reply_type,
-            timeout_s=self._limits.call_timeout_s,
-            bytes_max=self._limits.frame_bytes_max,
-        )

@@ -67,8 +67,6 @@ class ArchiveBase(msgspec.Struct, frozen=True, tag="Base", tag_field="t", forbid
 
 
 class ProbeArchive:
-    """This node's stored batches of one run."""
-
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._serial = 0
@@ -160,22 +158,20 @@ class ProbeArchive:
         """Return the paths of corrupt files, which the next start will ignore."""
         async with self._writing:
             paths = [path for path in await self._segments() if not await self._is_intact(path)]
-            if self.incarnation is not None:
-                paths += await self._damage(OWN, _Own)
+            if self.incarnation is not None and await self._is_damaged(OWN, _Own):
+                paths.append(OWN)
             if self.base is not None:
-                paths += [
-                    path for copy in (BASE, BASE_COPY) for path in await self._damage(copy, ArchiveBase)
-                ]
+                paths += [path for path in (BASE, BASE_COPY) if await self._is_damaged(path, ArchiveBase)]
         return paths
 
-    async def _damage(self, path: str, kind: type[K]) -> list[str]:
+    async def _is_damaged(self, path: str, kind: type[K]) -> bool:
         try:
             _unsealed(await self._disk.read(path), kind)
         except FileNotFoundError:
-            return [] if path == BASE_COPY else [path]  # Earlier versions wrote no second copy.
+            return path != BASE_COPY  # Earlier versions wrote no second copy.
         except (MalformedMessage, OSError):
-            return [path]
-        return []
+            return True
+        return False
 
     async def _write_own(self, incarnation: int, written: int, batches: list[bytes]) -> None:
         own = _Own(hash=b"", incarnation=incarnation, written=written, batches=batches)
@@ -234,9 +230,8 @@ class ProbeArchive:
 
     async def _segments(self) -> list[str]:
         """Return the segment paths, oldest first. Other files in the folder are left alone."""
-        return sorted(
-            path for path, _ in await self._disk.list(FOLDER) if SEGMENT.fullmatch(path.rsplit("/", 1)[-1])
-        )
+        paths = (path for path, _ in await self._disk.list(FOLDER))
+        return sorted(path for path in paths if SEGMENT.fullmatch(path.rsplit("/", 1)[-1]))
 
 
 def _parse_path(path: str) -> tuple[int, str]:

@@ -14,10 +14,7 @@ from gossamer.p2p.identity.keys import Signer
 
 
 class ProbeAuthor:
-    """Collects probes into batches and appends them to this node's log.
-
-    ``logs`` must already hold the batches that ``archive`` has loaded.
-    """
+    """Appends batches to this node's log. ``logs`` must already hold the batches that ``archive`` has loaded."""
 
     def __init__(
         self,
@@ -108,14 +105,8 @@ class ProbeAuthor:
 
     async def seal(self) -> bytes:
         """Sign the batch, make it durable and return it for pushing. If this raises OSError, it stays unsealed."""
-        packed = make_batch(
-            self._run,
-            self._signer,
-            self._logs.last(self.log),
-            self._incarnation,
-            self._clock,
-            bytes(self._unsealed),
-        )
+        last, probes = self._logs.last(self.log), bytes(self._unsealed)
+        packed = make_batch(self._run, self._signer, last, self._incarnation, self._clock, probes)
         await self._archive.store_own(self._incarnation, packed)
         self._unsealed.clear()
         self._expected_end = (self._expected_end[0] + 1, False)

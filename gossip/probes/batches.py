@@ -67,7 +67,6 @@ class ProbeBatch:
     probes: bytes
     previous: bytes | None
     packed: bytes = field(repr=False)
-    """The wire encoding."""
 
     @property
     def end(self) -> int:
@@ -76,8 +75,6 @@ class ProbeBatch:
 
 
 class BatchFault(StrEnum):
-    """The reason why a batch is invalid."""
-
     MALFORMED = "malformed"
     SIGNATURE = "signature"
     OVERSIZED = "oversized"
@@ -184,16 +181,10 @@ def make_batch(
 
 
 def _claim(run: bytes, message: FirstBatch | NextBatch) -> bytes:
-    if isinstance(message, FirstBatch):
-        return encode(
-            FirstBatchClaim(
-                run=run,
-                author=message.author,
-                incarnation=message.incarnation,
-                clock=message.clock,
-                probes=message.probes,
-            )
-        )
+    clock, probes = message.clock, message.probes
+    if isinstance(message, NextBatch):
+        return encode(NextBatchClaim(run=run, previous=message.previous, clock=clock, probes=probes))
+    author, incarnation = message.author, message.incarnation
     return encode(
-        NextBatchClaim(run=run, previous=message.previous, clock=message.clock, probes=message.probes)
+        FirstBatchClaim(run=run, author=author, incarnation=incarnation, clock=clock, probes=probes)
     )

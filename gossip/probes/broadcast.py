@@ -38,47 +38,35 @@ from gossamer.p2p.transport import PeerDown, PeerId, PeerUp
 
 QUEUE_MAX = 256
 """Limit on the messages queued for one neighbor. On overflow, the queue is replaced by a request to sync."""
-
 STREAM_IDLE_S = 15.0
 """An idle stream is closed after this long, so that a node with many peers can drop the connection."""
-
 DIGESTS_REMEMBERED = 256
 """Number of this node's past version vectors that it recognizes when a peer reports one."""
-
 RETRY_S_MIN, RETRY_S_MAX = 1.0, 60.0
 """Backoff between attempts to open a stream. It grows only if the neighbor does not support the protocol."""
-
 UNKNOWN_MAX = 3
 """Consecutive unknown digests from one member that trigger a sync."""
-
 QUIET_S = 2.0
 """After this long without a new batch none is in flight, so a single unknown digest triggers a sync."""
-
 NEW_OUTCOMES = frozenset((OfferOutcome.ACCEPTED, OfferOutcome.DISPLACED, OfferOutcome.FORK))
-"""Outcomes that changed the logs."""
 
 log = structlog.get_logger()
 
 
 @dataclass(slots=True, eq=False)
 class _Neighbor:
-    """The send queue and tree state of one neighbor."""
-
     queue: deque[bytes | GossipMessage] = field(default_factory=deque)
     """Packed batches and control messages."""
     filled: trio.Event = field(default_factory=trio.Event)
     pruned: set[bytes] = field(default_factory=set)
     """Logs that the neighbor has pruned."""
-    stale: Counter[bytes] = field(default_factory=Counter)
+    duplicates: Counter[bytes] = field(default_factory=Counter)
     """Per log, the duplicates that the neighbor has pushed since this node last grafted that log."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
 class LogBroadcast:
-    """Pushes batches to this node's neighbors, and handles theirs.
-
-    ``changed()`` is called whenever the logs gain something new. It must not block.
-    """
+    """Exchanges batches with the neighbors. Calls ``changed()``, which must not block, when the logs grow."""
 
     def __init__(self, swarm: Swarm, logs: ProbeLogs, *, changed: Callable[[], None]) -> None:
         self._peers = swarm.peer_set
@@ -130,17 +118,14 @@ class LogBroadcast:
         self._graft(sorted(self._sources), peer)
 
     def _graft(self, names: list[bytes], source: PeerId) -> None:
-        """Graft those of the logs ``names`` that came through ``source`` onto the other neighbors."""
+        """Ask the other neighbors to push those logs in ``names`` that came through ``source``."""
         names = [name for name in names if self._sources.get(name) == source]
         for name in names:
             del self._sources[name]
             for neighbor in self._neighbors.values():
-                neighbor.stale.pop(name, None)
-        self._enqueue_for_all(
-            [Graft(logs=b"".join(names[at : at + 64])) for at in range(0, len(names), 64)], exclude=source
-        )
-
-    # --- new batches ----------------------------------------------------------------------------------------------
+                neighbor.duplicates.pop(name, None)
+        grafts = [Graft(logs=b"".join(names[at : at + 64])) for at in range(0, len(names), 64)]
+        self._enqueue_for_all(grafts, exclude=source)
 
     def publish(self, packed: bytes) -> None:
         """Add one of this node's batches to the logs and push it. Raises InvalidBatch."""
@@ -169,15 +154,13 @@ class LogBroadcast:
                 self._nursery.start_soon(self._sync_with, sender)
             case OfferOutcome.FULL:
                 self._reputation.penalize(sender, "table-full", "a log beyond the limit on logs")
-            case _:
-                pass
 
     def _count_duplicate(self, name: bytes, sender: PeerId) -> None:
         """Count a duplicate. Up to a queue's worth may cross a Prune in flight, and more than that is a replay."""
         self.duplicates += 1
         if (neighbor := self._neighbors.get(sender)) is not None:
-            neighbor.stale[name] += 1
-            if neighbor.stale[name] > QUEUE_MAX:
+            neighbor.duplicates[name] += 1
+            if neighbor.duplicates[name] > QUEUE_MAX:
                 self._reputation.penalize(sender, "replay", "too many duplicate batches")
 
     def _take_pulled(self, batches: Sequence[bytes], sender: PeerId) -> bool:
@@ -199,18 +182,15 @@ class LogBroadcast:
         if outcome is OfferOutcome.FORK:
             self._broadcast_fork(name)
         elif outcome is OfferOutcome.DISPLACED:
-            self._reputation.penalize(
-                self._logs.proof(name)[0], "openings", "too many logs that cannot count yet"
-            )
+            author, _ = self._logs.proof(name)
+            self._reputation.penalize(author, "openings", "too many logs that cannot count yet")
         return outcome, name
 
     def _broadcast_fork(self, name: bytes) -> None:
         """Send the proof of a fork to all neighbors, which may each hold only one side of it."""
         author, proof = self._logs.proof(name)
         self._reputation.penalize(author, "equivocation", "two batches with the same predecessor")
-        for peer in self._neighbors:
-            for packed in proof:
-                self._enqueue(peer, packed)
+        self._enqueue_for_all(proof)
 
     def _push(self, packed: bytes, name: bytes, source: PeerId | None) -> None:
         for peer, neighbor in self._neighbors.items():
@@ -222,8 +202,6 @@ class LogBroadcast:
         self._digests[self._logs.digest()] = None
         if len(self._digests) > DIGESTS_REMEMBERED:
             del self._digests[next(iter(self._digests))]
-
-    # --- triggering syncs -----------------------------------------------------------------------------------------
 
     def heard_digest(self, peer: PeerId, digest: bytes) -> None:
         """Handle the version vector digest in a member's heartbeat, and sync if it stays unknown.
@@ -240,7 +218,7 @@ class LogBroadcast:
                 self._awaiting_quiet = True
                 self._nursery.start_soon(self._sync_when_quiet)
             return
-        self._sync_about(peer)
+        self._start_sync(peer)
 
     async def _sync_when_quiet(self) -> None:
         """Sync once no new batch has arrived for a while. The loss of a log's last batch is not detected otherwise."""
@@ -253,15 +231,14 @@ class LogBroadcast:
         self._awaiting_quiet = False
         unknown = [peer for peer, (_, digest) in self._unknown.items() if digest not in self._digests]
         if unknown:
-            self._sync_about(unknown[-1])
+            self._start_sync(unknown[-1])
 
-    def _sync_about(self, peer: PeerId) -> None:
+    def _start_sync(self, peer: PeerId) -> None:
         """Sync with ``peer`` if it is a neighbor, and otherwise with a random neighbor."""
         assert self._nursery is not None
         self._unknown.pop(peer, None)
-        peers = sorted(self._neighbors)
-        if peers:
-            target = peer if peer in self._neighbors else self._rng.choice(peers)
+        if self._neighbors:
+            target = peer if peer in self._neighbors else self._rng.choice(sorted(self._neighbors))
             self._nursery.start_soon(self._sync_with, target)
 
     async def _sync_with(self, peer: PeerId) -> None:
@@ -269,13 +246,11 @@ class LogBroadcast:
             # Pulled batches are not pushed on. Neighbors may have them already, and can pull them if not.
             self._enqueue_for_all([Compare(digest=self._logs.digest())], exclude=peer)
 
-    # --- on the wire ------------------------------------------------------------------------------------------------
-
-    def _enqueue_for_all(self, messages: list[GossipMessage], *, exclude: PeerId | None = None) -> None:
+    def _enqueue_for_all(self, items: Sequence[bytes | GossipMessage], exclude: PeerId | None = None) -> None:
         for peer in self._neighbors:
             if peer != exclude:
-                for message in messages:
-                    self._enqueue(peer, message)
+                for item in items:
+                    self._enqueue(peer, item)
 
     def _enqueue(self, peer: PeerId, item: bytes | GossipMessage) -> None:
         neighbor = self._neighbors.get(peer)
@@ -355,13 +330,11 @@ class LogBroadcast:
                 neighbor.pruned.update(name for name in _split(names) if self._logs.head(name) is not None)
             case Graft(logs=names) if neighbor is not None:
                 neighbor.pruned.difference_update(_split(names))
-                # If our source for a log grafts it from us, it has lost its own source, and so have we.
+                # If the source of a log grafts it from this node, both have lost their source.
                 self._graft(_split(names), peer)
             case Compare(digest=digest) if self._nursery is not None:
                 if digest not in self._digests:
                     self._nursery.start_soon(self._sync_with, peer)
-            case _:
-                pass
 
 
 def _split(names: bytes) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""Which of the held batches *count*, that is, are applied to the weights. Arrival order does not matter.
+"""Decides which held batches *count*, that is, are applied to the weights. Arrival order does not matter.
 
 * **Clocks.** A batch counts once its predecessors do and the number of counted probes reaches its clock minus
   ``reach``. More probes never make a batch stop counting, so the resulting set is the same in any order.
@@ -32,18 +32,15 @@ class BatchCounter:
         self._added: dict[bytes, ProbeBatch] = {}
         self._removed: dict[bytes, ProbeBatch] = {}
 
-    def _rank(self, log: ProbeLog) -> int:
-        """Return how many logs the same author opened before ``log``."""
-        return sum(other.incarnation < log.incarnation for other in self._opened[log.author])
-
-    def _need(self, log: ProbeLog, rank: int, number: int) -> int:
+    def _threshold(self, log: ProbeLog, rank: int, number: int) -> int:
         """Return how many probes must count before batch ``number`` of ``log`` does."""
         return max(log.batch(number).clock, rank * self._rules.opening_cost) - self._rules.reach
 
     def wait(self, log: ProbeLog, rank: int | None = None) -> None:
         """Queue the next uncounted batch of ``log``. ``rank`` is the number of earlier logs by its author, if known."""
-        rank = self._rank(log) if rank is None else rank
-        heapq.heappush(self._waiting, (self._need(log, rank, log.counting), log.name))
+        if rank is None:
+            rank = sum(other.incarnation < log.incarnation for other in self._opened[log.author])
+        heapq.heappush(self._waiting, (self._threshold(log, rank, log.counting), log.name))
 
     def advance(self) -> None:
         """Count every queued batch whose threshold is reached."""
@@ -75,7 +72,7 @@ class BatchCounter:
         }
         probes = sum(log.end(log.final) for log in self._logs.values())
         waiting = [
-            (self._need(log, ranks[log.name], log.final), log.name)
+            (self._threshold(log, ranks[log.name], log.final), log.name)
             for log in self._logs.values()
             if log.length > log.final
         ]
@@ -85,7 +82,7 @@ class BatchCounter:
             probes += len(log.batch(counting[log.name]).probes)
             counting[log.name] += 1
             if counting[log.name] < log.length:
-                heapq.heappush(waiting, (self._need(log, ranks[log.name], counting[log.name]), log.name))
+                heapq.heappush(waiting, (self._threshold(log, ranks[log.name], counting[log.name]), log.name))
         for log in self._logs.values():
             self.count(log, counting[log.name])
         self._waiting = waiting
@@ -97,6 +94,5 @@ class BatchCounter:
     def take_changes(self) -> tuple[list[ProbeBatch], list[ProbeBatch]]:
         """Return the batches that began to count since the last call, and those that stopped counting."""
         added, removed = list(self._added.values()), list(self._removed.values())
-        self._added.clear()
-        self._removed.clear()
+        self._added, self._removed = {}, {}
         return added, removed

@@ -1,8 +1,4 @@
-"""One probe log as a node holds it: a gapless chain of batches, and how many of them count.
-
-A log's extent is reported to other peers as a version vector row or as a settlement entry.
-``gossip.probes.logs`` decides which batches count.
-"""
+"""One probe log as a node holds it: a gapless chain of batches, and how many of them count."""
 
 from __future__ import annotations
 
@@ -89,8 +85,6 @@ class ProbeLog:
         names = [self.chain[-1 - steps].name for steps in back if steps < len(self.chain)]
         return names if self.base is None else [*names, self.base.name]
 
-    # --- settlements ----------------------------------------------------------------------------------------------
-
     @property
     def settled(self) -> SettledLog:
         """The counted part of the log as a settlement entry."""
@@ -106,9 +100,7 @@ class ProbeLog:
 
     def holds(self, entry: SettledLog) -> bool:
         """Return whether the last batch of ``entry`` is in this chain or is its base."""
-        if not self.start <= entry.number <= self.length:
-            return False
-        return self.batch(entry.number - 1).name == entry.name
+        return self.start <= entry.number <= self.length and self.batch(entry.number - 1).name == entry.name
 
     def begin_after(self, entry: SettledLog) -> list[ProbeBatch]:
         """Prune the batches that ``entry`` covers. Return them and the previous base."""
@@ -136,8 +128,7 @@ def parse_rows(rows: bytes) -> list[LogHead]:
     if len(rows) % HEAD_ROW_BYTES:
         raise MalformedMessage(f"{len(rows)} bytes of rows that take {HEAD_ROW_BYTES} each")
     heads: list[LogHead] = []
-    for at in range(0, len(rows), HEAD_ROW_BYTES):
-        log, number, name, flag = _ROW.unpack_from(rows, at)
+    for log, number, name, flag in _ROW.iter_unpack(rows):
         if flag > 1 or (number == 0 and not flag) or (heads and heads[-1].log >= log):
             raise MalformedMessage("an invalid version vector")
         heads.append(LogHead(log, number, name, bool(flag)))

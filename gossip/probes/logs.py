@@ -42,7 +42,6 @@ from gossamer.p2p.transport import PeerId
 
 WAITING_PER_LOG_MAX = 16
 """Limit on the uncounted batches held per log. Later ones are fetched once these count."""
-
 OPENINGS_WAITING_MAX = 16
 """Limit on an author's logs without a counted batch. The earliest are retained, because they count first."""
 
@@ -59,7 +58,7 @@ class ProbeLogs:
         self._batches: dict[bytes, ProbeBatch] = {}
         """Every held batch and every base, by hash."""
         self._opened: dict[PeerId, list[ProbeLog]] = {}
-        self._counting = BatchCounter(self._logs, self._opened, self._rules)
+        self._counter = BatchCounter(self._logs, self._opened, self._rules)
         self._stale = False
         """True if the counted set must be recomputed. That is done lazily, once for any number of forks."""
         self._restoring = False
@@ -68,10 +67,7 @@ class ProbeLogs:
     # --- adding batches -------------------------------------------------------------------------------------------
 
     def offer(self, packed: bytes) -> tuple[OfferOutcome, bytes]:
-        """Try to add a batch. Return the outcome and the name of its log, which is empty if unknown.
-
-        Raises InvalidBatch for an invalid one.
-        """
+        """Try to add a batch. Return the outcome and the name of its log (empty if unknown). Raises InvalidBatch."""
         message = parse_batch(packed)
         held = self._batches.get(batch_hash(self._run, message))
         if held is not None:
@@ -150,8 +146,8 @@ class ProbeLogs:
         if log.incarnation < max(other.incarnation for other in opened):
             self._stale = True
         elif not self._stale:
-            self._counting.wait(log, len(opened) - 1)
-            self._counting.advance()
+            self._counter.wait(log, len(opened) - 1)
+            self._counter.advance()
         return last is not None
 
     def _drop(self, log: ProbeLog) -> None:
@@ -171,13 +167,13 @@ class ProbeLogs:
         log.chain.append(batch)
         self._batches[batch.name] = batch
         if not self._stale and log.counting == log.length - 1:
-            self._counting.wait(log)
-            self._counting.advance()
+            self._counter.wait(log)
+            self._counter.advance()
 
     def _cut(self, log: ProbeLog, index: int, rival: ProbeBatch) -> None:
         """End ``log`` before ``index``, where ``rival`` conflicts with the held batch."""
         log.rivals = log.batch(index).packed, rival.packed
-        self._counting.count(log, min(log.counting, index))
+        self._counter.count(log, min(log.counting, index))
         for batch in log.between(index, log.length):
             del self._batches[batch.name]
         del log.chain[index - log.start :]
@@ -189,24 +185,24 @@ class ProbeLogs:
     def probes(self) -> int:
         """Number of probes that count, which is the clock of this node's next batch."""
         self._refresh()
-        return self._counting.probes
+        return self._counter.probes
 
     def _refresh(self) -> None:
         if self._stale:
-            self._count_again()
+            self._recount()
 
-    def _count_again(self) -> None:
-        self._counting.recount()
+    def _recount(self) -> None:
+        self._counter.recount()
         for author in self._opened:
             while (last := self._last_waiting(author, OPENINGS_WAITING_MAX + 1)) is not None:
                 self._drop(last)
-        self._counting.forget_dropped()
+        self._counter.forget_dropped()
         self._stale = False
 
     def take_changes(self) -> tuple[list[ProbeBatch], list[ProbeBatch]]:
         """Return the batches that began to count since the last call, and those that stopped counting."""
         self._refresh()
-        return self._counting.take_changes()
+        return self._counter.take_changes()
 
     # --- settlements ----------------------------------------------------------------------------------------------
 
@@ -219,18 +215,16 @@ class ProbeLogs:
     def above(self, settlement: Settlement) -> list[ProbeBatch] | None:
         """Return the counted batches beyond ``settlement``, or None if it covers any that do not count here."""
         self._refresh()
-        held = self.named(settlement)
-        for name, entry in held.items():
+        entries = self.named(settlement)
+        for name, entry in entries.items():
             log = self._logs.get(name)
             if log is None or log.counting < entry.number or not log.holds(entry):
                 return None
-        return [
-            batch
-            for log in self._logs.values()
-            for batch in log.between(
-                max(log.start, held[log.name].number if log.name in held else 0), log.counting
-            )
-        ]
+        batches = []
+        for log in self._logs.values():
+            settled = entries[log.name].number if log.name in entries else 0
+            batches += log.between(max(log.start, settled), log.counting)
+        return batches
 
     def settle(self, settlement: Settlement) -> bool:
         """Make exactly the batches in ``settlement`` final, replacing any previous settlement.
@@ -245,14 +239,11 @@ class ProbeLogs:
         for name, log in self._logs.items():
             log.final = entries[name].number if name in entries else 0
             log.exposed = False
-        self._count_again()
+        self._recount()
         return True
 
     def begin_from(self, settlement: Settlement) -> None:
-        """Reset to ``settlement``, and retain only the held batches that continue it.
-
-        ``take_changes`` then returns the batches that count beyond it.
-        """
+        """Reset to ``settlement``, and retain only the batches that continue it. ``take_changes`` reports them anew."""
         held = [batch.packed for log in self._logs.values() for batch in log.chain]
         held += [packed for log in self._logs.values() for packed in log.rivals or ()]
         self._clear()
@@ -260,16 +251,15 @@ class ProbeLogs:
             log = self._add_log(name, PeerId(entry.author), entry.incarnation)
             log.counting = log.final = entry.number
             self._begin_after(log, entry)
-            self._counting.probes += entry.end
+            self._counter.probes += entry.end
         self.restore(held)
 
     def prune(self, settlement: Settlement) -> bool:
         """Prune the batches that ``settlement`` covers. Return False and change nothing unless all are final."""
         entries = self.named(settlement)
-        if not all(
-            name in self._logs and entry.number <= self._logs[name].final for name, entry in entries.items()
-        ):
-            return False
+        for name, entry in entries.items():
+            if name not in self._logs or entry.number > self._logs[name].final:
+                return False
         for name, entry in entries.items():
             if self._logs[name].start < entry.number:
                 self._begin_after(self._logs[name], entry)
@@ -351,7 +341,6 @@ class ProbeLogs:
         return sum(log.end(log.length) - log.end(log.counting) for log in self._logs.values())
 
     def counting(self) -> Iterator[ProbeBatch]:
-        """Yield every held batch that counts."""
         self._refresh()
         for log in self._logs.values():
             yield from log.between(log.start, log.counting)
@@ -377,7 +366,7 @@ class ProbeLogs:
         return fitting[:BATCHES_PER_MESSAGE_MAX]
 
     def skeleton(self, log: bytes) -> list[bytes]:
-        """Return batch hashes at doubling distances from the head, enough to find where two histories diverge."""
+        """Return the hashes that a peer needs to find where its history of ``log`` diverges from this one."""
         return self._logs[log].skeleton() if log in self._logs else []
 
     def rows(self) -> bytes:

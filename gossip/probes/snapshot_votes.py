@@ -25,9 +25,7 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.transport import PeerId
 
 OUTVOTED_S = 60.0
-"""How long two thirds of the members must rely on an earlier snapshot before this node switches back to it.
-The delay excludes members that merely lag a little.
-"""
+"""How long two thirds must rely on an earlier snapshot before this node switches back. They may only be lagging."""
 READ_AGAIN_S = 20.0
 """Delay before rereading a certificate that was not better or had unknown voters. Both can change."""
 CERTIFICATE_BYTES_MAX = 1 << 20
@@ -37,10 +35,7 @@ REMEMBERED_MAX = 4096
 
 
 class SnapshotVotes:
-    """One node's view of all snapshot votes in a run.
-
-    ``alive()`` returns the live members, and ``probe_holders()`` those of them that hold probes.
-    """
+    """One node's view of the snapshot votes. ``probe_holders()`` returns the live members that hold probes."""
 
     def __init__(
         self,
@@ -57,7 +52,7 @@ class SnapshotVotes:
         self._reputation = ledger
         self._alive = alive
         self._probe_holders = probe_holders
-        self._needed = votes_needed
+        self._votes_needed = votes_needed
         self._refused: set[ProbeSnapshot] = set()
         """Snapshots that are malformed or could not be reproduced here."""
         self._candidates: dict[ProbeSnapshot, dict[PeerId, bytes]] = {}
@@ -65,13 +60,10 @@ class SnapshotVotes:
         self._relied_on: dict[BlobRef, ProbeSnapshot] = {}
         """The snapshot of each certificate that was read."""
         self._outvoted: dict[ProbeSnapshot, float] = {}
-        """Snapshots that two thirds of the members rely on and this node does not, with the time that began."""
-        self._read: dict[BlobRef, float] = {}
-        """When each certificate may be read again."""
+        """Snapshots that two thirds of the members rely on and this node does not, and since when."""
+        self._reread_at_s: dict[BlobRef, float] = {}
         self.ours: ProbeSnapshot | None = None
         """The snapshot that this node relies on."""
-
-    # --- votes ----------------------------------------------------------------------------------------------------
 
     def latest_votes(self) -> list[tuple[SnapshotVote, PeerId]]:
         """Return the latest vote of every peer that is not banned, including this node."""
@@ -86,7 +78,7 @@ class SnapshotVotes:
     def offered(self) -> bool:
         """True if a member advertises a certified snapshot, or enough members vote for one."""
         certified = any(vote.certificate is not None for vote, _ in self.latest_votes())
-        return certified or any(len(voters) >= self._needed for voters in self._voters().values())
+        return certified or any(len(voters) >= self._votes_needed for voters in self._voters().values())
 
     def _voters(self) -> dict[ProbeSnapshot, list[PeerId]]:
         voters: dict[ProbeSnapshot, list[PeerId]] = {}
@@ -114,8 +106,6 @@ class SnapshotVotes:
             if peer in alive and (vote.snapshot == snapshot or vote.certificate is not None)
         ]
 
-    # --- counting ---------------------------------------------------------------------------------------------------
-
     def count(self) -> None:
         relying = self._relying()
         for snapshot, voters in self._voters().items():
@@ -139,7 +129,7 @@ class SnapshotVotes:
         members = set(self._probe_holders())
         is_alone = members <= {self._local}
         supporters = members & (voters | relying)
-        return len(voters) >= self._needed and (is_alone or 3 * len(supporters) >= len(members))
+        return len(voters) >= self._votes_needed and (is_alone or 3 * len(supporters) >= len(members))
 
     def _relying(self) -> dict[ProbeSnapshot, set[PeerId]]:
         """Return, for each snapshot, the members that report relying on it."""
@@ -159,8 +149,6 @@ class SnapshotVotes:
         }
         self._outvoted = {snapshot: self._outvoted.get(snapshot, now_s) for snapshot in majorities}
 
-    # --- other members' certificates ------------------------------------------------------------------------------
-
     def unread(self, now_s: float) -> Iterator[tuple[BlobRef, PeerId]]:
         """Yield each certificate that should be fetched, and the peer that advertises it.
 
@@ -169,17 +157,17 @@ class SnapshotVotes:
         alive = self._alive()
         for vote, peer in self.latest_votes():
             ref = vote.certificate
-            if ref is None or ref.size > CERTIFICATE_BYTES_MAX or now_s < self._read.get(ref, 0.0):
+            if ref is None or ref.size > CERTIFICATE_BYTES_MAX or now_s < self._reread_at_s.get(ref, 0.0):
                 continue
             if peer in alive:
                 yield ref, peer
 
     def read(self, ref: BlobRef, peer: PeerId, data: bytes, now_s: float) -> None:
         """Count the votes in ``data``, the certificate ``ref``. If it is invalid, ``peer`` is reported."""
-        if len(self._read) >= REMEMBERED_MAX:
-            self._read.clear()
+        if len(self._reread_at_s) >= REMEMBERED_MAX:
+            self._reread_at_s.clear()
             self._relied_on.clear()
-        self._read[ref] = math.inf
+        self._reread_at_s[ref] = math.inf
         try:
             certificate = decode(data, Certificate, bytes_max=CERTIFICATE_BYTES_MAX)
         except MalformedMessage as error:
@@ -191,9 +179,9 @@ class SnapshotVotes:
             return
         self._relied_on[ref] = certified[0]
         if not self.is_better(certified[0], now_s):
-            self._read[ref] = now_s + READ_AGAIN_S
+            self._reread_at_s[ref] = now_s + READ_AGAIN_S
         elif not self._add(*certified, self._relying().get(certified[0], set())):
-            self._read[ref] = now_s + READ_AGAIN_S
+            self._reread_at_s[ref] = now_s + READ_AGAIN_S
             self._reputation.penalize(peer, "unvouched", "a snapshot with too few votes from known members")
 
     def _certified_by(self, certificate: Certificate) -> tuple[ProbeSnapshot, dict[PeerId, bytes]] | None:
@@ -206,11 +194,9 @@ class SnapshotVotes:
                 return None
             votes[vote[0]] = packed
             snapshots.add(vote[1].snapshot)
-        if len(snapshots) != 1 or len(votes) < self._needed:
+        if len(snapshots) != 1 or len(votes) < self._votes_needed:
             return None
         return snapshots.pop(), votes
-
-    # --- choosing a snapshot --------------------------------------------------------------------------------------
 
     def is_better(self, snapshot: ProbeSnapshot, now_s: float) -> bool:
         """Return whether this node should switch to ``snapshot`` once it is certified."""
@@ -230,7 +216,6 @@ class SnapshotVotes:
         return max(self._candidates.items(), key=lambda item: _order(item[0]))
 
     def refuse(self, snapshot: ProbeSnapshot) -> None:
-        """Exclude a snapshot that is malformed or cannot be reproduced here."""
         if len(self._refused) >= REMEMBERED_MAX:
             self._refused.clear()
         self._refused.add(snapshot)

@@ -21,7 +21,7 @@ from gossamer.common.errors import CallRefused
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, promise
 from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
-from gossamer.gossip.merge.effects import AttemptFailed, InspectResults, Liveness, RoundDecided, SendRequest
+from gossamer.gossip.merge.effects import AttemptFailed, InspectResults, RoundDecided, SendRequest
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
     Ballot,
@@ -188,11 +188,9 @@ def decided_under(
                 round_=round_,
                 ballot=Ballot(attempt=highest + 1, proposer=peer.name),
                 point=1,
-                liveness=Liveness(
-                    alive=[name for name in names if name not in dead],
-                    absent=rng.sample(others, rng.randint(0, 2)) if wavering else round_.voters(()) & dead,
-                    select_absent=dead.intersection,
-                ),
+                alive=[name for name in names if name not in dead],
+                absent=rng.sample(others, rng.randint(0, 2)) if wavering else round_.voters(()) & dead,
+                select_absent=dead.intersection,
                 rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
                 timeouts=MergeTimeouts(Limits()),
                 signer=CheapSigner(peer.name),
@@ -224,7 +222,7 @@ def decided_under(
                     if asker.proposal is not proposal:
                         continue
                     if reply is None:
-                        effects = proposal.on_no_reply(ask.peer, ask.stage)
+                        effects = proposal.on_reply(ask.peer, ask.stage, None)
                     else:
                         effects = proposal.on_reply(ask.peer, ask.stage, reply)
                     perform(asker, proposal, effects)
@@ -295,11 +293,9 @@ def test_old_record_is_proposed_again_only_with_promises_from_its_own_electorate
             round_=round_,
             ballot=Ballot(attempt=number, proposer=peers[proposer].name),
             point=1,
-            liveness=Liveness(
-                alive=[peers[one].name for one in called],
-                absent=[peers[one].name for one in absent],
-                select_absent=lambda members: (),
-            ),
+            alive=[peers[one].name for one in called],
+            absent=[peers[one].name for one in absent],
+            select_absent=lambda members: (),
             rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
             timeouts=MergeTimeouts(Limits()),
             signer=CheapSigner(peers[proposer].name),
@@ -315,7 +311,7 @@ def test_old_record_is_proposed_again_only_with_promises_from_its_own_electorate
                 peer = next(peer for peer in peers if peer.name == ask.peer)
                 reply = peer.answer(ask.request) if peers.index(peer) in reached else None
                 if reply is None:
-                    effects += proposal.on_no_reply(ask.peer, ask.stage)
+                    effects += proposal.on_reply(ask.peer, ask.stage, None)
                 else:
                     effects += proposal.on_reply(ask.peer, ask.stage, reply)
         return effects[-1]

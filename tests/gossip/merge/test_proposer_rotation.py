@@ -9,7 +9,7 @@ import pytest
 
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import AcceptorState, promise
-from gossamer.gossip.merge.messages import Ballot
+from gossamer.gossip.merge.messages import Ballot, MergeCall
 from gossamer.gossip.merge.proposer_rotation import (
     BEHIND_S,
     TURN_LIMIT_FACTOR,
@@ -22,6 +22,9 @@ from tests.gossip.merge.world import peer_named
 from tests.gossip.world import RUN
 
 LIMITS = Limits()
+CALL = MergeCall(
+    parent=bytes(32), height=1, point=0, ballot=Ballot(attempt=0, proposer=peer_named(0)), absent=[]
+)
 ROUND = MergeRound.genesis(RUN)
 RANKED = ranking(ROUND.parent, [peer_named(number) for number in range(4)])
 
@@ -55,7 +58,7 @@ def test_member_that_is_behind_lets_others_propose_first():
 
 def test_a_call_waits_for_the_slowest_step():
     timeouts = MergeTimeouts(LIMITS, slowest_step_s=lambda: 14.0)
-    timeouts.observe_call(0.1)
+    timeouts.observe(CALL, 0.1)
     assert timeouts.call_s() == timeouts.call_s_max() == 28.0
     assert MergeTimeouts(LIMITS, slowest_step_s=lambda: 1e9).call_s() == 120.0
     assert MergeTimeouts(LIMITS).call_s_max() == LIMITS.merge_call_timeout_s
@@ -147,9 +150,9 @@ def test_commit_clears_requests_up_to_its_point():
 def test_timeouts_follow_observations_and_reset_after_a_miss():
     timeouts = MergeTimeouts(LIMITS)
     assert timeouts.call_s() == LIMITS.merge_call_timeout_s
-    timeouts.observe_call(0.01)
+    timeouts.observe(CALL, 0.01)
     assert timeouts.call_s() == CALL_FLOOR_S
-    timeouts.observe_call(1.0)
+    timeouts.observe(CALL, 1.0)
     assert timeouts.call_s() == 4.0
     timeouts.reset()
     assert timeouts.call_s() == LIMITS.merge_call_timeout_s

@@ -9,7 +9,6 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.effects import (
     InspectResults,
-    Liveness,
     ProposerEffect,
     RecomputeSum,
     ReportPeer,
@@ -91,7 +90,9 @@ def test_resolved_dispute_does_not_carry_over_to_the_next_plan() -> None:
         round_=ROUND,
         ballot=Ballot(attempt=0, proposer=names[0]),
         point=1,
-        liveness=Liveness(alive=names, absent=[], select_absent=lambda members: []),
+        alive=names,
+        absent=[],
+        select_absent=lambda members: [],
         rules=MergeRules(SHAPE, replicas=2, period_s=60.0),
         timeouts=MergeTimeouts(Limits()),
         signer=CheapSigner(names[0]),

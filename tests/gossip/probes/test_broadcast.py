@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -51,7 +52,7 @@ class Member:
         self.logs = ProbeLogs(run=RUN, signer=identity, rules=rules)
         self.reputation = PeerReputation()
         swarm = swarm_of(host, identity, reputation=self.reputation, rng=random.Random(seed))
-        self.spread = LogBroadcast(swarm, self.logs, changed=lambda: None)
+        self.broadcast = LogBroadcast(swarm, self.logs, changed=lambda: None)
         self.name: bytes | None = None
 
     def batch(self, probes: bytes = b"\1\2\3", incarnation: int = 1) -> bytes:
@@ -61,7 +62,7 @@ class Member:
 
     def write(self, probes: bytes = b"\1\2\3") -> None:
         """Make a batch and push it."""
-        self.spread.publish(self.batch(probes))
+        self.broadcast.publish(self.batch(probes))
         self.name = next(batch.log for batch in self.logs.counting() if batch.author == self.identity.peer)
 
 
@@ -76,7 +77,7 @@ async def swarm(count: int, rules: LogRules = RULES) -> AsyncIterator[tuple[SimN
         for number, identity in enumerate(IDENTITIES[:count]):
             host = await stack.enter_async_context(network.open_host(identity.peer))
             members.append(Member(identity, host, number, rules))
-            nursery.start_soon(members[-1].spread.run)
+            nursery.start_soon(members[-1].broadcast.run)
         yield network, members
         nursery.cancel_scope.cancel()
 
@@ -98,7 +99,7 @@ def exchange_digests(members: list[Member]) -> None:
     for member in members:
         for other in members:
             if other is not member:
-                member.spread.heard_digest(other.identity.peer, other.logs.digest())
+                member.broadcast.heard_digest(other.identity.peer, other.logs.digest())
 
 
 async def test_batches_arrive_once_after_the_tree_has_formed(autojump_clock: object) -> None:
@@ -109,13 +110,13 @@ async def test_batches_arrive_once_after_the_tree_has_formed(autojump_clock: obj
             member.write()
             await trio.sleep(1)
         await agree(members, within_s=1)
-        before = sum(member.spread.duplicates for member in members)
+        before = sum(member.broadcast.duplicates for member in members)
         for _ in range(20):
             for member in members:
                 member.write()
                 await trio.sleep(0.5)
         await agree(members, within_s=1)
-        assert sum(member.spread.duplicates for member in members) == before
+        assert sum(member.broadcast.duplicates for member in members) == before
         assert members[0].logs.probes == 4 * 21 * 3
 
 
@@ -128,8 +129,8 @@ async def test_author_prunes_echoes_of_its_own_log(autojump_clock: object) -> No
         for _ in range(20):
             writer.write()
             await trio.sleep(1)
-        assert reader.spread.duplicates <= 1
-        assert writer.spread.duplicates <= 1
+        assert reader.broadcast.duplicates <= 1
+        assert writer.broadcast.duplicates <= 1
 
 
 async def test_tree_is_repaired_after_a_disconnect(autojump_clock: object) -> None:
@@ -198,7 +199,7 @@ async def test_repeated_unknown_digest_triggers_a_sync(autojump_clock: object) -
         writer.logs.offer(writer.batch(b"\7"))
         for _ in range(2):
             assert reader.logs.digest() != writer.logs.digest()
-            reader.spread.heard_digest(writer.identity.peer, writer.logs.digest())
+            reader.broadcast.heard_digest(writer.identity.peer, writer.logs.digest())
             await trio.sleep(1)
         assert reader.logs.digest() == writer.logs.digest()
 
@@ -210,7 +211,7 @@ async def test_single_unknown_digest_triggers_a_sync_when_quiet(autojump_clock: 
         writer.write()
         await agree([writer, reader], within_s=1)
         writer.logs.offer(writer.batch(b"\7"))
-        reader.spread.heard_digest(writer.identity.peer, writer.logs.digest())
+        reader.broadcast.heard_digest(writer.identity.peer, writer.logs.digest())
         await agree([writer, reader], within_s=QUIET_S + 1)
 
 
@@ -219,14 +220,17 @@ async def test_single_unknown_digest_is_ignored_while_batches_arrive(autojump_cl
         await connect_all([writer, reader])
         writer.write()
         await agree([writer, reader], within_s=1)
-        rounds = reader.spread.sync.syncs
-        reader.spread.heard_digest(writer.identity.peer, bytes(32))
+        sync = reader.broadcast.sync
+        sync.synced = trio.Event()
+        sync.sync_with = sync_with = AsyncMock(wraps=sync.sync_with)
+        reader.broadcast.heard_digest(writer.identity.peer, bytes(32))
         for _ in range(20):
             writer.write()
             await trio.sleep(QUIET_S / 2)
-        assert reader.spread.sync.syncs == rounds
+        sync_with.assert_not_awaited()
         await trio.sleep(QUIET_S)
-        assert reader.spread.sync.syncs == rounds + 1
+        sync_with.assert_awaited_once()
+        assert sync.synced.is_set()
 
 
 async def test_failed_push_triggers_a_sync(autojump_clock: object, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -273,7 +277,7 @@ async def test_peer_without_the_protocol_is_retried_with_backoff(
         assert FrameType.DATA not in frames, "no data is sent to a peer that refuses the stream"
         network.trace = None
         late = Member(IDENTITIES[1], deaf, 1)
-        nursery.start_soon(late.spread.run)
+        nursery.start_soon(late.broadcast.run)
         await agree([writer, late], within_s=61)
         nursery.cancel_scope.cancel()
 
@@ -335,7 +339,7 @@ async def test_invented_version_vector_causes_one_request(autojump_clock: object
                 await send_message(stream, Batches(batches=[]))
 
         liar.serve(LOG_SYNC_PROTOCOL, answer)
-        nursery.start_soon(honest.spread.run)
+        nursery.start_soon(honest.broadcast.run)
         await liar.connect(host.local)
         await trio.sleep(60)
         assert [type(request) for request in asked] == [WantHeads, WantBatches]
@@ -371,7 +375,7 @@ async def test_persistent_replay_gets_the_sender_banned(autojump_clock: object) 
         before = honest.logs.digest()
         old = next(honest.logs.batches()).packed
         await push(replayer, honest, [old] * 100)
-        assert honest.spread.duplicates >= 100
+        assert honest.broadcast.duplicates >= 100
         assert honest.reputation.score(replayer.identity.peer) == 100, "this many may cross a Prune in flight"
         await push(replayer, honest, [old] * 100, times=4)
         assert honest.reputation.refusals["replay"] > 0
@@ -399,7 +403,7 @@ async def test_each_fault_is_refused_counted_and_logged(
     """The batch is not stored, and a few such batches get the sender banned."""
     async with swarm(3, LogRules(probes_max=64, allowance=54)) as (_, (writer, liar, honest)):
         await connect_all([writer, liar, honest])
-        writer.spread.publish(make_batch(RUN, writer.identity, None, 1, 9, b"\1\2\3\4"))
+        writer.broadcast.publish(make_batch(RUN, writer.identity, None, 1, 9, b"\1\2\3\4"))
         writer.name = log_name(RUN, writer.identity.peer, 1)
         await agree([writer, liar, honest], within_s=1)
         last = writer.logs.last(writer.name)
@@ -435,7 +439,7 @@ async def answered_by(answer: object) -> AsyncIterator[tuple[Member, SimHost]]:
     ):
         honest = Member(IDENTITIES[0], host, 0)
         liar.serve(LOG_SYNC_PROTOCOL, answer)  # type: ignore[arg-type]
-        nursery.start_soon(honest.spread.run)
+        nursery.start_soon(honest.broadcast.run)
         await liar.connect(host.local)
         yield honest, liar
         nursery.cancel_scope.cancel()
@@ -491,7 +495,7 @@ async def test_stalled_reply_times_out_and_is_penalized(
 
     async with answered_by(answer) as (honest, liar):
         await trio.sleep(DEFAULT_LIMITS.call_timeout_s + 5)
-        assert honest.spread.sync.syncs_failed == 1
+        assert not honest.broadcast.sync.synced.is_set()
         assert honest.reputation.refusals["stall"] == 1
         assert honest.reputation.last_problem(liar.local.peer).startswith("stall")
         assert liar.traffic().streams_open <= 2
