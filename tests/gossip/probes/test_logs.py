@@ -476,14 +476,14 @@ def test_many_forks_cause_one_recount() -> None:
         )
         assert table.offer(packed)[0] is OfferOutcome.ACCEPTED, number
     recounts = 0
-    again = table._count_again
+    again = table._recount
 
     def count() -> None:
         nonlocal recounts
         recounts += 1
         again()
 
-    table._count_again = count  # type: ignore[method-assign]
+    table._recount = count  # type: ignore[method-assign]
     for number in range(2999, 0, -1):
         rival = make_batch(RUN, SIGNERS[0], chain[number - 1], 1, 0, b"\2")
         assert table.offer(rival)[0] is OfferOutcome.FORK
