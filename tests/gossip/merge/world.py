@@ -173,7 +173,7 @@ class Neighbours(Swarm):
             transport=transport,  # type: ignore[arg-type]
             signer=signer,
             run=RUN,
-            ledger=PeerReputation(),
+            reputation=PeerReputation(),
             members=MemberTable(local=member.peer),
             limits=member.world.limits,
             rng=random.Random(member.number),
