@@ -15,6 +15,7 @@ import sysconfig
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -78,14 +79,11 @@ class PackedValues:
         return PackedValues(self.scales, self.codes, self.levels, at.stop - at.start, self.start + at.start)
 
     def unpacked(self) -> Tensor:
-        assert _library is not None
         values = torch.empty(self.count)
         _library.unpack(_input(self), self.count, values.data_ptr())
         return values
 
     def squares(self) -> Tensor:
-        """Return each block's sum of squares, in fp64."""
-        assert _library is not None
         sums = torch.empty(-(-self.count // BLOCK), dtype=torch.float64)
         _library.squares(_input(self), self.count, sums.data_ptr())
         return sums
@@ -107,7 +105,6 @@ def subtract(values: Tensor, subtrahend: Values, *, out: Tensor | None = None) -
     """Return ``values - subtrahend``. ``out`` may be ``values`` itself. All tensors must be contiguous."""
     if not isinstance(subtrahend, PackedValues):
         return torch.sub(values, subtrahend, out=out)
-    assert _library is not None
     out = torch.empty_like(values) if out is None else out
     _library.subtract(values.data_ptr(), _input(subtrahend), len(values), out.data_ptr())
     return out
@@ -124,7 +121,8 @@ def _load() -> ctypes.CDLL | None:
     return library
 
 
-_library = _load()
+_library: Any = _load()
+"""None if the kernels are not available."""
 
 
 def available() -> bool:
@@ -136,7 +134,7 @@ def encode(kernel: str, values: Tensor, *extra: float | Tensor | None, size_byte
     values, out = values.contiguous(), ctypes.create_string_buffer(size_bytes)
     scales = ctypes.addressof(out)
     packed = scales + 4 * -(-len(values) // BLOCK)
-    arguments = [_input(each).values if isinstance(each, Tensor) else each for each in extra]
+    arguments = [_input(argument).values if isinstance(argument, Tensor) else argument for argument in extra]
     finite = getattr(_library, kernel)(values.data_ptr(), len(values), *arguments, scales, packed)
     return out.raw if finite else None
 
@@ -154,28 +152,14 @@ def average(
     weights = (_DOUBLE * inputs_count)(*[weight for _, weight in inputs])
     buffers, pointers = torch.empty(inputs_count * _TILE), (_POINTER * inputs_count)()
     out, dots = torch.empty(count), (_DOUBLE * inputs_count)()
-    assert _library is not None
-    square = _library.average(
-        structs,
-        weights,
-        (_FLOAT * inputs_count)(*factors) if factors else None,
-        inputs_count,
-        weight_sum,
-        count,
-        buffers.data_ptr(),
-        pointers,
-        out.data_ptr(),
-        dots,
-    )
+    scaling = (_FLOAT * inputs_count)(*factors) if factors else None
+    outputs = buffers.data_ptr(), pointers, out.data_ptr(), dots
+    square = _library.average(structs, weights, scaling, inputs_count, weight_sum, count, *outputs)
     return out, list(dots), square
 
 
 class MomentCounter:
-    """Accumulates the moments of the tensors at ``spans`` (ascending start and stop offsets) from values fed
-    in order.
-
-    The last digits of the results depend on the CPU.
-    """
+    """Accumulates the moments of the tensors at ``spans`` (ascending offsets). The last digits depend on the CPU."""
 
     def __init__(self, spans: Sequence[tuple[int, int]]) -> None:
         self._spans = (_COUNT * (2 * len(spans)))(*[end for span in spans for end in span])
@@ -184,7 +168,6 @@ class MomentCounter:
 
     def add(self, values: Tensor, subtrahend: Values | None) -> float:
         """Accumulate ``values - subtrahend``, and return the subtrahend's squared norm (0 if it is None)."""
-        assert _library is not None
         values, struct = values.contiguous(), None if subtrahend is None else _input(subtrahend)
         return float(_library.count_values(values.data_ptr(), struct, values.numel(), self.tally))
 
@@ -211,25 +194,15 @@ def nesterov(
     step: OuterStep, global_weights: Tensor, momentum: Tensor, counter: MomentCounter | None = None
 ) -> None:
     """Write the new global weights and momentum, and feed the weights to ``counter``. Outputs must not alias inputs."""
-    assert _library is not None
-    _library.nesterov(
-        *_arguments(step),
-        global_weights.data_ptr(),
-        momentum.data_ptr(),
-        None if counter is None else counter.tally,
-    )
+    tally = None if counter is None else counter.tally
+    _library.nesterov(*_arguments(step), global_weights.data_ptr(), momentum.data_ptr(), tally)
 
 
 def rebase(live: Tensor, step: OuterStep, base: Tensor, subtrahend: Values | None) -> None:
     """Compute ``live <- live - (base - subtrahend) + w`` in place, where w is the result of ``step``."""
-    assert _library is not None
     assert live.numel() == base.numel() == len(step)
-    _library.rebase(
-        *_arguments(step),
-        base.data_ptr(),
-        None if subtrahend is None else _input(subtrahend),
-        live.data_ptr(),
-    )
+    struct = None if subtrahend is None else _input(subtrahend)
+    _library.rebase(*_arguments(step), base.data_ptr(), struct, live.data_ptr())
 
 
 def _arguments(step: OuterStep) -> tuple[object, ...]:
@@ -239,17 +212,12 @@ def _arguments(step: OuterStep) -> tuple[object, ...]:
 
 
 def perturb(weights: Tensor, key: tuple[int, int], first: int, step: float, *, out: Tensor) -> None:
-    """Write ``weights + step * direction`` to ``out``, for the direction that ``key`` generates.
-
-    ``weights`` starts at word ``first`` of the direction and must cover whole 64-element words.
-    """
-    assert _library is not None
+    """Write ``weights + step * direction`` to ``out``. ``weights`` covers whole 64-element words from ``first``."""
     _library.perturb(weights.data_ptr(), (_COUNT * 2)(*key), first, len(weights), step, out.data_ptr())
 
 
 def move(numbers: Tensor, keys: Sequence[tuple[int, int]], coefficients: Sequence[int], first: int) -> None:
     """Add each direction times its coefficient to the int32 ``numbers``, modulo 2^32, starting at word ``first``."""
-    assert _library is not None
     halves = (_COUNT * (2 * len(keys)))(*[half for key in keys for half in key])
     wrapped = (ctypes.c_uint32 * len(keys))(*[coefficient % (1 << 32) for coefficient in coefficients])
     _library.move(numbers.data_ptr(), halves, wrapped, len(keys), first, len(numbers))
@@ -258,10 +226,9 @@ def move(numbers: Tensor, keys: Sequence[tuple[int, int]], coefficients: Sequenc
 def _input(values: Values) -> _Input:
     """Describe ``values`` to a kernel. The caller must keep them alive until the kernel returns."""
     if isinstance(values, PackedValues):
-        each = values.levels.numel() // 256
+        per_byte = values.levels.numel() // 256
         scales = values.scales.data_ptr() + 4 * (values.start // BLOCK)
-        return _Input(
-            None, scales, values.codes.data_ptr() + values.start // each, values.levels.data_ptr(), each
-        )
+        codes = values.codes.data_ptr() + values.start // per_byte
+        return _Input(None, scales, codes, values.levels.data_ptr(), per_byte)
     assert values.is_contiguous()
     return _Input(values.data_ptr(), None, None, None, 0)

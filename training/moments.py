@@ -38,8 +38,6 @@ class Moments(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """Running statistics of part of a tensor."""
-
     size: float
     mean: float
     square_sum: float
@@ -56,10 +54,8 @@ class MomentAccumulator:
         self._parts = [_Part(0, 0.0, 0.0)] * len(spans)
         self._counted = 0
         self.subtrahend_square = 0.0
-        """The squared norm of all subtrahends so far."""
 
     def add(self, values: Tensor, subtrahend: Values | None = None) -> None:
-        """Accumulate the next block: ``values``, minus ``subtrahend`` if given."""
         if self.counter is not None:
             self.subtrahend_square += self.counter.add(values, subtrahend)
             return
@@ -80,22 +76,17 @@ class MomentAccumulator:
 
 
 def moments_of_each(values: Tensor, spans: Sequence[TensorSpan]) -> list[Moments]:
-    tally = MomentAccumulator(spans)
-    tally.add(values)
-    return tally.moments()
+    accumulator = MomentAccumulator(spans)
+    accumulator.add(values)
+    return accumulator.moments()
 
 
 def moments_of(values: Tensor) -> Moments:
-    """Return the moments of ``values`` as a single tensor."""
     return moments_of_each(values, [TensorSpan("", 0, len(values), (len(values),), "weight")])[0]
 
 
 def _part(values: Tensor) -> _Part:
-    """Return the statistics of one chunk.
-
-    The raw sum of squares is accurate enough if the mean is small, as it is for weights. Otherwise the values
-    are centred first, to avoid cancellation.
-    """
+    # The raw sum of squares is accurate if the mean is small, as for weights. Otherwise centre, to avoid cancellation.
     part = _part_around(values, 0.0)
     return _part_around(values, part.mean) if part.size * part.mean**2 > part.square_sum else part
 

@@ -9,7 +9,6 @@ from gossamer.common.buffers import REUSED_BYTES_MIN, allocate_buffer
 
 
 def pooled_empty(count: int) -> Tensor:
-    """Return an uninitialized flat fp32 tensor of ``count`` elements."""
     if 4 * count < REUSED_BYTES_MIN:
         return torch.empty(count)
     return torch.frombuffer(allocate_buffer(4 * count), dtype=torch.float32)

@@ -42,11 +42,8 @@ def export_safetensors(
 ) -> bytes:
     """Serialize named fp32 ``weights`` as ``dtype``. Equal weights give identical bytes."""
     tensors = {name: weights[name].to("cpu", _DTYPES[dtype]).clone() for name in sorted(weights)}
-    return _sort_header(save(tensors, metadata={**metadata, "format": "pt", "spec": spec_as_toml(spec)}))
-
-
-def _sort_header(data: bytes) -> bytes:
-    """Sort the keys of the header, because the library writes metadata in random order."""
+    data = save(tensors, metadata={**metadata, "format": "pt", "spec": spec_as_toml(spec)})
+    # Sort the keys of the header, because the library writes metadata in random order.
     length = int.from_bytes(data[:8], "little")
     header = json.dumps(json.loads(data[8 : 8 + length]), sort_keys=True, separators=(",", ":"))
     return _framed(header) + data[8 + length :]

@@ -1,12 +1,13 @@
-"""Block-wise quantization: int8 and 4-bit E3M0.
+"""Block-wise quantization: int8, 4-bit E3M0, and the decoder that E3M0 shares with NF2.
 
-Both store the fp32 scales of all blocks, followed by the codes. A block's scale comes from its largest
-magnitude, so an outlier reduces precision only within its own block.
+All store the fp32 scales of all blocks, followed by the codes. Each block has its own scale, so an outlier
+reduces precision only within that block.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -23,14 +24,16 @@ from gossamer.training.codecs.codec import (
     tensor_of,
 )
 
+ROWS_AT_ONCE = 512
+"""Blocks processed at a time, so that intermediate results stay in the cache."""
+
 _FP32_MAX = torch.finfo(torch.float32).max
-
 _LARGEST = 127
-"""Codes range from -127 to 127; -128 is invalid."""
+"""Int8 codes range from -127 to 127; -128 is invalid."""
 
-
-def _blocks(count: int, block: int) -> int:
-    return -(-count // block)
+_LEVELS = torch.tensor([0.0, *(2.0**-power for power in range(6, -1, -1))])
+_VALUES = torch.cat([_LEVELS, -_LEVELS])
+_PAIRS = torch.stack([_VALUES.repeat(16), _VALUES.repeat_interleave(16)], dim=1)
 
 
 def _inverse(scales: Tensor) -> Tensor:
@@ -51,8 +54,7 @@ class Int8:
     lossless = False
 
     def sections(self, count: int) -> tuple[int, ...]:
-        """Return the sizes of the scales (4 bytes per block) and the codes (1 byte per value)."""
-        return 4 * _blocks(count, self.block), count
+        return 4 * -(-count // self.block), count
 
     def packed(self, data: bytes | memoryview, count: int) -> None:
         return None
@@ -69,9 +71,8 @@ class Int8:
         return bytes_of(steps, codes.flatten()[: len(values)])
 
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
-        """Raises ValueError for a wrong length, or an invalid step or code."""
         check_size(self, data, count)
-        at = 4 * _blocks(count, self.block)
+        at = self.sections(count)[0]
         steps, codes = tensor_of(data[:at], torch.float32), tensor_of(data[at:], torch.int8)
         check_scales(steps, _FP32_MAX / _LARGEST)
         if count and int(codes.amin()) < -_LARGEST:
@@ -81,7 +82,52 @@ class Int8:
 
 
 @dataclass(frozen=True, slots=True)
-class E3M0:
+class SubByteCodec:
+    """Base class of the codecs that pack several values into each byte. Subclasses implement ``encode``."""
+
+    block: int = 256
+    lossless = False
+    per_byte: ClassVar[int]
+    scale_max: ClassVar[float]
+    table: ClassVar[Tensor]
+    """Maps each byte to the bits of its ``per_byte`` unscaled fp32 values."""
+
+    def sections(self, count: int) -> tuple[int, ...]:
+        return 4 * -(-count // self.block), -(-count // self.per_byte)
+
+    def size_bytes(self, count: int) -> int:
+        return sum(self.sections(count))
+
+    def decode(self, data: bytes | memoryview, count: int) -> Tensor:
+        if (quantized := self.packed(data, count)) is not None:
+            return quantized.unpacked()
+        scales, packed = self._read(data, count)
+        codes = in_blocks(packed, self.block // self.per_byte)
+        values = torch.empty(len(scales), self.block)
+        for at in range(0, len(scales), ROWS_AT_ONCE):
+            part = slice(at, at + ROWS_AT_ONCE)
+            out = values[part].view(self.table.dtype).view(-1, *self.table.shape[1:])
+            torch.index_select(self.table, 0, codes[part].flatten().int(), out=out)
+            values[part].mul_(scales[part, None])
+        return values.flatten()[:count]
+
+    def packed(self, data: bytes | memoryview, count: int) -> kernels.PackedValues | None:
+        if self.block != kernels.BLOCK or not kernels.available():
+            return None
+        return kernels.PackedValues(*self._read(data, count), self.table.view(torch.float32), count)
+
+    def _read(self, data: bytes | memoryview, count: int) -> tuple[Tensor, Tensor]:
+        check_size(self, data, count)
+        at = self.sections(count)[0]
+        scales = tensor_in(data[:at], torch.float32)
+        check_scales(scales, self.scale_max)
+        return scales, tensor_in(data[at:], torch.uint8)
+
+    def encode(self, values: Tensor) -> bytes:
+        raise NotImplementedError
+
+
+class E3M0(SubByteCodec):
     """Four bits per value: a sign, and either 0 or the block's largest magnitude times 1, 1/2, ..., 1/64.
 
     This is the format of Streaming DiLoCo (arXiv 2501.18512), which does not specify rounding. Here values
@@ -89,15 +135,9 @@ class E3M0:
     earlier value.
     """
 
-    block: int = 256
-    lossless = False
-
-    def sections(self, count: int) -> tuple[int, ...]:
-        """Return the sizes of the scales (4 bytes per block) and the codes (4 bits per value)."""
-        return 4 * _blocks(count, self.block), -(-count // 2)
-
-    def size_bytes(self, count: int) -> int:
-        return sum(self.sections(count))
+    per_byte = 2
+    scale_max = _FP32_MAX
+    table = _PAIRS.view(torch.float64).flatten()  # One opaque fp64 is faster to look up than two fp32 values.
 
     def encode(self, values: Tensor) -> bytes:
         if self.block == kernels.BLOCK and kernels.available():
@@ -108,46 +148,11 @@ class E3M0:
         check_finite(scales)
         inverse = _inverse(scales)[:, None]
         packed = torch.empty(len(rows), self.block // 2, dtype=torch.uint8)
-        for at in range(0, len(rows), _ROWS):
-            bits = (rows[at : at + _ROWS] * inverse[at : at + _ROWS]).view(torch.int32)
+        for at in range(0, len(rows), ROWS_AT_ONCE):
+            part = slice(at, at + ROWS_AT_ONCE)
+            bits = (rows[part] * inverse[part]).view(torch.int32)
             # Adding half the mantissa range rounds the exponent to the nearest power of two.
             powers = (bits & 0x7FFFFFFF).add_(1 << 22).bitwise_right_shift_(23).sub_(127 - 7).clamp_(0, 7)
             codes = powers.bitwise_or_((bits >> 28).bitwise_and_(8)).to(torch.uint8)
-            torch.bitwise_or(codes[:, 0::2], codes[:, 1::2] << 4, out=packed[at : at + _ROWS])
+            torch.bitwise_or(codes[:, 0::2], codes[:, 1::2] << 4, out=packed[part])
         return bytes_of(scales, packed.flatten()[: -(-len(values) // 2)])
-
-    def decode(self, data: bytes | memoryview, count: int) -> Tensor:
-        """Raises ValueError for a wrong length or an invalid scale."""
-        if (quantized := self.packed(data, count)) is not None:
-            return quantized.unpacked()
-        scales, packed = self._read(data, count)
-        pairs = in_blocks(packed, self.block // 2)
-        values = torch.empty(len(scales), self.block)
-        for at in range(0, len(scales), _ROWS):
-            rows = values[at : at + _ROWS]
-            # Look up two fp32 values at once by treating their bits as one opaque fp64.
-            codes = pairs[at : at + _ROWS].flatten().int()
-            torch.index_select(_PAIRS, 0, codes, out=rows.view(torch.float64).view(-1))
-            rows.mul_(scales[at : at + _ROWS, None])
-        return values.flatten()[:count]
-
-    def packed(self, data: bytes | memoryview, count: int) -> kernels.PackedValues | None:
-        if self.block != kernels.BLOCK or not kernels.available():
-            return None
-        return kernels.PackedValues(*self._read(data, count), _PAIRS.view(torch.float32), count)
-
-    def _read(self, data: bytes | memoryview, count: int) -> tuple[Tensor, Tensor]:
-        check_size(self, data, count)
-        at = 4 * _blocks(count, self.block)
-        scales = tensor_of(data[:at], torch.float32)
-        check_scales(scales, _FP32_MAX)
-        return scales, tensor_in(data[at:], torch.uint8)
-
-
-_ROWS = 512
-"""Blocks processed at a time, so that intermediate results stay in the cache."""
-
-_LEVELS = torch.tensor([0.0, *(2.0**-power for power in range(6, -1, -1))])
-_VALUES = torch.cat([_LEVELS, -_LEVELS])
-_PAIRS = torch.stack([_VALUES.repeat(16), _VALUES.repeat_interleave(16)], dim=1).view(torch.float64).flatten()
-"""Maps each byte to its two fp32 values, stored as the bits of one fp64."""

@@ -27,8 +27,6 @@ class NotFinite(ValueError):
 
 
 class Codec(Protocol):
-    """A wire encoding for tensors."""
-
     @property
     def lossless(self) -> bool:
         """True if decoding restores the input bit for bit."""
@@ -54,7 +52,6 @@ class BlockCodec(Codec, Protocol):
 
 
 def check_finite(values: Tensor) -> None:
-    """Raise NotFinite if any value is NaN or infinite."""
     if not all_finite(values):
         raise NotFinite("a value is not finite")
 
@@ -72,7 +69,6 @@ def all_finite(values: Tensor) -> bool:
 
 
 def check_size(codec: Codec, data: bytes | memoryview, count: int) -> None:
-    """Raise ValueError unless ``data`` has the encoded size of ``count`` values."""
     expected = codec.size_bytes(count)
     if len(data) != expected:
         raise ValueError(f"{len(data)} bytes for {count} values, expected {expected}")
@@ -87,12 +83,10 @@ def check_scales(scales: Tensor, largest: float) -> None:
 
 
 def memory_of(values: Tensor) -> memoryview:
-    """Return a byte view of a flat tensor."""
     return values.contiguous().view(torch.uint8).numpy().data
 
 
 def bytes_of(*tensors: Tensor) -> bytes:
-    """Return the concatenated raw bytes of ``tensors``."""
     return b"".join(map(memory_of, tensors))
 
 

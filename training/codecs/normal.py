@@ -6,48 +6,31 @@ normal. For any input the error is smaller than the input, so error feedback eve
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import torch
 from torch import Tensor
 
 from gossamer.training import kernels
-from gossamer.training.codecs.codec import (
-    bytes_of,
-    check_finite,
-    check_scales,
-    check_size,
-    in_blocks,
-    require_finite,
-    tensor_in,
-)
+from gossamer.training.codecs.blocks import ROWS_AT_ONCE, SubByteCodec
+from gossamer.training.codecs.codec import bytes_of, check_finite, in_blocks, require_finite
 
 SMALL, LARGE = 0.4528, 1.5104
 """The two magnitudes for values with a mean square of 1. ``LIMIT`` is the threshold between them."""
 LIMIT = 0.9816
 
 _LARGEST_SCALE = torch.finfo(torch.float32).max / 2
-_ROWS = 512
-"""Blocks processed at a time, so that intermediate results stay in the cache."""
+_LEVELS = torch.tensor([SMALL, LARGE, -SMALL, -LARGE])
 
 
-@dataclass(frozen=True, slots=True)
-class NF2:
+class NF2(SubByteCodec):
     """Two bits per value: the block's scale times 0.4528 or 1.5104, with a sign.
 
     The scale is a least-squares fit. Each byte holds four values, the first in its lowest bits. There is no
     code for zero; an all-zero block gets a scale of zero.
     """
 
-    block: int = 256
-    lossless = False
-
-    def sections(self, count: int) -> tuple[int, ...]:
-        """Return the sizes of the scales (4 bytes per block) and the codes (2 bits per value)."""
-        return 4 * -(-count // self.block), -(-count // 4)
-
-    def size_bytes(self, count: int) -> int:
-        return sum(self.sections(count))
+    per_byte = 4
+    scale_max = _LARGEST_SCALE
+    table = _LEVELS[torch.arange(256)[:, None].bitwise_right_shift(torch.arange(0, 8, 2)).bitwise_and(3)]
 
     def encode(self, values: Tensor, subtrahend: Tensor | None = None) -> bytes:
         """Encode ``values``, minus ``subtrahend`` if given. Raises NotFinite."""
@@ -65,8 +48,8 @@ class NF2:
         check_finite(largest)
         scales = torch.empty(len(rows))
         packed = torch.empty(len(rows), self.block // 4, dtype=torch.uint8)
-        for at in range(0, len(rows), _ROWS):
-            part = slice(at, at + _ROWS)
+        for at in range(0, len(rows), ROWS_AT_ONCE):
+            part = slice(at, at + ROWS_AT_ONCE)
             # Normalize by the largest magnitude so that the squares neither overflow nor underflow.
             magnitudes = rows[part].abs().div_(largest[part].clamp(min=torch.finfo(torch.float32).tiny))
             mean_square = _sum_by_halves(magnitudes.square()).div_(counts[part])
@@ -78,31 +61,6 @@ class NF2:
             quads = codes.view(torch.int32)
             packed[part] = (quads | quads >> 6 | quads >> 12 | quads >> 18).to(torch.uint8)
         return bytes_of(scales, packed.flatten()[: -(-len(values) // 4)])
-
-    def decode(self, data: bytes | memoryview, count: int) -> Tensor:
-        """Raises ValueError for a wrong length or an invalid scale."""
-        if (quantized := self.packed(data, count)) is not None:
-            return quantized.unpacked()
-        scales, packed = self._read(data, count)
-        quads = in_blocks(packed, self.block // 4)
-        values = torch.empty(len(scales), self.block)
-        for at in range(0, len(scales), _ROWS):
-            rows = values[at : at + _ROWS]
-            torch.index_select(_QUADS, 0, quads[at : at + _ROWS].flatten().int(), out=rows.view(-1, 4))
-            rows.mul_(scales[at : at + _ROWS, None])
-        return values.flatten()[:count]
-
-    def packed(self, data: bytes | memoryview, count: int) -> kernels.PackedValues | None:
-        if self.block != kernels.BLOCK or not kernels.available():
-            return None
-        return kernels.PackedValues(*self._read(data, count), _QUADS, count)
-
-    def _read(self, data: bytes | memoryview, count: int) -> tuple[Tensor, Tensor]:
-        check_size(self, data, count)
-        at = 4 * -(-count // self.block)
-        scales = tensor_in(data[:at], torch.float32)
-        check_scales(scales, _LARGEST_SCALE)
-        return scales, tensor_in(data[at:], torch.uint8)
 
 
 def _fit_scales(magnitudes: Tensor, is_large: Tensor, counts: Tensor) -> Tensor:
@@ -119,8 +77,3 @@ def _sum_by_halves(rows: Tensor) -> Tensor:
     while (half := rows.shape[1] // 2) > 0:
         rows = rows[:, :half] + rows[:, half:]
     return rows[:, 0]
-
-
-_LEVELS = torch.tensor([SMALL, LARGE, -SMALL, -LARGE])
-_QUADS = _LEVELS[torch.arange(256)[:, None].bitwise_right_shift(torch.arange(0, 8, 2)).bitwise_and(3)]
-"""Maps each byte to its four values."""

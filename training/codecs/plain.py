@@ -12,8 +12,6 @@ from gossamer.training.codecs.codec import bytes_of, check_finite, check_size, t
 
 @dataclass(frozen=True, slots=True)
 class Plain:
-    """Raw little-endian elements of one dtype."""
-
     dtype: torch.dtype
 
     @property
@@ -34,7 +32,6 @@ class Plain:
         return bytes_of(values.to(self.dtype))
 
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
-        """Raises ValueError for a wrong length, and NotFinite for a non-finite value."""
         check_size(self, data, count)
         values = tensor_of(data, self.dtype).to(torch.float32)
         check_finite(values)

@@ -2,8 +2,7 @@
 
 The fp32 steps of all blocks come first, followed by the entries. An entry has 12 bits for the index within
 the block, one for the sign, and three for the magnitude in sevenths of the block's largest. The retained
-values of a block are within a small factor of each other, so uniform steps fit them better than powers of
-two.
+values of a block are within a small factor of each other, so uniform steps fit better than powers of two.
 """
 
 from __future__ import annotations
@@ -39,7 +38,6 @@ class TopK:
         return -(-count // self.one_in)
 
     def sections(self, count: int) -> tuple[int, ...]:
-        """Return the sizes of the steps (4 bytes per block) and the entries (2 bytes each)."""
         full, rest = divmod(count, BLOCK)
         return 4 * -(-count // BLOCK), 2 * (full * self._entry_count(BLOCK) + self._entry_count(rest))
 
@@ -55,9 +53,7 @@ class TopK:
         parts = [self._encode(rows[at : at + _ROWS]) for at in range(0, len(rows), _ROWS)]
         if full < len(values):
             parts.append(self._encode(values[full:].view(1, -1)))
-        return b"".join(bytes_of(steps) for steps, _ in parts) + b"".join(
-            bytes_of(entries) for _, entries in parts
-        )
+        return bytes_of(*(steps for steps, _ in parts), *(entries for _, entries in parts))
 
     def _encode(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         length = rows.shape[1]
@@ -78,25 +74,21 @@ class TopK:
         """Raises ValueError for a wrong length, an invalid step, or indices that do not ascend."""
         check_size(self, data, count)
         blocks = -(-count // BLOCK)
-        steps, entries = (
-            tensor_of(data[: 4 * blocks], torch.float32),
-            tensor_of(data[4 * blocks :], torch.uint16),
-        )
+        steps = tensor_of(data[: 4 * blocks], torch.float32)
+        entries = tensor_of(data[4 * blocks :], torch.uint16)
         check_scales(steps, _FP32_MAX / _LARGEST)
         values = torch.zeros(count)
         full = count // BLOCK
-        cut = full * self._entry_count(BLOCK)
+        per_block = self._entry_count(BLOCK)
+        cut = full * per_block
         self._decode(
-            steps[:full],
-            entries[:cut].view(full, self._entry_count(BLOCK)),
-            values[: full * BLOCK].view(-1, BLOCK),
+            steps[:full], entries[:cut].view(full, per_block), values[: full * BLOCK].view(-1, BLOCK)
         )
         if full < blocks:
             self._decode(steps[full:], entries[cut:].view(1, -1), values[full * BLOCK :].view(1, -1))
         return values
 
     def _decode(self, steps: Tensor, entries: Tensor, rows: Tensor) -> None:
-        """Scatter the entries of equal-length blocks into the zeroed ``rows``."""
         if not len(rows):
             return
         entries = entries.to(torch.int32)

@@ -67,7 +67,6 @@ def encode_blocks(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], coun
 
 
 def encode_difference(codec: BlockCodec, values: Tensor, subtrahend: Tensor) -> Data:
-    """Encode ``values - subtrahend``. Raises NotFinite."""
     count = len(values)
     if codec.lossless:
         return memory_of(torch.sub(values, subtrahend, out=pooled_empty(count)))

@@ -31,7 +31,7 @@ WHOLE_FILE_BYTES_MAX = 128 << 10
 UNIT_BYTES = 32 << 10
 
 # These are missing from some installations or differ between machines.
-_STDLIB_LEFT_OUT = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
+_STDLIB_EXCLUDED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 
 Bytes = NDArray[np.uint8]
 
@@ -86,7 +86,7 @@ class Corpus:
     @classmethod
     def of(cls, texts: list[bytes]) -> Corpus:
         """Build a corpus from ``texts``, one per file. Raises DataError if there is too little text."""
-        train, held_out = _units_of(texts)
+        train, held_out = _split_units(texts)
         return cls._split(b"".join(train), b"".join(held_out), "{}")
 
     @classmethod
@@ -116,26 +116,26 @@ class Corpus:
 class UserData:
     """The user's files as a re-readable source of documents. Raises DataError if no path is set."""
 
-    def __init__(self, source: Literal["text", "jsonl"], place: DataLocation, report: ReadReport) -> None:
-        if place.path is None:
+    def __init__(self, source: Literal["text", "jsonl"], location: DataLocation, report: ReadReport) -> None:
+        if location.path is None:
             raise DataError(
                 "this run learns from your own text, and no path to it is set",
                 why=f"its spec says data.source = {source}; each node brings its own files",
                 fix="set data_path in config.toml, or pass --data PATH",
             )
-        self.root = place.path
-        self.files = find_files(place.path, place.exclude, report)
+        self.root = location.path
+        self.files = find_files(location.path, location.exclude, report)
         reader = TextFiles if source == "text" else StructuredFiles
-        self.documents: Callable[[ReadReport], Iterator[Document]] = reader(place.path, self.files).documents
+        self.documents: Callable[[ReadReport], Iterator[Document]] = reader(
+            location.path, self.files
+        ).documents
 
 
 def standard_library() -> tuple[list[bytes], list[bytes]]:
-    """Return the training units and the held-out units of the standard library."""
-    return _units_of([file.path.read_bytes() for file in standard_library_files()])
+    return _split_units([file.path.read_bytes() for file in standard_library_files()])
 
 
 def standard_library_files() -> list[DataFile]:
-    """Return the source files of this Python's standard library, without its tests."""
     root = Path(sysconfig.get_path("stdlib"))
     statuses = ((file, file.stat()) for file in _stdlib_files(root))
     return [
@@ -145,11 +145,11 @@ def standard_library_files() -> list[DataFile]:
     ]
 
 
-def held_out_windows(held_out: Symbols, context: int, unit: str = "byte") -> Symbols:
+def held_out_windows(held_out: Symbols, context: int) -> Symbols:
     """Cut held-out text into windows (count, context + 1) that overlap by one symbol. Raises DataError."""
     if len(held_out) <= context:
         raise DataError(
-            f"the held-out text has {len(held_out):,} {unit}s, but a window needs {context + 1:,}",
+            f"the held-out text has {len(held_out):,} bytes, but a window needs {context + 1:,}",
             why="the model is evaluated on this text",
             fix="add more text",
         )
@@ -157,15 +157,12 @@ def held_out_windows(held_out: Symbols, context: int, unit: str = "byte") -> Sym
 
 
 class TextBatches:
-    """Batches of windows at random offsets, each a pure function of ``seed`` and the batch number.
+    """Batches (batch, context + 1) of random windows, fixed by ``seed`` and the batch number. Raises DataError."""
 
-    Raises DataError if the text is shorter than a window.
-    """
-
-    def __init__(self, text: Symbols, *, seed: bytes, batch: int, context: int, unit: str = "byte") -> None:
+    def __init__(self, text: Symbols, *, seed: bytes, batch: int, context: int) -> None:
         if len(text) <= context:
             raise DataError(
-                f"this node's text has {len(text):,} {unit}s, but a training window needs {context + 1:,}",
+                f"this node's text has {len(text):,} bytes, but a training window needs {context + 1:,}",
                 why="a batch is made of windows as long as the model's context",
                 fix="add text, or use a larger part of it",
             )
@@ -174,9 +171,7 @@ class TextBatches:
         self._windows = np.lib.stride_tricks.sliding_window_view(text, context + 1)
 
     def at(self, number: int) -> Symbols:
-        """Return batch ``number``, with shape (batch, context + 1)."""
-        batch: Symbols = self._windows[random_integers(self._key, number, self._batch) % len(self._windows)]
-        return batch
+        return self._windows[random_integers(self._key, number, self._batch) % len(self._windows)]
 
 
 def random_integers(key: bytes, number: int, count: int) -> NDArray[np.uint64]:
@@ -185,8 +180,7 @@ def random_integers(key: bytes, number: int, count: int) -> NDArray[np.uint64]:
     return np.frombuffer(keyed.digest(length=8 * count), "<u8")
 
 
-def _units_of(texts: list[bytes]) -> tuple[list[bytes], list[bytes]]:
-    """Split ``texts`` into training units and held-out units, each sorted by hash."""
+def _split_units(texts: list[bytes]) -> tuple[list[bytes], list[bytes]]:
     units = {blake3(unit).digest(): unit for text in texts for unit in _units(text)}
     if len(units) < 2:
         raise DataError(
@@ -208,14 +202,13 @@ def _units(text: bytes) -> Iterator[bytes]:
 
 def _stdlib_files(root: Path) -> Iterator[Path]:
     for folder, folders, files in os.walk(root):
-        folders[:] = sorted(set(folders) - _STDLIB_LEFT_OUT)
+        folders[:] = sorted(set(folders) - _STDLIB_EXCLUDED)
         for name in sorted(files):
             if name.endswith(".py") and not name.startswith("_sysconfigdata"):
                 yield Path(folder, name)
 
 
 def _bounded(documents: Iterator[Document], root: Path) -> Iterator[Document]:
-    """Yield ``documents``, and raise DataError once they exceed the in-memory limit."""
     progress, total = ReadProgress("reading data"), 0
     for document in documents:
         total += (size := len(document_bytes(document)))

@@ -1,7 +1,4 @@
-"""The document types of language-model training, and the interface of the tokenizer that encodes them.
-
-These types connect the file readers with the tokenizers, so that neither depends on the other.
-"""
+"""Document types and the tokenizer interface, kept apart so that file readers and tokenizers stay independent."""
 
 from __future__ import annotations
 
@@ -76,8 +73,6 @@ class TokenizedDocument(NamedTuple):
 
 
 class Encoder(Protocol):
-    """A model's tokenizer and chat template."""
-
     @property
     def digest(self) -> bytes:
         """BLAKE3 hash of everything that affects tokenization. Equal digests imply equal tokens."""

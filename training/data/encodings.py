@@ -22,18 +22,15 @@ HEAD_BYTES = 4096
 
 UNPACKED_TIMES_MAX = 300
 UNPACKED_BYTES_FREE = 64 << 20
-"""A file may decompress to this size or ``UNPACKED_TIMES_MAX`` times its own, whichever is more. Real text
-never comes close.
-"""
+"""A file may decompress to this size or ``UNPACKED_TIMES_MAX`` times its own, if that is more. Text never nears it."""
 
 READ_ERRORS = (OSError, EOFError, zlib.error, ValueError)
-"""Exceptions that reading a corrupt file can raise, including pyarrow's."""
 
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")
 """Magic numbers of document formats that could be mistaken for plain text."""
 _CONTROLS = bytes(set(range(32)) - set(b"\t\n\r\f\v\b\x1a\x1b")) + b"\x7f"
 _SPACES_AND_NON_ASCII = bytes(range(33)) + bytes(range(127, 256))
-_NO_FIRST_BYTES = bytes(range(192))
+_NON_LEAD_BYTES = bytes(range(192))
 _NON_ASCII_RUN = re.compile(r"[^\x00-\x7f]{4,}")
 """Western European words have only one or two non-ASCII letters; words in other scripts consist of them."""
 _POLISH = re.compile(r"[^\W\d_][¹³¿][^\W\d_]")
@@ -43,13 +40,11 @@ _POLISH = re.compile(r"[^\W\d_][¹³¿][^\W\d_]")
 class DetectedEncoding(NamedTuple):
     encoding: str
     damaged: bool
-    """True if some characters cannot be decoded."""
 
 
 def sniff_file(path: Path, size: int) -> DetectedEncoding | SkipReason:
-    """Detect the encoding of the first ``size`` bytes of a file, or return the reason for skipping it.
-
-    Raises one of ``READ_ERRORS`` if the file cannot be read.
+    """Detect the encoding of the first ``size`` bytes, or say why to skip the file. May raise any of
+    ``READ_ERRORS``.
     """
     with open_decompressed(path, size) as stream:
         head = stream.read(HEAD_BYTES)
@@ -79,8 +74,6 @@ def open_text(path: Path, size: int, encoding: str, errors: str = "replace") -> 
 
 
 class _CharacterCounts(NamedTuple):
-    """Character counts used to distinguish text from binary data."""
-
     characters: int
     controls: int
     visible: int
@@ -107,7 +100,7 @@ class _CharacterCounts(NamedTuple):
         raw = text.encode("utf-8", "surrogatepass")
         lost = text.count("\N{REPLACEMENT CHARACTER}") if encoding.startswith(("utf-16", "utf-32")) else 0
         damaged = lost + raw.count(b"\xed\xb2") + raw.count(b"\xed\xb3")
-        non_ascii = len(raw.translate(None, _NO_FIRST_BYTES)) - damaged
+        non_ascii = len(raw.translate(None, _NON_LEAD_BYTES)) - damaged
         return cls(
             characters=len(text),
             controls=len(raw) - len(raw.translate(None, _CONTROLS)),
@@ -120,10 +113,7 @@ class _CharacterCounts(NamedTuple):
 
 
 def open_decompressed(path: Path, size: int) -> BinaryIO:
-    """Open the first ``size`` bytes of a possibly growing file, or the whole content of a gzip or zstd file.
-
-    Reading raises one of ``READ_ERRORS`` on failure.
-    """
+    """Open the first ``size`` bytes of a possibly growing file, or the whole content of a gzip or zstd file."""
     file = path.open("rb")
     head = file.peek(4)[:4]
     if not head.startswith((b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")):
@@ -132,8 +122,7 @@ def open_decompressed(path: Path, size: int) -> BinaryIO:
     if head.startswith(b"\x1f"):
         compressed: BinaryIO = cast(BinaryIO, gzip.open(path))  # noqa: SIM115 - the caller closes it
     else:
-        # Imported lazily because it is large.
-        import pyarrow
+        import pyarrow  # Imported lazily because it is large.
 
         compressed = pyarrow.input_stream(str(path), compression="zstd")
     return _buffered(_Bounded(compressed, max(UNPACKED_BYTES_FREE, UNPACKED_TIMES_MAX * size)))
@@ -144,8 +133,6 @@ def _buffered(stream: _Truncated) -> BinaryIO:
 
 
 class _Truncated(io.RawIOBase):
-    """A stream truncated to its first ``size`` bytes."""
-
     def __init__(self, stream: BinaryIO, size: int) -> None:
         self._stream = stream
         self._left = size
@@ -165,8 +152,6 @@ class _Truncated(io.RawIOBase):
 
 
 class _Bounded(_Truncated):
-    """A stream that raises ValueError at its size limit."""
-
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
         if not self._left:
             raise ValueError("it decompresses to far more than text would")

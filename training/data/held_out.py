@@ -31,15 +31,12 @@ PASSAGE_CHARACTERS_MIN = 64
 
 
 class Passage(NamedTuple):
-    """A whole document, or a part of a long one."""
-
     document: Document
     source: int
     """Index of the document it came from."""
     key: int
     """Sort key: the first bytes of its hash."""
     text: bytes
-    """The bytes that a byte-level model sees."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -76,18 +73,11 @@ class Split:
         return cls(whole_max, keys, sizes, train, held_out)
 
     @property
-    def train_bytes(self) -> int:
-        return int(self.sizes[self.train].sum())
-
-    @property
     def held_out_share(self) -> float:
-        """The fraction of bytes that is held out."""
         return float(self.sizes[self.held_out].sum() / self.sizes[self.held_out | self.train].sum())
 
     def evaluated(self, bytes_max: int) -> NDArray[np.bool_]:
-        """Return a mask of the held-out passages to evaluate on: lowest hashes first, until ``bytes_max`` is
-        reached.
-        """
+        """Return a mask of the held-out passages to evaluate on: lowest hashes first, up to ``bytes_max``."""
         chosen = np.zeros_like(self.held_out)
         held = np.flatnonzero(self.held_out)
         held = held[np.argsort(self.keys[held])]

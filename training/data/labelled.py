@@ -48,7 +48,6 @@ class LabelledData:
 
     @classmethod
     def of(cls, examples: Examples, held_out: Examples | None = None) -> LabelledData:
-        """Split ``examples``. Raises DataError if either part would be empty."""
         examples, keys = _by_hash(examples)
         if held_out is None:
             held = np.array([int.from_bytes(key, "little") % 10 == 0 for key in keys], np.bool_)
@@ -85,8 +84,7 @@ class LabelledData:
 class LabelledBatches:
     """Batches sampled with replacement, each a pure function of ``seed`` and the batch number.
 
-    With ``preference``, a class is first sampled by those weights from the classes present. Raises DataError
-    if there is nothing to sample.
+    With ``preference``, a class is sampled first, by those weights. Raises DataError if there is nothing to sample.
     """
 
     def __init__(
@@ -116,8 +114,6 @@ class LabelledBatches:
 
 
 class _ClassSampler:
-    """Samples rows from the classes that have both examples and a positive weight."""
-
     def __init__(self, y: Labels, preference: tuple[float, ...]) -> None:
         weights = np.zeros(int(max(y, default=0)) + 1)
         known = min(len(weights), len(preference))
@@ -141,7 +137,6 @@ class _ClassSampler:
 
 
 def _by_hash(examples: Examples) -> tuple[Examples, list[bytes]]:
-    """Return the distinct examples sorted by hash, and their hashes."""
     rows = {
         blake3(x.tobytes() + y.tobytes()).digest(): row
         for row, (x, y) in enumerate(zip(examples.x, examples.y, strict=True))

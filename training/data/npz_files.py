@@ -76,8 +76,6 @@ class ReadExamples(NamedTuple):
 
 
 class _Unusable(Exception):
-    """The file cannot be used. ``fix`` says how to repair it."""
-
     def __init__(self, reason: str, fix: str = "") -> None:
         super().__init__(reason)
         self.fix = fix
@@ -86,7 +84,21 @@ class _Unusable(Exception):
 def read_examples(path: Path, *, inputs: int, classes: int) -> ReadExamples:
     """Read the examples for a model with the given numbers of inputs and classes. Raises DataError."""
     with _errors_naming(path):
-        return _read(path, inputs, classes)
+        arrays, remarks = _arrays(path)
+        parts = [(x, y) for x, y in _PARTS if x in arrays or y in arrays]
+        for x, y in parts:
+            if arrays[y].ndim == 2 and arrays[x].shape[:1] == (arrays[y].size,):
+                arrays[y] = arrays[y].ravel()  # a column, or a row
+            _check_lengths(x, arrays[x], y, arrays[y])
+        scale = _pixel_scale([arrays[x] for x, _ in parts])
+        labels = [_labels(y, arrays[y], classes) for _, y in parts]
+        first, label_remarks = _first_class(labels, classes)
+        train, *test = [
+            Examples(_features(x, arrays[x], inputs, scale), (numbers - first).astype(np.int64))
+            for (x, _), numbers in zip(parts, labels, strict=True)
+        ]
+        remarks += [*_scale_remarks(train.x, scale), *label_remarks]
+        return ReadExamples(train, test[0] if test else None, tuple(remarks))
 
 
 def sizes_in(path: Path) -> tuple[int, int]:
@@ -105,14 +117,16 @@ def sizes_in(path: Path) -> tuple[int, int]:
 
 @contextlib.contextmanager
 def _errors_naming(path: Path) -> Iterator[None]:
-    """Convert any error from reading ``path`` into a DataError that names the file."""
     try:
         yield
     except OSError as error:
+        near = sorted(
+            path.glob("*.npz") if path.is_dir() else path.parent.glob(f"{glob.escape(path.name)}.npz")
+        )
         raise DataError(
             f"cannot read examples from {path}: {error.strerror or error}",
             why="without examples there is nothing to train on",
-            fix=_path_hint(path),
+            fix=f"did you mean {near[0]}?" if near else "pass an existing, readable .npz file",
         ) from error
     except (
         _Unusable,
@@ -129,34 +143,6 @@ def _errors_naming(path: Path) -> Iterator[None]:
             fix=getattr(error, "fix", "")
             or "write one: numpy.savez(FILE, x=x, y=y), with features from about 0 to 1 (pixels / 255)",
         ) from error
-
-
-def _path_hint(path: Path) -> str:
-    """Return a hint for an unreadable path, suggesting a nearby .npz file if there is one."""
-    near = sorted(path.glob("*.npz") if path.is_dir() else path.parent.glob(f"{glob.escape(path.name)}.npz"))
-    return f"did you mean {near[0]}?" if near else "pass an existing, readable .npz file"
-
-
-def _read(path: Path, inputs: int, classes: int) -> ReadExamples:
-    arrays, remarks = _arrays(path)
-    parts = [(x, y) for x, y in _PARTS if x in arrays or y in arrays]
-    for x, y in parts:
-        if arrays[y].ndim == 2 and arrays[x].shape[:1] == (arrays[y].size,):
-            arrays[y] = arrays[y].ravel()  # a column, or a row
-        _check_lengths(x, arrays[x], y, arrays[y])
-    scale = _pixel_scale([arrays[x] for x, _ in parts])
-    labels = [_labels(y, arrays[y], classes) for _, y in parts]
-    first, label_remarks = _first_class(labels, classes)
-    train, *test = [
-        Examples(_features(x, arrays[x], inputs, scale), (numbers - first).astype(np.int64))
-        for (x, _), numbers in zip(parts, labels, strict=True)
-    ]
-    return ReadExamples(
-        train, test[0] if test else None, (*remarks, *_scale_remarks(train.x, scale), *label_remarks)
-    )
-
-
-# --- array names ------------------------------------------------------------------------------------------------------
 
 
 def _arrays(path: Path) -> tuple[dict[str, Array], list[str]]:
@@ -230,9 +216,7 @@ def _array(file: Mapping[str, Array], name: str) -> Array:
 
 
 def _choose(role: str, arrays: dict[str, Array]) -> tuple[str, Array]:
-    """Pick the array for ``role``, preferring numbers to text. Several candidates are accepted only if they
-    are equal.
-    """
+    """Pick the array for ``role``, preferring numbers to text. Several candidates must be equal."""
     numbers = {name: array for name, array in arrays.items() if array.dtype.kind not in "US"} or arrays
     (name, first), *others = numbers.items()
     for _, other in others:
@@ -252,9 +236,6 @@ def _check_lengths(x_name: str, x: Array, y_name: str, y: Array) -> None:
         f"{x_name} has the shape {x.shape}, and {y_name} {y.shape}: as many examples as labels are needed",
         f"examples must be on the first axis: {x_name}=numpy.moveaxis({x_name}, -1, 0)" if last else "",
     )
-
-
-# --- features ---------------------------------------------------------------------------------------------------------
 
 
 def _features(name: str, x: Array, inputs: int, scale: float) -> Floats:
@@ -286,14 +267,10 @@ def _features(name: str, x: Array, inputs: int, scale: float) -> Floats:
 
 
 def _pixel_scale(arrays: list[Array]) -> float:
-    """Return the divisor for integer features: 255 for pixels, 1 for binary ones. Other ranges are rejected,
-    so that all members scale identically.
-    """
+    """Return the divisor for integers: 255 for pixels, 1 for bits. Other ranges raise, so all members scale equally."""
     integers = [x for x in arrays if x.dtype.kind in "iu" and x.size]
-    low, high = (
-        min((int(x.min()) for x in integers), default=0),
-        max((int(x.max()) for x in integers), default=0),
-    )
+    low = min((int(x.min()) for x in integers), default=0)
+    high = max((int(x.max()) for x in integers), default=0)
     if low >= 0 and high <= 1:
         return 1.0
     if low >= 0 and PIXEL_MAX // 2 < high <= PIXEL_MAX:
@@ -315,9 +292,6 @@ def _scale_remarks(x: Floats, scale: float) -> list[str]:
     return [
         f"features go up to {largest:,.4g}, and models learn better from 0 to 1: divide x by {largest:,.4g}"
     ]
-
-
-# --- labels -----------------------------------------------------------------------------------------------------------
 
 
 def _labels(name: str, y: Array, classes: int) -> Array:
@@ -343,9 +317,7 @@ def _labels(name: str, y: Array, classes: int) -> Array:
 
 
 def _first_class(labels: list[Array], classes: int) -> tuple[int, list[str]]:
-    """Return the first class's label, and remarks. It is 1 if the labels are positive and end at ``classes``,
-    else 0.
-    """
+    """Return the first class's label (1 if the labels are positive and end at ``classes``, else 0), and remarks."""
     low = min((int(y.min()) for y in labels if len(y)), default=0)
     high = max((int(y.max()) for y in labels if len(y)), default=0)
     if low >= 1 and high == classes:

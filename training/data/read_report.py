@@ -34,21 +34,17 @@ class SkipReason(Enum):
 
 
 class ReadReport:
-    """Counts of the files and documents read so far, and of those skipped."""
-
     def __init__(self) -> None:
         self.files = 0
         self.documents = 0
-        self._left_out: defaultdict[SkipReason, _Names] = defaultdict(_Names)
+        self._skipped: defaultdict[SkipReason, _Names] = defaultdict(_Names)
         self._western = _Names()
         self._repaired = _Names()
 
     def skip(self, why: SkipReason, name: str = "") -> None:
-        """Count a skipped file or example. ``name`` may be empty."""
-        self._left_out[why].add(name)
+        self._skipped[why].add(name)
 
     def read_as_western(self, name: str) -> None:
-        """Count a file that was guessed to be Windows-1252."""
         self._western.add(name)
 
     def repaired(self, name: str) -> None:
@@ -60,7 +56,7 @@ class ReadReport:
         """A description of everything skipped, with reasons; empty if nothing was."""
         return ", ".join(
             f"{names.count:,} {why.value[names.count > 1]}{f' ({names})' if str(names) else ''}"
-            for why, names in self._left_out.items()
+            for why, names in self._skipped.items()
         )
 
     def summary(self, sizes: str) -> str:
@@ -69,12 +65,11 @@ class ReadReport:
         return "; ".join([f"{counted(self.files, 'file')}{documents}: {sizes}", *self.remarks()])
 
     def remarks(self) -> Iterator[str]:
-        """Yield warnings that the user may want to act on."""
         if self._western.count:
             yield f"read as Windows-1252: {self._western} (if letters look wrong, save as UTF-8)"
         if self._repaired.count:
             yield f"with damaged characters: {self._repaired}"
-        if self._left_out:
+        if self._skipped:
             yield f"left out: {self.skipped}"
 
 
@@ -95,7 +90,6 @@ class ReadProgress:
 
 
 def counted(count: int, noun: str) -> str:
-    """Format a count with its noun: ``1 file``, ``2 files``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
@@ -106,8 +100,6 @@ def printable_name(name: object) -> str:
 
 
 class _Names:
-    """A count of names that remembers only the first few."""
-
     def __init__(self) -> None:
         self.count = 0
         self._first: list[str] = []

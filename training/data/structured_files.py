@@ -21,7 +21,7 @@ from typing import Any, Literal, NamedTuple, TextIO, TypeAlias
 from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Document, Text
 from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_decompressed
 from gossamer.training.data.read_report import ReadReport, SkipReason, counted, printable_name
-from gossamer.training.data.text_files import DataFile, TextFile, unreadable
+from gossamer.training.data.text_files import DataFile, FileSource, TextFile, unreadable
 
 EXAMPLE_CHARACTERS_MAX = 64 << 20
 BROKEN_SHARE = 10
@@ -50,20 +50,11 @@ class _NoExamples(Exception):
 
 
 class _Entry(NamedTuple):
-    """An example, or its parse error, with its location in the file."""
-
     where: str
     example: Example | MalformedExample
 
 
-class StructuredFiles:
-    """Structured files as a re-readable source of documents."""
-
-    def __init__(self, root: Path, files: list[DataFile]) -> None:
-        self._root = root
-        self._files = files
-        self._opened: dict[Path, TextFile | None] = {}
-
+class StructuredFiles(FileSource):
     def documents(self, report: ReadReport) -> Iterator[Document]:
         """Yield every usable example as a document. Raises DataError if there are none, or a file is malformed."""
         reasons = []
@@ -93,15 +84,12 @@ class StructuredFiles:
             raise _NoExamples(f"is not a {', '.join(TEXT_FORMATS)} or .parquet file")
         if kind == ".parquet":
             return _parquet(file)
-        if file.path not in self._opened:
-            self._opened[file.path] = TextFile.detect(file, report)
-        if (text := self._opened[file.path]) is None:
+        if (text := self._detect(file, report)) is None:
             raise _NoExamples
         return TEXT_FORMATS[kind](text)
 
 
 def format_of(name: str) -> str | None:
-    """Return the suffix of the file's structured format, or None."""
     suffixes = Path(name.lower()).suffixes
     while suffixes and suffixes[-1] in EXTRA_SUFFIXES:
         suffixes.pop()
@@ -109,7 +97,6 @@ def format_of(name: str) -> str | None:
 
 
 def _documents(file: DataFile, entries: Iterable[_Entry], report: ReadReport) -> Iterator[Document]:
-    """Yield the documents of one file. Raises _NoExamples if there are none."""
     used, broken, first = 0, 0, ""
     for where, example in entries:
         try:
@@ -175,7 +162,6 @@ def _conversation(messages: object) -> Conversation | None:
 
 
 def _listed(value: object, role: str) -> list[Any]:
-    """Convert a prompt or completion to a list of messages."""
     if isinstance(value, str):
         return [{"role": role, "content": value}]
     if not isinstance(value, list):
@@ -184,7 +170,6 @@ def _listed(value: object, role: str) -> list[Any]:
 
 
 def _message(item: object, index: int) -> ChatMessage | None:
-    """Parse one message. Returns None for a system message without content."""
     role = item.get("role") if isinstance(item, dict) else None
     if not isinstance(item, dict) or not isinstance(role, str):
         raise MalformedExample(f"message {index + 1} has no role")
@@ -208,11 +193,9 @@ def _encodable(text: str) -> str:
 
 def _names(example: Collection[str]) -> str:
     names = [printable_name(key) for key in islice(example, KEYS_SHOWN)]
-    return (
-        f"the keys {', '.join(names)}{' and more' if len(example) > KEYS_SHOWN else ''}"
-        if names
-        else "nothing"
-    )
+    if not names:
+        return "nothing"
+    return f"the keys {', '.join(names)}{' and more' if len(example) > KEYS_SHOWN else ''}"
 
 
 def _kind(value: object) -> str:
@@ -227,11 +210,7 @@ def _kind(value: object) -> str:
     return kinds.get(type(value), type(value).__name__)
 
 
-# --- file formats -----------------------------------------------------------------------------------------------------
-
-
 def _json(file: TextFile) -> Iterator[_Entry]:
-    """Parse JSON Lines, or a JSON array of examples."""
     with file.open() as stream:
         for number, line in enumerate(iter(lambda: stream.readline(EXAMPLE_CHARACTERS_MAX), ""), start=1):
             if number == 1 and (line.lstrip()[:1] == "[" or line.strip() == "{"):
@@ -248,7 +227,11 @@ def _parsed(line: str) -> Example | MalformedExample:
         example = json.loads(line)
     except (ValueError, RecursionError) as error:
         return MalformedExample(f"not JSON ({_describe(error)})")
-    return example if isinstance(example, dict) else MalformedExample(f"{_kind(example)}, not an object")
+    return _as_example(example)
+
+
+def _as_example(value: object) -> Example | MalformedExample:
+    return value if isinstance(value, dict) else MalformedExample(f"{_kind(value)}, not an object")
 
 
 def _describe(error: Exception) -> str:
@@ -278,10 +261,7 @@ def _values(buffered: str, stream: TextIO, file: TextFile) -> Iterator[_Entry]:
             if not buffered and not listed:
                 return
             raise _unparsable(file, f"example {number} is not JSON ({_describe(error)})") from error
-        yield _Entry(
-            f"example {number}",
-            example if isinstance(example, dict) else MalformedExample(f"{_kind(example)}, not an object"),
-        )
+        yield _Entry(f"example {number}", _as_example(example))
         number += 1
 
 
@@ -334,17 +314,15 @@ def _is_quoted(file: TextFile, names: list[str], skipped: int) -> bool:
 
 def _header(head: list[str], file: TextFile) -> tuple[str, int, list[str]]:
     """Return the delimiter, the header's row number and the column names. Raises _NoExamples if there is no header."""
-    delimiters = (
-        sorted(DELIMITERS, key=lambda delimiter: delimiter != "\t")
-        if format_of(file.path.name) == ".tsv"
-        else DELIMITERS
-    )
+    delimiters = list(DELIMITERS)
+    if format_of(file.path.name) == ".tsv":
+        delimiters.sort(key=lambda delimiter: delimiter != "\t")
     tables = {delimiter: list(csv.reader(head, delimiter=delimiter)) for delimiter in delimiters}
     # Try earlier rows first: a data row split at the wrong delimiter may look like a header.
     for number in range(HEADER_ROWS_MAX):
         for delimiter, rows in tables.items():
             names = [name.strip().lower() for name in rows[number]] if number < len(rows) else []
-            if _expected(names):
+            if _has_expected_keys(names):
                 return delimiter, number, names
     columns = max((rows[0] for rows in tables.values() if rows), key=len, default=[])
     raise _NoExamples(f"has {_names(columns)}")
@@ -364,15 +342,14 @@ def _parquet(file: DataFile) -> Iterator[_Entry]:
         if file.path.suffix.lower() in EXTRA_SUFFIXES:
             source = stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(stack.enter_context(open_decompressed(file.path, file.size)), source)
-        # Imported lazily because it is large.
-        import pyarrow.parquet
+        import pyarrow.parquet  # Imported lazily because it is large.
 
         try:
             table = stack.enter_context(pyarrow.parquet.ParquetFile(source))
         except ValueError as error:
             raise _NoExamples("is not a Parquet file") from error
         names = table.schema_arrow.names
-        if not _expected(names):
+        if not _has_expected_keys(names):
             raise _NoExamples(f"has {_names(names)}")
         rows = table.iter_batches(batch_size=PARQUET_ROWS, columns=[name for name in names if name in KEYS])
         examples = chain.from_iterable(batch.to_pylist() for batch in rows)
@@ -380,7 +357,7 @@ def _parquet(file: DataFile) -> Iterator[_Entry]:
             yield _Entry(f"row {number}", example)
 
 
-def _expected(names: Collection[str]) -> bool:
+def _has_expected_keys(names: Collection[str]) -> bool:
     return "text" in names or "messages" in names or ("prompt" in names and "completion" in names)
 
 

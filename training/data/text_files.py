@@ -1,7 +1,4 @@
-"""Finds the files in a data directory and reads text files as documents.
-
-Files are streamed, and a node's home is never read.
-"""
+"""Finds the files in a data directory, never a node's own, and streams text files as documents."""
 
 from __future__ import annotations
 
@@ -30,7 +27,6 @@ FORMAT_ADVICE = (
     ((".zip", ".tar.gz", ".tgz", ".tar", ".7z"), "unpack it, and pass the folder"),
     ((".npz",), "pass the file of labelled examples directly: --data FOLDER/FILE.npz"),
 )
-"""Advice for common non-text formats, by suffix."""
 
 
 class DataFile(NamedTuple):
@@ -38,7 +34,6 @@ class DataFile(NamedTuple):
 
     path: Path
     name: str
-    """The name to show to the user."""
     size: int
     changed_ns: int
 
@@ -122,7 +117,6 @@ def _entries(folder: Path) -> list[os.DirEntry[str]]:
 
 
 def _belongs_to_node(path: Path, home: Path | None) -> bool:
-    """Return whether ``path`` is the node's home, or something that the node created there."""
     if home is None or not (real := _real(path)).is_relative_to(home):
         return False
     inside = real.relative_to(home).parts
@@ -167,11 +161,9 @@ class TextFile:
         return cls(file.path, file.size, detected.encoding)
 
     def open(self) -> TextIO:
-        """Open the file as text, with universal newlines."""
         return open_text(self.path, self.size, self.encoding)
 
     def documents(self) -> Iterator[Text]:
-        """Yield the file as one document, or in sections if it is long."""
         with self.open() as stream:
             buffered = ""
             while block := stream.read(BLOCK):
@@ -184,20 +176,25 @@ class TextFile:
                 yield Text(buffered)
 
 
-class TextFiles:
-    """Text files as a re-readable source of documents."""
+class FileSource:
+    """Files as a re-readable source of documents. Each file's encoding is detected only once."""
 
     def __init__(self, root: Path, files: list[DataFile]) -> None:
         self._root = root
         self._files = files
         self._opened: dict[Path, TextFile | None] = {}
 
+    def _detect(self, file: DataFile, report: ReadReport) -> TextFile | None:
+        if file.path not in self._opened:
+            self._opened[file.path] = TextFile.detect(file, report)
+        return self._opened[file.path]
+
+
+class TextFiles(FileSource):
     def documents(self, report: ReadReport) -> Iterator[Document]:
         """Yield the documents of every text file. Raises DataError if there are none."""
         for file in self._files:
-            if file.path not in self._opened:
-                self._opened[file.path] = TextFile.detect(file, report)
-            if (text := self._opened[file.path]) is None:
+            if (text := self._detect(file, report)) is None:
                 continue
             report.files += 1
             report.documents += 1
@@ -206,26 +203,18 @@ class TextFiles:
             except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
         if not report.files:
+            names = (file.name.lower() for file in self._files)
+            advice = (fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes))
             raise DataError(
                 f"there is no text in {printable_name(self._root)}",
                 why=f"left out: {report.skipped}"
                 if report.skipped
                 else "it is empty, or has only hidden files and the node's own files",
-                fix=next(
-                    (
-                        fix
-                        for file in self._files
-                        for suffixes, fix in FORMAT_ADVICE
-                        if file.name.lower().endswith(suffixes)
-                    ),
-                    "put text files there, or pass another file or folder",
-                ),
+                fix=next(advice, "put text files there, or pass another file or folder"),
             )
 
 
 def line_end(text: str, start: int, end: int) -> int:
-    """Return where to cut ``text`` in the second half of ``start:end``: after a line, else after a word, else
-    at ``end``.
-    """
+    """Return where to cut ``text`` in the second half of ``start:end``: after a line, else a word, else at ``end``."""
     middle = (start + end + 1) // 2
     return text.rfind("\n", middle, end) + 1 or text.rfind(" ", middle, end) + 1 or end

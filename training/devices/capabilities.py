@@ -9,6 +9,8 @@ from pathlib import Path
 import psutil
 import torch
 
+from gossamer.training.devices.torch_builds import read_system_file
+
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
 CPUINFO = Path("/proc/cpuinfo")
@@ -45,7 +47,7 @@ def detect_capabilities(device: torch.device) -> DeviceCapabilities:
 
 def free_in_cgroups(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUPS) -> Iterator[int]:
     """Yield the free bytes under the memory limit of each cgroup (v1 or v2) that limits this process."""
-    for line in _text(own).splitlines():
+    for line in read_system_file(own).splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers == "":
             root, limit, used = groups, "memory.max", "memory.current"
@@ -55,13 +57,13 @@ def free_in_cgroups(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUPS) -> It
             continue
         folder = root / path.lstrip("/")
         for group in (folder, *folder.parents):
-            if group.is_relative_to(root) and (limit_text := _text(group / limit).strip()).isdecimal():
-                yield max(0, int(limit_text) - int(_text(group / used) or 0) + _cached(group))
+            if group.is_relative_to(root) and (limit_text := read_system_file(group / limit)).isdecimal():
+                yield max(0, int(limit_text) - int(read_system_file(group / used) or 0) + _cached(group))
 
 
 def _cached(group: Path) -> int:
     """Return the size of the group's page cache, which the kernel reclaims on demand."""
-    counts = dict(line.split(" ", 1) for line in _text(group / "memory.stat").splitlines())
+    counts = dict(line.split(" ", 1) for line in read_system_file(group / "memory.stat").splitlines())
     # In cgroup v1, only the total_ counters include child groups.
     return sum(
         int(counts.get(f"total_{kind}") or counts.get(kind) or 0) for kind in ("active_file", "inactive_file")
@@ -75,13 +77,7 @@ def _gpu_multiplies_bf16(device: torch.device) -> bool:
 
 
 def _cpu_multiplies_bf16(cpuinfo: Path) -> bool:
-    flags = (line for line in _text(cpuinfo).splitlines() if line.startswith(("flags", "Features")))
+    flags = (
+        line for line in read_system_file(cpuinfo).splitlines() if line.startswith(("flags", "Features"))
+    )
     return not BF16_FLAGS.isdisjoint(next(flags, "").split())
-
-
-def _text(file: Path) -> str:
-    """Return the file's text, or "" if it cannot be read, as on systems other than Linux."""
-    try:
-        return file.read_text("ascii", errors="replace")
-    except OSError:
-        return ""

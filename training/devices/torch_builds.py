@@ -113,7 +113,9 @@ def _amd_gpus() -> list[Gpu]:
     gpus = []
     for file in sorted(SYSFS.glob("class/kfd/kfd/topology/nodes/*/properties")):
         # Two decimal digits each for minor version and stepping: 90010 is gfx90a. CPUs have 0.
-        if match := re.search(r"^gfx_target_version (\d+)(\d\d)(\d\d)$", _read(file), re.MULTILINE):
+        if match := re.search(
+            r"^gfx_target_version (\d+)(\d\d)(\d\d)$", read_system_file(file), re.MULTILINE
+        ):
             architecture = f"gfx{match[1]}{int(match[2]):x}{int(match[3]):x}"
             gpus.append(Gpu("AMD", f"AMD GPU {architecture}", architecture=architecture))
     return gpus
@@ -121,11 +123,13 @@ def _amd_gpus() -> list[Gpu]:
 
 def _pci_vendors() -> set[Vendor]:
     devices = SYSFS.glob("bus/pci/devices/*")
-    ids = {_read(each / "vendor") for each in devices if _read(each / "class").startswith(_PCI_DISPLAY_CLASS)}
+    displays = (path for path in devices if read_system_file(path / "class").startswith(_PCI_DISPLAY_CLASS))
+    ids = {read_system_file(path / "vendor") for path in displays}
     return {vendor for pci_id, vendor in _PCI_VENDORS.items() if pci_id in ids}
 
 
-def _read(file: Path) -> str:
+def read_system_file(file: Path) -> str:
+    """Return the stripped text of ``file``, or "" if it cannot be read, as on systems other than Linux."""
     try:
         return file.read_text("ascii", errors="replace").strip()
     except OSError:
@@ -133,7 +137,6 @@ def _read(file: Path) -> str:
 
 
 def main() -> None:
-    """Print the arguments for ``pip install``, and on stderr what was found."""
     gpus = find_gpus()
     build = choose_build(gpus)
     if gpus:

@@ -48,7 +48,7 @@ def has_kernels_for(index: int | None) -> bool:
     architectures = torch.cuda.get_arch_list()
     if torch.version.hip:
         own = torch.cuda.get_device_properties(index).gcnArchName.partition(":")[0]
-        return not architectures or any(each.startswith(own) or "generic" in each for each in architectures)
+        return not architectures or any(name.startswith(own) or "generic" in name for name in architectures)
     return _supports(architectures, torch.cuda.get_device_capability(index))
 
 
@@ -92,7 +92,6 @@ def _diagnose(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
 
 
 def _diagnose_driver(gpu: Gpu) -> tuple[str, str]:
-    """Diagnose a card whose driver is too old for any build."""
     needed = DRIVER_MIN[13 if gpu.capability and gpu.capability >= BLACKWELL else 12]
     if gpu.capability is None and (gpu.driver or 0) >= needed:
         return "its driver reports no compute capability", "check the driver: nvidia-smi"
@@ -105,7 +104,6 @@ def _diagnose_driver(gpu: Gpu) -> tuple[str, str]:
 
 
 def _diagnose_build(gpu: Gpu, build: str, installed: InstalledTorch) -> tuple[str, str]:
-    """Diagnose an NVIDIA card that ``build`` would support with its current driver."""
     assert gpu.driver is not None
     assert gpu.capability is not None
     name, install = f"torch {installed.version}", f"pip install {pip_arguments(build)}"
@@ -139,7 +137,7 @@ def _diagnose_amd(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
 
 def _supports(architectures: Sequence[str], capability: tuple[int, int]) -> bool:
     """Binary code (sm_XY) runs on later cards of the same major version, PTX (compute_XY) on all later cards."""
-    parsed = [match for each in architectures if (match := re.match(r"(sm|compute)_(\d+)(\d)", each))]
+    parsed = [match for name in architectures if (match := re.match(r"(sm|compute)_(\d+)(\d)", name))]
     return not parsed or any(
         (int(major), int(minor)) <= capability and (kind == "compute" or int(major) == capability[0])
         for kind, major, minor in (match.groups() for match in parsed)

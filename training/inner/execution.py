@@ -1,7 +1,4 @@
-"""Micro-batching and activation checkpointing.
-
-``training.inner.memory_plan`` decides when to use them. Neither changes the result, apart from rounding.
-"""
+"""Micro-batching and activation checkpointing. Neither changes the result, apart from rounding."""
 
 from __future__ import annotations
 
@@ -43,10 +40,8 @@ def _split_sparse_targets(inputs: PackedInputs, targets: torch.Tensor, rows: int
         selected = slice(bounds[index], bounds[index + 1])
         if selected.start < selected.stop:
             micro_batch = _rows_of(inputs, slice(start, start + rows))
-            yield (
-                micro_batch._replace(logit_indices=inputs.logit_indices[selected] - start * length),
-                targets[selected],
-            )
+            indices = inputs.logit_indices[selected] - start * length
+            yield micro_batch._replace(logit_indices=indices), targets[selected]
 
 
 def _rows_of(inputs: PackedInputs, rows: slice) -> PackedInputs:

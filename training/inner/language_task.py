@@ -1,8 +1,4 @@
-"""Next-token prediction with a Hugging Face causal language model, in every training mode.
-
-The task combines the model, with or without adapters, and its tokenized data. Losses are averaged over the
-tokens in the loss mask. It holds no training state.
-"""
+"""Next-token prediction with a Hugging Face causal language model. Losses average over the loss mask."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ class LanguageTask(TunedModel):
         self,
         spec: RunSpec,
         pretrained: Pretrained,
-        place: DataLocation,
+        location: DataLocation,
         *,
         part: tuple[int, int] | None,
         seed: bytes,
@@ -48,10 +44,7 @@ class LanguageTask(TunedModel):
         folder: Path | None = None,
         base_dtype: BaseDtype = "fp32",
     ) -> None:
-        """Load the weights from ``folder``. Without it, they are placeholders until the caller writes them.
-
-        Raises PretrainedError for an unusable model and DataError if there is too little data.
-        """
+        """See ``TunedModel``. Also raises DataError if there is too little data."""
         model = spec.model
         assert isinstance(model, HuggingFaceSpec)
         assert not isinstance(spec.data, NpzDataSpec)
@@ -59,7 +52,7 @@ class LanguageTask(TunedModel):
         self.batch_tokens = spec.train.batch * model.context
         with contextlib.closing(ModelEncoder(pretrained)) as encoder:
             data = TokenData.prepare(
-                source_of(spec.data), place, encoder, held_out_bytes=spec.data.held_out_bytes
+                source_of(spec.data), location, encoder, held_out_bytes=spec.data.held_out_bytes
             )
         super().__init__(
             spec, pretrained, encoder.template, device=device, folder=folder, base_dtype=base_dtype
@@ -90,10 +83,7 @@ class LanguageTask(TunedModel):
 
     @torch.inference_mode()
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Generate ``count`` bytes deterministically. A ``temperature`` of 0 decodes greedily.
-
-        Returns fewer bytes if the model's tokens decode to nothing.
-        """
+        """Generate ``count`` bytes, or fewer if the model's tokens decode to nothing."""
         generator = torch.Generator().manual_seed(self._seed)
         text = prompt.decode(errors="replace") or "\n"
         # A tokenizer may drop a lone newline, but the model needs at least one token.
@@ -114,12 +104,12 @@ class LanguageTask(TunedModel):
 
     def _tensors(self, packed: PackedSequences) -> Batch:
         mask = packed.targets != IGNORE_INDEX
-        targets, places = packed.targets, None
+        targets, indices = packed.targets, None
         if mask.mean() < SPARSE_LOGITS_BELOW:
             targets = targets[mask]
-            places = on_device(mask.ravel().nonzero()[0], self._device)
+            indices = on_device(mask.ravel().nonzero()[0], self._device)
         tokens, positions = (on_device(part, self._device).long() for part in packed[:2])
-        return PackedInputs(tokens, positions, places), on_device(targets, self._device)
+        return PackedInputs(tokens, positions, indices), on_device(targets, self._device)
 
 
 def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:
@@ -128,7 +118,6 @@ def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:
 
 
 def _first_rows(batches: list[PackedSequences], share: float) -> Iterator[PackedSequences]:
-    """Yield about the first ``share`` of the rows of ``batches``, and at least one row."""
     left = max(1, round(share * sum(len(batch.tokens) for batch in batches)))
     for batch in batches:
         if left <= 0:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from torch import Tensor
 
@@ -18,10 +18,12 @@ COPY_BLOCK = 1 << 22
 
 
 class LazyCopy:
-    """A pending copy of each ``(destination, source)`` pair."""
-
     def __init__(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
-        self._remaining = deque(_blocks(pairs))
+        self._remaining = deque(
+            (destination[start : start + COPY_BLOCK], values[start : start + COPY_BLOCK])
+            for destination, values in pairs
+            for start in range(0, len(values), COPY_BLOCK)
+        )
         self._lock = threading.Lock()
 
     def finish(self) -> None:
@@ -42,7 +44,6 @@ class PendingCopies:
         self._pending: list[weakref.ref[LazyCopy]] = []
 
     def begin(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> LazyCopy:
-        """Register a copy without starting it."""
         copy = LazyCopy(pairs)
         self._pending = [*(ref for ref in self._pending if ref()), weakref.ref(copy)]
         return copy
@@ -52,9 +53,3 @@ class PendingCopies:
         while self._pending:
             if copy := self._pending.pop()():
                 copy.finish()
-
-
-def _blocks(pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[tuple[Tensor, Tensor]]:
-    for destination, values in pairs:
-        for start in range(0, len(values), COPY_BLOCK):
-            yield destination[start : start + COPY_BLOCK], values[start : start + COPY_BLOCK]

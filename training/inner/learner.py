@@ -27,8 +27,6 @@ Snapshot = Iterable[Data]
 
 @dataclass(frozen=True, slots=True)
 class SliceReport:
-    """The result of ``run_slice``. ``loss`` is the mean training loss."""
-
     steps: int
     tokens: int
     loss: float
@@ -44,8 +42,7 @@ class Learner(Protocol):
     """Returns True if another task is waiting for the weights. Polled between steps."""
 
     @property
-    def spec(self) -> RunSpec:
-        """The run spec."""
+    def spec(self) -> RunSpec: ...
 
     @property
     def step(self) -> int:
@@ -56,12 +53,10 @@ class Learner(Protocol):
         """Tokens trained on since the start of the run. They determine this learner's weight in a merge."""
 
     @property
-    def layout(self) -> ParameterLayout:
-        """The layout of the flat weights and their fragments."""
+    def layout(self) -> ParameterLayout: ...
 
     @property
-    def device(self) -> torch.device:
-        """The device that training runs on."""
+    def device(self) -> torch.device: ...
 
     def run_slice(self, steps: int) -> SliceReport:
         """Take ``steps`` inner steps. Stops early, after at least one step, if ``should_yield`` returns True."""
@@ -101,7 +96,6 @@ class Learner(Protocol):
 
 
 def check_values(values: Tensor, count: int) -> None:
-    """Raise ValueError unless ``values`` has exactly ``count`` elements, all finite."""
     if values.shape != (count,):
         raise ValueError(f"shape {tuple(values.shape)}, expected ({count},)")
     if not all_finite(values):

@@ -1,7 +1,6 @@
 """Newton-Schulz orthogonalization for Muon (Jordan et al. 2024).
 
-The iteration moves a matrix's singular values close to 1 without computing an SVD. Matrices of equal shape
-are batched. The optimizer state is in ``training.inner.optimizers``.
+The iteration moves a matrix's singular values close to 1 without an SVD. Matrices of equal shape are batched.
 
 Shape suffixes: N matrices, R rows, C columns, R <= C.
 """
@@ -60,11 +59,8 @@ def _iterate(x_NRC: Tensor) -> Tensor:
 
 
 def _iterate_squares(x_NRC: Tensor) -> Tensor:
-    """Like ``_iterate``, but cheaper for wide matrices. Requires fp32.
-
-    Every step is a polynomial in the initial x x^T, so the small square steps are multiplied together before
-    they are applied to x.
-    """
+    """Like ``_iterate``, but cheaper for wide matrices. Requires fp32."""
+    # Every step is a polynomial in the initial x x^T, so the small square steps can be multiplied together first.
     first, third, fifth = COEFFICIENTS
     square_NRR = x_NRC @ x_NRC.mT
     steps_NRR = None

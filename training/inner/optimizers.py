@@ -25,14 +25,11 @@ MOMENTUM_MIN = 1e-30
 """Smaller momentum values are flushed to zero."""
 
 EPSILON = 1e-8
-"""AdamW's epsilon; torch's default."""
 
 _DECAYED = ("weight", "embedding")
 
 
 class Optimizer(Protocol):
-    """Updates the live weights in place from the gradient."""
-
     state: dict[str, Tensor]
     """The vectors to checkpoint, by name. Each is in layout order and covers the weights that have that state."""
 
@@ -70,37 +67,42 @@ class AdamW:
         self._spec = spec
         mean, square = (live.new_zeros(_size(spans)) for _ in range(2))
         self.state = {"adam_mean": mean, "adam_square": square}
-        self._decaying, self._others = (
-            _ParameterGroup.of(spans, live, gradient, mean, square, decayed=decayed)
-            for decayed in (True, False)
-        )
+        self._groups = []
+        for decayed, decay in ((True, spec.weight_decay), (False, 0.0)):
+            slices = [(full, local) for full, local, decays in _blocks(spans) if decays is decayed]
+            group = _ParameterGroup(
+                decay,
+                live=[live[full] for full, _ in slices],
+                gradient=[gradient[full] for full, _ in slices],
+                mean=[mean[local] for _, local in slices],
+                square=[square[local] for _, local in slices],
+                steps=[live.new_zeros(()) for _ in slices],
+            )
+            self._groups.append(group)
 
     def take_step(self, rate: float) -> None:
-        self._move(self._decaying, rate, self._spec.weight_decay)
-        self._move(self._others, rate, 0.0)
-
-    def _move(self, group: _ParameterGroup, rate: float, decay: float) -> None:
-        adamw(
-            group.live,
-            group.gradient,
-            group.mean,
-            group.square,
-            [],
-            group.steps,
-            fused=True,
-            amsgrad=False,
-            beta1=self._spec.beta1,
-            beta2=self._spec.beta2,
-            lr=rate,
-            weight_decay=decay,
-            eps=EPSILON,
-            maximize=False,
-        )
+        for group in self._groups:
+            adamw(
+                group.live,
+                group.gradient,
+                group.mean,
+                group.square,
+                [],
+                group.steps,
+                fused=True,
+                amsgrad=False,
+                beta1=self._spec.beta1,
+                beta2=self._spec.beta2,
+                lr=rate,
+                weight_decay=group.weight_decay,
+                eps=EPSILON,
+                maximize=False,
+            )
 
     def resume(self, step: int) -> None:
-        """Set the step count used for bias correction."""
-        for steps in (*self._decaying.steps, *self._others.steps):
-            steps.fill_(float(step))
+        for group in self._groups:
+            for steps in group.steps:
+                steps.fill_(float(step))
 
     def check_state(self, state: Mapping[str, Tensor]) -> str | None:
         return "adam_square has a negative element" if bool((state["adam_square"] < 0).any()) else None
@@ -110,33 +112,13 @@ class AdamW:
 class _ParameterGroup:
     """Views of the contiguous blocks that use weight decay, or of those that do not, in flat-vector order."""
 
+    weight_decay: float
     live: list[Tensor]
     gradient: list[Tensor]
     mean: list[Tensor]
     square: list[Tensor]
     steps: list[Tensor]
-    """Step counters; torch keeps one per block."""
-
-    @classmethod
-    def of(
-        cls,
-        spans: Sequence[TensorSpan],
-        live: Tensor,
-        gradient: Tensor,
-        mean: Tensor,
-        square: Tensor,
-        *,
-        decayed: bool,
-    ) -> _ParameterGroup:
-        """``live`` and ``gradient`` cover all weights; ``mean`` and ``square`` cover only ``spans``."""
-        slices = [(full, local) for full, local, decays in _blocks(spans) if decays is decayed]
-        return cls(
-            [live[full] for full, _ in slices],
-            [gradient[full] for full, _ in slices],
-            [mean[local] for _, local in slices],
-            [square[local] for _, local in slices],
-            [live.new_zeros(()) for _ in slices],
-        )
+    """Step counters for bias correction; torch keeps one per block."""
 
 
 def _blocks(spans: Sequence[TensorSpan]) -> Iterator[tuple[slice, slice, bool]]:
@@ -162,8 +144,6 @@ def _size(spans: Sequence[TensorSpan]) -> int:
 
 
 class Muon:
-    """Muon for weight matrices and AdamW for everything else, with a shared learning-rate schedule."""
-
     def __init__(self, spec: MuonSpec, layout: ParameterLayout, live: Tensor, gradient: Tensor) -> None:
         matrices = [span for span in layout.spans if _is_matrix(span)]
         others = [span for span in layout.spans if not _is_matrix(span)]
@@ -190,7 +170,6 @@ class Muon:
             weight.mul_(1 - rate * self._spec.weight_decay).add_(step, alpha=-rate * scale)
 
     def resume(self, step: int) -> None:
-        """Only the AdamW part depends on the step count."""
         self._adamw.resume(step)
 
     def check_state(self, state: Mapping[str, Tensor]) -> str | None:

@@ -1,8 +1,7 @@
 """Checks a device by comparing a small matrix product and its gradients with an fp64 result from the CPU.
 
 The inputs are the same on every machine. ``python -m gossamer.training.inner.self_test DEVICE`` prints the
-result as JSON. It runs as a separate process because a broken driver can crash the process that initializes
-it.
+result as JSON. It runs as a separate process because initializing a broken driver can cause a crash.
 """
 
 from __future__ import annotations
@@ -22,14 +21,12 @@ ROWS, INNER, COLUMNS = 64, 256, 96
 class SelfTest(msgspec.Struct, frozen=True, kw_only=True):
     device: str
     name: str
-    """The vendor's name for the device."""
     error: float
     """The largest absolute error relative to the largest value, or infinity if any result is not finite."""
     seconds: float
 
 
 def self_test(device: torch.device) -> SelfTest:
-    """Run the test on ``device``. Torch's exceptions propagate."""
     generator = torch.Generator().manual_seed(0)
     left = torch.randn(ROWS, INNER, generator=generator)
     right = torch.randn(INNER, COLUMNS, generator=generator)
@@ -41,17 +38,14 @@ def self_test(device: torch.device) -> SelfTest:
         float((a - b).abs().max() / b.abs().max()) if bool(a.isfinite().all()) else float("inf")
         for a, b in zip(actual, exact, strict=True)
     ]
-    return SelfTest(device=str(device), name=_name(device), error=max(errors), seconds=seconds)
+    name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    return SelfTest(device=str(device), name=name, error=max(errors), seconds=seconds)
 
 
 def _product_and_gradients(left: torch.Tensor, right: torch.Tensor) -> list[torch.Tensor]:
     left, right = left.detach().requires_grad_(), right.detach().requires_grad_()
     product = left @ right
     return [product.detach(), *torch.autograd.grad(product.square().mean(), (left, right))]
-
-
-def _name(device: torch.device) -> str:
-    return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
 
 
 def main() -> None:

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.corpus import Corpus, DataLocation
+from gossamer.training.data.corpus import Corpus, DataLocation, Symbols, TextBatches, held_out_windows
 from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledData
-from gossamer.training.data.windows import Batch, TextWindows, on_device, sample_symbol
+from gossamer.training.data.windows import Batch, on_device, sample_symbol
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.models.gpt import GPT
 from gossamer.training.models.mlp import MLP
@@ -42,8 +42,6 @@ class TaskError(GossamerError):
 
 
 class Task(Protocol):
-    """A model and its data."""
-
     @property
     def model(self) -> nn.Module:
         """The model, on the same device as the batches."""
@@ -65,21 +63,22 @@ class Task(Protocol):
         """Yield the held-out data in batches: all of it, or about ``bytes_max``."""
 
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Generate ``count`` bytes after ``prompt``. Raises TaskError if the model does not generate text."""
+        """Generate ``count`` bytes deterministically (greedily at ``temperature`` 0). Raises TaskError if
+        unsupported.
+        """
 
 
-def load_data(spec: RunSpec, place: DataLocation | Path | None) -> TaskData:
-    """Load the data that ``spec`` asks for from this node's ``place``. Raises DataError.
-
-    A Hugging Face task reads and tokenizes the files itself, so for it this returns just the location.
+def load_data(spec: RunSpec, location: DataLocation | Path | None) -> TaskData:
+    """Load this node's data. A Hugging Face task reads its own files, so it gets only the location. Raises
+    DataError.
     """
-    if not isinstance(place, DataLocation):
-        place = DataLocation(place)
+    if not isinstance(location, DataLocation):
+        location = DataLocation(location)
     if isinstance(spec.model, HuggingFaceSpec):
-        return place
+        return location
     if isinstance(spec.model, MlpSpec):
-        return LabelledData.load(place.path, inputs=spec.model.inputs, classes=spec.model.classes)
-    return Corpus.load(source_of(spec.data), place.path, exclude=place.exclude)
+        return LabelledData.load(location.path, inputs=spec.model.inputs, classes=spec.model.classes)
+    return Corpus.load(source_of(spec.data), location.path, exclude=location.exclude)
 
 
 def build_task(
@@ -121,8 +120,6 @@ def build_task(
 
 
 class TextTask:
-    """Next-byte prediction with the built-in GPT."""
-
     def __init__(
         self,
         spec: RunSpec,
@@ -144,26 +141,27 @@ class TextTask:
         self._context = model.context
         self._seed = spec.seed
         self._device = device
-        self._windows = TextWindows(
-            corpus.part(part),
-            corpus.held_out,
-            unit=self.unit,
-            context=model.context,
-            batch=spec.train.batch,
-            seed=seed,
-            evaluation_rows=max(1, EVALUATION_TOKENS // model.context),
-            device=device,
+        self._batches = TextBatches(
+            corpus.part(part), seed=seed, batch=spec.train.batch, context=model.context
         )
+        self._held_out = held_out_windows(corpus.held_out, model.context)
 
     def batch(self, number: int) -> Batch:
-        return self._windows.batch(number)
+        return self._shifted(self._batches.at(number))
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
-        return self._windows.held_out(bytes_max)
+        windows, rows = self._held_out, max(1, EVALUATION_TOKENS // self._context)
+        if bytes_max is not None:
+            windows = windows[: max(1, bytes_max // self._context)]
+        for start in range(0, len(windows), rows):
+            yield self._shifted(windows[start : start + rows].copy())
+
+    def _shifted(self, windows: Symbols) -> Batch:
+        window_BT = on_device(windows, self._device).long()
+        return window_BT[:, :-1], window_BT[:, 1:]
 
     @torch.inference_mode()
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Generate text deterministically. A ``temperature`` of 0 decodes greedily."""
         generator = torch.Generator().manual_seed(self._seed)
         text = list(prompt or b"\n")
         for _ in range(count):
@@ -174,8 +172,6 @@ class TextTask:
 
 
 class LabelledTask:
-    """Classification of labelled examples with the built-in MLP."""
-
     def __init__(
         self,
         spec: RunSpec,

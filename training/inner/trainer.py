@@ -61,8 +61,6 @@ class CheckpointError(GossamerError):
 
 
 class _CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
-    """Checkpoint metadata. safetensors stores every field as a string."""
-
     format: str
     run: str
     layout: str
@@ -138,13 +136,8 @@ class Trainer:
         """The unit of ``tokens`` and of losses: ``byte``, ``token`` or ``example``."""
         return self.task.unit
 
-    # --- training -------------------------------------------------------------------------------------------------
-
     def run_slice(self, steps: int) -> SliceReport:
-        """Take ``steps`` inner steps, or fewer if ``should_yield`` returns True.
-
-        The loss is read back only at the end, to avoid stalling a GPU.
-        """
+        """Take up to ``steps`` inner steps. The loss is read back only at the end, to avoid stalling a GPU."""
         loss = torch.zeros((), device=self.device)
         targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
         taken = 0
@@ -202,7 +195,6 @@ class Trainer:
         return loss.detach()
 
     def _compile(self) -> None:
-        """Compile the model, and fall back to eager mode if a trial forward and backward pass fails."""
         self._forward = torch.compile(self._model)
         micro_batch = next(micro_batches(self.task.batch(0), self._rows))
         try:
@@ -215,29 +207,22 @@ class Trainer:
             )
 
     def _clip(self) -> None:
-        """Clip the gradient's norm to ``clip_norm``, and zero the gradient if its norm is not finite."""
         clip_norm = self.spec.optimizer.clip_norm
         norm = torch.linalg.vector_norm(self._gradient)
         if self.device.type != "cpu":
             # Avoid reading the norm back, which would synchronize with the device.
             self._gradient.mul_((clip_norm / norm).clamp_(max=1.0))
             self._gradient.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
-        elif not math.isfinite(norm_here := norm.item()):
+        elif not math.isfinite(value := norm.item()):
             self._gradient.zero_()
-        elif norm_here > clip_norm:
-            self._gradient.mul_(clip_norm / norm_here)
-
-    # --- weights --------------------------------------------------------------------------------------------------
+        elif value > clip_norm:
+            self._gradient.mul_(clip_norm / value)
 
     def read(self, fragment: int | None = None) -> Tensor:
-        """Return a flat fp32 CPU copy of the live weights, or of one fragment."""
         return self._slot(fragment).to("cpu", copy=True)
 
     def lazy_read(self) -> Callable[[], Tensor]:
-        """Start a lazy copy of the live weights. Returns a thread-safe, repeatable callable that completes it.
-
-        For a large model, each block of the copy includes the steps taken before that block was copied.
-        """
+        """Start a lazy copy. For a large model, each block includes the steps taken before that block was copied."""
         values = pooled_empty(self.layout.total)
         copy = self._pending_copies.begin([(values, self._live)])
 
@@ -265,27 +250,18 @@ class Trainer:
     def _slot(self, fragment: int | None) -> Tensor:
         return self._live if fragment is None else self.layout.cut(self._live, fragment)
 
-    # --- use ------------------------------------------------------------------------------------------------------
-
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        """Return the held-out loss of the live weights, or of flat ``values``, per ``unit``.
-
-        Nodes with the same held-out data evaluate on the same subset: as much as the spec allows, or ``bytes_max``.
-        """
+        """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""
         return held_out_loss(self.task, self._weights(values), bytes_max)
 
     def accuracy(self, values: Tensor | None = None) -> float:
-        """Return the held-out top-1 accuracy of the live weights, or of ``values``."""
         return held_out_accuracy(self.task, self._weights(values))
 
     @torch.inference_mode()
     def _weights(self, values: Tensor | None) -> dict[str, Tensor]:
         return self.layout.views(self._live if values is None else values.to(self.device))
 
-    # --- checkpoints ----------------------------------------------------------------------------------------------
-
     def save(self) -> bytes:
-        """Return the weights, optimizer state and counters as safetensors."""
         return b"".join(map(bytes, self.snapshot()))
 
     def snapshot(self) -> Snapshot:
@@ -295,7 +271,7 @@ class Trainer:
         is read in place. This is safe because the state consists of moving averages and AdamW's second moment
         is read last, so it includes every gradient that the first moment does.
         """
-        progress = _CheckpointMetadata(
+        header = _CheckpointMetadata(
             format=CHECKPOINT_FORMAT,
             run=self._run.hex(),
             layout=self.layout.digest.hex(),
@@ -311,21 +287,18 @@ class Trainer:
 
         def parts() -> Iterator[bytes | memoryview]:
             copy.finish()
-            yield from safetensors_parts(vectors, _as_text(progress))
+            yield from safetensors_parts(vectors, metadata_as_text(header))
 
         return parts()
 
     def load(self, data: bytes) -> None:
         try:
             vectors, metadata = read_safetensors(data)
-            progress = msgspec.convert(metadata, _CheckpointMetadata, strict=False)
+            header = msgspec.convert(metadata, _CheckpointMetadata, strict=False)
         except (ValueError, msgspec.ValidationError) as error:
             raise bad_checkpoint(str(error)) from error
-        if (progress.format, progress.run, progress.layout) != (
-            CHECKPOINT_FORMAT,
-            self._run.hex(),
-            self.layout.digest.hex(),
-        ):
+        expected = (CHECKPOINT_FORMAT, self._run.hex(), self.layout.digest.hex())
+        if (header.format, header.run, header.layout) != expected:
             raise bad_checkpoint("it belongs to another run, model or version")
         own = self._vectors()
         if vectors.keys() != own.keys():
@@ -342,7 +315,7 @@ class Trainer:
         self._pending_copies.finish()
         for name, vector in vectors.items():
             own[name].copy_(vector)
-        self.step, self.tokens = progress.step, progress.tokens
+        self.step, self.tokens = header.step, header.tokens
         self._optimizer.resume(self.step)
 
     def _vectors(self) -> dict[str, Tensor]:
@@ -391,8 +364,8 @@ def init_generator(spec: RunSpec, peer: str) -> torch.Generator:
     return torch.Generator().manual_seed(int.from_bytes(seed, "little") >> 1)
 
 
-def _as_text(progress: _CheckpointMetadata) -> dict[str, str]:
-    return {key: str(value) for key, value in msgspec.structs.asdict(progress).items()}
+def metadata_as_text(header: msgspec.Struct) -> dict[str, str]:
+    return {key: str(value) for key, value in msgspec.structs.asdict(header).items()}
 
 
 def bad_checkpoint(reason: str) -> CheckpointError:

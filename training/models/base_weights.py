@@ -31,7 +31,6 @@ def base_to_bytes(weights: Mapping[str, Tensor]) -> bytes:
 
 
 def base_from_bytes(data: bytes, shapes: Shapes) -> dict[str, Tensor]:
-    """Parse canonical bytes into weights with the given ``shapes``. Raises BaseError."""
     sizes = {name: math.prod(shape) for name, shape in shapes.items()}
     if len(data) != 4 * sum(sizes.values()):
         raise _unusable(f"{len(data):,} bytes, but the model needs {4 * sum(sizes.values()):,}")
@@ -73,7 +72,6 @@ def mismatch_of(weights: Mapping[str, Tensor], shapes: Shapes) -> str:
 
 
 def shapes_of(model: torch.nn.Module) -> dict[str, tuple[int, ...]]:
-    """Return the shapes of a model's parameters by name, listing tied parameters once."""
     return {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
 
 

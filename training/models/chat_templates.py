@@ -48,6 +48,8 @@ TIMEOUT_S = 60.0
 """Timeout per ``MESSAGES_AT_ONCE`` messages."""
 REPLY_BYTES_MAX = 1 << 30
 
+_Reply = RenderFailure | list[Rendered]
+
 
 @dataclass(frozen=True, slots=True)
 class ChatTemplate:
@@ -55,14 +57,10 @@ class ChatTemplate:
     special_tokens: Mapping[str, str]
     """Token text by template variable name, such as ``eos_token``."""
     is_own: bool
-    """True if the template came with the model."""
 
     @classmethod
     def of(cls, extra_files: Mapping[str, str], *, end: str | None) -> ChatTemplate:
-        """Return the template of a model with these extra files. ``end`` is the end-of-text token from its config.
-
-        Raises PretrainedError.
-        """
+        """Return a model's template. ``end`` is the end-of-text token from its config. Raises PretrainedError."""
         settings = json.loads(extra_files.get("tokenizer_config.json", "{}"))
         named = json.loads(extra_files.get("special_tokens_map.json", "{}")) | settings
         named = {"eos_token": end} | named
@@ -113,9 +111,7 @@ class Renderer:
                 f"{len(conversations)} conversations",
                 fix=f"repair {TEMPLATE_FILE} in the model's directory, or train on text instead of messages",
             )
-        answer: RenderFailure | list[Rendered] = msgspec.json.decode(
-            reply, type=RenderFailure | list[Rendered]
-        )
+        answer: _Reply = msgspec.json.decode(reply, type=_Reply)
         if isinstance(answer, RenderFailure):
             roles = [message.role for message in conversations[answer.conversation].messages]
             raise RefusedDocument(
@@ -142,7 +138,6 @@ class Renderer:
 
 
 def _batches(conversations: Sequence[Conversation]) -> Iterator[list[Conversation]]:
-    """Split the conversations, in order, into batches that fit in one request."""
     batch: list[Conversation] = []
     messages = 0
     for conversation in conversations:
@@ -183,7 +178,6 @@ def _start_process() -> subprocess.Popen[bytes]:
 
 
 def _default_of(template: Any) -> str:
-    """Return the template from a tokenizer config. Of several, return the one named ``default``."""
     if isinstance(template, list):
         named = {item.get("name"): item.get("template") for item in template if isinstance(item, dict)}
         template = named.get("default")

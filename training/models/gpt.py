@@ -17,8 +17,6 @@ INIT_STD = 0.02
 
 
 class Attention(nn.Module):
-    """Multi-head causal self-attention without biases."""
-
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self.heads = heads
@@ -37,8 +35,6 @@ class Attention(nn.Module):
 
 
 class Block(nn.Module):
-    """A pre-norm transformer block with a 4x MLP."""
-
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self.attention_norm = nn.LayerNorm(width, bias=False)
@@ -66,7 +62,6 @@ class GPT(nn.Module):
         self._initialise(generator)
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
-        """Return next-byte logits (B, T, V) for int64 sequences of up to ``context`` bytes."""
         positions_TD = self.positions.weight[: tokens_BT.shape[1]]
         x_BTD = self.tokens(tokens_BT) + positions_TD
         for block in self.blocks:
@@ -86,8 +81,7 @@ class GPT(nn.Module):
             if parameter.dim() == 1:
                 parameter.fill_(1.0)
                 continue
-            std = INIT_STD * (
-                residual_scale if name.endswith(("attention.out.weight", "down.weight")) else 1.0
-            )
+            is_residual = name.endswith(("attention.out.weight", "down.weight"))
+            std = INIT_STD * (residual_scale if is_residual else 1.0)
             uniform = torch.rand(parameter.shape, generator=generator)
             parameter.copy_(uniform.sub_(0.5).mul_(2 * math.sqrt(3.0) * std))

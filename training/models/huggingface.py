@@ -5,8 +5,7 @@ on the ``meta`` device, so a model can be rejected before its weights are downlo
 
 Remote code is never run: only architectures that ship with transformers are accepted. Nothing here uses the
 network, because every call passes a config and weights instead of a model name. The offline environment
-variables are deliberately not set, because ``node.model.hub`` downloads with huggingface_hub in the same
-process.
+variables are deliberately not set, because ``node.model.hub`` downloads with huggingface_hub in this process.
 """
 
 from __future__ import annotations
@@ -35,15 +34,11 @@ LAYERS_MAX = 512
 
 @dataclass(frozen=True, slots=True)
 class ModelInfo:
-    """Facts about a model that follow from its config alone."""
-
     architecture: str
-    """The class name in transformers."""
     parameters: int
     """The parameter count, with tied tensors counted once."""
     layers: int
     width: int
-    """The hidden size."""
     vocabulary: int
     positions: int | None
     """The maximum context length, or None if there is no limit."""

@@ -28,7 +28,6 @@ ADAPTER = "default"
 ALL_LINEAR = "all-linear"
 
 _ADAPTED = re.compile(r"\.(base_layer|lora_[AB])\b")
-"""Matches the submodules of an adapted layer."""
 
 
 def add_adapters(model: Any, lora: LoraSpec, *, seed: int) -> None:
@@ -63,7 +62,6 @@ def adapter_config(model: Any, lora: LoraSpec) -> Any:
 
 
 def count_trained(model: Any, lora: LoraSpec) -> int:
-    """Return the number of trainable adapter parameters. ``model`` may be on the ``meta`` device."""
     targets = _targets(model, lora.target_modules)
     sides = 0
     for name, module in _linear_layers(model):
@@ -93,7 +91,9 @@ def peft_weights(model: Any, trained: Mapping[str, Tensor]) -> dict[str, Tensor]
         for name, parameter in model.named_parameters()
         if f".{ADAPTER}." in name
     }
-    return {f"base_model.model.{name.replace(f'.{ADAPTER}.', '.')}": each for name, each in weights.items()}
+    return {
+        f"base_model.model.{name.replace(f'.{ADAPTER}.', '.')}": tensor for name, tensor in weights.items()
+    }
 
 
 def _targets(model: Any, requested: str) -> set[str]:
@@ -113,14 +113,11 @@ def _linear_layers(model: Any) -> Iterator[tuple[str, Any]]:
     """Yield the linear layers, adapted or not, except the output head."""
     head = model.get_output_embeddings()
     for name, module in model.named_modules():
+        is_linear = isinstance(module, nn.Linear) or _is_transposed(module)
         if hasattr(module, "lora_A"):
             yield name, module.get_base_layer()
-        elif _is_linear(module) and module is not head and not _ADAPTED.search(name):
+        elif is_linear and module is not head and not _ADAPTED.search(name):
             yield name, module
-
-
-def _is_linear(module: nn.Module) -> bool:
-    return isinstance(module, nn.Linear) or _is_transposed(module)
 
 
 def _is_transposed(module: nn.Module) -> bool:

@@ -22,8 +22,6 @@ NEEDS_EXPLICIT_MASK = {"biogpt", "falcon", "opt", "xglm"}
 
 
 class PackedInputs(NamedTuple):
-    """Token sequences that may each hold several documents."""
-
     tokens: Tensor
     """Shape (rows, length)."""
     positions: Tensor | None = None
@@ -33,10 +31,7 @@ class PackedInputs(NamedTuple):
 
 
 def take_packed_inputs(model: nn.Module) -> None:
-    """Make a transformers model accept a ``PackedInputs`` or a token tensor, and return only logits.
-
-    The logits are (rows, length, vocabulary), or (n, vocabulary) for n ``logit_indices``.
-    """
+    """Make ``model`` map ``PackedInputs`` or tokens to logits: (rows, length, V), or (n, V) for n ``logit_indices``."""
     # Hooks, unlike a wrapper module, preserve the parameter names that transformers expects.
     _PackedInputHooks(model)
 
@@ -68,8 +63,8 @@ class _PackedInputHooks:
 
     def _logits(self, _model: nn.Module, _args: object, output: Any) -> Tensor:
         logits: Tensor = output.logits
-        places, self._logit_indices = self._logit_indices, None
-        return _at(places, logits) if places is not None and logits.dim() == 3 else logits
+        indices, self._logit_indices = self._logit_indices, None
+        return _at(indices, logits) if indices is not None and logits.dim() == 3 else logits
 
 
 def _document_mask(positions_BT: Tensor, dtype: torch.dtype) -> Tensor:
@@ -80,5 +75,5 @@ def _document_mask(positions_BT: Tensor, dtype: torch.dtype) -> Tensor:
     return hidden[:, None]
 
 
-def _at(places: Tensor, values_BTN: Tensor) -> Tensor:
-    return values_BTN.flatten(0, 1)[places]
+def _at(indices: Tensor, values_BTN: Tensor) -> Tensor:
+    return values_BTN.flatten(0, 1)[indices]

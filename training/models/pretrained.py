@@ -50,29 +50,24 @@ EXTRA_FILES = (
 """Optional files that are kept from a model directory, because programs need them to chat with the model."""
 
 EXTRA_FILES_KEY = "gossamer"
-"""The config key that holds the extra files in the blob."""
 
 SEGMENT_BYTES = 64 << 20
 """Weight files are transferred in segments of this size, one blob each. The last may be shorter."""
 
-_MACHINE_KEYS = frozenset(
-    {
-        "auto_map",
-        "name_or_path",
-        "special_tokens_map_file",
-        "tokenizer_file",
-        "transformers_version",
-        "_commit_hash",
-        "_from_model_config",
-        "_name_or_path",
-    }
-)
+_MACHINE_KEYS = {
+    "auto_map",
+    "name_or_path",
+    "special_tokens_map_file",
+    "tokenizer_file",
+    "transformers_version",
+    "_commit_hash",
+    "_from_model_config",
+    "_name_or_path",
+}
 """Keys in the extra files that refer to code or to the machine that saved them."""
 
 
 class WeightsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A safetensors file of a model, and the segments that it consists of."""
-
     name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*\.safetensors\Z", max_length=128)]
     size: Annotated[int, Meta(ge=8, le=1 << 46)]
     segments: tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")], ...] = msgspec.field(name="pieces")
@@ -84,8 +79,6 @@ class WeightsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class _Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The wire format of the blob."""
-
     config: str
     tokenizer: str
     weights: tuple[WeightsFile, ...] | UnsetType = UNSET
@@ -98,11 +91,8 @@ class Pretrained:
     config: str
     tokenizer: str
     extra_files: Mapping[str, str] = field(default_factory=dict)
-    """The text of each of the ``EXTRA_FILES`` that the model has, by file name."""
     weights: tuple[WeightsFile, ...] = ()
     """Empty if the weights are sent as a single blob (``training.models.base_weights``)."""
-
-    # --- files -------------------------------------------------------------------------------------------------------
 
     @classmethod
     def read(cls, directory: Path) -> Pretrained:
@@ -158,8 +148,6 @@ class Pretrained:
             return [directory / file.name for file in self.weights]
         return pretrained_weights.checkpoint_files(directory)
 
-    # --- serialization -----------------------------------------------------------------------------------------------
-
     @classmethod
     def from_bytes(cls, data: bytes) -> Pretrained:
         """Parse the untrusted output of ``to_bytes``. Raises PretrainedError."""
@@ -188,13 +176,9 @@ class Pretrained:
         return cbor.encode(_Files(config=config, tokenizer=self.tokenizer, weights=self.weights or UNSET))
 
     def without_extra_files(self) -> Pretrained:
-        """Return only the config and tokenizer, as gossamer 0.1.0 read them."""
         return replace(self, extra_files={})
 
-    # --- the model ---------------------------------------------------------------------------------------------------
-
     def open_tokenizer(self) -> Any:
-        """Load the tokenizer. Raises PretrainedError."""
         vocabulary = json.loads(self.config).get("vocab_size")
         return huggingface.open_tokenizer(self.tokenizer, vocabulary if isinstance(vocabulary, int) else None)
 
@@ -203,9 +187,7 @@ class Pretrained:
         return shapes_of(huggingface.build(self.config, torch.device("meta")))
 
     def check(self, *, parameters: int, context: int) -> None:
-        """Raise PretrainedError unless the model has this parameter count, supports ``context`` and fits its
-        tokenizer.
-        """
+        """Raise PretrainedError unless the model matches ``parameters``, ``context`` and its tokenizer."""
         info = huggingface.inspect_config(self.config, context)
         if info.parameters != parameters:
             raise unusable(
@@ -238,7 +220,6 @@ class Pretrained:
 
 
 def _split_config(config: str) -> tuple[str, dict[str, str]]:
-    """Split a canonical config into the config proper and the extra files stored in it."""
     fields = json.loads(config)
     extra = fields.pop(EXTRA_FILES_KEY, None)
     if extra is None:
@@ -251,7 +232,6 @@ def _split_config(config: str) -> tuple[str, dict[str, str]]:
 
 
 def _cleaned(name: str, text: str, origin: str) -> str:
-    """Remove the machine-specific keys from an extra file. Raises PretrainedError."""
     if not name.endswith(".json"):
         return text
     try:

@@ -1,7 +1,4 @@
-"""The canonical form of a Hugging Face config, and the errors for unusable models.
-
-This module treats a config as plain JSON. ``training.models.huggingface`` interprets it.
-"""
+"""The canonical form of a Hugging Face config, treated as plain JSON, and the errors for unusable models."""
 
 from __future__ import annotations
 
@@ -19,16 +16,14 @@ COPY_AGAIN = "copy or download the model again, and pass its directory: --base D
 ASK_MEMBERS = "ask the members of the run which model it is    or for an invite to another run"
 """The fix for a model that came from peers instead of a local directory."""
 
-_RUNTIME_KEYS = frozenset(
-    {
-        "attn_implementation",
-        "dtype",
-        "experts_implementation",
-        "fusion_config",
-        "torch_dtype",
-        "transformers_version",
-    }
-)
+_RUNTIME_KEYS = {
+    "attn_implementation",
+    "dtype",
+    "experts_implementation",
+    "fusion_config",
+    "torch_dtype",
+    "transformers_version",
+}
 """Keys that describe how a model was run, not what it computes. Some make transformers download code."""
 
 _REFUSED = {
@@ -66,7 +61,6 @@ def as_json(fields: dict[str, Any]) -> str:
 
 
 def unusable(what: str, reason: str, *, fix: str = SAVE_AGAIN) -> PretrainedError:
-    """Return the error for a part of a model that is corrupt or inconsistent with the rest."""
     return PretrainedError(
         f"cannot use {what}: {reason}",
         why="all nodes of a run must build the same model with identical weights",
@@ -95,7 +89,6 @@ def _without_redundant_code(fields: Any) -> Any:
 
 
 def _without_runtime_keys(value: Any) -> Any:
-    """Recursively drop the runtime keys from ``value``. Raises PretrainedError for an unsupported key."""
     if isinstance(value, list):
         return [_without_runtime_keys(item) for item in value]
     if not isinstance(value, dict):

@@ -27,7 +27,6 @@ from gossamer.training.models.pretrained_config import (
 
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
-"""Lists the files of a sharded checkpoint."""
 
 INDEX_BYTES_MAX = 64 << 20
 
@@ -86,10 +85,7 @@ def load(
     device: torch.device = CPU,
     quantised: bool = False,
 ) -> Any:
-    """Load the model onto ``device`` as ``dtype``, or in 4 bits if ``quantised``.
-
-    Raises PretrainedError unless ``files`` hold exactly the weights that ``config`` describes.
-    """
+    """Load the model, in 4 bits if ``quantised``. Raises PretrainedError unless ``files`` match ``config`` exactly."""
     options: dict[str, Any] = {} if device == CPU else {"device_map": {"": device}}
     if quantised:
         options["quantization_config"] = huggingface.four_bit_config(dtype)
@@ -115,7 +111,6 @@ def load(
 
 
 def _opened(files: Sequence[Path], opened: contextlib.ExitStack) -> dict[str, Any]:
-    """Return lazy slices of all tensors in ``files``, by name."""
     tensors: dict[str, Any] = {}
     for file in files:
         try:

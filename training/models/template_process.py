@@ -31,7 +31,6 @@ OVERHEAD_CHARS = 1 << 20
 """A template's output may be ``EXPANSION_MAX`` times as long as the messages, plus this many characters."""
 
 READY = b"ready\n"
-"""Written once at startup."""
 
 _MARKED = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _PLACEHOLDER = "gossamer"
@@ -42,7 +41,6 @@ Messages = list[dict[str, str]]
 class RenderRequest(msgspec.Struct, frozen=True):
     template: str
     special_tokens: dict[str, str]
-    """Token text by template variable name, such as ``eos_token``."""
     ends: list[str]
     """Tokens that may end a turn."""
     conversations: list[Messages]
@@ -62,7 +60,6 @@ class RenderFailure(msgspec.Struct, frozen=True):
 
 
 def main() -> None:
-    """Serve requests until stdin closes."""
     from transformers.utils import chat_template_utils
 
     # Freeze the date, or a template that prints it would tokenize differently every day.
@@ -116,7 +113,6 @@ class _Template:
         )
 
     def rendered(self, messages: Messages) -> Rendered:
-        """Render ``messages`` and locate the answers. The template's exceptions propagate."""
         if _MARKED.search(self._request.template):
             text, marks = self._text(messages, return_assistant_tokens_mask=True)
             return Rendered(text, [(start, self._with_end_token(text, start, end)) for start, end in marks])

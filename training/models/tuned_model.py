@@ -21,8 +21,6 @@ BaseDtype: TypeAlias = Literal["fp32", "bf16", "nf4"]
 
 
 class TunedModel:
-    """A pretrained model with the adapters that the run spec asks for."""
-
     def __init__(
         self,
         spec: RunSpec,
@@ -33,16 +31,12 @@ class TunedModel:
         folder: Path | None = None,
         base_dtype: BaseDtype = "fp32",
     ) -> None:
-        """Load the weights from ``folder``. Without it, they are placeholders until the caller writes them.
-
-        Raises PretrainedError for an unusable model.
-        """
+        """Load the weights from ``folder``; without one, the caller must write them. Raises PretrainedError."""
         assert isinstance(spec.model, HuggingFaceSpec)
         self.spec = spec.model
         self.pretrained = pretrained
         self.folder = folder
         self.has_plain_template = isinstance(spec.data, JsonlDataSpec) and not template.is_own
-        """True if conversations are rendered with the fallback ``PLAIN_TEMPLATE``."""
         self.chats = template.is_own or self.has_plain_template
         """True if the model has a chat template, its own or the fallback."""
         self.model = self._build(spec.seed, device, base_dtype)

@@ -51,7 +51,6 @@ SIZES: dict[ByteTable, Sequence[int]] = {
     "log": _LOG_SIZES,
     "sign": (0, *[1 << SIZE_FRACTION_BITS] * SIZE_MAX),
 }
-"""The magnitude for each q, as a fraction of the clip in units of 2^-30."""
 
 
 def encode(gradient: float, clip: float, table: ByteTable = "log") -> int:

@@ -6,8 +6,6 @@ The generator is SplitMix64 (Steele, Lea and Flood, "Fast splittable pseudorando
 overlap. Only 64-bit integer operations are used, so the bits are the same on every CPU and GPU. Each word
 depends only on the key and its index, so any slice can be generated on its own.
 
-On a CPU, the compiled kernels generate the same signs on the fly if they are available.
-
 Shape suffixes: R directions, W words, N = 64 W signs.
 """
 
@@ -48,8 +46,6 @@ _LOW_BIT_OF_BYTES = 0x0101010101010101
 
 
 class KeySequence:
-    """Derives the direction keys of one probe log from the run id and the log's name."""
-
     def __init__(self, run: bytes, log: bytes) -> None:
         """``run`` must have exactly 32 bytes, so that ``run + log`` is unambiguous."""
         self._key = blake3(run + log, derive_key_context=KEY_CONTEXT).digest()
@@ -62,9 +58,7 @@ class KeySequence:
 
 
 def direction_words(keys: Sequence[Key], first: int, count: int, device: torch.device) -> Tensor:
-    """Return ``count`` words of each direction from word ``first``, as int64 (R, W). Word w holds signs 64 w
-    to 64 w + 63.
-    """
+    """Return words ``first`` onwards of each direction, as int64 (R, ``count``). Each word holds 64 signs."""
     starts, steps = torch.tensor(keys, dtype=torch.int64).view(-1, 2).to(device).unbind(1)
     z_RW = torch.arange(first + 1, first + count + 1, device=device) * steps[:, None] + starts[:, None]
     z_RW.bitwise_xor_(_shifted_right(z_RW, 30)).mul_(_MIX_1)
@@ -85,20 +79,15 @@ def signs_of(words_RW: Tensor) -> Tensor:
 
 
 def uses_kernels(device: torch.device) -> bool:
-    """Return whether the compiled kernels handle ``device``, so that signs need not be materialized."""
     return device.type == "cpu" and kernels.available()
 
 
 def perturber(key: Key, words: int, device: torch.device) -> Perturb:
     """Return a function that perturbs weights on ``device`` along the first ``words`` words of ``key``'s direction."""
     if uses_kernels(device):
-        return partial(_perturb, key)
+        return lambda weights, first, step, out: kernels.perturb(weights, key, first, step, out=out)
     # The words take 1/32 of the weights' memory but the signs take 1/4, so signs are expanded in chunks.
     return partial(_perturb_in_torch, direction_words([key], 0, words, device))
-
-
-def _perturb(key: Key, weights: Tensor, first: int, step: float, out: Tensor) -> None:
-    kernels.perturb(weights, key, first, step, out=out)
 
 
 def _perturb_in_torch(words: Tensor, weights: Tensor, first: int, step: float, out: Tensor) -> None:

@@ -33,13 +33,9 @@ from gossamer.training.one_byte.directions import (
 )
 
 MAGNITUDE_BITS = 27
-"""A tensor's largest base weight is below 2^27 units. That resolves the smallest move, and lets weights grow
-8-fold before the warning and 16-fold before they wrap.
-"""
+"""A tensor's largest base weight is below 2^27 units: fine enough for the smallest move, with 16-fold headroom."""
 
 EXPONENT_MAX = 62
-WARNING_SIZE = 1 << 30
-"""Half-way to int32 overflow."""
 
 MOVES_AT_ONCE = 64
 BLOCK_WORDS = 8192
@@ -58,9 +54,7 @@ _LIMBS = 3
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One probe's effect on the state: its direction, its byte, and the rate at its clock
-    (``byte_code.rate_units``).
-    """
+    """One probe's effect on the state: its direction, its byte, and the rate at its clock (see ``rate_units``)."""
 
     key: Key
     byte: int
@@ -127,7 +121,6 @@ class Grid:
             at += 1
 
     def views(self, values: Tensor) -> dict[str, Tensor]:
-        """Return shaped views into a flat vector of this grid, by parameter name."""
         return {span.name: values[span.start : span.stop].view(span.shape) for span in self.spans}
 
 
@@ -150,11 +143,9 @@ class IntegerState:
         return state
 
     def add(self, moves: Sequence[Move], table: ByteTable = "log") -> None:
-        """Apply ``moves``. Their order does not matter."""
         self._move(moves, table, 1)
 
     def subtract(self, moves: Sequence[Move], table: ByteTable = "log") -> None:
-        """Undo ``moves``, regardless of what was applied after them."""
         self._move(moves, table, -1)
 
     def _move(self, moves: Sequence[Move], table: ByteTable, sign: int) -> None:
@@ -231,11 +222,6 @@ class IntegerState:
         values = self.values.cpu()
         for span in self.grid.spans:
             yield values[span.start : span.stop].numpy().data.cast("B")
-
-    def largest(self) -> int:
-        """Return the largest magnitude. Above ``WARNING_SIZE``, the run should end before the state wraps."""
-        low, high = torch.aminmax(self.values)
-        return max(-int(low), int(high))
 
 
 def _exponent(name: str, tensor: Tensor) -> int:

@@ -8,11 +8,11 @@ on I/O, reads a clock or deals with peers; it knows probe logs only by name.
 
 from __future__ import annotations
 
-import fnmatch
 import math
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import Protocol
 
 import msgspec
@@ -25,7 +25,13 @@ from torch.nn import functional as F
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
 from gossamer.training.inner.tasks import Task, TaskData, build_task
-from gossamer.training.inner.trainer import Counter, bad_checkpoint, init_generator, resolve_device
+from gossamer.training.inner.trainer import (
+    Counter,
+    bad_checkpoint,
+    init_generator,
+    metadata_as_text,
+    resolve_device,
+)
 from gossamer.training.models.base_weights import mismatch_of, shapes_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.byte_code import decode, encode, rate_units
@@ -45,8 +51,6 @@ SEQUENCES_CACHED = 4096
 
 
 class _CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
-    """Checkpoint metadata. safetensors stores every field as a string."""
-
     format: str
     run: str
     grid: str
@@ -68,8 +72,6 @@ class ProbeRun:
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The result of one step: a byte per probe, and the mean loss over the forward passes."""
-
     probes: bytes
     loss: float
 
@@ -78,8 +80,7 @@ class ProbeLearner(Protocol):
     """The interface between a one-byte node and its model. ``OneByteLearner`` implements it in production."""
 
     @property
-    def spec(self) -> RunSpec:
-        """The run spec."""
+    def spec(self) -> RunSpec: ...
 
     step: int
     """Minibatches probed since the start of the run."""
@@ -131,9 +132,7 @@ class ProbeLearner(Protocol):
 
 class OneByteLearner:
     def __init__(self, spec: RunSpec, task: Task, *, run: bytes, base: Mapping[str, Tensor]) -> None:
-        """``base`` holds fp32 weights by name. Raises ValueError if they do not fit the model or nothing is
-        trainable.
-        """
+        """``base`` holds fp32 weights by name. Raises ValueError if they do not fit or nothing is trainable."""
         assert isinstance(spec.one_byte, OneByteSpec)
         self.spec = spec
         self.step = 0
@@ -147,9 +146,10 @@ class OneByteLearner:
         parameters = dict(task.model.named_parameters())
         if fault := mismatch_of(base, shapes_of(task.model)):
             raise ValueError(fault)
-        trained = {name: base[name] for name in parameters if self._is_trained(name)}
+        patterns = self._one_byte.trained
+        trained = {name: base[name] for name in parameters if any(fnmatchcase(name, p) for p in patterns)}
         if not trained:
-            raise ValueError(f"no parameter name matches {', '.join(self._one_byte.trained)}")
+            raise ValueError(f"no parameter name matches {', '.join(patterns)}")
         device = next(iter(parameters.values())).device
         self.state = IntegerState.rounded(trained, device)
         self.base_hash = blake3(self.state.to_bytes()).digest()
@@ -163,11 +163,6 @@ class OneByteLearner:
                 parameter.data.copy_(base[name])
         self.state.derive(self._weights)
         self._prober = Prober(task.model, self.state.grid, self._weights)
-
-    def _is_trained(self, name: str) -> bool:
-        return any(fnmatch.fnmatchcase(name, pattern) for pattern in self._one_byte.trained)
-
-    # --- probes ------------------------------------------------------------------------------------------------------
 
     def probe(self, log: bytes, first: int) -> ProbeResult:
         inputs, targets = self.task.batch(self.step)
@@ -193,8 +188,8 @@ class OneByteLearner:
         )
 
     def apply(self, added: Sequence[ProbeRun], removed: Sequence[ProbeRun] = ()) -> None:
-        self.state.add([move for run in added for move in self._moves(run)], self._one_byte.table)
-        self.state.subtract([move for run in removed for move in self._moves(run)], self._one_byte.table)
+        self.state.add(self._moves(added), self._one_byte.table)
+        self.state.subtract(self._moves(removed), self._one_byte.table)
         self.state.derive(self._weights)
 
     def size_of(self, run: ProbeRun) -> float:
@@ -202,11 +197,12 @@ class OneByteLearner:
         halved = math.ldexp(spec.step_size, -bisect_right(spec.halvings, run.clock))
         return halved * sum(abs(decode(byte, spec.clip, spec.table)) for byte in run.probes)
 
-    def _moves(self, run: ProbeRun) -> list[Move]:
-        rate = self._rate >> bisect_right(self._one_byte.halvings, run.clock)
-        return [
-            Move(self._key(run.log, run.first + number), byte, rate) for number, byte in enumerate(run.probes)
-        ]
+    def _moves(self, runs: Sequence[ProbeRun]) -> list[Move]:
+        moves = []
+        for run in runs:
+            rate = self._rate >> bisect_right(self._one_byte.halvings, run.clock)
+            moves += [Move(self._key(run.log, n), byte, rate) for n, byte in enumerate(run.probes, run.first)]
+        return moves
 
     def _key(self, log: bytes, number: int) -> Key:
         sequence = self._sequences.get(log)
@@ -225,14 +221,12 @@ class OneByteLearner:
 
     def state_without(self, removed: Sequence[ProbeRun]) -> bytes:
         state = IntegerState(self.state.grid, self.state.values.clone())
-        state.subtract([move for run in removed for move in self._moves(run)], self._one_byte.table)
+        state.subtract(self._moves(removed), self._one_byte.table)
         return state.to_bytes()
 
     def load_state(self, state: bytes) -> None:
         self.state.load_bytes(state)
         self.state.derive(self._weights)
-
-    # --- evaluation --------------------------------------------------------------------------------------------------
 
     def weights(self) -> dict[str, Tensor]:
         return {name: parameter.data for name, parameter in self.task.model.named_parameters()}
@@ -243,10 +237,8 @@ class OneByteLearner:
     def accuracy(self) -> float:
         return held_out_accuracy(self.task, self.weights())
 
-    # --- checkpoints -------------------------------------------------------------------------------------------------
-
     def save(self, applied: str) -> bytes:
-        progress = _CheckpointMetadata(
+        header = _CheckpointMetadata(
             format=CHECKPOINT_FORMAT,
             run=self._run.hex(),
             grid=self.state.grid.digest.hex(),
@@ -254,35 +246,34 @@ class OneByteLearner:
             tokens=self.tokens,
             applied=applied,
         )
-        metadata = {key: str(value) for key, value in msgspec.structs.asdict(progress).items()}
-        return save({"state": self.state.values.cpu()}, metadata=metadata)
+        return save({"state": self.state.values.cpu()}, metadata=metadata_as_text(header))
 
     def applied_in(self, data: bytes) -> str:
         return self._read(data)[0].applied
 
     def load_counters(self, data: bytes) -> None:
-        progress, _ = self._read(data)
-        self.step, self.tokens = progress.step, progress.tokens
+        header, _ = self._read(data)
+        self.step, self.tokens = header.step, header.tokens
 
     def load(self, data: bytes) -> None:
-        progress, values = self._read(data)
+        header, values = self._read(data)
         self.state.values.copy_(values)
         self.state.derive(self._weights)
-        self.step, self.tokens = progress.step, progress.tokens
+        self.step, self.tokens = header.step, header.tokens
 
     def _read(self, data: bytes) -> tuple[_CheckpointMetadata, Tensor]:
         try:
             tensors, metadata = read_safetensors(data)
-            progress = msgspec.convert(metadata, _CheckpointMetadata, strict=False)
+            header = msgspec.convert(metadata, _CheckpointMetadata, strict=False)
         except (ValueError, msgspec.ValidationError) as error:
             raise bad_checkpoint(str(error)) from error
         expected = (CHECKPOINT_FORMAT, self._run.hex(), self.state.grid.digest.hex())
-        if (progress.format, progress.run, progress.grid) != expected:
+        if (header.format, header.run, header.grid) != expected:
             raise bad_checkpoint("it belongs to another run, base or version")
         values = tensors.get("state")
         if values is None or values.dtype != torch.int32 or values.shape != self.state.values.shape:
             raise bad_checkpoint("it holds no state of this model")
-        return progress, values
+        return header, values
 
 
 def build_one_byte_task(

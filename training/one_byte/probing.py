@@ -55,8 +55,7 @@ class Prober:
         self._parameters = dict(model.named_parameters())
         self._groups = _groups(model, grid)
         layers = max((group.size for group in self._groups if group.layer is not None), default=0)
-        shared = torch.empty(layers, device=weights.device)
-        """All layers share one buffer, because only one layer runs at a time."""
+        shared = torch.empty(layers, device=weights.device)  # Only one layer runs at a time.
         self._scratch = [
             torch.empty(group.size, device=weights.device) if group.layer is None else shared[: group.size]
             for group in self._groups
@@ -70,7 +69,6 @@ class Prober:
         return (above - below) / (2 * epsilon)
 
     def _loss_at(self, loss: Callable[[], Tensor], shift: Perturb, step: float) -> float:
-        """Evaluate ``loss`` with the weights shifted by ``step`` along the direction."""
         hooks = []
         try:
             for group, scratch in zip(self._groups, self._scratch, strict=True):

@@ -35,7 +35,6 @@ class AverageResult(NamedTuple):
 
 
 def weighted_average(inputs: Sequence[tuple[Tensor, int]]) -> Tensor:
-    """Return the deterministic weighted average of tensors, which need not be contiguous."""
     return average_with_agreement([(values.contiguous(), weight) for values, weight in inputs]).values
 
 

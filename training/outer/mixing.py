@@ -51,9 +51,7 @@ CHUNK = 1 << 16
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MixResult:
-    """A mixed fragment. Each ratio is output variance over mean input variance, averaged over the corrected
-    elements.
-    """
+    """A mixed fragment. Each ratio is output variance over mean input variance, averaged over corrected elements."""
 
     values: Tensor
     variance_ratio_before: float
@@ -65,8 +63,6 @@ class MixResult:
 
 @dataclass(frozen=True, slots=True)
 class RejectedValues:
-    """The reason for rejecting a peer's values: a short code and a log message."""
-
     code: str
     text: str
 
@@ -74,10 +70,7 @@ class RejectedValues:
 def mix(
     rule: MixingRuleName, own: Tensor, others: Sequence[Tensor], spans: Sequence[TensorSpan]
 ) -> MixResult:
-    """Mix ``own`` with ``others``, flat fp32 vectors laid out as ``spans``.
-
-    Every input must have passed ``check_peer_values``.
-    """
+    """Mix ``own`` with ``others``, all laid out as ``spans``. Every input must have passed ``check_peer_values``."""
     return mix_measured(rule, *(MeasuredValues.of(values, spans) for values in (own, *others)))
 
 
@@ -110,7 +103,6 @@ def mix_measured(rule: MixingRuleName, own: MeasuredValues, *others: MeasuredVal
 
 
 def decode_or_reject(codec: Codec, data: bytes | memoryview, count: int) -> Tensor | RejectedValues:
-    """Decode a peer's bytes into finite values, or return the reason for rejecting them."""
     try:
         return codec.decode(data, count)
     except ValueError as error:
@@ -123,8 +115,6 @@ def rejection_of(error: ValueError) -> RejectedValues:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MeasuredValues:
-    """Flat fp32 values with the moments of each tensor in ``spans``."""
-
     values: Tensor
     spans: Sequence[TensorSpan]
     moments: Sequence[Moments]
@@ -145,14 +135,13 @@ class MeasuredValues:
                 "shape", f"{tuple(theirs.shape)} values, expected {tuple(self.values.shape)}"
             )
         measured = MeasuredValues.of(theirs, self.spans)
-        refused = self.check_moments(measured.moments, warming_up=warming_up)
-        if refused is None:
+        rejection = self.check_moments(measured.moments, warming_up=warming_up)
+        if rejection is None:
             return measured
         # Non-finite values always fail the magnitude check, so only rejected values need this extra pass.
-        return refused if all_finite(theirs) else RejectedValues("non-finite", "an element is not finite")
+        return rejection if all_finite(theirs) else RejectedValues("non-finite", "an element is not finite")
 
     def check_moments(self, theirs: Sequence[Moments], *, warming_up: bool = False) -> RejectedValues | None:
-        """Apply the magnitude checks of ``check`` to precomputed moments."""
         own_square_sum = their_square_sum = 0.0
         for span, mine, peer in zip(self.spans, self.moments, theirs, strict=True):
             size = span.stop - span.start
@@ -178,7 +167,6 @@ class MeasuredValues:
 def check_peer_values(
     own: Tensor, theirs: Tensor, spans: Sequence[TensorSpan], *, warming_up: bool = False
 ) -> RejectedValues | None:
-    """Return the reason for rejecting one peer's values, or None if they can be mixed."""
     checked = MeasuredValues.of(own, spans).check(theirs, warming_up=warming_up)
     return checked if isinstance(checked, RejectedValues) else None
 

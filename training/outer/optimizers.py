@@ -23,11 +23,8 @@ from torch import Tensor
 def nesterov(
     parent: Tensor, average: Tensor, momentum: Tensor, *, rate: float, momentum_factor: float
 ) -> tuple[Tensor, Tensor]:
-    """Return the new global weights and momentum. ``rate`` is eta and ``momentum_factor`` is mu.
-
-    The step is computed as average + (1 - eta) Delta - eta mu m, which gives exactly the average for eta = 1,
-    mu = 0.
-    """
+    """Return the new global weights and momentum. ``rate`` is eta and ``momentum_factor`` is mu."""
+    # Computed as average + (1 - eta) Delta - eta mu m, which is exactly the average for eta = 1, mu = 0.
     delta = parent - average
     momentum = (momentum * momentum_factor).add_(delta)
     return delta.mul_(1.0 - rate).sub_(momentum * (rate * momentum_factor)).add_(average), momentum
@@ -58,20 +55,3 @@ def pair_step(
     # beta (mean end - mean start) - gamma (start - mean start), with beta = gamma, is beta (mean end - start).
     momentum = (momentum * momentum_factor).add_((ends - own.start).mul_(rate))
     return own.start + momentum, momentum
-
-
-def pair_contraction(*, rate: float, momentum_factor: float, group: int = 2) -> float:
-    """Return the factor by which a ``pair_step`` in random groups scales the variance between members.
-
-    Members drift apart if it exceeds 1. It is the largest eigenvalue of the gradient-free recursion for the
-    second moments of distance and momentum. For pairs, a momentum of 0.9 is stable up to a rate of 0.37, and
-    0.5 up to 1.49.
-    """
-    retained = 1.0 - 1.0 / group
-    g, m = rate, momentum_factor
-    # The rows give the next E[e^2], E[e d] and E[d^2] in terms of the current ones. Subtracting a random
-    # group's mean from e leaves the fraction `retained` of its variance.
-    moved = torch.tensor([g * g * retained, -2 * m * g * retained, m * m], dtype=torch.float64)
-    crossed = moved + torch.tensor([-g * retained, m, 0.0], dtype=torch.float64)
-    distance = crossed + torch.tensor([1.0 - g * retained, m, 0.0], dtype=torch.float64)
-    return float(torch.linalg.eigvals(torch.stack([distance, crossed, moved])).abs().max())

@@ -26,9 +26,7 @@ from gossamer.training.outer.averaging import AverageResult
 from gossamer.training.outer.mixing import RejectedValues
 
 NORM_MAX = 3.0
-"""Limit on a contribution's norm, as a multiple of the median. It scales up for weights above the median.
-Honest contributions of equal weight measured up to 1.7.
-"""
+"""Limit on a norm, in medians, scaled up for weights above the median. Honest equal-weight norms reached 1.7."""
 
 WEIGHT_MAX = 2.0
 """The cap on merge weights, as a multiple of the median. A member at the cap may have trained far longer than
@@ -80,14 +78,12 @@ def norm_outliers(norms: Sequence[float], weights: Sequence[int]) -> dict[int, R
 
 
 class DirectionCheck:
-    """Compares the directions of contributions, using dot products collected while they are averaged.
-
-    ``factors`` normalizes each contribution to unit length. It is empty if there are too few to compare.
-    """
+    """Compares the directions of contributions, using dot products collected while they are averaged."""
 
     def __init__(self, norms: Sequence[float]) -> None:
         judged = sum(norm > 0 for norm in norms)
         self.factors = [1 / norm if norm > 0 else 0.0 for norm in norms] if judged >= JUDGED_MIN else []
+        """Scales each contribution to unit length. Empty if there are too few to compare."""
         self._dots = [0.0] * len(self.factors)
         """Each contribution's dot product with the sum of all unit directions."""
         self._square = 0.0
@@ -95,14 +91,12 @@ class DirectionCheck:
         self._count = 0
 
     def add(self, average: AverageResult) -> None:
-        """Accumulate the statistics of the next block of the average."""
         if self.factors:
             self._dots = [sum(pair) for pair in zip(self._dots, average.dot_products, strict=True)]
             self._square += average.squared_norm
             self._count += len(average.values)
 
     def opposed(self) -> dict[int, RejectedValues]:
-        """Return the contributions that point against the others, by index. Empty unless the others agree."""
         directions = enumerate(zip(self._dots, self.factors, strict=True))
         cosines = {index: self._cosine(dot * factor) for index, (dot, factor) in directions if factor}
         if not cosines or statistics.median(cosines.values()) < AGREEMENT_MIN:
@@ -120,7 +114,6 @@ class DirectionCheck:
 
 
 def _is_opposed(cosine: float, count: int) -> bool:
-    """Return whether ``cosine`` is significantly negative for vectors of ``count`` elements."""
     # As with a correlation coefficient, short vectors can be far from 0 by chance, but never quite reach -1.
     by_chance = CHANCE_MAX / math.sqrt(count + CHANCE_MAX**2)
     return cosine < -max(AGREEMENT_MIN, by_chance)
@@ -133,8 +126,6 @@ def _norm(values: Tensor) -> float:
 
 @dataclass(frozen=True, slots=True)
 class PullOutliers:
-    """The indices of pulled weights that must not be mixed."""
-
     far: frozenset[int]
     """Unusually distant. Not misbehaviour: a new or long-disconnected member is distant too."""
     opposed: dict[int, RejectedValues]
@@ -149,8 +140,6 @@ NO_OUTLIERS = PullOutliers(frozenset(), {})
 
 
 class DistanceCheck:
-    """Tracks the recent distances between pulled and local weights for one fragment."""
-
     def __init__(self) -> None:
         self._history: deque[float] = deque(maxlen=DISTANCE_HISTORY)
 

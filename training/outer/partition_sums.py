@@ -28,8 +28,6 @@ from gossamer.training.pooled_tensors import pooled_empty
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PartitionInput:
-    """One member's contribution to a partition."""
-
     data: Data
     """The encoded weights or pseudo-gradient."""
     weight: int
@@ -45,8 +43,6 @@ class InputFault:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class AppliedUpdate:
-    """The result of applying an update to the previous state."""
-
     state: LazyOuterState
     valid: bool
     """True if the new weights are finite and comparable in magnitude to the local ones."""
@@ -54,8 +50,6 @@ class AppliedUpdate:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PartitionSum:
-    """The average of the inputs, in the same encoding."""
-
     data: Data
     codec: BlockCodec
     inputs: Sequence[tuple[EncodedValues, int]]
@@ -82,9 +76,8 @@ class ErrorFeedbackResidual:
                 self._values = pooled_empty(self._count).zero_()
             sent = EncodedValues(result.codec, result.data, self._count)
             for at in block_slices(self._count):
-                average = average_with_agreement(
-                    [(item.part(at), weight) for item, weight in result.inputs]
-                ).values
+                parts = [(item.part(at), weight) for item, weight in result.inputs]
+                average = average_with_agreement(parts).values
                 residual = self._values[at]
                 subtract(residual.add_(average), sent.part(at), out=residual)
         return self._values
@@ -94,7 +87,7 @@ class PartitionAverager:
     """Validates the inputs of one partition and averages them in the given order.
 
     ``global_weights`` is the base of the pseudo-gradients, or None if the inputs are full weights.
-    ``measure`` is the local weights, used as the reference. Input ``own`` is validated first, so that a
+    ``reference`` is the local weights, for the size checks. Input ``own`` is validated first, so that a
     broken node blames itself and not its peers. With ``compared``, inputs are also checked against each other
     for outliers.
     """
@@ -118,14 +111,12 @@ class PartitionAverager:
         self._contributions: dict[int, EncodedValues] = {}
         self._norms = [0.0] * len(inputs)
         self.fault = self._validate(own)
-        """The first rejected input, if any."""
 
     def _validate(self, own: int) -> InputFault | None:
         for number in sorted(range(len(self._inputs)), key=lambda number: number != own):
             try:
-                contribution = self._contributions[number] = EncodedValues(
-                    self._codec, self._inputs[number].data, self._count
-                )
+                contribution = EncodedValues(self._codec, self._inputs[number].data, self._count)
+                self._contributions[number] = contribution
                 outcome = self._norm(contribution, warming_up=self._inputs[number].warming_up)
             except ValueError as error:
                 outcome = rejection_of(error)
@@ -133,7 +124,7 @@ class PartitionAverager:
                 return InputFault(number, outcome)
             self._norms[number] = outcome
         if self._compared:
-            outliers = norm_outliers(self._norms, [each.weight for each in self._inputs])
+            outliers = norm_outliers(self._norms, [item.weight for item in self._inputs])
             return next((InputFault(*item) for item in outliers.items()), None)
         return None
 
@@ -143,17 +134,17 @@ class PartitionAverager:
         if squares is not None and self._passes_by_bound(squares, warming_up=warming_up):
             return math.sqrt(squares.sum().item())
         spans = self.measure.spans
-        tally = MomentAccumulator(spans)
+        accumulator = MomentAccumulator(spans)
         for at in block_slices(self._count):
             if self._global_weights is None:
-                tally.add(as_tensor(contribution.part(at)))
+                accumulator.add(as_tensor(contribution.part(at)))
             else:
-                tally.add(self._global_weights[at], contribution.part(at))
-        moments = tally.moments()
+                accumulator.add(self._global_weights[at], contribution.part(at))
+        moments = accumulator.moments()
         weights_square = sum(
             (span.stop - span.start) * item.mean_square for span, item in zip(spans, moments, strict=True)
         )
-        square = weights_square if self._global_weights is None else tally.subtrahend_square
+        square = weights_square if self._global_weights is None else accumulator.subtrahend_square
         return self.measure.check_moments(moments, warming_up=warming_up) or math.sqrt(square)
 
     @cached_property
@@ -180,7 +171,7 @@ class PartitionAverager:
         self.fault = next((InputFault(*item) for item in directions.opposed().items()), None)
 
     def _weighted(self) -> list[tuple[EncodedValues, int]]:
-        return [(self._contributions[number], each.weight) for number, each in enumerate(self._inputs)]
+        return [(self._contributions[number], item.weight) for number, item in enumerate(self._inputs)]
 
     def sum(self, residual: Tensor | None) -> PartitionSum | InputFault:
         """Encode the average. For pseudo-gradients, add the error-feedback ``residual`` first."""
@@ -195,7 +186,7 @@ class PartitionAverager:
 
 
 def apply_update(
-    updates: OuterOptimizer,
+    optimizer: OuterOptimizer,
     before: OuterState,
     update: Data,
     measure: MeasuredValues,
@@ -207,13 +198,13 @@ def apply_update(
 
     ``on_block(offset, data)`` receives the bytes of the new state block by block, while they are in the cache.
     """
-    count, tally = len(before.global_weights), MomentAccumulator(measure.spans)
+    count, accumulator = len(before.global_weights), MomentAccumulator(measure.spans)
     try:
-        state = LazyOuterState(updates, before, EncodedValues(updates.codec, update, count))
-        for at, part in state.parts(tally):
+        state = LazyOuterState(optimizer, before, EncodedValues(optimizer.codec, update, count))
+        for at, part in state.parts(accumulator):
             on_block(4 * at.start, memory_of(part.global_weights))
             on_block(4 * (count + at.start), memory_of(part.momentum))
     except ValueError as error:
         return rejection_of(error)
     # Non-finite momentum makes the weights non-finite, and those fail the magnitude check.
-    return AppliedUpdate(state, measure.check_moments(tally.moments(), warming_up=warming_up) is None)
+    return AppliedUpdate(state, measure.check_moments(accumulator.moments(), warming_up=warming_up) is None)

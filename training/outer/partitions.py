@@ -6,11 +6,9 @@ averaging is element-wise. They may split a tensor but never cross a fragment bo
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-import torch
 from torch import Tensor
 
 from gossamer.training.layout import ParameterLayout, TensorSpan
@@ -61,8 +59,8 @@ class Partitions:
             ]
             bounds.append(start + size)
             firsts.append(len(bounds) - 1)
-        turns = tuple(tuple(range(*ends)) for ends in pairwise(firsts))
-        return cls(tuple(bounds), turns, layout.spans)
+        by_fragment = tuple(tuple(range(*ends)) for ends in pairwise(firsts))
+        return cls(tuple(bounds), by_fragment, layout.spans)
 
     def __len__(self) -> int:
         return len(self.bounds) - 1
@@ -75,18 +73,13 @@ class Partitions:
         return self.bounds[partition + 1] - self.bounds[partition]
 
     def cut(self, values: Tensor, partition: int) -> Tensor:
-        """Return a view of one partition of a flat vector."""
         return values[self.bounds[partition] : self.bounds[partition + 1]]
 
     def locate(self, partition: int) -> tuple[int, slice]:
         """Return the fragment that contains the partition, and the partition's slice of that fragment."""
-        fragment = next(number for number, turn in enumerate(self.by_fragment) if partition in turn)
+        fragment = next(number for number, members in enumerate(self.by_fragment) if partition in members)
         start = self.bounds[partition] - self.bounds[self.by_fragment[fragment][0]]
         return fragment, slice(start, start + self.size(partition))
-
-    def join(self, parts: Sequence[Tensor]) -> Tensor:
-        assert [len(part) for part in parts] == self.sizes
-        return torch.cat(list(parts))
 
     def spans(self, partition: int) -> tuple[TensorSpan, ...]:
         """Return the tensors, or parts of tensors, in the partition, flattened and relative to its start."""

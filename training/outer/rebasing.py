@@ -17,8 +17,6 @@ from gossamer.training.outer.state import OuterState
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Difference:
-    """A lazy ``values - subtrahend``."""
-
     values: Tensor
     subtrahend: Values
 

@@ -50,16 +50,14 @@ class OuterState:
 
     @classmethod
     def empty(cls, count: int) -> OuterState:
-        """Allocate an uninitialized state of ``count`` values in one buffer."""
-        memory = pooled_empty(2 * count)
-        return cls(memory[:count], memory[count:], buffer=memory)
+        buffer = pooled_empty(2 * count)
+        return cls(buffer[:count], buffer[count:], buffer=buffer)
 
-    def assign(self, step: OuterStep, tally: MomentAccumulator | None = None) -> OuterState:
-        """Overwrite this state with the result of ``step``, and feed the new weights to ``tally``."""
+    def assign(self, step: OuterStep, accumulator: MomentAccumulator | None = None) -> OuterState:
+        """Overwrite this state with the result of ``step``, and feed the new weights to ``accumulator``."""
         if kernels.available():
-            kernels.nesterov(
-                step, self.global_weights, self.momentum, None if tally is None else tally.counter
-            )
+            counter = None if accumulator is None else accumulator.counter
+            kernels.nesterov(step, self.global_weights, self.momentum, counter)
             return self
         delta = as_tensor(step.delta)
         for start in range(0, len(delta), CHUNK):
@@ -71,8 +69,8 @@ class OuterState:
                 rate=step.rate,
                 momentum_factor=step.momentum_factor,
             )
-        if tally is not None:
-            tally.add(self.global_weights)
+        if accumulator is not None:
+            accumulator.add(self.global_weights)
         return self
 
     def global_weights_at(self, at: slice) -> Tensor:
@@ -82,11 +80,9 @@ class OuterState:
         return OuterState(self.global_weights[at], self.momentum[at], self.passed)
 
     def parts(self) -> Iterator[tuple[slice, OuterState]]:
-        """Yield views of the state, block by block."""
         return ((at, self.part(at)) for at in block_slices(len(self.global_weights)))
 
     def materialize(self) -> OuterState:
-        """Return ``self``, for symmetry with ``LazyOuterState``."""
         return self
 
 
@@ -97,15 +93,15 @@ class LazyOuterState:
     so advancing a whole model needs only one partition of spare memory.
     """
 
-    def __init__(self, updates: OuterOptimizer, before: OuterState, update: EncodedValues) -> None:
-        self._updates = updates
+    def __init__(self, optimizer: OuterOptimizer, before: OuterState, update: EncodedValues) -> None:
+        self._optimizer = optimizer
         self._state: OuterState | tuple[OuterState, EncodedValues] = before, update
         self._lock = threading.Lock()
 
-    def parts(self, tally: MomentAccumulator) -> Iterator[tuple[slice, OuterState]]:
+    def parts(self, accumulator: MomentAccumulator) -> Iterator[tuple[slice, OuterState]]:
         """Yield the state block by block, before it is materialized. Each block is valid only until the next.
 
-        Feeds the weights to ``tally``. Raises ValueError if the update's bytes are invalid.
+        Feeds the weights to ``accumulator``. Raises ValueError if the update's bytes are invalid.
         """
         assert not isinstance(self._state, OuterState)
         before, update = self._state
@@ -113,7 +109,7 @@ class LazyOuterState:
         for at, part in before.parts():
             if scratch is None or len(scratch.global_weights) != len(part.global_weights):
                 scratch = OuterState.empty(len(part.global_weights))
-            scratch.assign(self._updates.step(part, update.part(at)), tally)
+            scratch.assign(self._optimizer.step(part, update.part(at)), accumulator)
             yield at, scratch
 
     def global_weights_at(self, at: slice) -> Tensor | OuterStep:
@@ -121,7 +117,7 @@ class LazyOuterState:
         if isinstance(state := self._state, OuterState):
             return state.global_weights[at]
         before, update = state
-        return self._updates.step(before.part(at), update.part(at))
+        return self._optimizer.step(before.part(at), update.part(at))
 
     def materialize(self) -> OuterState:
         """Compute the state into its own buffer, once."""
@@ -130,7 +126,7 @@ class LazyOuterState:
                 before, update = self._state
                 after = OuterState.empty(len(before.global_weights))
                 for at, part in before.parts():
-                    after.part(at).assign(self._updates.step(part, update.part(at)))
+                    after.part(at).assign(self._optimizer.step(part, update.part(at)))
                 self._state = after
             return self._state
 
@@ -141,11 +137,9 @@ class ModelOuterState:
 
     partitions: tuple[OuterState | LazyOuterState, ...]
     passed: float = 0.0
-    """See ``OuterState.passed``."""
 
     @classmethod
     def initial(cls, parts: Sequence[Tensor]) -> ModelOuterState:
-        """Return the state before any merge: the given weights and zero momentum."""
         partitions = tuple(OuterState.empty(len(part)) for part in parts)
         for partition, part in zip(partitions, parts, strict=True):
             partition.global_weights.copy_(part)
@@ -176,7 +170,6 @@ def outer_optimizer_of(spec: OuterSpec) -> OuterOptimizer | None:
 
 
 def is_streaming(spec: OuterSpec) -> bool:
-    """Return whether each merge covers only one fragment, in rotation."""
     return isinstance(spec, NesterovSpec) and spec.streaming
 
 
@@ -219,7 +212,6 @@ class OuterOptimizer:
     warmup: float = 0.0
 
     def decode(self, data: bytes, count: int) -> Tensor | RejectedValues:
-        """Decode an update, or return why it is invalid."""
         return decode_or_reject(self.codec, data, count)
 
     def apply(self, state: OuterState, delta: Values) -> OuterState:
@@ -229,5 +221,5 @@ class OuterOptimizer:
     def step(self, before: OuterState, delta: Values) -> OuterStep:
         """Return the same step as ``apply``, without computing it yet."""
         ramp = min(1.0, before.passed / self.warmup) if self.warmup else 1.0
-        rate, memory = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
-        return OuterStep(before.global_weights, delta, before.momentum, rate, memory)
+        rate, momentum_factor = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
+        return OuterStep(before.global_weights, delta, before.momentum, rate, momentum_factor)

@@ -23,10 +23,8 @@ _SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&$@]|:(?! ))")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCard:
     run: str
-    """The run's name."""
     run_id: str
     data: str
-    """A one-line description of the training data."""
     tokens: int
     """Tokens trained on by all members."""
     loss_before: float | None = None
@@ -35,7 +33,6 @@ class ModelCard:
 
 
 def write_card(card: ModelCard, model: HuggingFaceSpec, *, adapter: bool, chats: bool) -> str:
-    """Return the text of the README.md. ``chats`` is true if the model has a chat template."""
     example = _PEFT_EXAMPLE if adapter else _CHAT_EXAMPLE if chats else _TEXT_EXAMPLE
     front = "\n".join(_front_matter(model, adapter=adapter))
     rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model))
@@ -76,7 +73,7 @@ model = PeftModel.from_pretrained(model, "PATH/OF/THIS/FOLDER")"""
 
 def _front_matter(model: HuggingFaceSpec, *, adapter: bool) -> Iterator[str]:
     if model.name is not UNSET:
-        yield f"base_model: {_quoted(model.name)}"
+        yield f"base_model: {json.dumps(_printable(model.name), ensure_ascii=False)}"  # YAML accepts JSON.
         yield f"base_model_relation: {'adapter' if adapter else 'finetune'}"
     yield f"library_name: {'peft' if adapter else 'transformers'}"
     yield "pipeline_tag: text-generation"
@@ -100,13 +97,7 @@ def _facts(card: ModelCard, model: HuggingFaceSpec) -> Iterator[tuple[str, str]]
 
 
 def _escaped(text: str) -> str:
-    """Escape ``text`` so that Markdown shows it literally, on one line."""
     return _SPECIAL.sub(r"\\\1", _printable(text)).replace("www.", r"www\.")
-
-
-def _quoted(text: str) -> str:
-    """Quote ``text`` for YAML, which accepts JSON strings."""
-    return json.dumps(_printable(text), ensure_ascii=False)
 
 
 def _printable(text: str) -> str:

@@ -2,8 +2,7 @@
 
 The directory holds the weights, config, tokenizer, chat template, generation config and model card. A LoRA
 run exports either the adapters in peft's format or the full model with the adapters merged in. A directory
-with unrelated files is never touched, and an earlier export is replaced only once the new one is fully
-written.
+with unrelated files is never touched, and an earlier export is replaced only once the new one is complete.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ from gossamer.training.publish.model_card import TAG, ModelCard, write_card
 
 CARD = "README.md"
 FILE_BYTES = "4GB"
-"""Weights are sharded into files of at most this size."""
 
 _STAGING = ".writing"
 
@@ -104,9 +102,6 @@ def companion_files(task: Task | TunedModel) -> dict[str, bytes]:
     return files
 
 
-# --- weights ----------------------------------------------------------------------------------------------------------
-
-
 def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]) -> None:
     assert task.spec.lora is not UNSET
     config = lora.adapter_config(task.model, task.spec.lora)
@@ -143,11 +138,7 @@ def _write_full_model(
     (folder / CONFIG).write_text(as_json(fields), encoding="utf-8")
 
 
-# --- the directory ----------------------------------------------------------------------------------------------------
-
-
 def check_base_not_overwritten(out: Path, task: TunedModel) -> None:
-    """Raise ModelFolderError if writing to ``out`` would overwrite the run's base model."""
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
     if any(file.resolve().is_relative_to(out.resolve()) for file in files):
         raise ModelFolderError(
@@ -173,7 +164,6 @@ def _check_destination(folder: Path) -> None:
 
 
 def _replace(folder: Path, staging: Path) -> None:
-    """Replace an earlier export with the staged files."""
     for file in folder.iterdir():
         if file.is_file() and (file.suffix == ".safetensors" or file.name in _ALL_BUT_WEIGHTS):
             file.unlink()

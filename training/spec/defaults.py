@@ -27,9 +27,7 @@ from gossamer.training.spec.sections import (
 )
 
 EVERY_STEPS = 15
-"""Inner steps between merges. With 2-bit pseudo-gradients, four nodes send over 200 times fewer bytes than
-data-parallel training.
-"""
+"""Inner steps between merges. With 2-bit pseudo-gradients, four nodes send under 1/200 of data-parallel's bytes."""
 
 WARMUP_STEPS = 100
 """With only 20 warm-up steps, most models of this size permanently lose the ability to copy from their
@@ -51,7 +49,6 @@ FULL_TUNING_RATE, SMALL_FULL_TUNING_RATE = 1e-5, 5e-5
 """Learning rates for full fine-tuning, low enough to preserve what the model already knows."""
 
 TUNING_EVERY_STEPS = 30
-"""Inner steps between merges, with 4-bit pseudo-gradients."""
 
 TUNING_STEPS = 300
 TUNING_STEPS_MIN = 20
@@ -69,17 +66,13 @@ CPU_TOKENS_PER_STEP = 512
 """Per member without a GPU. A small model then takes seconds per step."""
 
 CPU_WORK_BUDGET = 3_000_000_000_000
-"""Compute budget for a CPU, in parameters times tokens. Four members and one baseline node sharing two cores
-need about 15 minutes for it.
-"""
+"""CPU budget in parameters times tokens: about 15 minutes for four members and a baseline node on two cores."""
 
 TUNING_HELD_OUT_BYTES = 32 << 10
 """Small enough that a CPU evaluates a small model in seconds."""
 
 TUNING_OUTER = NesterovSpec(rate=1.0, momentum=0.3, warmup=0.5, wire="e3m0")
-"""Starts as plain averaging, which measured best early in a run. Longer outer steps help once the learning
-rate has decayed.
-"""
+"""Starts as plain averaging, which measured best early on. Longer outer steps help once the rate has decayed."""
 
 MERGE = MergeSpec(period_s=30.0)
 """A crashed member is dropped from the quorum after three periods, so merges resume within two minutes."""
@@ -116,10 +109,7 @@ def default_run(name: str) -> RunSpec:
 
 
 def tuning_context(positions: int | None, *, accelerated: bool) -> int:
-    """Return the context length for fine-tuning, in tokens. Most conversations are shorter.
-
-    ``positions`` is the model's maximum context, if known. ``accelerated`` is true if members have GPUs.
-    """
+    """Return the context length for fine-tuning, at most the model's ``positions``. Most conversations are shorter."""
     context = TOKENS_PER_STEP // 2 if accelerated else CPU_TOKENS_PER_STEP
     return min(context, positions or context)
 
@@ -132,10 +122,7 @@ def fine_tuning_run(
     parameters: int,
     accelerated: bool,
 ) -> RunSpec:
-    """Return the spec of a new run that fine-tunes ``model``, in full or with adapters.
-
-    ``parameters`` is the model's parameter count. ``accelerated`` is true if members have GPUs.
-    """
+    """Return the spec of a run that fine-tunes ``model``. ``accelerated`` is true if members have GPUs."""
     small = parameters < SMALL_PARAMETERS
     full_rate, adapter_rate = (
         (SMALL_FULL_TUNING_RATE, SMALL_ADAPTERS_RATE) if small else (FULL_TUNING_RATE, ADAPTERS_RATE)

@@ -48,7 +48,6 @@ class GptSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="gpt"):
 
     @property
     def parameters(self) -> int:
-        """The parameter count, with tied tensors counted once."""
         block = 12 * self.width**2 + 2 * self.width
         return self.layers * block + (self.vocab + self.context + 1) * self.width
 
@@ -75,12 +74,10 @@ class MlpSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="mlp"):
 
     @property
     def layers(self) -> int:
-        """The number of layers that have weights."""
         return len(self.hidden) + 1
 
     @property
     def parameters(self) -> int:
-        """The parameter count, including biases."""
         return sum((fan_in + 1) * fan_out for fan_in, fan_out in itertools.pairwise(self.widths))
 
 

@@ -187,14 +187,11 @@ _WIRE_BYTES = {"fp32": 4, "bf16": 2, "int8": 1}
 
 
 class _Versioned(Section, frozen=True):
-    """The structure that is hashed: a spec and its format version."""
-
     format: int
     spec: RunSpec
 
 
 def load_run_spec(path: Path) -> RunSpec:
-    """Load a spec from a TOML file. Raises SpecError, which names the file."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -238,13 +235,7 @@ def check_startable(spec: RunSpec) -> None:
             why="the model is identified by hashes, which are computed from its directory when the run starts",
             fix="pass the directory: gossamer run --run SPEC.toml --base DIRECTORY",
         )
-    _check_size(spec)
-
-
-def _check_size(spec: RunSpec) -> None:
-    """Raise SpecError if a NoLoCo exchange, which sends all trained weights in one blob, would exceed the
-    blob limit.
-    """
+    # A NoLoCo exchange sends all trained weights in one blob.
     tuned = isinstance(spec.model, HuggingFaceSpec) and spec.model.lora is not UNSET
     if not isinstance(spec.outer, PairsSpec) or tuned:
         return
@@ -263,7 +254,6 @@ def canonical_bytes(spec: RunSpec) -> bytes:
 
 
 def run_id(spec: RunSpec) -> bytes:
-    """Return the run id: the 32-byte BLAKE3 hash of the canonical bytes."""
     return blake3(canonical_bytes(spec)).digest()
 
 
@@ -288,20 +278,15 @@ def spec_from_bytes(data: bytes) -> RunSpec:
 
 def spec_as_toml(spec: RunSpec) -> str:
     """Return ``spec`` as TOML with every key written out. The result parses back to an equal spec."""
-    fields: dict[str, Any] = msgspec.to_builtins(spec)
+    # tomli-w would put each array element on its own line and respell floats, changing the bytes of exports.
+    return "\n".join(_toml_table(msgspec.to_builtins(spec), "")) + "\n"
+
+
+def _toml_table(fields: dict[str, Any], prefix: str) -> list[str]:
     lines = [f"{key} = {_toml_value(value)}" for key, value in fields.items() if not isinstance(value, dict)]
-    for section, values in fields.items():
-        if isinstance(values, dict):
-            lines += _toml_section(section, values)
-    return "\n".join(lines) + "\n"
-
-
-def _toml_section(name: str, values: dict[str, Any]) -> list[str]:
-    lines = ["", f"[{name}]"]
-    lines += [f"{key} = {_toml_value(value)}" for key, value in values.items() if not isinstance(value, dict)]
-    for key, value in values.items():
+    for key, value in fields.items():
         if isinstance(value, dict):
-            lines += _toml_section(f"{name}.{key}", value)
+            lines += ["", f"[{prefix}{key}]", *_toml_table(value, f"{prefix}{key}.")]
     return lines
 
 

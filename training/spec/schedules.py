@@ -4,9 +4,8 @@ Progress is the fraction of inner steps taken. Each phase lasts until a given pr
 probability that a due exchange happens, the number of peers to pull from, and the number of merges, which are
 evenly spaced with the last at the end of the phase.
 
-The presets are described at ``ScheduleSpec.preset``. ``early-dense`` merges most often while the weights move
-most. ``late-heavy`` follows arXiv 2507.06542, which finds that late communication matters most for the
-members' local models.
+``ScheduleSpec.preset`` describes the presets. ``early-dense`` merges most often while the weights move most.
+``late-heavy`` follows arXiv 2507.06542, which finds that late communication matters most for local models.
 """
 
 from __future__ import annotations
@@ -48,17 +47,14 @@ class Schedule:
 
     @property
     def exchanges(self) -> bool:
-        """True if members exchange weights between merges."""
         return any(phase.probability for phase in self.phases)
 
     @property
     def peers_max(self) -> int:
-        """The largest number of peers that a member pulls from in one exchange."""
         return max(phase.peers for phase in self.phases)
 
 
 def check_fan_out(spec: RunSpec, nodes: int) -> None:
-    """Raise SpecError if an exchange needs more peers than a swarm of ``nodes`` members has."""
     peers, others = Schedule.of(spec).peers_max, max(nodes - 1, 1)
     if peers > others:
         raise SpecError(

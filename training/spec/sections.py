@@ -9,12 +9,12 @@ omit that key to get the default kind; the canonical bytes always include it.
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.training.spec.models import Section
-from gossamer.training.spec.stability import nesterov_rate_max, pair_rate_max
 
 PHASE_MERGES_MAX = 10_000
 """Limit on the merges in one phase of the schedule."""
@@ -383,3 +383,26 @@ class OneByteSpec(Section, frozen=True):
     def __post_init__(self) -> None:
         if list(self.halvings) != sorted(set(self.halvings)):
             raise ValueError("one_byte.halvings must be in ascending order, without duplicates")
+
+
+def nesterov_rate_max(momentum: float) -> float:
+    """Return the largest stable Nesterov rate, to two decimals, assuming that all members head for the same point.
+
+    Let x be the distance to that point, which the inner steps cover in full. Without gradient noise, an outer step is
+    m <- momentum m + x, x <- x - rate (x + momentum m). Below this rate, both eigenvalues lie inside the unit circle.
+    """
+    return _below((2 + 2 * momentum) / (1 + 2 * momentum))
+
+
+def pair_rate_max(momentum: float) -> float:
+    """Return the largest rate at which ``pair_step`` makes randomly paired members converge, to two decimals.
+
+    Pairing halves the variance of the members' distance from the overall mean. The second moments of distance
+    and momentum shrink for rates below 2 (1 - momentum^2): 0.38 for a momentum of 0.9, and 1.5 for 0.5.
+    """
+    return _below(2 * (1 - momentum**2))
+
+
+def _below(limit: float) -> float:
+    # Round first, so that floating-point error cannot push a limit such as 1.5 just above itself.
+    return max(0, math.ceil(round(100 * limit, 9)) - 1) / 100

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.documents import DataError, TokenizedDocument
 from gossamer.training.data.read_report import log, printable_name
+from gossamer.training.tokens.packing import Integers
 
 CHECKED_BYTES_MAX = 1 << 30
 """Only this much of each file is hashed to verify it when it is opened."""
@@ -31,7 +32,6 @@ CHECKED_BYTES_MAX = 1 << 30
 UNFINISHED = ".unfinished"
 
 Tokens = NDArray[np.unsignedinteger[Any]]
-Integers = NDArray[np.int64]
 
 
 class TokenStats(msgspec.Struct, frozen=True):
@@ -49,11 +49,9 @@ class _Metadata(msgspec.Struct, frozen=True):
 
 
 class TokenFiles:
-    """The concatenated tokens of all documents."""
-
-    def __init__(self, folder: Path, about: TokenStats) -> None:
-        self.about = about
-        self.tokens: Tokens = np.memmap(folder / "tokens", np.min_scalar_type(about.vocabulary - 1), "r")
+    def __init__(self, folder: Path, stats: TokenStats) -> None:
+        self.stats = stats
+        self.tokens: Tokens = np.memmap(folder / "tokens", np.min_scalar_type(stats.vocabulary - 1), "r")
         self.loss_mask: NDArray[np.bool_] = np.memmap(folder / "learned", np.bool_, "r")
         """True for each token that is a prediction target. Always False for a document's first token."""
         self.starts, self.lengths = np.fromfile(folder / "documents", np.int64).reshape(2, -1)
@@ -65,16 +63,15 @@ class TokenWriter:
         self._dtype = np.min_scalar_type(vocabulary - 1)
         self._vocabulary = vocabulary
         self._tokens = (folder / "tokens").open("wb")
-        self._learned = (folder / "learned").open("wb")
+        self._loss_mask = (folder / "learned").open("wb")
         self._lengths = array("q")
         self.tokens = 0
-        """Tokens written so far."""
 
     def add(self, document: TokenizedDocument) -> bool:
         """Write ``document`` and return True, or skip it and return False if it has no prediction targets."""
-        learned = document.loss_mask.astype(np.bool_)
-        learned[:1] = False
-        if not learned.any():
+        loss_mask = document.loss_mask.astype(np.bool_)
+        loss_mask[:1] = False
+        if not loss_mask.any():
             return False
         if not 0 <= int(document.tokens.min()) <= int(document.tokens.max()) < self._vocabulary:
             raise DataError(
@@ -83,22 +80,22 @@ class TokenWriter:
                 fix="use the tokenizer that belongs to the model",
             )
         self._tokens.write(document.tokens.astype(self._dtype).tobytes())
-        self._learned.write(learned.tobytes())
-        self._lengths.append(len(learned))
-        self.tokens += len(learned)
+        self._loss_mask.write(loss_mask.tobytes())
+        self._lengths.append(len(loss_mask))
+        self.tokens += len(loss_mask)
         return True
 
-    def close(self, order: Integers, about: TokenStats) -> None:
+    def close(self, order: Integers, stats: TokenStats) -> None:
         """Finish the files, indexing the documents in ``order``."""
         # Append a sentinel, because batching reads one position past every token.
         self._tokens.write(np.zeros(1, self._dtype).tobytes())
-        self._learned.write(b"\0")
+        self._loss_mask.write(b"\0")
         self._tokens.close()
-        self._learned.close()
+        self._loss_mask.close()
         lengths = np.frombuffer(self._lengths, np.int64)
         starts = np.cumsum(lengths) - lengths
         np.stack([starts[order], lengths[order]]).tofile(self._folder / "documents")
-        metadata = _Metadata(about, _digest(self._folder))
+        metadata = _Metadata(stats, _digest(self._folder))
         (self._folder / "about.json").write_bytes(msgspec.json.encode(metadata))
 
 
@@ -153,7 +150,6 @@ def _make(entry: Path, make: Callable[[Path], None]) -> None:
 
 
 def _try_open(entry: Path) -> TokenFiles | None:
-    """Open the files in ``entry``, or return None if they are missing or corrupt."""
     try:
         metadata = msgspec.json.decode((entry / "about.json").read_bytes(), type=_Metadata)
         if _digest(entry) == metadata.digest:
@@ -175,7 +171,6 @@ def _clean(cache: Path, entry: Path, names: list[str]) -> None:
 
 @contextlib.contextmanager
 def _locked(cache: Path) -> Iterator[None]:
-    """Hold the cache's lock, which excludes other processes."""
     with (cache / "lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,7 +1,4 @@
-"""Tokenizes documents in batches and writes them to the token cache.
-
-Held-out documents beyond the evaluation budget are never tokenized.
-"""
+"""Tokenizes documents in batches into the token cache, skipping held-out ones beyond the evaluation budget."""
 
 from __future__ import annotations
 
@@ -36,8 +33,6 @@ BYTES_AT_ONCE = 2 << 20
 
 
 class _Part(NamedTuple):
-    """A training or held-out document."""
-
     key: int
     document: Document
     text: bytes
@@ -45,27 +40,24 @@ class _Part(NamedTuple):
 
 
 def write_tokens(
-    own: UserData | None, report: ReadReport, encoder: Encoder, held_out_bytes: int, folder: Path
+    user_data: UserData | None, report: ReadReport, encoder: Encoder, held_out_bytes: int, folder: Path
 ) -> None:
-    """Tokenize ``own``, or the standard library if it is None, into ``folder``: training documents, then held-out.
-
-    Raises DataError if there is too little text.
-    """
-    if own is None:
+    """Tokenize ``user_data`` (if None, the standard library) into ``folder``. Raises DataError for too little text."""
+    if user_data is None:
         train, held = standard_library()
         parts, count, size = _standard_parts(train, held), len(train) + len(held), sum(map(len, train))
         share = 1 / HELD_OUT_SHARE
     else:
-        split = Split.of(_with_progress(own.documents(report)))
-        parts, count, size = _own_parts(own, split, held_out_bytes), len(split.keys), split.train_bytes
-        share = split.held_out_share
+        split = Split.of(_with_progress(user_data.documents(report)))
+        parts, count = _user_parts(user_data, split, held_out_bytes), len(split.keys)
+        size, share = int(split.sizes[split.train].sum()), split.held_out_share
     tolerant = _TolerantEncoder(encoder, report, count)
     writer = TokenWriter(folder, encoder.vocabulary)
     held_out: list[_Part] = []
     keys = _write_train(parts, held_out, tolerant, writer, ReadProgress("making tokens", size))
     train_tokens = writer.tokens
-    measured, text = _evaluated(sorted(held_out, key=lambda part: part.key), held_out_bytes)
-    held_count = sum(writer.add(document) for _, document in tolerant.encode(measured))
+    evaluated, text = _truncate_held_out(sorted(held_out, key=lambda part: part.key), held_out_bytes)
+    held_count = sum(writer.add(document) for _, document in tolerant.encode(evaluated))
     if not len(keys) or not held_count:
         raise DataError(
             f"there is too little text: {train_tokens:,} tokens to train on, {writer.tokens - train_tokens:,} held out",
@@ -73,18 +65,18 @@ def write_tokens(
             fix="add longer documents",
         )
     sizes = f"{train_tokens:,} tokens to learn from, {share:.0%} of the text held out"
-    about = TokenStats(
+    stats = TokenStats(
         vocabulary=encoder.vocabulary,
         train=len(keys),
         held_out_bytes=len(text),
         held_out_digest=blake3(text).hexdigest(),
-        summary=report.summary(sizes) if own else f"the sources of Python's standard library: {sizes}",
+        summary=report.summary(sizes) if user_data else f"the sources of Python's standard library: {sizes}",
     )
-    writer.close(np.concatenate([np.argsort(keys, kind="stable"), len(keys) + np.arange(held_count)]), about)
+    writer.close(np.concatenate([np.argsort(keys, kind="stable"), len(keys) + np.arange(held_count)]), stats)
 
 
 class _TolerantEncoder:
-    """An encoder that skips documents rejected by the chat template, as long as they are few."""
+    """Skips the documents that the chat template rejects. Raises DataError if there are too many."""
 
     def __init__(self, encoder: Encoder, report: ReadReport, count: int) -> None:
         """``count`` is an upper bound on the number of documents."""
@@ -93,7 +85,6 @@ class _TolerantEncoder:
         self._refused_max = count // BROKEN_SHARE
 
     def encode(self, parts: list[_Part]) -> list[tuple[_Part, TokenizedDocument]]:
-        """Return each accepted document with its tokens. Raises DataError if too many are rejected."""
         try:
             return list(zip(parts, self._encoder.encode([part.document for part in parts]), strict=True))
         except RefusedDocument:
@@ -141,19 +132,19 @@ def _standard_parts(train: list[bytes], held_out: list[bytes]) -> Iterator[_Part
             yield _Part(key, Text(unit.decode(errors="replace")), unit, held)
 
 
-def _own_parts(own: UserData, split: Split, held_out_bytes: int) -> Iterator[_Part]:
+def _user_parts(user_data: UserData, split: Split, held_out_bytes: int) -> Iterator[_Part]:
     """Yield the user's documents, rejoining consecutive training passages of the same document."""
-    measured = split.evaluated(held_out_bytes)
+    evaluated = split.evaluated(held_out_bytes)
 
     def group_key(numbered: tuple[int, Passage]) -> tuple[int, bool]:
         return numbered[1].source, bool(split.train[numbered[0]])
 
-    for (_, is_train), group in groupby(split.passages(own.documents(ReadReport())), group_key):
+    for (_, is_train), group in groupby(split.passages(user_data.documents(ReadReport())), group_key):
         if not is_train:
             yield from (
                 _Part(passage.key, passage.document, passage.text, True)
                 for number, passage in group
-                if measured[number]
+                if evaluated[number]
             )
             continue
         passages = [passage for _, passage in group]
@@ -164,18 +155,18 @@ def _own_parts(own: UserData, split: Split, held_out_bytes: int) -> Iterator[_Pa
         yield _Part(passages[0].key, document, b"".join(passage.text for passage in passages), False)
 
 
-def _evaluated(parts: list[_Part], bytes_max: int) -> tuple[list[_Part], bytes]:
+def _truncate_held_out(parts: list[_Part], bytes_max: int) -> tuple[list[_Part], bytes]:
     """Return the first ``parts`` up to ``bytes_max`` of text, and that text. Only plain text is truncated to fit."""
-    measured: list[_Part] = []
+    evaluated: list[_Part] = []
     left = bytes_max
     for part in parts:
         if left <= 0:
             break
         if isinstance(part.document, Text) and len(part.text) > left:
             part = part._replace(document=Text(part.text[:left].decode(errors="ignore"), ends=False))
-        measured.append(part)
+        evaluated.append(part)
         left -= len(part.text)
-    return measured, b"".join(part.text for part in parts)[:bytes_max]
+    return evaluated, b"".join(part.text for part in parts)[:bytes_max]
 
 
 def _with_progress(documents: Iterable[Document]) -> Iterator[Document]:

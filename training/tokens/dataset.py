@@ -56,10 +56,10 @@ class PackedBatches:
         return len(self._rows)
 
     def at(self, number: int) -> PackedSequences:
-        places = np.arange(number * self._batch, (number + 1) * self._batch)
-        epochs, places = np.divmod(places, len(self))
+        indices = np.arange(number * self._batch, (number + 1) * self._batch)
+        epochs, indices = np.divmod(indices, len(self))
         return self._packed(
-            np.concatenate([self._order(e)[places[epochs == e]] for e in np.unique(epochs).tolist()])
+            np.concatenate([self._order(e)[indices[epochs == e]] for e in np.unique(epochs).tolist()])
         )
 
     def once(self) -> Iterator[PackedSequences]:
@@ -69,16 +69,9 @@ class PackedBatches:
             yield self._packed(order[start : start + self._batch])
 
     def _order(self, epoch: int) -> Integers:
-        """Return an epoch's permutation. Only two are cached: a batch that spans more epochs uses those
-        between in full.
-        """
+        """Return an epoch's permutation. Caching two is enough: a batch uses any epochs between them in full."""
         if epoch not in self._orders:
-            for cached_epoch in [
-                cached_epoch
-                for cached_epoch in self._orders
-                if cached_epoch < epoch - 1 or cached_epoch > epoch
-            ]:
-                del self._orders[cached_epoch]
+            self._orders = {epoch - 1: self._orders[epoch - 1]} if epoch - 1 in self._orders else {}
             self._orders[epoch] = np.argsort(random_integers(self._key, epoch, len(self)), kind="stable")
         return self._orders[epoch]
 
@@ -87,35 +80,32 @@ class PackedBatches:
         chosen = concatenated_ranges(first, span_counts)
         lengths = self._rows.lengths[chosen]
         used = np.add.reduceat(lengths, np.cumsum(span_counts) - span_counts)
-        places = np.repeat(np.arange(len(rows)), used), concatenated_ranges(np.zeros_like(used), used)
+        indices = np.repeat(np.arange(len(rows)), used), concatenated_ranges(np.zeros_like(used), used)
         source = concatenated_ranges(self._rows.starts[chosen], lengths)
 
         tokens = np.zeros((len(rows), self._context), np.int32)
         positions = (np.arange(self._context) - used[:, None]).astype(np.int32)
         targets = np.full((len(rows), self._context), IGNORE_INDEX, np.int64)
-        tokens[places] = self._files.tokens[source]
-        positions[places] = concatenated_ranges(np.zeros_like(lengths), lengths)
-        targets[places] = np.where(
+        tokens[indices] = self._files.tokens[source]
+        positions[indices] = concatenated_ranges(np.zeros_like(lengths), lengths)
+        targets[indices] = np.where(
             self._files.loss_mask[source + 1], self._files.tokens[source + 1].astype(np.int64), IGNORE_INDEX
         )
         return PackedSequences(tokens, positions, targets)
 
 
 class TokenData:
-    """Tokenized documents, split into training and held-out data."""
-
     def __init__(self, files: TokenFiles) -> None:
         self._files = files
-        self.summary = files.about.summary
-        self.held_out_bytes = files.about.held_out_bytes
-        self.held_out_digest = bytes.fromhex(files.about.held_out_digest)
-        """Equal on two nodes if they evaluate on the same text."""
+        self.summary = files.stats.summary
+        self.held_out_bytes = files.stats.held_out_bytes
+        self.held_out_digest = bytes.fromhex(files.stats.held_out_digest)
 
     @classmethod
     def prepare(
         cls,
         source: Literal["stdlib", "text", "jsonl"],
-        place: DataLocation,
+        location: DataLocation,
         encoder: Encoder,
         *,
         held_out_bytes: int,
@@ -125,27 +115,24 @@ class TokenData:
         Evaluation uses at most about ``held_out_bytes`` of text. Raises DataError.
         """
         report = ReadReport()
-        own = None if source == "stdlib" else UserData(source, place, report)
-        files = own.files if own else standard_library_files()
+        user_data = None if source == "stdlib" else UserData(source, location, report)
+        files = user_data.files if user_data else standard_library_files()
         options = (FORMAT, encoder.digest, encoder.vocabulary, held_out_bytes)
         return cls(
             cached(
-                place.cache,
-                data=source.encode() + (os.fsencode(place.path.resolve()) if place.path else b""),
+                location.cache,
+                data=source.encode() + (os.fsencode(location.path.resolve()) if location.path else b""),
                 state=_state_of(files),
                 options=msgspec.msgpack.encode(options),
-                make=partial(write_tokens, own, report, encoder, held_out_bytes),
+                make=partial(write_tokens, user_data, report, encoder, held_out_bytes),
             )
         )
 
     def batches(
         self, *, part: tuple[int, int] | None, context: int, batch: int, seed: bytes
     ) -> PackedBatches:
-        """Return batches of the training documents, or for ``part = (k, n)`` of the k-th of n disjoint shares.
-
-        Raises DataError if there are no prediction targets.
-        """
-        documents = slice(self._files.about.train)
+        """Return batches of the training documents, or of share k of n if ``part = (k, n)``. Raises DataError."""
+        documents = slice(self._files.stats.train)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
         if part is not None:
             starts, lengths = _share(starts, lengths, *part)
@@ -153,7 +140,7 @@ class TokenData:
 
     def held_out(self, *, context: int, rows: int) -> Iterator[PackedSequences]:
         """Yield the held-out data, ``rows`` sequences at a time, shuffled so that any prefix is a fair sample."""
-        documents = slice(self._files.about.train, None)
+        documents = slice(self._files.stats.train, None)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
         return self._batches(starts, lengths, context=context, batch=rows, seed=b"held out").once()
 
@@ -161,18 +148,17 @@ class TokenData:
         self, starts: Integers, lengths: Integers, *, context: int, batch: int, seed: bytes
     ) -> PackedBatches:
         starts, lengths = cut(*self._truncate_prompts(starts, lengths, context), context)
-        learned = self._files.loss_mask[starts + 1]
-        for index in np.flatnonzero(~learned):
-            learned[index] = self._files.loss_mask[
-                starts[index] + 1 : starts[index] + lengths[index] + 1
-            ].any()
-        if not learned.any():
+        has_targets = self._files.loss_mask[starts + 1]
+        for index in np.flatnonzero(~has_targets):
+            first = starts[index] + 1
+            has_targets[index] = self._files.loss_mask[first : first + lengths[index]].any()
+        if not has_targets.any():
             raise DataError(
                 "there are no tokens to train on",
                 why="this node's share of the data is empty, or has prompts only",
                 fix="add text, or use a larger part of it",
             )
-        rows = pack(starts[learned], lengths[learned], context)
+        rows = pack(starts[has_targets], lengths[has_targets], context)
         return PackedBatches(self._files, rows, context=context, batch=batch, seed=seed)
 
     def _truncate_prompts(

@@ -1,7 +1,4 @@
-"""Packs documents of any length into fixed-length sequences, using best-fit decreasing.
-
-Only documents longer than a sequence are cut. Packing works on spans (start and length) and never reads tokens.
-"""
+"""Packs documents into fixed-length sequences by best-fit decreasing. Works on spans and never reads tokens."""
 
 from __future__ import annotations
 
@@ -44,10 +41,8 @@ def pack(starts: Integers, lengths: Integers, context: int) -> PackingPlan:
     """Pack spans of 1 to ``context`` tokens into sequences of ``context`` tokens."""
     row_of = _rows_of(lengths, context)
     order = np.argsort(row_of, kind="stable")
-    sizes = np.bincount(row_of)
-    return PackingPlan(
-        starts[order], lengths[order], np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
-    )
+    edges = np.concatenate([[0], np.cumsum(np.bincount(row_of))]).astype(np.int64)
+    return PackingPlan(starts[order], lengths[order], edges)
 
 
 def _rows_of(lengths: Integers, context: int) -> Integers:
@@ -71,8 +66,6 @@ def _rows_of(lengths: Integers, context: int) -> Integers:
 
 
 class _FreeSpace:
-    """Sequences indexed by their remaining free space."""
-
     def __init__(self, context: int) -> None:
         self._context = context
         self._opened = 0

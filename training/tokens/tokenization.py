@@ -2,8 +2,7 @@
 
 The loss covers all of a text, the completion after a prompt, and the assistant's messages in a conversation.
 It includes the end token, which is omitted if the text was cut. Tokens match what the model sees at
-inference: a text starts with the tokenizer's prefix tokens, and a conversation is rendered by the chat
-template.
+inference: a text starts with the tokenizer's prefix tokens, and a conversation uses the chat template.
 """
 
 from __future__ import annotations
@@ -33,19 +32,14 @@ Tokens = NDArray[np.int32]
 
 
 class _Marked(NamedTuple):
-    """A text and the character ranges that the loss covers."""
-
     text: str
     loss_ranges: Sequence[tuple[int, int]]
     begins: bool
     """True to prepend the tokenizer's prefix tokens. A chat template writes them itself."""
     ends: bool
-    """True to append the end token."""
 
 
 class ModelEncoder:
-    """The ``Encoder`` of a Hugging Face model: its tokenizer and chat template."""
-
     def __init__(self, pretrained: Pretrained) -> None:
         """Raises PretrainedError if the tokenizer or template is unusable."""
         self.tokenizer = pretrained.open_tokenizer()
@@ -58,15 +52,10 @@ class ModelEncoder:
         ends = {token.content for token in added if token.special} | {self._end_text}
         self._renderer = Renderer(self.template, ends=sorted(ends - {""}))
         parts = (RULES, pretrained.tokenizer, self.template.text, dict(self.template.special_tokens))
-        self._digest = blake3(json.dumps(parts, sort_keys=True).encode()).digest()
+        self.digest = blake3(json.dumps(parts, sort_keys=True).encode()).digest()
 
     def close(self) -> None:
-        """Stop the template subprocess."""
         self._renderer.close()
-
-    @property
-    def digest(self) -> bytes:
-        return self._digest
 
     @functools.cached_property
     def vocabulary(self) -> int:
@@ -75,10 +64,7 @@ class ModelEncoder:
     def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
         conversations = [document for document in documents if isinstance(document, Conversation)]
         rendered = iter(self._renderer.render(conversations))
-        marked = [
-            _conversation(next(rendered)) if isinstance(document, Conversation) else _marked(document)
-            for document in documents
-        ]
+        marked = [_marked(next(rendered) if isinstance(item, Conversation) else item) for item in documents]
         return list(self._encoded(marked))
 
     def _encoded(self, texts: Sequence[_Marked]) -> Iterator[TokenizedDocument]:
@@ -87,9 +73,9 @@ class ModelEncoder:
         for text in texts:
             parts = [next(encoded) for _ in _chunks(text.text)]
             if text.begins:
-                parts.insert(0, _all(self._begin, learned=False))
+                parts.insert(0, _all(self._begin, in_loss=False))
             if text.ends:
-                parts.append(_all(self._end, learned=True))
+                parts.append(_all(self._end, in_loss=True))
             yield TokenizedDocument(
                 np.concatenate([part.tokens for part in parts] or [np.empty(0, np.int32)]),
                 np.concatenate([part.loss_mask for part in parts] or [np.empty(0, np.bool_)]),
@@ -129,30 +115,27 @@ def _named_end(config: str, tokenizer: Any) -> str | None:
     return text
 
 
-def _marked(document: Text | Completion) -> _Marked:
+def _marked(document: Text | Completion | Rendered) -> _Marked:
+    if isinstance(document, Rendered):
+        return _Marked(document.text, document.answers, begins=False, ends=False)
     if isinstance(document, Text):
         return _Marked(document.text, [(0, len(document.text))], begins=True, ends=document.ends)
     full = document.prompt + document.completion
     return _Marked(full, [(len(document.prompt), len(full))], begins=True, ends=True)
 
 
-def _conversation(rendered: Rendered) -> _Marked:
-    return _Marked(rendered.text, rendered.answers, begins=False, ends=False)
-
-
 def _loss_mask(marked: _Marked, start: int, chunk: Any) -> NDArray[np.bool_]:
-    """Return the loss mask of a chunk at offset ``start``: True for tokens that overlap a covered range."""
     if marked.loss_ranges == [(0, len(marked.text))]:
         return np.ones(len(chunk.ids), np.bool_)
     begins, ends = (np.array(chunk.offsets, np.int64).reshape(-1, 2) + start).T
-    learned = np.zeros(len(begins), np.bool_)
+    mask = np.zeros(len(begins), np.bool_)
     for first, last in marked.loss_ranges:
-        learned |= (begins < last) & (ends > first)
-    return learned
+        mask |= (begins < last) & (ends > first)
+    return mask
 
 
-def _all(tokens: Tokens, *, learned: bool) -> TokenizedDocument:
-    return TokenizedDocument(tokens, np.full(len(tokens), learned))
+def _all(tokens: Tokens, *, in_loss: bool) -> TokenizedDocument:
+    return TokenizedDocument(tokens, np.full(len(tokens), in_loss))
 
 
 def _chunks(text: str) -> Iterator[tuple[int, int]]:

@@ -100,7 +100,7 @@ def test_base_weights_are_rounded_to_within_half_a_unit() -> None:
     for span in state.grid.spans:
         error = (views[span.name] - base()[span.name]).abs().max()
         assert error <= max(2.0**-span.exponent, base()[span.name].abs().max() * 2.0**-24)
-    assert state.largest() < 1 << 27
+    assert state.values.long().abs().max() < 1 << 27
 
 
 def test_grid_is_sorted_by_name_and_word_aligned() -> None:

@@ -9,15 +9,27 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from gossamer.training.outer.averaging import weighted_average
-from gossamer.training.outer.optimizers import (
-    PairSide,
-    nesterov,
-    pair_contraction,
-    pair_step,
-)
-from gossamer.training.spec.stability import nesterov_rate_max, pair_rate_max
+from gossamer.training.outer.optimizers import PairSide, nesterov, pair_step
+from gossamer.training.spec.sections import nesterov_rate_max, pair_rate_max
 
 seeds = st.integers(0, 2**31)
+
+
+def pair_contraction(*, rate: float, momentum_factor: float, group: int = 2) -> float:
+    """Return the factor by which a ``pair_step`` in random groups scales the variance between members.
+
+    Members drift apart if it exceeds 1. It is the largest eigenvalue of the gradient-free recursion for the
+    second moments of distance and momentum. For pairs, a momentum of 0.9 is stable up to a rate of 0.37, and
+    0.5 up to 1.49.
+    """
+    retained = 1.0 - 1.0 / group
+    g, m = rate, momentum_factor
+    # The rows give the next E[e^2], E[e d] and E[d^2] in terms of the current ones. Subtracting a random
+    # group's mean from e leaves the fraction `retained` of its variance.
+    moved = torch.tensor([g * g * retained, -2 * m * g * retained, m * m], dtype=torch.float64)
+    crossed = moved + torch.tensor([-g * retained, m, 0.0], dtype=torch.float64)
+    distance = crossed + torch.tensor([1.0 - g * retained, m, 0.0], dtype=torch.float64)
+    return float(torch.linalg.eigvals(torch.stack([distance, crossed, moved])).abs().max())
 
 
 def random_values(seed: int, count: int = 257) -> Tensor:

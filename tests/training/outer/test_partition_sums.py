@@ -39,13 +39,18 @@ def random_values(seed: int, size: float) -> Tensor:
     return torch.randn(COUNT, generator=torch.Generator().manual_seed(seed)) * size
 
 
-def summing(deltas: list[Tensor], updates: OuterOptimizer, global_weights: Tensor) -> PartitionAverager:
+def summing(deltas: list[Tensor], optimizer: OuterOptimizer, global_weights: Tensor) -> PartitionAverager:
     inputs = [
-        PartitionInput(updates.codec.encode(delta), weight, False)
+        PartitionInput(optimizer.codec.encode(delta), weight, False)
         for delta, weight in zip(deltas, WEIGHTS, strict=True)
     ]
     return PartitionAverager(
-        inputs, updates.codec, global_weights, MeasuredValues.of(global_weights, SPANS), own=2, compared=True
+        inputs,
+        optimizer.codec,
+        global_weights,
+        MeasuredValues.of(global_weights, SPANS),
+        own=2,
+        compared=True,
     )
 
 
@@ -53,33 +58,33 @@ def summing(deltas: list[Tensor], updates: OuterOptimizer, global_weights: Tenso
 def test_blockwise_sum_matches_the_whole_vector_result(
     wire: UpdateWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    updates = OuterOptimizer(UPDATE_CODECS[wire], 0.7, 0.9)
+    optimizer = OuterOptimizer(UPDATE_CODECS[wire], 0.7, 0.9)
     global_weights = random_values(1, 1.0)
     global_weights[5001:5101] = 1.0
     before, residual = OuterState(global_weights, random_values(2, 1e-3)), torch.zeros(COUNT)
     common = random_values(4, 1e-3)
     deltas = [common + random_values(5 + number, 1e-3) for number in range(len(WEIGHTS))]
     monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
-    decoded = [updates.codec.decode(updates.codec.encode(delta), COUNT) for delta in deltas]
+    decoded = [optimizer.codec.decode(optimizer.codec.encode(delta), COUNT) for delta in deltas]
     average, feedback = (
         weighted_average(list(zip(decoded, WEIGHTS, strict=True))),
         ErrorFeedbackResidual(COUNT),
     )
     for _ in range(3):
-        result = summing(deltas, updates, global_weights).sum(feedback.values())
+        result = summing(deltas, optimizer, global_weights).sum(feedback.values())
         assert isinstance(result, PartitionSum)
         feedback.add(result)
-        data, values, residual = encode_with_feedback(updates.codec, average, residual)
+        data, values, residual = encode_with_feedback(optimizer.codec, average, residual)
         assert result.data == data
         assert torch.equal(feedback.values(), residual)
 
-    after, shown = encode_state(updates.apply(before, values)), bytearray(8 * COUNT)
+    after, shown = encode_state(optimizer.apply(before, values)), bytearray(8 * COUNT)
 
     def show(start: int, part: memoryview) -> None:
         shown[start : start + len(part)] = part
 
     step = apply_update(
-        updates, before, data, MeasuredValues.of(global_weights, SPANS), warming_up=False, on_block=show
+        optimizer, before, data, MeasuredValues.of(global_weights, SPANS), warming_up=False, on_block=show
     )
     assert isinstance(step, AppliedUpdate)
     assert shown == after == encode_state(step.state.materialize())
@@ -88,16 +93,16 @@ def test_blockwise_sum_matches_the_whole_vector_result(
 
 @pytest.mark.parametrize(("rate", "memory"), [(1.0, 0.0), (0.7, 0.9)])
 def test_state_with_non_finite_momentum_is_invalid(rate: float, memory: float) -> None:
-    updates, before = (
+    optimizer, before = (
         OuterOptimizer(UPDATE_CODECS["nf2"], rate, memory),
         OuterState(random_values(1, 1.0), torch.zeros(COUNT)),
     )
     before.momentum[5050] = torch.inf
     measure = MeasuredValues.of(before.global_weights, SPANS)
     step = apply_update(
-        updates,
+        optimizer,
         before,
-        updates.codec.encode(random_values(2, 1e-3)),
+        optimizer.codec.encode(random_values(2, 1e-3)),
         measure,
         warming_up=False,
         on_block=Mock(),
@@ -121,7 +126,7 @@ def test_faulty_input_is_identified(
     wire: UpdateWire, size: float, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
-    updates, global_weights, common = (
+    optimizer, global_weights, common = (
         OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0),
         random_values(1, 1.0),
         random_values(4, 1e-3),
@@ -130,11 +135,16 @@ def test_faulty_input_is_identified(
     deltas[3] = deltas[3] * size
     weights = [2] * len(WEIGHTS)
     inputs = [
-        PartitionInput(updates.codec.encode(delta), weight, False)
+        PartitionInput(optimizer.codec.encode(delta), weight, False)
         for delta, weight in zip(deltas, weights, strict=True)
     ]
     judged = PartitionAverager(
-        inputs, updates.codec, global_weights, MeasuredValues.of(global_weights, SPANS), own=0, compared=True
+        inputs,
+        optimizer.codec,
+        global_weights,
+        MeasuredValues.of(global_weights, SPANS),
+        own=0,
+        compared=True,
     )
     result = judged.sum(None)
     assert isinstance(result, InputFault)
@@ -143,13 +153,13 @@ def test_faulty_input_is_identified(
 
 @pytest.mark.parametrize("size", [1e-3, 1.0, 2.0, 5.0, 1e3])
 def test_norm_bound_shortcut_agrees_with_the_full_check(size: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    updates, global_weights = OuterOptimizer(UPDATE_CODECS["nf2"], 1.0, 0.0), random_values(1, 1.0)
-    inputs = [PartitionInput(updates.codec.encode(random_values(2, size)), 1, False)]
+    optimizer, global_weights = OuterOptimizer(UPDATE_CODECS["nf2"], 1.0, 0.0), random_values(1, 1.0)
+    inputs = [PartitionInput(optimizer.codec.encode(random_values(2, size)), 1, False)]
 
     def fault() -> InputFault | None:
         return PartitionAverager(
             inputs,
-            updates.codec,
+            optimizer.codec,
             global_weights,
             MeasuredValues.of(global_weights, SPANS),
             own=0,
@@ -163,12 +173,12 @@ def test_norm_bound_shortcut_agrees_with_the_full_check(size: float, monkeypatch
 
 
 def test_malformed_update_is_rejected() -> None:
-    updates, before = (
+    optimizer, before = (
         OuterOptimizer(UPDATE_CODECS["nf2"], 1.0, 0.0),
         OuterState(random_values(1, 1.0), torch.zeros(COUNT)),
     )
     result = apply_update(
-        updates,
+        optimizer,
         before,
         b"short",
         MeasuredValues.of(before.global_weights, SPANS),

@@ -81,10 +81,10 @@ def test_streaming_partitions_each_fragment_separately() -> None:
 
 
 @pytest.mark.parametrize("fragments", [1, 3])
-def test_cut_and_join_are_inverse(fragments: int) -> None:
+def test_partitions_concatenate_to_the_whole_vector(fragments: int) -> None:
     layout = layout_of([100_000, 50_000, 70_001], fragments)
     partitions = Partitions.of(layout, streaming=False)
     values = torch.arange(layout.total, dtype=torch.float32)
     assert torch.equal(
-        partitions.join([partitions.cut(values, partition) for partition in range(len(partitions))]), values
+        torch.cat([partitions.cut(values, partition) for partition in range(len(partitions))]), values
     )

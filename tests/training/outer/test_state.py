@@ -32,8 +32,8 @@ def random_values(seed: int, count: int = COUNT) -> torch.Tensor:
 
 def test_spec_selects_the_outer_optimizer() -> None:
     assert outer_optimizer_of(PlainOuterSpec()) is None
-    updates = outer_optimizer_of(NesterovSpec(rate=0.5, momentum=0.8, warmup=0.4, wire="int8"))
-    assert updates == OuterOptimizer(UPDATE_CODECS["int8"], 0.5, 0.8, 0.4)
+    optimizer = outer_optimizer_of(NesterovSpec(rate=0.5, momentum=0.8, warmup=0.4, wire="int8"))
+    assert optimizer == OuterOptimizer(UPDATE_CODECS["int8"], 0.5, 0.8, 0.4)
 
 
 def test_state_round_trips_and_weights_alone_have_zero_momentum() -> None:
@@ -53,18 +53,18 @@ def test_state_round_trips_and_weights_alone_have_zero_momentum() -> None:
 
 
 def test_stepping_partitions_matches_stepping_the_whole() -> None:
-    whole, updates = (
+    whole, optimizer = (
         OuterState(random_values(1), random_values(2)),
         OuterOptimizer(UPDATE_CODECS["fp32"], 0.7, 0.9),
     )
     delta = random_values(3)
     parts = ModelOuterState(
         tuple(
-            updates.apply(OuterState(whole.global_weights[at], whole.momentum[at]), delta[at])
+            optimizer.apply(OuterState(whole.global_weights[at], whole.momentum[at]), delta[at])
             for at in (slice(4096), slice(4096, COUNT))
         )
     )
-    stepped = updates.apply(whole, delta)
+    stepped = optimizer.apply(whole, delta)
     assert torch.equal(parts.global_weights, stepped.global_weights)
     assert torch.equal(torch.cat([part.momentum for part in parts.partitions]), stepped.momentum)
 
@@ -86,13 +86,13 @@ def test_warm_up_ramps_from_the_plain_average(passed: float, rate: float, memory
 @given(seed=st.integers(0, 2**31))
 def test_compression_error_of_a_sum_is_sent_later(wire: UpdateWire, seed: int) -> None:
     """The sum of the inputs equals what was delivered plus the residual."""
-    updates = OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0)
+    optimizer = OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0)
     residual = torch.zeros(COUNT)
     wanted, arrived = torch.zeros(COUNT), torch.zeros(COUNT)
     for turn in range(4):
         delta = 1e-3 * random_values(seed + turn)
-        data, _, residual = encode_with_feedback(updates.codec, delta, residual)
-        decoded = updates.decode(data, COUNT)
+        data, _, residual = encode_with_feedback(optimizer.codec, delta, residual)
+        decoded = optimizer.decode(data, COUNT)
         assert isinstance(decoded, torch.Tensor)
         wanted += delta
         arrived += decoded
@@ -103,15 +103,15 @@ def test_compression_error_of_a_sum_is_sent_later(wire: UpdateWire, seed: int) -
 @given(seed=st.integers(0, 2**31))
 def test_unsent_progress_stays_in_the_live_weights(wire: UpdateWire, seed: int) -> None:
     """A member that merges alone keeps all of its progress, whatever the codec drops."""
-    updates = OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0)
+    optimizer = OuterOptimizer(UPDATE_CODECS[wire], 1.0, 0.0)
     state = OuterState(torch.zeros(COUNT), torch.zeros(COUNT))
     live, learned = torch.zeros(COUNT), torch.zeros(COUNT)
     for turn in range(4):
         step = 1e-3 * random_values(seed + turn)
         live, learned = live + step, learned + step
-        sent = updates.decode(updates.codec.encode(state.global_weights - live), COUNT)
+        sent = optimizer.decode(optimizer.codec.encode(state.global_weights - live), COUNT)
         assert isinstance(sent, torch.Tensor)
-        following = updates.apply(state, sent)
+        following = optimizer.apply(state, sent)
         live = following.global_weights + (live - (state.global_weights - sent))
         state = following
     torch.testing.assert_close(live, learned, rtol=0, atol=1e-6)
@@ -123,7 +123,7 @@ def test_lossy_codecs_converge_to_the_optimum(wire: UpdateWire) -> None:
     count, step_size = 1000, 0.02
     optima = [1.0 + random_values(member, count) for member in range(4)]
     centre = weighted_average([(optimum, 1) for optimum in optima])
-    updates = OuterOptimizer(UPDATE_CODECS[wire], 0.7, 0.5)
+    optimizer = OuterOptimizer(UPDATE_CODECS[wire], 0.7, 0.5)
     state = OuterState(torch.zeros(count), torch.zeros(count))
     live_weights, residual = [state.global_weights.clone() for _ in optima], torch.zeros(count)
     for turn in range(800):
@@ -132,12 +132,14 @@ def test_lossy_codecs_converge_to_the_optimum(wire: UpdateWire) -> None:
             # Decay the step size, as a learning-rate schedule does, so that the residual goes to zero.
             live_weights[member] += step_size * (1 - turn / 800) * (optimum - live_weights[member])
             sent.append(
-                updates.codec.decode(updates.codec.encode(state.global_weights - live_weights[member]), count)
+                optimizer.codec.decode(
+                    optimizer.codec.encode(state.global_weights - live_weights[member]), count
+                )
             )
         data, _, residual = encode_with_feedback(
-            updates.codec, weighted_average([(values, 1) for values in sent]), residual
+            optimizer.codec, weighted_average([(values, 1) for values in sent]), residual
         )
-        following = updates.apply(state, updates.codec.decode(data, count))
+        following = optimizer.apply(state, optimizer.codec.decode(data, count))
         for live, delta in zip(live_weights, sent, strict=True):
             live.add_(following.global_weights - state.global_weights + delta)
         state = following
@@ -146,12 +148,12 @@ def test_lossy_codecs_converge_to_the_optimum(wire: UpdateWire) -> None:
 
 @given(seed=st.integers(0, 2**31), rate=st.floats(0.1, 1.2), memory=st.floats(0.0, 0.95))
 def test_lossless_update_is_nesterov_on_the_average(seed: int, rate: float, memory: float) -> None:
-    updates = OuterOptimizer(UPDATE_CODECS["fp32"], rate, memory)
+    optimizer = OuterOptimizer(UPDATE_CODECS["fp32"], rate, memory)
     state = OuterState(random_values(seed), random_values(seed + 1))
     delta = random_values(seed + 2)
     global_weights, momentum = nesterov(
         state.global_weights, state.global_weights - delta, state.momentum, rate=rate, momentum_factor=memory
     )
-    after = updates.apply(state, delta)
+    after = optimizer.apply(state, delta)
     assert torch.equal(after.global_weights, global_weights)
     assert torch.equal(after.momentum, momentum)
