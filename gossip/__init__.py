@@ -1,4 +1,1 @@
-"""The peer-to-peer protocols of a swarm: discovery, membership, blob transfer and merge consensus.
-
-This package moves and verifies bytes. Interpreting a blob as tensors is left to ``training``.
-"""
+"""The protocols of a swarm: discovery, membership, blob transfer and merge consensus. They never handle tensors."""

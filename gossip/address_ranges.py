@@ -33,6 +33,10 @@ def range_of(address: str) -> str:
     return DNS_RANGE if family.startswith("dns") else range_of_host(host)
 
 
+def ranges_of(addresses: Iterable[str]) -> set[str]:
+    return {range_of(address) for address in addresses}
+
+
 @functools.lru_cache(maxsize=RANGE_CACHE_SIZE)
 def is_public_host(host: str) -> bool:
     """Return whether ``host`` is a global unicast IP address without a zone (``%eth0``), which is machine-local."""
@@ -44,10 +48,7 @@ def is_public_host(host: str) -> bool:
 
 
 def best_public_address(addresses: Sequence[str]) -> str:
-    """Return the address at which a remote host is most likely to reach a peer. ``addresses`` must not be empty.
-
-    Public addresses and DNS names are preferred, then relay circuits, then local addresses.
-    """
+    """Return the address that a remote host is most likely to reach: a public one, else a circuit, else a local one."""
 
     def likelihood(address: str) -> int:
         if range_of(address) == LOCAL:

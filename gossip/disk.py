@@ -1,8 +1,4 @@
-"""The storage interface: durable files under short relative paths.
-
-``node.home.disk`` implements it on a directory. The simulator's implementation can fill up, tear writes and
-flip bits. Callers are responsible for verifying content by hash, both on write and on read.
-"""
+"""The storage interface, implemented by ``node.home.disk`` and the simulator. Callers must verify content by hash."""
 
 from __future__ import annotations
 
@@ -33,10 +29,9 @@ class Disk(Protocol):
         """
 
     async def write_parts(self, folder: str, parts: PartReader, name: Callable[[], str]) -> None:
-        """Stream a file into ``folder``, atomically and with ``sync``. Only one such write per folder may run
-        at a time.
+        """Stream a file into ``folder``, atomically and with ``sync``. ``name()`` is called after the last part.
 
-        ``name`` is called after the last part to get the file's name.
+        Only one such write per folder may run at a time.
         """
 
     async def delete(self, *paths: str) -> None:

@@ -1,9 +1,7 @@
 """The base class of all gossip messages, and the field types that several protocols share.
 
-Each protocol defines its messages next to the code that implements it. Messages are encoded as canonical CBOR
-(``common.cbor``). The bounds in their annotations are enforced during decoding, so a decoded message is
-always within its bounds. Signatures, freshness and quorums are checked by the code that handles the message.
-``docs/PROTOCOL.md`` has a generated table of all messages.
+The bounds in a message's annotations are enforced during decoding. Signatures, freshness and quorums are
+checked by the code that handles the message.
 """
 
 from __future__ import annotations

@@ -1,13 +1,9 @@
 """Peer reputation: scores, bans and counts of offences by reason.
 
-A peer's score starts at 100. Each offence costs points according to its reason, and lost points decay with a
-half-life of ``HALF_LIFE_S``. A peer whose score reaches 0 is banned for ``BAN_S`` and then returns with half
-the full score. Offences that only a broken or hostile program commits are expensive; those that an honest
-peer can commit on a slow link or during a restart are cheap.
-
-If the node has an allow-list, every peer not on it counts as banned. While the node is paused, all peers are
-blocked, but none is penalized. This module never closes a connection: ``gossip.discovery.connection_manager``
-does that.
+Each offence costs points, which are gradually restored. A peer whose score reaches 0 is banned for ``BAN_S``.
+Offences that only a broken or hostile program commits are expensive; those that an honest peer can commit on
+a slow link or during a restart are cheap. While the node is paused, all peers are blocked, but none is
+penalized.
 """
 
 from __future__ import annotations
@@ -66,9 +62,7 @@ COSTS: Mapping[str, float] = MappingProxyType(
 """Penalty points by reason. Unlisted reasons cost DEFAULT_COST."""
 DEFAULT_COST = 5.0
 ROUTINE = frozenset({"not-held"})
-"""Counted, but logged only at debug level. A newcomer that asks for a merge just as the next one replaces it
-gets this reply for every partition from every member.
-"""
+"""Logged only at debug level: a newcomer that asks for a merge just as it is replaced gets this from everyone."""
 NOT_ALLOWED = "not on this node's allow-list"
 
 log = structlog.get_logger()
@@ -83,10 +77,9 @@ class _PeerScore:
 
 
 class PeerReputation:
-    """Tracks the scores of peers that have committed offences. All other peers have the full score."""
+    """Tracks the scores of offending peers. If ``allowed`` is not empty, every peer not in it counts as banned."""
 
     def __init__(self, allowed: Collection[PeerId] = ()) -> None:
-        """``allowed`` is the allow-list. If it is empty, all peers are allowed."""
         self._allowed = frozenset(allowed)
         self._scores: dict[PeerId, _PeerScore] = {}
         self._on_ban: list[Callable[[PeerId, str], None]] = []
@@ -128,7 +121,6 @@ class PeerReputation:
             raise CallRefused("resting", "it is in touch with nobody for now, and comes back by itself")
 
     def is_banned(self, peer: PeerId) -> bool:
-        """Return whether ``peer`` is serving a ban or is missing from the allow-list."""
         if not self._allows(peer):
             return True
         entry = self._scores.get(peer)

@@ -1,4 +1,1 @@
-"""Peer identity and networking: keys, invites, the Transport interface, framing and RPC.
-
-This package does not interpret application messages and never handles tensors.
-"""
+"""Peer identity and networking: keys, invites, transports, framing and RPC. No application messages or tensors."""

@@ -1,8 +1,4 @@
-"""The allow-list, and counting and logging of refused connections.
-
-The transport consults the gater once it knows a peer's id, and closes the connection itself. Any stranger can
-trigger a refusal, so each reason is logged at most once per LOG_PAUSE_S.
-"""
+"""The allow-list, and counts of refused connections. Any stranger can trigger a refusal, so logging is throttled."""
 
 from __future__ import annotations
 
@@ -28,22 +24,19 @@ _log = logging.getLogger(__name__)
 
 
 class ConnectionGater:
-    """Decides which peers may connect. An empty ``allowed`` admits every peer."""
+    """An empty ``allowed`` admits every peer. The transport closes refused connections itself."""
 
     def __init__(self, allowed: Collection[PeerId] = ()) -> None:
         self._allowed = frozenset(allowed)
         self._logged_s: dict[str, float] = {}
         self._suppressed: Counter[str] = Counter()
         self.refusals: Counter[str] = Counter()
-        """Number of inbound connections refused since the start, by Reason."""
-        self.refused_s: dict[str, float] = {}
-        """Time of the latest refusal, by Reason."""
+        self.refused_s: dict[str, float] = {}  # The time of the latest refusal, by reason.
 
     def allows(self, peer: PeerId) -> bool:
         return not self._allowed or peer in self._allowed
 
     def refuse(self, reason: RefusalReason, detail: str) -> None:
-        """Count and log a refused connection."""
         self.refusals[reason] += 1
         self.refused_s[reason] = trio.current_time()
         self.log_throttled(logging.WARNING, reason, detail)
@@ -56,10 +49,5 @@ class ConnectionGater:
             return
         self._logged_s[topic] = now_s
         suppressed = self._suppressed.pop(topic, 0)
-        _log.log(
-            level,
-            "%s: %s%s",
-            topic,
-            detail[:DETAIL_CHARS_MAX],
-            f" ({suppressed} similar messages suppressed)" if suppressed else "",
-        )
+        suffix = f" ({suppressed} similar messages suppressed)" if suppressed else ""
+        _log.log(level, "%s: %s%s", topic, detail[:DETAIL_CHARS_MAX], suffix)

@@ -1,8 +1,4 @@
-"""Chooses which connection to evict when all slots are taken.
-
-The evicted peer comes from the most crowded IP range. This resists Sybil and eclipse attacks: peer ids are
-free, but addresses in many ranges are hard to obtain.
-"""
+"""Evict connections from the most crowded IP range: peer ids are free, but addresses in many ranges are not."""
 
 from __future__ import annotations
 

@@ -1,23 +1,18 @@
-"""A byte stream with credit-based flow control, shared by the real and the simulated network.
+"""A byte stream with yamux's credit-based flow control, shared by the real and the simulated network.
 
-The stream tracks unread bytes, credit in both directions, end of file and failures. It does no I/O: frames
-leave through a ``FrameSink`` (a yamux session or the simulated network) and arrive through the ``deliver``
-methods.
+The stream does no I/O: frames leave through a ``FrameSink`` and arrive through the ``deliver`` methods.
+Returned credit is the sender's only evidence that the receiver is making progress.
 
-Protocol negotiation is optimistic. The side that opens a stream may send immediately, but cannot read until
-the peer has accepted the protocol. If the peer rejects it, the stream raises ProtocolUnsupported from then
-on.
-
-Flow control follows yamux: a sender may send as many bytes as it has credit for, and the receiver returns
-credit as it reads. A peer that exceeds its credit is disconnected. Returned credit is the sender's only
-evidence that the receiver is making progress, and often the only traffic from it for a long time.
+Protocol negotiation is optimistic: the side that opens a stream may send immediately, but cannot read until
+the peer has accepted the protocol.
 """
 
 from __future__ import annotations
 
+import contextlib
 import operator
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Protocol, TypeVar
 
 import trio
@@ -25,7 +20,6 @@ import trio
 from gossamer.common.buffers import Data
 from gossamer.common.errors import MalformedMessage, ProtocolUnsupported
 from gossamer.common.idle_timeout import renew
-from gossamer.p2p.exclusive import Exclusive
 
 FRAME_PAYLOAD_BYTES = 65_507
 """Payload bytes of a full frame: with the 12-byte yamux header it fills one Noise message exactly (65,519)."""
@@ -73,6 +67,24 @@ class FrameSink(Protocol[Stream_contra]):
         """Stop delivering frames to the stream."""
 
 
+class _Exclusive:
+    """Enforces trio's rule of one task per stream direction, by setting the attribute ``flag`` of ``stream``."""
+
+    __slots__ = ("_flag", "_stream")
+
+    def __init__(self, stream: FlowStream, flag: str) -> None:
+        self._stream = stream
+        self._flag = flag
+
+    def __enter__(self) -> None:
+        if getattr(self._stream, self._flag):
+            raise trio.BusyResourceError(f"another task is {self._flag.removeprefix('_')}")
+        setattr(self._stream, self._flag, True)
+
+    def __exit__(self, *_: object) -> None:
+        setattr(self._stream, self._flag, False)
+
+
 class FlowStream(trio.abc.HalfCloseableStream):
     """A flow-controlled, ordered byte stream.
 
@@ -81,13 +93,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
     """
 
     def __init__(
-        self,
-        sink: FrameSink[FlowStream],
-        stream_id: int,
-        *,
-        credit: int,
-        window_bytes: int,
-        timeout_s: float,
+        self, sink: FrameSink[FlowStream], stream_id: int, *, credit: int, window_bytes: int, timeout_s: float
     ) -> None:
         """``credit`` is the initial send window and ``window_bytes`` the receive window granted to the peer."""
         self.stream_id = stream_id
@@ -145,7 +151,6 @@ class FlowStream(trio.abc.HalfCloseableStream):
             self._check_open()
 
     def agree(self) -> None:
-        """Record that the peer accepted the protocol."""
         self.agreed = True
         self._negotiated.unpark_all()
 
@@ -173,7 +178,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send ``data``. Resets the stream if no byte can be sent for ``timeout_s`` seconds."""
-        with Exclusive(self, "_sending", "another task is sending"):
+        with _Exclusive(self, "_sending"):
             self._check_open()
             if self._eof_sent:
                 raise trio.ClosedResourceError("the end of the stream was already sent")
@@ -220,15 +225,14 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._sink.send_data(self, payload)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Wait until there is credit."""
-        with Exclusive(self, "_sending", "another task is sending"):
+        with _Exclusive(self, "_sending"):
             self._check_open()
             await trio.lowlevel.checkpoint()
             await self._wait_credit()
 
     async def wait_consumed(self) -> None:
         """Wait until the peer has read everything sent, to within one step of returned credit."""
-        with Exclusive(self, "_sending", "another task is sending"):
+        with _Exclusive(self, "_sending"):
             self._check_open()
             while self._credit_peak - self._credit > self._credit_step:
                 await self._writable.park()
@@ -236,7 +240,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     async def send_eof(self) -> None:
         """Half-close the stream. The receiving direction stays open."""
-        with Exclusive(self, "_sending", "another task is sending"):
+        with _Exclusive(self, "_sending"):
             self._check_open(broken=False)
             await trio.lowlevel.checkpoint()
             if not self._eof_sent and not self._broken:
@@ -265,7 +269,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     async def _wait_unread(self) -> bool:
         """Wait for data. Return False at end of file."""
-        with Exclusive(self, "_receiving", "another task is receiving"):
+        with _Exclusive(self, "_receiving"):
             self._check_open(broken=False)
             if self._unread or self._eof_received:
                 await trio.lowlevel.checkpoint()  # Otherwise park() is the checkpoint.
@@ -303,7 +307,6 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     @property
     def unread(self) -> bool:
-        """True if buffered data is available."""
         return bool(self._unread)
 
     def _take(self, max_bytes: int | None) -> bytes:
@@ -355,6 +358,14 @@ class FlowStream(trio.abc.HalfCloseableStream):
             self._unread.clear()
             self.mark_broken(reason)
 
+    @contextlib.contextmanager
+    def reset_on_error(self, reason: str) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            self.reset(reason)
+            raise
+
     def mark_broken(self, reason: str) -> None:
         """Record that the connection was lost or the peer reset the stream. Buffered data stays readable."""
         self._broken = reason
@@ -381,7 +392,6 @@ class FlowStream(trio.abc.HalfCloseableStream):
                 self._readable.unpark_all()
 
     def deliver_eof(self) -> None:
-        """Handle the peer's end of file."""
         if not self.agreed:
             return self.reset("the peer ended the stream without an answer")
         self._eof_received = True
@@ -389,7 +399,6 @@ class FlowStream(trio.abc.HalfCloseableStream):
             self._readable.unpark_all()
 
     def add_credit(self, count: int) -> None:
-        """Handle a window update of ``count`` bytes."""
         self._credit += count
         if self._credit > self._credit_peak:  # The peer enlarged its window; it did not read this much.
             self._credit_peak = self._credit

@@ -1,8 +1,4 @@
-"""The set of connected peers and subscriptions to its changes.
-
-Both transports use this class, so they publish the same events in the same order: one PeerUp when a peer
-connects, then one PeerDown when its last connection ends.
-"""
+"""The set of connected peers and subscriptions to its changes. Both transports use it, so their events match."""
 
 from __future__ import annotations
 
@@ -40,7 +36,6 @@ class PeerEvents:
             self._publish(PeerDown(peer, reason, broken))
 
     def close(self) -> None:
-        """End every subscription."""
         for send, overflow in self._subscribers:
             send.close()
             overflow.close()

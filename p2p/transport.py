@@ -92,7 +92,7 @@ class PeerSet(Protocol):
     """A changing set of peers: all connected peers, or a subset of them."""
 
     def peers(self) -> frozenset[PeerId]:
-        """Return the current peers."""
+        """Return the connected peers in the set."""
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         """Subscribe to peers being added and removed. On overflow the oldest event is dropped."""
@@ -104,9 +104,6 @@ class Transport(PeerSet, Protocol):
     @property
     def local(self) -> PeerInfo:
         """Our own id and the addresses others can dial."""
-
-    def peers(self) -> frozenset[PeerId]:
-        """Return the connected peers."""
 
     def announce(self, addresses: Sequence[str], relayed: Sequence[str] = ()) -> None:
         """Announce ``addresses`` before our own and ``relayed`` after them. ``local`` includes both."""
@@ -131,9 +128,6 @@ class Transport(PeerSet, Protocol):
 
         If the circuit is about to reach its limit, waits a few seconds at most for its replacement.
         """
-
-    def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """Subscribe to connects and disconnects. On overflow the oldest event is dropped."""
 
     async def connect(self, info: PeerInfo, *, direct: bool = False) -> None:
         """Connect to a peer by trying its addresses. Returns immediately if it is already connected.

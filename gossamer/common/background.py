@@ -10,11 +10,7 @@ import trio
 
 @contextlib.asynccontextmanager
 async def open_service_nursery() -> AsyncIterator[trio.Nursery]:
-    """Open a nursery whose tasks are cancelled when the block ends.
-
-    An exception from the block propagates unwrapped. Only exceptions from the tasks are raised as an
-    exception group.
-    """
+    """Open a nursery whose tasks are cancelled when the block ends. The block's own exception is not wrapped."""
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
         try:

@@ -17,8 +17,7 @@ import numpy as np
 
 Data = bytes | memoryview
 
-REUSED_BYTES_MIN = 1 << 20
-"""Smaller buffers are allocated with malloc."""
+REUSED_BYTES_MIN = 1 << 20  # Smaller buffers are allocated with malloc.
 LARGE_PAGE_BYTES = 2 << 20
 
 _idle: defaultdict[int, list[mmap.mmap]] = defaultdict(list)

@@ -20,9 +20,9 @@ import msgspec
 from msgspec import inspect
 
 from gossamer.common.errors import MalformedMessage
+from gossamer.common.limits import DEFAULT_LIMITS
 
-DEPTH_MAX = 8
-"""Maximum nesting depth of a message."""
+_DECODE_ERRORS = cbor2.CBORError, msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError
 
 T = TypeVar("T")
 
@@ -41,8 +41,6 @@ def _wire_name(field: str, default: Any) -> str:
 
 
 class _InWireOrder(msgspec.StructMeta):
-    """Metaclass that puts the fields of a struct in canonical key order."""
-
     def __new__(mcls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
         annotations = namespace.get("__annotations__", {})
         keys = {field: _wire_name(field, namespace.get(field)) for field in annotations}
@@ -69,7 +67,6 @@ class Broadcast(WireMessage, frozen=True, dict=True):
 
 
 def encode(message: msgspec.Struct) -> bytes:
-    """Return the canonical CBOR encoding of ``message``."""
     if not isinstance(message, Broadcast):
         return _encode(message)
     cache = vars(message)
@@ -108,34 +105,23 @@ def _is_always_canonical(kind: inspect.Type) -> bool:
             )
 
 
-def decode(data: bytes, message_type: type[T], *, bytes_max: int) -> T:
-    """Decode ``data`` as ``message_type``, a struct or a tagged union of structs.
-
-    Raises MalformedMessage unless ``data`` is the canonical encoding of one such value and has at most
-    ``bytes_max`` bytes.
-    """
+def decode(
+    data: bytes, message_type: type[T], *, bytes_max: int, depth_max: int = DEFAULT_LIMITS.cbor_depth_max
+) -> T:
+    """Decode ``data`` as a struct or tagged union. Raises MalformedMessage unless it is canonical and within limits."""
     if len(data) > bytes_max:
         raise MalformedMessage(f"message of {len(data)} bytes, the limit is {bytes_max}")
     try:
         plain = cbor2.loads(
             data,
-            max_depth=DEPTH_MAX,
+            max_depth=depth_max,
             allow_indefinite=False,
             allow_duplicate_keys=False,
             tag_hook=_refuse_tag,
             semantic_decoders=_NO_TAGS,
         )
         message = msgspec.convert(plain, message_type)
-    except MalformedMessage:
-        raise
-    except (
-        cbor2.CBORError,
-        msgspec.ValidationError,
-        ValueError,
-        TypeError,
-        RecursionError,
-        OverflowError,
-    ) as error:
+    except _DECODE_ERRORS as error:
         raise MalformedMessage(f"not a {_name(message_type)}: {error}") from error
     if not _encodes_to(message, data):  # type: ignore[arg-type]
         raise MalformedMessage(f"a {_name(message_type)} in a non-canonical form")

@@ -1,25 +1,4 @@
-"""The exception hierarchy that all packages share.
-
-    GossamerError                 what happened, why it matters, what to do next
-    ├── IdentityError             the key file is missing, unreadable or readable by others
-    ├── SwarmKeyError             the swarm key file is damaged or readable by others
-    ├── InviteError               an invite is damaged, expired or for another version
-    ├── AdvertError               a list of swarms is unusable or lacks the requested swarm
-    ├── AddressError              an address is malformed or unsuitable
-    ├── PortInUse                 another process holds the listening port
-    ├── MalformedMessage          a peer sent an invalid or non-canonical message
-    └── TransportError            a network operation failed
-        ├── PeerUnreachable       no address of the peer answered in time
-        │   ├── SwarmKeyMismatch  the two sides do not have the same swarm key
-        │   ├── NotAllowed        the peer closed the connection after learning our id
-        │   └── OtherRun          every peer that answered belongs to another run
-        ├── ProtocolUnsupported   the peer does not support the protocol
-        ├── StreamBroken          a stream ended early, was reset or stalled
-        ├── CallTimeout           a request got no reply before its deadline
-        └── CallRefused           the peer declined the request
-
-The CLI prints the three parts of a GossamerError instead of a traceback.
-"""
+"""The exceptions that all packages share. The CLI prints the three parts of a GossamerError instead of a traceback."""
 
 from __future__ import annotations
 

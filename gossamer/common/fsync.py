@@ -1,8 +1,4 @@
-"""An fsync that survives power loss on macOS too.
-
-On macOS ``os.fsync`` leaves data in the drive's cache, which writes it late and in any order. F_FULLFSYNC
-flushes it.
-"""
+"""An fsync that survives power loss on macOS too, where ``os.fsync`` leaves the data in the drive's cache."""
 
 from __future__ import annotations
 

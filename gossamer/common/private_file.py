@@ -20,8 +20,7 @@ def create_private(path: Path, data: bytes) -> None:
             file.flush()
             sync(file.fileno())
     except OSError:
-        # A partial file would block the next attempt.
-        path.unlink()
+        path.unlink()  # A partial file would block the next attempt.
         raise
 
 
@@ -60,9 +59,7 @@ def read_private(path: Path, error_type: type[GossamerError], *, use: str, risk:
         raise
     except OSError as error:
         raise error_type(
-            f"cannot read {path}: {error.strerror}",
-            why=use,
-            fix=permission_fix(path.parent),
+            f"cannot read {path}: {error.strerror}", why=use, fix=permission_fix(path.parent)
         ) from error
     if mode & 0o077:
         raise error_type(

@@ -8,9 +8,8 @@ import trio
 class RateLimiter:
     """Schedules transfers so that their combined rate stays below ``bytes_per_s_max``.
 
-    A transfer may start once all earlier ones would have finished at exactly that rate. A caller that is at
-    most ``late_s_max`` late, because the machine was busy, keeps its slot. Longer idle time earns no burst
-    credit.
+    A transfer may start once all earlier ones would have finished at that rate. A caller that is at most
+    ``late_s_max`` late, because the machine was busy, keeps its slot. Longer idle time earns no burst credit.
     """
 
     def __init__(self, bytes_per_s_max: float, *, late_s_max: float = 0.0) -> None:
@@ -19,7 +18,6 @@ class RateLimiter:
         self._free_s = 0.0
 
     def bytes_in(self, seconds: float) -> int:
-        """Return how many bytes the rate allows in ``seconds``."""
         return int(seconds / self._seconds_per_byte)
 
     def delay_s(self) -> float:
@@ -34,5 +32,4 @@ class RateLimiter:
         return begin_s
 
     async def acquire(self, size: int) -> None:
-        """Reserve a slot for ``size`` bytes and wait until it starts."""
         await trio.sleep_until(self.reserve(size))

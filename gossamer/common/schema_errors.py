@@ -1,8 +1,4 @@
-"""Turns msgspec validation errors into readable messages that name the key and suggest a valid value.
-
-Supports any ``msgspec.Struct`` with ``forbid_unknown_fields``, including nested structs, lists and tagged
-unions. The caller raises its own error from the result of ``explain``.
-"""
+"""Turn msgspec validation errors into readable messages that name the key and suggest a valid value."""
 
 from __future__ import annotations
 
@@ -31,13 +27,10 @@ _PATTERNS = {
     r"^([0-9a-f]{64})?\Z": "of 64 hexadecimal digits, or empty",
     r"^[0-9a-f]{40}\Z": "of 40 hexadecimal digits",
 }
-"""Descriptions of the regular expressions that schemas use."""
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """The three parts of a GossamerError for one validation failure."""
-
     what: str
     why: str
     fix: str
@@ -115,9 +108,7 @@ def _suggestion(node: inspect.Type | None, path: str, value: str) -> str:
 def _unknown_key(key: str, path: str, node: inspect.Type | None, schema: Any) -> Explanation:
     known = _keys(node)
     near = nearest(key, known)
-    elsewhere = [
-        candidate for candidate in _paths(inspect.type_info(schema)) if candidate.rpartition(".")[2] == key
-    ]
+    elsewhere = [other for other in _paths(inspect.type_info(schema)) if other.rpartition(".")[2] == key]
     if not near and elsewhere:
         near = " or ".join(elsewhere[:3])
     return Explanation(
@@ -211,7 +202,6 @@ def _paths(node: inspect.Type | None, prefix: str = "") -> Iterator[str]:
 
 
 def _allowed(node: inspect.Type | None) -> str:
-    """Describe the values that ``node`` allows."""
     match node:
         case inspect.LiteralType(values=values):
             return "one of " + ", ".join(_format_value(value) for value in values)
@@ -242,17 +232,8 @@ def _allowed(node: inspect.Type | None) -> str:
 
 
 def _range_of(number: inspect.IntType | inspect.FloatType) -> str:
-    parts = [
-        f" {word} {bound:,.15g}"
-        for word, bound in [
-            ("from", number.ge),
-            ("above", number.gt),
-            ("to", number.le),
-            ("below", number.lt),
-        ]
-        if bound is not None
-    ]
-    return "".join(parts)
+    bounds = {"from": number.ge, "above": number.gt, "to": number.le, "below": number.lt}
+    return "".join(f" {word} {bound:,.15g}" for word, bound in bounds.items() if bound is not None)
 
 
 def _count(min_length: int | None, max_length: int | None) -> str:

@@ -1,8 +1,4 @@
-"""Decodes hand-edited text and explains common TOML mistakes.
-
-The encoding is detected from a file's first bytes. A correction is only suggested after it has been checked
-to parse. Errors do not name the file; the caller adds that.
-"""
+"""Decode hand-edited text and explain common TOML mistakes. Errors do not name the file; the caller adds that."""
 
 from __future__ import annotations
 
@@ -30,7 +26,6 @@ _TO_ASCII = (
     | dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"), "")
     | {ord("＝"): "=", ord("＃"): "#", ord("…"): "..."}
 )
-"""Maps typographic characters from word processors and web pages to ASCII."""
 
 _POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _ASSIGNMENT = re.compile(r"([\w.\"'-]+)\s*[=:]\s*(.+?)\s*")
@@ -46,7 +41,6 @@ class UnreadableText(ValueError):
 
 
 def detect_encoding(head: bytes) -> str:
-    """Guess the encoding of a text file from its first bytes."""
     for mark, encoding in _BYTE_ORDER_MARKS.items():
         if head.startswith(mark):
             return encoding
@@ -71,11 +65,8 @@ def decode_text(data: bytes) -> str:
 
 def decode_lines(data: bytes) -> list[str]:
     """Decode ``data`` into lines, replacing invalid bytes."""
-    return (
-        _normalize_newlines(data.decode(detect_encoding(data[:4096]), "replace"))
-        .removesuffix("\n")
-        .split("\n")
-    )
+    text = data.decode(detect_encoding(data[:4096]), "replace")
+    return _normalize_newlines(text).removesuffix("\n").split("\n")
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -107,11 +98,8 @@ def _explain_error(text: str, message: str) -> UnreadableText:
     for cause, repair in _REPAIRS:
         repaired = repair(line)
         if repaired != line and _parses_through([*lines[: number - 1], repaired, *lines[number:]], number):
-            fix = (
-                f"change line {number} to: {_printable(repaired.strip())}"
-                if repaired
-                else f"remove line {number}"
-            )
+            change = f"change line {number} to: {_printable(repaired.strip())}"
+            fix = change if repaired else f"remove line {number}"
             return UnreadableText(f"line {number}, {_excerpt(line)}: {cause}", fix)
     return UnreadableText(
         f"line {number}, {_excerpt(line)}, is not TOML: {reason}",
@@ -180,11 +168,10 @@ _REPAIRS: tuple[tuple[str, Callable[[str], str]], ...] = (
     ("numbers are written like 1000, 0.5 or 1e-3", _on_value(_repair_number)),
     ("text needs quotes, single ones if it contains a backslash", _on_value(_quote)),
 )
-"""Common mistakes, each with a function that repairs the line. The first repair that works is reported."""
+"""Common mistakes, each with a function that repairs the line. The first repair that parses is suggested."""
 
 
 def _printable(line: str) -> str:
-    """Escape the non-printable characters in ``line``."""
     return "".join(
         char if char.isprintable() else char.encode("unicode_escape").decode() for char in line.expandtabs()
     )

@@ -12,9 +12,7 @@ VOLATILE_SHARE = 0.5
 """The default share of the cache that volatile blobs may use. Beyond it, they are written to disk."""
 
 COPY_SHARE = 1 / 4
-"""The largest blob that is cached, as a share of the cache. Larger blobs are read chunk by chunk, and the
-operating system's page cache usually holds their files.
-"""
+"""The share of the cache that one blob may take. Larger blobs are read by chunk, usually from the page cache."""
 
 
 class BlobCache:
@@ -60,7 +58,6 @@ class BlobCache:
             self._bytes_copied -= oldest.size
 
     def get(self, ref: BlobRef) -> Data | None:
-        """Return a blob if it is in memory, and mark it as recently used."""
         if ref in self._copies:
             self._copies.move_to_end(ref)
         return self.peek(ref)

@@ -1,21 +1,19 @@
-"""The state of one blob download, and the verification of everything that arrives for it.
-
-This module does no I/O: ``fetcher`` and ``ranges`` send the requests.
-"""
+"""The state and verification of a blob download, and a cache from which interrupted downloads resume."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 
 import trio
 from blake3 import blake3
 
 from gossamer.common.buffers import Data, allocate_buffer
+from gossamer.common.limits import Limits
 from gossamer.gossip.blobs.manifests import chunk_count, ref_of
 from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
-from gossamer.gossip.blobs.partial_downloads import PartialChunk, PartialDownload, PartialDownloadCache
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
@@ -48,7 +46,6 @@ class BlobDownload:
 
     @cached_property
     def buffer(self) -> memoryview:
-        """The buffer for the whole blob, allocated on first use."""
         return allocate_buffer(self.ref.size)
 
     def chunk_buffer(self, index: int, count: int = 1) -> memoryview:
@@ -73,7 +70,6 @@ class BlobDownload:
 
     @property
     def received(self) -> int:
-        """The number of verified bytes received."""
         return sum(map(len, self.chunks))
 
     def requeue(self, chunks: Sequence[int]) -> None:
@@ -111,3 +107,62 @@ class BlobDownload:
         self.chunks[index] = chunk
         self.missing -= 1
         self.senders.add(sender)
+
+
+@dataclass(frozen=True, slots=True)
+class PartialChunk:
+    """The first bytes of a chunk. They cannot be verified until it is complete, so all must come from one peer."""
+
+    sender: PeerId
+    data: bytearray
+
+
+@dataclass(frozen=True, slots=True)
+class PartialDownload:
+    hashes: list[bytes] | None  # None until the manifest has arrived.
+    chunks: list[bytes]  # Verified, or empty if missing.
+    partial_chunks: Mapping[int, PartialChunk]
+    size: int
+    saved_s: float
+
+
+class PartialDownloadCache:
+    """Holds at most ``limits.kept_chunks_bytes_max`` bytes, each download for ``limits.kept_chunks_s``."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self._downloads: dict[BlobRef, PartialDownload] = {}  # Oldest first.
+
+    async def run_expiry(self) -> None:
+        """Evict expired downloads periodically until cancelled, since there may be no further fetch to do it."""
+        while True:
+            await trio.sleep(self._limits.kept_chunks_s)
+            self._evict()
+
+    def put(
+        self,
+        ref: BlobRef,
+        hashes: list[bytes] | None,
+        chunks: list[bytes],
+        partial_chunks: Mapping[int, PartialChunk],
+    ) -> None:
+        size = sum(map(len, chunks)) + sum(len(chunk.data) for chunk in partial_chunks.values())
+        download = PartialDownload(hashes, chunks, partial_chunks, size, trio.current_time())
+        self._downloads.pop(ref, None)
+        self._downloads[ref] = download
+        self._evict()
+
+    def take(self, ref: BlobRef) -> PartialDownload | None:
+        self._evict()
+        return self._downloads.pop(ref, None)
+
+    def size_of(self, ref: BlobRef) -> int:
+        return self._downloads[ref].size if ref in self._downloads else 0
+
+    def _evict(self) -> None:
+        oldest_s = trio.current_time() - self._limits.kept_chunks_s
+        total_bytes = sum(download.size for download in self._downloads.values())
+        for ref, download in list(self._downloads.items()):
+            if download.saved_s < oldest_s or total_bytes > self._limits.kept_chunks_bytes_max:
+                total_bytes -= download.size
+                del self._downloads[ref]

@@ -1,9 +1,7 @@
 """Fetch blobs from several holders in parallel, verifying each chunk as soon as it is complete.
 
-The fetcher returns the bytes and does not store them. Requests are pipelined on one stream per holder. A blob
-uses no memory before its bytes arrive, whatever size it claims. Requested bytes are always read at full
-speed, because a sender abandons a stream whose receiver stops reading. A rate limit delays the next request
-instead.
+Requests are pipelined on one stream per holder. A blob uses no memory before its bytes arrive, whatever size
+it claims. A rate limit delays requests instead of reads, because a sender abandons a stream that is not read.
 """
 
 from __future__ import annotations
@@ -12,7 +10,6 @@ import contextlib
 import random
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NoReturn
 from weakref import WeakValueDictionary
 
 import trio
@@ -28,7 +25,7 @@ from gossamer.common.errors import (
 from gossamer.common.idle_timeout import renew
 from gossamer.common.limits import Limits
 from gossamer.common.rate_limiter import RateLimiter
-from gossamer.gossip.blobs.download import BlobDownload, HolderFailed
+from gossamer.gossip.blobs.download import BlobDownload, HolderFailed, PartialDownloadCache
 from gossamer.gossip.blobs.manifests import Blob, chunk_count, chunk_size
 from gossamer.gossip.blobs.messages import (
     BLOB_PROTOCOL,
@@ -39,16 +36,14 @@ from gossamer.gossip.blobs.messages import (
     ChunkFollows,
     ChunksFollow,
     Manifest,
-    NotHeld,
     WantChunk,
     WantManifest,
 )
-from gossamer.gossip.blobs.partial_downloads import PartialDownloadCache
-from gossamer.gossip.blobs.ranges import RangeFetch, RangeSource
+from gossamer.gossip.blobs.ranges import RangeFetch, RangeSource, receive_reply
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.streams.frames import encode_frame, receive_message, send_frame, send_message
+from gossamer.p2p.streams.frames import encode_frame, send_frame, send_message
 from gossamer.p2p.transport import PeerId, Transport
 
 HOLDERS_AT_ONCE_MAX = 4
@@ -70,10 +65,7 @@ class FetchFailed(GossamerError):
 
 
 class BlobFetcher:
-    """Fetches blobs by content address. At most ``limits.fetches_max`` fetches run at once; the rest are queued.
-
-    ``reach(peer)`` must connect to the peer if necessary, or raise PeerUnreachable.
-    """
+    """Fetches blobs without storing them. ``reach(peer)`` must connect if necessary, or raise PeerUnreachable."""
 
     def __init__(
         self,
@@ -102,9 +94,9 @@ class BlobFetcher:
         """Return the verified bytes of an unfinished blob, and the peers that have recently sent chunks of it."""
         downloads = [download for download in self._downloads if download.ref == ref]
         recent = [senders for done, senders in self._recent_senders if done == ref]
-        return max(
-            (download.received for download in downloads), default=self.partial_downloads.size_of(ref)
-        ), set().union(*recent, *(download.senders for download in downloads))
+        received = (download.received for download in downloads)
+        senders = set().union(*recent, *(download.senders for download in downloads))
+        return max(received, default=self.partial_downloads.size_of(ref)), senders
 
     async def fetch(
         self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, pacer: RateLimiter | None = None
@@ -152,13 +144,9 @@ class BlobFetcher:
         )
 
     async def _run_worker(
-        self, download: BlobDownload, pacer: RateLimiter | None, nursery: trio.Nursery, spare: int
+        self, download: BlobDownload, limiter: RateLimiter | None, nursery: trio.Nursery, spare: int
     ) -> None:
-        """Fetch from one holder after another until the blob is complete or no holder is left.
-
-        At most one worker per chunk starts immediately. Further workers, numbered by ``spare``, wait until
-        others are slow or fail.
-        """
+        """Fetch from one holder after another. Spare workers, beyond one per chunk, wait for others to lag or fail."""
         if spare:
             await trio.sleep(spare * SPARE_HOLDER_S)
             while not download.unrequested:
@@ -170,7 +158,7 @@ class BlobFetcher:
             self._open_streams[peer] += 1
             download.active_holders += 1
             try:
-                await _HolderStream(self, download, peer, pacer).run()
+                await _HolderStream(self, download, peer, limiter).run()
             except HolderFailed as failure:
                 self.reputation.penalize(peer, failure.reason, failure.detail)
                 download.failures.append(f"{peer}: {failure}")
@@ -202,13 +190,13 @@ class _HolderStream:
     """A pipelined stream to one holder. Replies arrive in the order of the requests."""
 
     def __init__(
-        self, fetcher: BlobFetcher, download: BlobDownload, peer: PeerId, pacer: RateLimiter | None
+        self, fetcher: BlobFetcher, download: BlobDownload, peer: PeerId, limiter: RateLimiter | None
     ) -> None:
         self._fetcher = fetcher
         self._limits = fetcher.limits
         self._download = download
         self._peer = peer
-        self._pacer = pacer
+        self._limiter = limiter
         self._outstanding: deque[int] = deque()
 
     async def run(self) -> None:
@@ -218,10 +206,10 @@ class _HolderStream:
         if await fetcher.transport.request_size(peer) is not None:
             # If the holder does not support range requests, fall back to whole chunks.
             with contextlib.suppress(ProtocolUnsupported):
-                await RangeFetch(fetcher.range_source(peer), download, self._pacer).run()
+                await RangeFetch(fetcher.range_source(peer), download, self._limiter).run()
             if not download.missing:
                 return
-        stream = await self._fetcher.transport.open_stream(self._peer, BLOB_PROTOCOL)
+        stream = await fetcher.transport.open_stream(peer, BLOB_PROTOCOL)
         try:
             with contextlib.closing(stream):
                 await self._pull(stream)
@@ -232,7 +220,7 @@ class _HolderStream:
                 raise StreamBroken(f"no answer: {error}") from error
             raise HolderFailed("broken", str(error)) from error
         finally:
-            self._download.requeue(self._outstanding)
+            download.requeue(self._outstanding)
 
     async def _pull(self, stream: FlowStream) -> None:
         download = self._download
@@ -250,29 +238,27 @@ class _HolderStream:
                 manifest_pending = False
             elif self._outstanding:
                 await self._receive_outstanding(stream)
-            elif download.unrequested and self._pacer is not None:
-                await trio.sleep(max(0.0, self._pacer.delay_s() - _ahead_s(self._pacer)))
+            elif download.unrequested and self._limiter is not None:
+                await trio.sleep(max(0.0, self._limiter.delay_s() - _ahead_s(self._limiter)))
             else:
                 await download.wait_requeued()
 
     async def _request_chunks(self, stream: FlowStream) -> None:
         """Keep the pipeline full, sending several requests at once if the flow-control window is large enough."""
-        download, pacer = self._download, self._pacer
+        download, limiter = self._download, self._limiter
         stream.expect_bulk()
-        in_flight_min, window_chunks = (
-            self._limits.chunks_in_flight_per_peer,
-            stream.window_bytes // CHUNK_BYTES,
-        )
+        in_flight_min = self._limits.chunks_in_flight_per_peer
+        window_chunks = stream.window_bytes // CHUNK_BYTES
         if len(self._outstanding) >= max(in_flight_min, window_chunks - in_flight_min):
             return
-        if pacer is not None and pacer.delay_s() > _ahead_s(pacer):
+        if limiter is not None and limiter.delay_s() > _ahead_s(limiter):
             return
         requests = []
         while download.unrequested and len(self._outstanding) < max(in_flight_min, window_chunks - 1):
-            if pacer is not None:
-                if pacer.delay_s() > REQUEST_AHEAD_S:
+            if limiter is not None:
+                if limiter.delay_s() > REQUEST_AHEAD_S:
                     break
-                pacer.reserve(chunk_size(download.ref, download.unrequested[0]))
+                limiter.reserve(chunk_size(download.ref, download.unrequested[0]))
             self._outstanding.append(download.unrequested.popleft())
             requests.append(encode_frame(WantChunk(blob=download.ref, index=self._outstanding[-1])))
         if requests:
@@ -280,10 +266,7 @@ class _HolderStream:
 
     async def _receive_manifest(self, stream: FlowStream) -> Manifest:
         with trio.move_on_after(self._limits.chunk_stall_s):
-            reply = await receive_message(stream, Manifest | NotHeld, bytes_max=MANIFEST_BYTES_MAX)
-            if isinstance(reply, Manifest):
-                return reply
-            self._raise_refusal(reply)
+            return await receive_reply(stream, Manifest, MANIFEST_BYTES_MAX, self._limits)
         raise HolderFailed("stall", "no outline in time")
 
     async def _receive_outstanding(self, stream: FlowStream) -> None:
@@ -326,15 +309,14 @@ class _HolderStream:
     async def _receive_header(self, stream: FlowStream) -> int:
         """Read a reply header and return the number of chunks that follow it."""
         first = self._outstanding[0]
-        reply = await receive_message(
-            stream, ChunkFollows | ChunksFollow | NotHeld, bytes_max=REQUEST_BYTES_MAX
+        kinds = ChunkFollows | ChunksFollow
+        reply: ChunkFollows | ChunksFollow = await receive_reply(
+            stream, kinds, REQUEST_BYTES_MAX, self._limits
         )
         if isinstance(reply, ChunksFollow):
             if list(self._outstanding)[: reply.count] != list(range(first, first + reply.count)):
                 raise HolderFailed("malformed", f"{reply.count} chunks in a row, which were not asked for")
             return reply.count
-        if not isinstance(reply, ChunkFollows):
-            self._raise_refusal(reply)
         if reply.size != (size := chunk_size(self._download.ref, first)):
             raise HolderFailed("malformed", f"{reply.size} bytes for a chunk of {size}")
         return 1
@@ -344,13 +326,8 @@ class _HolderStream:
         if self._download.holders or self._download.active_holders > 1:
             raise PeerUnreachable("the holder is busy serving other peers")
 
-    def _raise_refusal(self, reply: NotHeld | None) -> NoReturn:
-        if reply is None:
-            raise StreamBroken("the holder closed the stream")
-        raise HolderFailed("not-held", "does not hold the shard")
 
-
-def _ahead_s(pacer: RateLimiter) -> float:
+def _ahead_s(limiter: RateLimiter) -> float:
     """Return how early to request a chunk. A high rate limit shortens this, so that requests are batched."""
-    is_high = pacer.bytes_in(REQUEST_AHEAD_S / 2) >= COALESCED_CHUNKS_MAX * CHUNK_BYTES
+    is_high = limiter.bytes_in(REQUEST_AHEAD_S / 2) >= COALESCED_CHUNKS_MAX * CHUNK_BYTES
     return REQUEST_AHEAD_S / 2 if is_high else REQUEST_AHEAD_S

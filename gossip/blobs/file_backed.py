@@ -23,7 +23,7 @@ class _FileRange:
 
 
 class FileBackedBlobs:
-    """The file-backed blobs on one disk. Each chunk is verified on read, and a blob is dropped if its bytes changed."""
+    """Each chunk is verified on read. If its bytes have changed, the blob is dropped and BlobMissing is raised."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -45,12 +45,10 @@ class FileBackedBlobs:
         return self._ranges[ref].manifest
 
     async def read(self, ref: BlobRef) -> bytes:
-        """Read and verify the whole blob. Raises BlobMissing."""
         location = self._ranges[ref]
         return b"".join([await self._read(ref, location, index) for index in range(chunk_count(ref))])
 
     async def chunk(self, ref: BlobRef, index: int) -> bytes:
-        """Read and verify one chunk. Raises BlobMissing."""
         return await self._read(ref, self._ranges[ref], index)
 
     async def _read(self, ref: BlobRef, location: _FileRange, index: int) -> bytes:
@@ -62,10 +60,6 @@ class FileBackedBlobs:
             raise BlobMissing(f"{location.path} could not be read: {error.strerror}") from error
         if blake3(chunk).digest() != location.manifest.chunks[index]:
             if self._ranges.pop(ref, None) is not None:
-                log.warning(
-                    "file changed: a segment of it is no longer served",
-                    file=location.path,
-                    start=location.start,
-                )
+                log.warning("file changed, segment dropped", file=location.path, start=location.start)
             raise BlobMissing(f"{location.path} was changed")
         return chunk

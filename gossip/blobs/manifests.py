@@ -30,8 +30,6 @@ def data_of(source: BlobSource) -> Data:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Blob:
-    """Bytes together with their manifest and content address."""
-
     source: BlobSource
     """May be a view of a tensor's memory, which must then not be modified."""
     manifest: Manifest

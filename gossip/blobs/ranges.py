@@ -1,8 +1,7 @@
 """Fetch chunks in small byte ranges from a holder behind a relay that limits the data per connection.
 
 Each range fits into the circuit's remaining allowance, and only one is requested at a time. If the relay
-closes the circuit anyway, the bytes received so far are kept and not requested again. The transport opens the
-next circuit.
+closes the circuit anyway, the bytes received so far are kept, and the transport opens the next circuit.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from types import UnionType
 from typing import TypeVar
 
 import trio
@@ -38,8 +38,7 @@ from gossamer.p2p.transport import PeerId, Transport
 
 TRIES_MAX = 4
 """The number of consecutive requests without progress after which a holder is abandoned."""
-RETRY_STEP_S = 0.5
-"""The step of the linear backoff between failed requests."""
+RETRY_STEP_S = 0.5  # The backoff between failed requests is linear.
 
 T = TypeVar("T")
 
@@ -74,10 +73,7 @@ class RangeSource:
         async with self._lock:
             await self._reach(self.peer)
             async with self._request(want) as (stream, _):
-                reply = await receive_message(stream, Manifest | NotHeld, bytes_max=MANIFEST_BYTES_MAX)
-                if isinstance(reply, Manifest):
-                    return reply
-                raise _refusal(reply)
+                return await receive_reply(stream, Manifest, MANIFEST_BYTES_MAX, self._limits)
 
     async def fetch_range(self, want: Callable[[int], WantRange], data: bytearray) -> None:
         """Send the request that ``want(bytes_max)`` builds, and append the bytes to ``data`` as they arrive."""
@@ -85,9 +81,7 @@ class RangeSource:
             await self._reach(self.peer)
             request = want(await self._transport.request_size(self.peer) or RANGE_BYTES_MAX)
             async with self._request(request) as (stream, deadline):
-                reply = await receive_message(stream, ChunkFollows | NotHeld, bytes_max=REQUEST_BYTES_MAX)
-                if not isinstance(reply, ChunkFollows):
-                    raise _refusal(reply)
+                reply = await receive_reply(stream, ChunkFollows, REQUEST_BYTES_MAX, self._limits)
                 if reply.size != request.size:
                     raise HolderFailed("malformed", f"{reply.size} bytes for a part of {request.size}")
                 latest_s = trio.current_time() + self._limits.chunk_timeout_s
@@ -116,12 +110,10 @@ class RangeSource:
 
 
 class RangeFetch:
-    """One fetch from one holder, using range requests."""
-
-    def __init__(self, source: RangeSource, download: BlobDownload, pacer: RateLimiter | None) -> None:
+    def __init__(self, source: RangeSource, download: BlobDownload, limiter: RateLimiter | None) -> None:
         self._source = source
         self._download = download
-        self._pacer = pacer
+        self._limiter = limiter
 
     async def run(self) -> None:
         """Fetch until done or until the connection is no longer limited. Any error requeues the current chunk."""
@@ -144,24 +136,22 @@ class RangeFetch:
 
     async def _chunk(self, index: int) -> bytes:
         """Fetch the missing bytes of a chunk, over as many connections as necessary."""
-        size, data = (
-            chunk_size(self._download.ref, index),
-            self._download.partial_chunk(index, self._source.peer),
-        )
+        size = chunk_size(self._download.ref, index)
+        data = self._download.partial_chunk(index, self._source.peer)
 
-        def want(portion: int) -> WantRange:
-            range_size = min(size - len(data), portion, RANGE_BYTES_MAX)
+        def want(bytes_max: int) -> WantRange:
+            range_size = min(size - len(data), bytes_max, RANGE_BYTES_MAX)
             return WantRange(blob=self._download.ref, index=index, offset=len(data), size=range_size)
 
         while len(data) < size:
             before = len(data)
-            if self._pacer is not None:
-                await trio.sleep(self._pacer.delay_s())
+            if self._limiter is not None:
+                await trio.sleep(self._limiter.delay_s())
             try:
                 await _retry(partial(self._source.fetch_range, want, data), partial(len, data))
             finally:
-                if self._pacer is not None:
-                    self._pacer.reserve(len(data) - before)
+                if self._limiter is not None:
+                    self._limiter.reserve(len(data) - before)
         return bytes(data)
 
 
@@ -181,7 +171,13 @@ async def _retry(attempt: Callable[[], Awaitable[T]], arrived: Callable[[], int]
             await trio.sleep(failures * RETRY_STEP_S)
 
 
-def _refusal(reply: object) -> Exception:
+async def receive_reply(stream: FlowStream, kind: type[T] | UnionType, bytes_max: int, limits: Limits) -> T:
+    """Receive a holder's reply. Raises HolderFailed if it lacks the blob, MalformedMessage or StreamBroken."""
+    reply: T | NotHeld | None = await receive_message(
+        stream, kind | NotHeld, bytes_max=bytes_max, depth_max=limits.cbor_depth_max
+    )
     if reply is None:
-        return StreamBroken("the holder closed the stream")
-    return HolderFailed("not-held", "does not hold the shard")
+        raise StreamBroken("the holder closed the stream")
+    if isinstance(reply, NotHeld):
+        raise HolderFailed("not-held", "does not hold the shard")
+    return reply

@@ -1,8 +1,7 @@
-"""Serve blobs to peers, with a limited number of concurrent uploads.
+"""Serve blobs to peers, answering the pipelined requests on each stream in order.
 
-Requests are pipelined on one stream, and a chunk's bytes are sent outside frames. If the uplink cannot serve
-all readers at once, they queue for upload slots (``gossip.blobs.upload_slots``). A queued reader is sent the
-first bytes of its chunk one at a time as keep-alives.
+If the uplink cannot serve all readers at once, they queue for upload slots. A queued reader is sent the first
+bytes of its chunk one at a time as keep-alives.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from gossamer.gossip.blobs.upload_slots import UploadScheduler, UploadSlot
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.streams.frames import encode_frame, receive_message, send_message, skip_frame
+from gossamer.p2p.streams.frames import encode_frame, receive_message, send_bytes, send_message, skip_frame
 from gossamer.p2p.transport import PeerId, Transport
 
 UNQUEUED_BYTES_MAX = 64 << 10
@@ -44,12 +43,9 @@ UNQUEUED_BYTES_MAX = 64 << 10
 KEEP_ALIVE_S = 3.0
 """The interval between keep-alive bytes. It must be well below ``chunk_stall_s``."""
 STREAM_IDLE_S = 60.0
-"""The server closes a stream after this long without a request."""
 
 
 class BlobServer:
-    """Answers requests for manifests and chunks from the store, in the order in which they arrive on a stream."""
-
     def __init__(
         self,
         *,
@@ -65,7 +61,7 @@ class BlobServer:
         self._serving = False
         self._readers = 0
         self._reader_done = ChangeNotifier()
-        self._pacer = pacer
+        self._limiter = pacer
         self._limits = limits
         self._lan_slots, self._internet_slots = UploadScheduler(), UploadScheduler()
         """Local and remote readers have separate slots: the speed of the LAN says nothing about that of the uplink."""
@@ -74,7 +70,7 @@ class BlobServer:
         """Start answering requests. Further calls have no effect."""
         if not self._serving:
             self._transport.serve(BLOB_PROTOCOL, self._answer_stream)
-            self._transport.serve(RANGE_PROTOCOL, self._answer_part)
+            self._transport.serve(RANGE_PROTOCOL, self._answer_range)
         self._serving = True
 
     async def wait_idle(self) -> None:
@@ -104,7 +100,7 @@ class BlobServer:
                 except BlobMissing:
                     await send_message(stream, NotHeld())
 
-    async def _answer_part(self, peer: PeerId, stream: FlowStream) -> None:
+    async def _answer_range(self, peer: PeerId, stream: FlowStream) -> None:
         """Answer one range request. Ranges are small, so they need no upload slot."""
         if self.reputation.is_blocked(peer):
             return
@@ -124,7 +120,8 @@ class BlobServer:
         """Return the next request, or None if the stream has ended or is idle."""
         with trio.move_on_after(STREAM_IDLE_S):
             try:
-                return await receive_message(stream, kinds, bytes_max=REQUEST_BYTES_MAX)
+                depth_max = self._limits.cbor_depth_max
+                return await receive_message(stream, kinds, bytes_max=REQUEST_BYTES_MAX, depth_max=depth_max)
             except MalformedMessage as error:
                 self.reputation.penalize(peer, "malformed", error.what)
                 raise
@@ -144,8 +141,8 @@ class BlobServer:
         sent = 0
         if not slot.granted:
             slot.scheduler.request(slot)
-        if slot.granted and (run := self._coalesce_chunks(request, stream)) is not None:
-            chunk = run
+        if slot.granted and (coalesced := self._coalesce_chunks(request, stream)) is not None:
+            chunk = coalesced
         count = -(-len(chunk) // CHUNK_BYTES)
         await send_message(stream, ChunksFollow(count=count) if count > 1 else ChunkFollows(size=len(chunk)))
         if not slot.granted:
@@ -168,11 +165,11 @@ class BlobServer:
         raise StreamBroken(f"the peer did not read a chunk within {timeout_s:g} s")
 
     def _coalesce_chunks(self, first: WantChunk, stream: FlowStream) -> memoryview | None:
-        """Return the chunk and the consecutive ones requested after it, if they can be sent in one frame right now.
+        """Return the chunk and the consecutive ones requested after it, if one frame can carry them right now.
 
         Consumes their requests. The per-chunk overhead, apart from encryption and hashing, is then paid only once.
         """
-        if self._pacer is not None or not stream.can_send_now(2 * CHUNK_BYTES):
+        if self._limiter is not None or not stream.can_send_now(2 * CHUNK_BYTES):
             return None
         if (blob_data := self.store.peek(first.blob)) is None:
             return None
@@ -197,14 +194,10 @@ class BlobServer:
     async def _send(self, stream: FlowStream, data: bytes | memoryview) -> None:
         # Under a rate limit, send small parts so that the reader does not detect a stall.
         step = len(data)
-        if self._pacer is not None:
-            step = max(PACED_WRITE_BYTES, self._pacer.bytes_in(PACED_WRITE_S))
+        if self._limiter is not None:
+            step = max(PACED_WRITE_BYTES, self._limiter.bytes_in(PACED_WRITE_S))
         for offset in range(0, len(data), step):
             part = data[offset : offset + step]
-            if self._pacer is not None:
-                await self._pacer.acquire(len(part))
-            try:
-                if not stream.send_now(part):
-                    await stream.send_all(part)
-            except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-                raise StreamBroken(f"could not send: {error}") from error
+            if self._limiter is not None:
+                await self._limiter.acquire(len(part))
+            await send_bytes(stream, part)

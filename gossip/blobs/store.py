@@ -1,12 +1,8 @@
 """The content-addressed blob store: files in ``shards/`` and an in-memory cache, with a quota, pins and eviction.
 
-A blob's root uses two levels of BLAKE3, so that each chunk can be verified on its own: split the bytes every
-``CHUNK_BYTES``, hash each chunk, and hash the canonical CBOR of the manifest (size and chunk hashes).
-
-Files are verified on read. A torn or corrupt file is deleted, counted and reported as missing, so that it is
-fetched again. A file that is only temporarily unreadable is kept. Blobs are read for peers chunk by chunk, so
-a reader costs no more memory than it is sent. Ranges of external files can also be served as blobs
-(``add_file_backed``).
+Files are verified on read. A torn or corrupt file is deleted and reported as missing (BlobMissing), so that
+it is fetched again, but a temporarily unreadable file is kept. Blobs are read for peers chunk by chunk, so a
+reader costs no more memory than it is sent.
 """
 
 from __future__ import annotations
@@ -40,9 +36,7 @@ from gossamer.gossip.messages import BlobRef
 
 CACHE_BYTES = 256 << 20
 IN_DEMAND_S = 60.0
-"""A blob is in demand for this long after a chunk request. Sending a chunk takes at most half as long, and
-the reader requests the next one before it ends.
-"""
+"""A blob is in demand for this long after a chunk request, which is twice the timeout for sending a chunk."""
 _WRITING = "being written"
 """The pin owner that protects a stored blob while its file is written."""
 
@@ -75,8 +69,7 @@ class _Entry:
     """True if this incarnation has synced the file."""
     unreadable: bool = False
     """True after a read error, which may be temporary. The blob counts as missing, and ``put`` rewrites it."""
-    requested_s: float = -math.inf
-    """When a peer last requested a chunk."""
+    requested_s: float = -math.inf  # When a peer last requested a chunk.
     owners: set[str] = field(default_factory=set)
     manifest_lock: trio.Lock = field(default_factory=trio.Lock)
 
@@ -107,10 +100,8 @@ class BlobStore:
             ref = ref_from_path(path)
             if ref is None or ref.size != size:
                 await self._disk.delete(path)
-                continue
-            if ref in self._entries:
-                continue  # Already added by put() or an earlier load().
-            self._add_entry(ref)
+            elif ref not in self._entries:  # put() or an earlier load() may have added it.
+                self._add_entry(ref)
 
     def holds(self, ref: BlobRef) -> bool:
         """Return whether the blob is believed to be stored. Its bytes are verified only when they are read."""
@@ -121,7 +112,6 @@ class BlobStore:
         self._file_backed.add(manifest, path, start)
 
     def rename_file(self, path: str, to: str) -> None:
-        """Record that a file that backs blobs was renamed."""
         self._file_backed.rename_file(path, to)
 
     async def put(
@@ -254,7 +244,6 @@ class BlobStore:
         return chunk
 
     async def manifest(self, ref: BlobRef) -> Manifest:
-        """Return the manifest of a stored blob. Raises BlobMissing."""
         if ref in self._file_backed:
             await trio.lowlevel.checkpoint_if_cancelled()
             return self._file_backed.manifest(ref)
@@ -296,8 +285,6 @@ class BlobStore:
     async def _damaged_on_disk(self, ref: BlobRef, entry: _Entry) -> BlobMissing:
         await self._discard(ref, entry, "its content does not match its hash")
         return BlobMissing(f"shard {ref.root.hex()[:12]} was damaged on disk")
-
-    # --- pins and eviction ------------------------------------------------------------------------------------
 
     def pin(self, ref: BlobRef, owner: str) -> None:
         """Protect a blob from eviction until ``owner`` unpins it. Does nothing if the blob is not stored.
@@ -383,14 +370,10 @@ class BlobStore:
         if on_disk:
             await self._disk.delete(*on_disk)
 
-    # --- inspection
-    # ---------------------------------------------------------------------------------------------------
-
     def owners(self) -> set[str]:
         return {owner for entry in self._entries.values() for owner in entry.owners}
 
     def peek(self, ref: BlobRef) -> Data | None:
-        """Return a blob if it is in memory, without marking it as used."""
         return self._memory.peek(ref)
 
     def statistics(self) -> StoreStatistics:

@@ -1,9 +1,8 @@
 """Schedule uploads fairly when the uplink cannot serve all readers at once.
 
-If too many readers share a link, none receives its chunk in time and all the traffic is wasted. The number of
-slots therefore adapts: it grows by one after a fast upload and shrinks by one after a slow one. It does not
-shrink if another upload was fast at the same time, because the bottleneck was then the reader and not the
-link.
+If too many readers share a link, none receives its chunk in time. The number of slots therefore grows after a
+fast upload and shrinks after a slow one, unless a concurrent fast upload shows that the reader was the
+bottleneck.
 
 A free slot goes to the waiting peer with the fewest active slots, and among those to the one that has used
 the least upload time. A peer that reads slowly or requests many blobs at once thus waits behind the others.
@@ -30,16 +29,14 @@ LAG_S_MAX = 30.0
 
 
 class UploadScheduler:
-    """Assigns the upload slots of one network link."""
-
     def __init__(self) -> None:
         self._slot_count = SLOTS_INITIAL
         self._active: list[UploadSlot] = []
         self._waiting: list[UploadSlot] = []
         self._spent_s: dict[PeerId, float] = {}
         """The upload time that each peer has used, on a virtual clock."""
-        self._level_s = 0.0
-        """The virtual clock: the highest upload time of any peer when it was granted a slot."""
+        self._virtual_time_s = 0.0
+        """The highest upload time of any peer when it was granted a slot."""
         self._last_fast_s = -math.inf
 
     @property
@@ -47,7 +44,6 @@ class UploadScheduler:
         return bool(self._waiting)
 
     def request(self, slot: UploadSlot) -> None:
-        """Queue a request for a slot, which may be granted immediately."""
         self._waiting.append(slot)
         self.grant_slots()
 
@@ -58,8 +54,8 @@ class UploadScheduler:
             self._release(slot)
         while self._waiting and len(self._active) < self._slot_count:
             served = Counter(slot.peer for slot in self._active)
-            slot = min(self._waiting, key=lambda slot: (served[slot.peer], self._time_of(slot.peer)))
-            self._level_s = max(self._level_s, self._time_of(slot.peer))
+            slot = min(self._waiting, key=lambda slot: (served[slot.peer], self._time_used_s(slot.peer)))
+            self._virtual_time_s = max(self._virtual_time_s, self._time_used_s(slot.peer))
             self._waiting.remove(slot)
             self._active.append(slot)
             slot.grant(now_s)
@@ -82,12 +78,12 @@ class UploadScheduler:
         elif taken_s >= SLOW_S and self._last_fast_s < slot.granted_s:
             self._slot_count = max(self._slot_count - 1, 1)
         self._active.remove(slot)
-        self._spent_s[slot.peer] = self._time_of(slot.peer) + taken_s
-        floor_s = self._level_s - LAG_S_MAX
+        self._spent_s[slot.peer] = self._time_used_s(slot.peer) + taken_s
+        floor_s = self._virtual_time_s - LAG_S_MAX
         self._spent_s = {peer: spent_s for peer, spent_s in self._spent_s.items() if spent_s > floor_s}
 
-    def _time_of(self, peer: PeerId) -> float:
-        return max(self._spent_s.get(peer, 0.0), self._level_s - LAG_S_MAX)
+    def _time_used_s(self, peer: PeerId) -> float:
+        return max(self._spent_s.get(peer, 0.0), self._virtual_time_s - LAG_S_MAX)
 
 
 class UploadSlot:

@@ -1,15 +1,9 @@
 """The address book: where each peer can be dialled, its dial history and its backoff.
 
-The book is saved in ``peers.json``, so a restarted node finds the swarm even without its bootstrap peers. It
-never dials or resolves names itself. Failing peers are retried less and less often but never abandoned,
-because a whole swarm may be switched off overnight.
-
-A full book evicts the most-failed entry of the most crowded address range, so an attacker with many addresses
-in one range mostly evicts its own entries. Bootstrap peers, peers from an invite and reconnect peers are
-never evicted.
-
-Reconnect peers are a few long-lived outbound neighbours in different address ranges. The next incarnation
-dials them first, which defeats an eclipse attack that floods the book.
+Failing peers are retried less and less often but never abandoned, because a whole swarm may be switched off
+overnight. A full book evicts from its most crowded address range, so a Sybil attacker mostly evicts its own
+entries. Reconnect peers are a few long-lived outbound neighbours in different ranges. They are never evicted
+and are dialled first after a restart, which defeats an eclipse attack that floods the book.
 """
 
 from __future__ import annotations
@@ -30,7 +24,7 @@ from msgspec import Meta
 
 from gossamer.common.errors import AddressError
 from gossamer.common.limits import Limits
-from gossamer.gossip.address_ranges import most_diverse, range_of
+from gossamer.gossip.address_ranges import most_diverse, range_of, ranges_of
 from gossamer.gossip.disk import Disk
 from gossamer.p2p.identity.keys import is_peer_id, public_key_of
 from gossamer.p2p.libp2p.relay.client import split_circuit
@@ -48,17 +42,17 @@ REDIAL_DELAY_S = 60.0
 """The longest delay before redialling a peer after a graceful disconnect."""
 
 AddressSource = Literal["bootstrap", "invite", "heartbeat", "hello", "exchange", "lan", "dht"]
-_PERMANENT = ("bootstrap", "invite")
+_PERMANENT_SOURCES = ("bootstrap", "invite")
 RECONNECT_PEERS_MAX = 4
-ADDRESSES_REMEMBERED = 1 << 14
-"""The size of the validation cache. The same addresses arrive from every neighbour and in every heartbeat."""
+ADDRESS_CACHE_SIZE = 1 << 14
+"""The same addresses arrive from every neighbour and in every heartbeat, so their validation is cached."""
 _HOST_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*")
 _PORT = re.compile(r"[1-9][0-9]{0,4}")
 
 log = structlog.get_logger()
 
 
-@functools.lru_cache(maxsize=ADDRESSES_REMEMBERED)
+@functools.lru_cache(maxsize=ADDRESS_CACHE_SIZE)
 def check_address(text: str, *, chars_max: int) -> str:
     """Return ``text`` if it is a dialable ``/ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT``. Raises AddressError otherwise.
 
@@ -98,10 +92,7 @@ def _is_libp2p_id(text: str) -> bool:
 
 
 def has_foreign_relay(address: str) -> bool:
-    """Return whether ``address`` is a circuit through a relay whose id is not an Ed25519 key.
-
-    Earlier releases reject an invite, advert or provider record that contains one.
-    """
+    """Return whether ``address`` uses a relay without an Ed25519 id. Earlier releases reject such addresses."""
     circuit = split_circuit(address)
     return circuit is not None and not is_peer_id(circuit[1])
 
@@ -138,16 +129,11 @@ def parse_peer_address(text: str, *, chars_max: int) -> tuple[PeerId, str]:
     return PeerId(peer), check_address(address, chars_max=chars_max)
 
 
-def _ranges(addresses: Iterable[str]) -> set[str]:
-    return {range_of(address) for address in addresses}
-
-
 @dataclass(slots=True)
 class _Entry:
     sources: dict[str, AddressSource] = field(default_factory=dict)
     """The latest source of each address, oldest address first."""
     last_added: tuple[AddressSource, tuple[str, ...]] | None = None
-    """The source and addresses of the last ``add`` call."""
     failures: int = 0
     successes: int = 0
     retry_s: float = 0.0
@@ -171,8 +157,6 @@ class _StoredPeer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AddressBook:
-    """Holds the addresses of at most ``limits.address_book_max`` peers, excluding this node (``local``)."""
-
     def __init__(self, disk: Disk, *, local: PeerId, limits: Limits, rng: random.Random) -> None:
         self._disk = disk
         self._local = local
@@ -185,8 +169,6 @@ class AddressBook:
         """The reconnect peers that the previous incarnation saved."""
         self._reconnect_peers: dict[PeerId, str] = {}
         """The reconnect peers to save for the next incarnation."""
-
-    # --- adding addresses -------------------------------------------------------------------------------------
 
     def add(self, peer: PeerId, addresses: Iterable[str], source: AddressSource) -> bool:
         """Add the dialable addresses and return whether ``peer`` is new. A heartbeat or hello replaces old ones."""
@@ -203,30 +185,30 @@ class AddressBook:
             return False
         known = entry is not None
         if entry is None:
-            if not self._evict_for(usable, permanent=source in _PERMANENT):
+            if not self._evict_for(usable, permanent=source in _PERMANENT_SOURCES):
                 return False
             entry = self._entries[peer] = _Entry()
-        ranges_before = _ranges(entry.sources)
+        ranges_before = ranges_of(entry.sources)
         entry.last_added = last_added
-        entry.permanent = entry.permanent or source in _PERMANENT
+        entry.permanent = entry.permanent or source in _PERMANENT_SOURCES
         if source in ("heartbeat", "hello"):
             entry.sources = {
                 address: old_source
                 for address, old_source in entry.sources.items()
-                if old_source in _PERMANENT or address in usable or address == entry.reached_at
+                if old_source in _PERMANENT_SOURCES or address in usable or address == entry.reached_at
             }
         for address in usable:
-            if entry.sources.get(address) not in _PERMANENT:
+            if entry.sources.get(address) not in _PERMANENT_SOURCES:
                 if address not in entry.sources:
-                    # A new address ends the backoff.
-                    entry.retry_s = 0.0
+                    entry.retry_s = 0.0  # A new address ends the backoff.
                 entry.sources[address] = source
         while len(entry.sources) > self._limits.addresses_per_peer_max:
             oldest = next(
-                (a for a, s in entry.sources.items() if s not in _PERMANENT), next(iter(entry.sources))
+                (a for a, s in entry.sources.items() if s not in _PERMANENT_SOURCES),
+                next(iter(entry.sources)),
             )
             del entry.sources[oldest]
-        ranges = _ranges(entry.sources)
+        ranges = ranges_of(entry.sources)
         if ranges != ranges_before:
             self._range_counts.update(ranges)
             self._uncount_ranges(ranges_before)
@@ -254,14 +236,12 @@ class AddressBook:
         crowded = self._crowding(entry.sources) > self._crowding(newcomer) + 1
         if not crowded and entry.failures == 0 and not permanent:
             return False
-        self._uncount_ranges(_ranges(entry.sources))
+        self._uncount_ranges(ranges_of(entry.sources))
         del self._entries[worst]
         return True
 
     def _crowding(self, addresses: Iterable[str]) -> int:
         return max(self._range_counts[range_of(address)] for address in addresses)
-
-    # --- dialling ---------------------------------------------------------------------------------------------
 
     def peers(self) -> list[PeerId]:
         return list(self._entries)
@@ -291,15 +271,12 @@ class AddressBook:
         ]
         self._rng.shuffle(ready)
         ready.sort(key=self._dial_order)
-        records = [record for peer in ready[:count] if (record := self.get(peer)) is not None]
-        if not outside:
-            return records
         return [
             PeerInfo(
-                record.peer,
-                tuple(address for address in record.addresses if range_of(address) not in outside),
+                info.peer, tuple(address for address in info.addresses if range_of(address) not in outside)
             )
-            for record in records
+            for info in map(self.get, ready[:count])
+            if info is not None
         ]
 
     def any_due(self, *, exclude: Iterable[PeerId], now_s: float) -> PeerId | None:
@@ -331,11 +308,7 @@ class AddressBook:
             entry.last_error = ""
 
     def failed(self, peer: PeerId, error: str, now_s: float, *, for_long: bool = False) -> None:
-        """Record a failed dial, and back off exponentially with jitter.
-
-        ``for_long`` forces a long backoff even for a permanent peer. Use it if the peer is paused or in
-        another run.
-        """
+        """Record a failed dial and back off. ``for_long`` forces a long wait, as for a paused peer or another run."""
         entry = self._entries.get(peer)
         if entry is None:
             return
@@ -381,8 +354,6 @@ class AddressBook:
             ((peer, address) for peer, address in candidates if peer in self._entries), RECONNECT_PEERS_MAX
         )
 
-    # --- persistence ------------------------------------------------------------------------------------------
-
     async def load(self) -> None:
         """Load the saved peers. A damaged file is logged and ignored, because it contains only hints."""
         try:
@@ -405,17 +376,11 @@ class AddressBook:
 
     async def save(self) -> None:
         """Write the file if it changed. Raises OSError."""
-        data = msgspec.json.encode(
-            [
-                _StoredPeer(
-                    peer=peer,
-                    addresses=list(entry.sources),
-                    successes=entry.successes,
-                    reconnect_address=self._reconnect_peers.get(peer, ""),
-                )
-                for peer, entry in sorted(self._entries.items())
-            ]
-        )
+        stored = [
+            _StoredPeer(peer, list(entry.sources), entry.successes, self._reconnect_peers.get(peer, ""))
+            for peer, entry in sorted(self._entries.items())
+        ]
+        data = msgspec.json.encode(stored)
         if data != self._saved:
             await self._disk.write_atomic(PATH, msgspec.json.format(data), sync=False)
             self._saved = data

@@ -1,13 +1,8 @@
 """A bounded table of validated adverts from members of any run. No I/O.
 
-Anyone can sign an advert for any run, so adverts are only hints. A node does not store its own advert; it
-creates it on demand.
-
-Capacity is shared fairly among sources, the peers that forwarded the adverts, grouped by address range
-(``source_of``). One source may fill at most a quarter of the table. If the table or a run's share is full,
-the source with the most adverts yields a place to one with fewer. The content of an advert cannot be used for
-this, because keys are free and its addresses are unverified, whereas we were actually connected to the
-source.
+Anyone can sign an advert for any run, so adverts are only hints. Keys are free and advertised addresses are
+unverified, so capacity is shared by source instead: the address range of the peer that forwarded the advert.
+If the table or a run's share is full, the source with the most adverts yields a place to one with fewer.
 """
 
 from __future__ import annotations
@@ -34,8 +29,7 @@ ADVERT_LIFETIME_S = 12 * 3600
 """The lifetime of a node's own advert, and thus the longest time for which a stopped swarm is advertised."""
 ADVERT_LIFETIME_S_MAX = 2 * 86400
 """The lifetime that earlier releases use."""
-REPLY_BYTES_MAX = 512 << 10
-"""The size limit of one reply: half a frame."""
+REPLY_BYTES_MAX = 512 << 10  # Half a frame.
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +44,7 @@ class AdvertTable:
         self._signer = signer
         self._limits = limits
         self._rng = rng
-        self._entries: dict[tuple[str, str], _Entry] = {}
-        """Keyed by (run, peer)."""
+        self._entries: dict[tuple[str, str], _Entry] = {}  # By (run, peer).
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -108,9 +101,8 @@ class AdvertTable:
         ((top_source, top_count),) = counts.most_common(1)
         if top_count <= counts[source] + 1:
             return False
-        del self._entries[
-            self._rng.choice([key for key in rivals if self._entries[key].source == top_source])
-        ]
+        evicted = self._rng.choice([key for key in rivals if self._entries[key].source == top_source])
+        del self._entries[evicted]
         return True
 
     def _drop_expired(self, now_unix_s: float) -> None:

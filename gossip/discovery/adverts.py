@@ -1,8 +1,6 @@
 """Spread adverts by periodically asking a random peer, of any run, for the adverts that it knows.
 
-A node answers any peer, including nodes of other runs and the command line. Adverts are only pulled, so no
-peer can force work on another by pushing them, and nothing waits for one. Neighbours spread adverts within a
-swarm, and DHT contacts carry them between swarms.
+Adverts are only pulled, so no peer can force work on another by pushing them.
 """
 
 from __future__ import annotations
@@ -25,8 +23,7 @@ FIRST_ASK_S = 30.0
 """The delay before the first request, and between attempts while no peer is known."""
 ASK_S = 600.0
 """The request interval. An advert reaches a thousand nodes within hours, at no more than 80 bytes/s per node."""
-ASK_TIMEOUT_S = 15.0
-"""The timeout of one request, including the dial."""
+ASK_TIMEOUT_S = 15.0  # Includes the dial.
 RENEW_S = 600.0
 """The node's own advert is re-signed at this interval to keep its addresses current."""
 JITTER = 0.25
@@ -35,10 +32,7 @@ log = structlog.get_logger()
 
 
 class AdvertExchange:
-    """Serves and requests adverts for one node.
-
-    ``own()`` creates this node's advert, or returns None if it has none. ``known()`` returns the peers to ask.
-    """
+    """``own()`` creates this node's advert, or returns None if it has none. ``known()`` returns the peers to ask."""
 
     def __init__(
         self,
@@ -63,12 +57,11 @@ class AdvertExchange:
         self._signed_addresses: tuple[str, ...] = ()
 
     async def run(self) -> None:
-        """Answer requests and periodically send one, until cancelled."""
         self._swarm.serve(ADVERTS_PROTOCOL, WantAdverts, self._answer)
         pause_s = FIRST_ASK_S
         while True:
             await trio.sleep(pause_s * self._rng.uniform(1 - JITTER, 1 + JITTER))
-            known = [record for record in self._known() if not self._reputation.is_blocked(record.peer)]
+            known = [info for info in self._known() if not self._reputation.is_blocked(info.peer)]
             pause_s = ASK_S if known else FIRST_ASK_S
             if known:
                 await self.ask(self._rng.choice(known))
@@ -85,12 +78,12 @@ class AdvertExchange:
         self._reputation.check_not_blocked(peer)
         return Adverts(adverts=self.sample(request.count))
 
-    async def ask(self, record: PeerInfo) -> None:
+    async def ask(self, info: PeerInfo) -> None:
         """Request adverts from one peer and store them. A failed request is not retried."""
-        peer = record.peer
+        peer = info.peer
         with trio.move_on_after(ASK_TIMEOUT_S):
             try:
-                async with self._transient.connect(record):
+                async with self._transient.connect(info):
                     source = source_of(peer, self._transport.host_of(peer))
                     lines = await fetch_adverts(self._transport, peer, ADVERTS_PER_SOURCE_MAX)
                 self._store(lines, peer, source)

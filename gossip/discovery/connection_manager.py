@@ -1,20 +1,12 @@
-"""Keep a node connected to its swarm: dial peers, run the handshake, replace lost connections and drop banned
-peers.
+"""Keep a node connected to its swarm: dial peers, run the handshake, and drop banned or surplus connections.
 
-The manager aims for ``links_target`` neighbours, all in our run and none banned, and checks this periodically
-and whenever a connection opens or closes. Addresses come from the address book, and bans from
-``gossip.reputation``. Even with enough neighbours, a node occasionally dials a random peer, so that the two
-sides of a healed network partition find each other again.
+The manager aims for ``links_target`` neighbours. Even with enough of them it occasionally dials a random
+peer, so that the two sides of a healed network partition find each other again. Extra connections stay open
+until the node has too many, and the least recently used ones are then closed. Both sides wait before
+redialling, which leaves the free slot to a newcomer.
 
-Connections opened for that purpose, for an exchange or for a merge stay open until the node has too many. The
-least recently used ones are then closed. Both sides wait before redialling, which leaves the free place to a
-newcomer.
-
-Inbound peers choose us and may all belong to one attacker. To resist an eclipse, a third of ``links_target``
-are outbound connections, into different address ranges if members are known in several. The transport
-reserves capacity for them (``Limits.peers_inbound_max``). Transient connections do not count as neighbours.
-
-A node can be paused indefinitely. It then dials no peers, and refuses and disconnects inbound ones.
+Inbound peers may all belong to one attacker. To resist an eclipse, a third of ``links_target`` are outbound
+connections, into different address ranges if possible. Transient connections do not count as neighbours.
 """
 
 from __future__ import annotations
@@ -55,7 +47,6 @@ CHECK_S = 1.0
 IDLE_CHECK_S = 10.0
 """The check interval while the set of connections is as wanted. Any change triggers a check immediately."""
 DIALS_MAX = 8
-"""The most concurrent dials."""
 EXPLORE_S, EXPLORE_MANY_S = 20.0, 100.0
 """The interval between exploratory dials. The second value applies once half of ``peers_max`` are connected."""
 HELLO_WAIT_S = 15.0
@@ -78,11 +69,11 @@ log = structlog.get_logger()
 
 
 class ConnectionManager:
-    """Keeps this node connected to its swarm.
+    """The connections of a node to its swarm.
 
     ``bootstrap`` lists ``ADDRESS/p2p/PEER`` strings; an invalid one raises AddressError. ``spec`` is the
     canonically encoded run spec. ``inbound_transient_max`` limits how many peers of other runs may be
-    connected at once.
+    connected.
     """
 
     def __init__(
@@ -124,7 +115,6 @@ class ConnectionManager:
 
     @property
     def neighbours(self) -> list[PeerId]:
-        """The connected peers of our run, sorted."""
         return sorted(self.peers())
 
     def peers(self) -> frozenset[PeerId]:
@@ -132,7 +122,6 @@ class ConnectionManager:
         return self._neighbour_events.connected & self._transport.peers()
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
-        """Subscribe to events for neighbours that connect and disconnect."""
         return self._neighbour_events.subscribe()
 
     @property
@@ -141,7 +130,6 @@ class ConnectionManager:
         return self._reputation.pause_reason or self._isolation_problem() or self.relay_problem()
 
     def _isolation_problem(self) -> str:
-        """Explain why this node has no neighbours. Return an empty string if it has some or expects none."""
         if self.neighbours:
             return ""
         if self._last_refusal:
@@ -153,10 +141,11 @@ class ConnectionManager:
         return f"no other node is connected{known}: {errors[0]}"
 
     def _has_left(self, peer: PeerId) -> bool:
-        return bool((beat := self._registers.body_of(peer, "heartbeat", Heartbeat)) and beat.leaving)
+        return bool(
+            (heartbeat := self._registers.body_of(peer, "heartbeat", Heartbeat)) and heartbeat.leaving
+        )
 
     async def run(self) -> None:
-        """Answer handshakes and maintain the connections until cancelled."""
         self._reputation.on_ban(lambda peer, problem: self._wake.set())
         self._registers.on_change(self._learn_addresses)
         self._handshake.serve()
@@ -174,22 +163,20 @@ class ConnectionManager:
         await self.transient.wait_closed(peer)
         if peer in self._transport.peers():
             return
-        record = self._book.get(peer)
-        if record is None or self._reputation.is_banned(peer):
-            raise PeerUnreachable(f"{peer} is {'banned' if record else 'at no known address'}")
+        peer_info = self._book.get(peer)
+        if peer_info is None or self._reputation.is_banned(peer):
+            raise PeerUnreachable(f"{peer} is {'banned' if peer_info else 'at no known address'}")
         while len(self._transport.peers() | self._dialling) >= self._limits.peers_max - 1:
             await self._close_idle(unused_s=0.0)
             await trio.sleep(CAPACITY_POLL_S)
-        await self._dial(record)
+        await self._dial(peer_info)
         if peer not in self._transport.peers():
-            raise PeerUnreachable(f"{peer} did not answer at {', '.join(record.addresses)}")
+            raise PeerUnreachable(f"{peer} did not answer at {', '.join(peer_info.addresses)}")
 
     def add_hint(self, record: PeerInfo, source: AddressSource) -> None:
         """Add a possible member from an external source to the address book. A dial and a handshake will verify it."""
         if self._book.add(record.peer, record.addresses, source):
             self._wake.set()
-
-    # --- pausing ----------------------------------------------------------------------------------------------
 
     def pause(self, why: str) -> None:
         """Stop dialling and handshaking until ``resume``. ``why`` is shown to the user.
@@ -262,21 +249,17 @@ class ConnectionManager:
                     await self.reach(peer)
 
     def _dial_some(self, nursery: trio.Nursery, count: int, outside: Collection[str] = ()) -> bool:
-        """Start dialling up to ``count`` peers outside the given ranges. Return whether any dial was started."""
         count = min(count, DIALS_MAX - len(self._dialling))
         if count <= 0:
             return False
         due = self._book.due(count, exclude=self._not_to_dial(), now_s=trio.current_time(), outside=outside)
-        for record in due:
-            self._dialling.add(record.peer)
-            nursery.start_soon(self._dial, record)
+        for info in due:
+            self._dialling.add(info.peer)
+            nursery.start_soon(self._dial, info)
         return bool(due)
 
     def _not_to_dial(self) -> Iterator[PeerId]:
-        """Yield the peers that are connected, being dialled or blocked.
-
-        Blocked peers never accumulate dial failures, so the address book would otherwise always offer them first.
-        """
+        """Blocked peers are included because they never fail a dial, so the book would always offer them first."""
         yield from self._transport.peers()
         yield from self._dialling
         yield from (peer for peer in self._book.peers() if self._reputation.is_blocked(peer))
@@ -299,25 +282,24 @@ class ConnectionManager:
         return {peer: outbound[peer] for peer in sorted(outbound, key=self._age_order)}
 
     def _persistent_peers(self) -> set[PeerId]:
-        """Return the connected peers, excluding transient connections and peers that are only relays."""
         return self.transient.persistent_peers(self._neighbour_events.connected)
 
     def _age_order(self, peer: PeerId) -> tuple[float, PeerId]:
         return self._connected_s.get(peer, trio.current_time()), peer
 
-    async def _dial(self, record: PeerInfo) -> None:
-        self._dialling.add(record.peer)
+    async def _dial(self, info: PeerInfo) -> None:
+        self._dialling.add(info.peer)
         try:
-            await self._transport.connect(record)
+            await self._transport.connect(info)
         except TransportError as error:
-            self._used_s.pop(record.peer, None)
+            self._used_s.pop(info.peer, None)
             # More specific errors already say what to do.
             advice = f". {UNREACHABLE_ADVICE}" if type(error) is PeerUnreachable else ""
-            self._book.failed(record.peer, f"{error.what}{advice}", trio.current_time())
+            self._book.failed(info.peer, f"{error.what}{advice}", trio.current_time())
             if isinstance(error, SwarmKeyMismatch):
                 self._last_refusal = error.what
         finally:
-            self._dialling.discard(record.peer)
+            self._dialling.discard(info.peer)
 
     async def _disconnect_unwanted(self) -> None:
         now_s = trio.current_time()
@@ -327,13 +309,10 @@ class ConnectionManager:
             if self._reputation.is_banned(peer):
                 await self._transport.disconnect(peer, f"banned: {self._reputation.last_problem(peer)}")
             elif peer not in known and now_s - self._connected_s.get(peer, now_s) > wait_s:
-                self._record_missing_handshake(peer, now_s)
+                if (address := self._transport.dialled(peer)) and not self.transient.is_outbound(peer):
+                    text = f"{peer} answers at {address}, but did not complete the Gossamer handshake"
+                    self._book.failed(peer, f"{text}. {UNREACHABLE_ADVICE}", now_s)
                 await self._transport.disconnect(peer, "no greeting")
-
-    def _record_missing_handshake(self, peer: PeerId, now_s: float) -> None:
-        if (address := self._transport.dialled(peer)) is not None and not self.transient.is_outbound(peer):
-            text = f"{peer} answers at {address}, but did not complete the Gossamer handshake"
-            self._book.failed(peer, f"{text}. {UNREACHABLE_ADVICE}", now_s)
 
     async def _close_idle(self, *, unused_s: float) -> None:
         """If there are too many connections, close the least recently used idle ones."""
@@ -358,7 +337,7 @@ class ConnectionManager:
 
     async def _run_handshake(self, peer: PeerId) -> None:
         try:
-            theirs = await self._handshake.send_hello(peer)
+            hello = await self._handshake.send_hello(peer)
         except CallRefused as refused:
             if refused.code == "wrong-run" and self.transient.admit(peer):
                 return
@@ -373,7 +352,7 @@ class ConnectionManager:
             self._book.failed(peer, error.what, trio.current_time())
             await self._transport.disconnect(peer, f"no greeting: {error.what}")
         else:
-            self._on_handshake(peer, theirs)
+            self._on_handshake(peer, hello)
             # Give the peer time to learn of other nodes that joined at the same time as this one.
             await trio.sleep(PEER_EXCHANGE_DELAY_S)
             if len(self._transport.peers()) < self._limits.links_target:
@@ -392,8 +371,6 @@ class ConnectionManager:
         if peer not in self._neighbour_events.connected:
             self._neighbour_events.up(peer, outbound=self._transport.dialled(peer) is not None)
             log.info("connected", peer=peer, agent=hello.agent)
-
-    # --- addresses --------------------------------------------------------------------------------------------
 
     def _learn_addresses(self, author: PeerId, kind: str, body: GossipMessage | None) -> None:
         if isinstance(body, Heartbeat) and self._book.add(author, body.addresses, "heartbeat"):

@@ -1,7 +1,4 @@
-"""The hello protocol: the handshake that checks a peer's run and version, plus peer exchange and serving the spec.
-
-``gossip.discovery.connection_manager`` decides what happens to the connection afterwards.
-"""
+"""The hello protocol: the handshake that checks a peer's run and version, plus peer exchange and serving the spec."""
 
 from __future__ import annotations
 
@@ -95,8 +92,8 @@ class HelloHandshake:
             case WantPeers(count=count):
                 authors = self._registers.authors()
                 chosen = self._swarm.rng.sample(authors, min(count, len(authors)))
-                beats = (self._registers.packed(author, "heartbeat") for author in chosen)
-                return Registers(registers=[beat for beat in beats if beat is not None])
+                heartbeats = (self._registers.packed(author, "heartbeat") for author in chosen)
+                return Registers(registers=[packed for packed in heartbeats if packed is not None])
 
 
 def refusal_text(peer: PeerId, refused: CallRefused) -> str:

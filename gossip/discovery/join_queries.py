@@ -44,21 +44,15 @@ async def send_hello(transport: Transport, peer: PeerId, run: bytes, agent: str,
 
 async def members_known_to(transport: Transport, peer: PeerId, *, limits: Limits) -> list[PeerInfo]:
     """Ask ``peer`` for members' addresses, as unverified hints. Raises TransportError or MalformedMessage."""
-    reply = await call(
-        transport,
-        peer,
-        HELLO_PROTOCOL,
-        WantPeers(count=PEER_EXCHANGE_COUNT),
-        Registers,
-        timeout_s=limits.call_timeout_s,
-    )
+    want = WantPeers(count=PEER_EXCHANGE_COUNT)
+    reply = await call(transport, peer, HELLO_PROTOCOL, want, Registers, timeout_s=limits.call_timeout_s)
     members = []
     for packed in reply.registers:
         register = decode(packed, SignedRegister, bytes_max=limits.notice_bytes_max)
-        beat = decode(register.body, Heartbeat, bytes_max=limits.notice_bytes_max)
+        heartbeat = decode(register.body, Heartbeat, bytes_max=limits.notice_bytes_max)
         addresses = [
             address
-            for address in beat.addresses[: limits.addresses_per_peer_max]
+            for address in heartbeat.addresses[: limits.addresses_per_peer_max]
             if can_be_dialled(address, chars_max=limits.address_chars_max)
         ]
         members.append(PeerInfo(PeerId(register.author), tuple(addresses)))

@@ -1,9 +1,8 @@
 """The addresses that this node announces besides those of its network interfaces.
 
-Collects them from the router, from peers that report our external IP address, from relays and from the user, and
-announces them through the transport at once. Invites, adverts, heartbeats and provider records all read
-``transport.local``, so they follow. A dial-back check (``reachability``) only reorders or removes addresses: the first
-node of a swarm has no peer that could confirm one.
+They come from the router, from peers that report our external IP address, from relays and from the user. They
+are announced before any dial-back check, because the first node of a swarm has no peer that could confirm
+them.
 """
 
 from __future__ import annotations
@@ -28,10 +27,7 @@ DISSENTERS_MIN = 2
 
 
 class OwnAddresses:
-    """Combines all address sources. It is the only caller of ``transport.announce``.
-
-    ``listening`` lists the sockets whose ports may have been forwarded by hand. Without any, no address is guessed.
-    """
+    """The only caller of ``transport.announce``. The ports of ``listening`` may have been forwarded by hand."""
 
     def __init__(self, transport: Transport, listening: Sequence[str] = ()) -> None:
         self.mapped: tuple[str, ...] = ()
@@ -60,9 +56,7 @@ class OwnAddresses:
 
     def set_mapped(self, addresses: Sequence[str]) -> None:
         self.refuted -= set(addresses) - set(self.mapped)
-        self.confirmed = tuple(
-            each for each in self.confirmed if each in addresses or each not in self.mapped
-        )
+        self.confirmed = tuple(old for old in self.confirmed if old in addresses or old not in self.mapped)
         self.mapped = tuple(addresses)
         self._announce()
 
@@ -93,7 +87,6 @@ class OwnAddresses:
         self._announce()
 
     def set_checked(self, confirmed: Sequence[str], refuted: Collection[str]) -> None:
-        """Record the result of the latest dial-back check."""
         self.confirmed, self.refuted = tuple(confirmed), frozenset(refuted)
         if confirmed or refuted:
             self._last_confirmed = self.confirmed
@@ -110,8 +103,8 @@ class OwnAddresses:
     @property
     def guessed(self) -> tuple[str, ...]:
         """Our external IP addresses with the listening port. They work only if the port was forwarded by hand."""
-        known = {_host_of(each) for each in (*self.mapped, *self.named, *self.confirmed)}
-        sockets = [host_and_port(each) for each in self.listening]
+        known = {_host_of(address) for address in (*self.mapped, *self.named, *self.confirmed)}
+        sockets = [host_and_port(address) for address in self.listening]
         ports = {
             ":" in host: port for host, port in sockets[::-1] if not ipaddress.ip_address(host).is_loopback
         }
@@ -144,10 +137,10 @@ class OwnAddresses:
         """Return the announced addresses, with the most widely reachable first and doubtful ones last."""
         return sorted(
             without_foreign_relays(self.transport.local.addresses),
-            key=lambda each: (
-                self.is_doubtful(each) and scope_of(each) == "anyone",
-                each not in self.named,
-                SCOPES.index(scope_of(each)),
+            key=lambda address: (
+                self.is_doubtful(address) and scope_of(address) == "anyone",
+                address not in self.named,
+                SCOPES.index(scope_of(address)),
             ),
         )
 
@@ -157,15 +150,15 @@ class OwnAddresses:
         self._last_confirmed = ()
 
     def _announce(self) -> None:
-        claimed = [each for each in (*self.named, *self.mapped) if each not in self.refuted]
-        circuits = [each for addresses in self._circuits.values() for each in addresses]
+        claimed = [address for address in (*self.named, *self.mapped) if address not in self.refuted]
+        circuits = [address for addresses in self._circuits.values() for address in addresses]
         before = self.transport.local.addresses
         self.transport.announce(())
         interfaces = _direct(self.transport.local.addresses)
         if interfaces != self._interface_addresses:
             self._interface_addresses = interfaces
             self._forget_reports()
-        guessed = [each for each in self.guessed if each not in self.refuted]
+        guessed = [address for address in self.guessed if address not in self.refuted]
         self.transport.announce(list(dict.fromkeys((*self.confirmed, *claimed))), [*circuits, *guessed])
         if self.transport.local.addresses != before:
             for callback in self._callbacks:
@@ -173,7 +166,7 @@ class OwnAddresses:
 
 
 def _direct(addresses: Sequence[str]) -> list[str]:
-    return [each for each in addresses if split_circuit(each) is None]
+    return [address for address in addresses if split_circuit(address) is None]
 
 
 def _host_of(address: str) -> str:

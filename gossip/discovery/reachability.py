@@ -1,11 +1,8 @@
 """Find out whether other peers can dial this node, and use relays if they cannot.
 
 The node asks neighbours to dial it back. The result decides which of its addresses are confirmed, whether it
-acts as a relay, and whether it reserves slots at relays itself. Relayed connections are upgraded to direct
-ones where possible. When asked for a dial-back, the node dials only the host that the request came from.
-
-Only neighbours that see this node at a public address can judge its reachability, so a swarm on one local
-network makes no dial-backs. A lying neighbour costs at most a detour or a failed dial until the next check.
+acts as a relay, and whether it reserves slots at relays itself. Only neighbours that see this node at a
+public address are asked. A lying neighbour costs at most a detour or a failed dial until the next check.
 
 The protocol resembles AutoNAT but has its own messages: AutoNAT depends on identify, which the simulator lacks.
 """
@@ -30,7 +27,6 @@ from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
-from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo
 
 DIAL_BACK_PEERS_MAX = 4
@@ -43,10 +39,8 @@ RELAYS_WANTED = 2
 """More than one, because a relay can disappear at any time."""
 DECLINED_S = 300.0
 """The delay before retrying a relay that declined, or a peer that could not be dialled directly."""
-PORTS_MAX = 4
-"""The most ports dialled for one request."""
-DIAL_BACKS_MAX = 4
-"""The most requests served at once. Each peer may have only one."""
+PORTS_MAX = 4  # Ports dialled for one request.
+DIAL_BACKS_MAX = 4  # Requests served at once. Each peer may have only one.
 
 Reach = Literal["unknown", "public", "private"]
 """``public``: other peers can dial this node. ``private``: they cannot. ``unknown``: no check was conclusive."""
@@ -82,13 +76,9 @@ def combine_dial_backs(replies: Sequence[DialBack], claimed: Sequence[str]) -> R
 
 def unanswered(replies: Sequence[DialBack], claimed: Sequence[str]) -> set[str]:
     """Return the addresses that at least one neighbour dialled and none reached."""
-    dialled = {
-        each
-        for reply in replies
-        if is_public_host(reply.host)
-        for each in dial_back_targets(reply.host, claimed)
-    }
-    return dialled - {each for reply in replies for each in reply.answered}
+    hosts = [reply.host for reply in replies if is_public_host(reply.host)]
+    dialled = {address for host in hosts for address in dial_back_targets(host, claimed)}
+    return dialled - {address for reply in replies for address in reply.answered}
 
 
 def dial_back_targets(host: str, claimed: Sequence[str]) -> list[str]:
@@ -113,8 +103,6 @@ def dial_back_address(address: str) -> str:
 
 
 class Reachability:
-    """Tracks this node's reachability, and manages its relay reservations."""
-
     def __init__(self, swarm: Swarm, *, connections: ConnectionManager, book: AddressBook) -> None:
         self.reach: Reach = "unknown"
         self.addresses = OwnAddresses(swarm.transport)
@@ -132,8 +120,7 @@ class Reachability:
         self._reservations: dict[PeerId, trio.CancelScope] = {}
         """The tasks that request or hold a reservation, by relay."""
         self._check_at_s = 0.0
-        self._not_before_s: dict[PeerId, float] = {}
-        """The earliest time to retry each relay or direct connection."""
+        self._retry_at_s: dict[PeerId, float] = {}
         self._dialled_back: set[PeerId] = set()
         self._on_change: list[Callable[[], None]] = []
         self.addresses.on_change(self._changed)
@@ -162,17 +149,14 @@ class Reachability:
         self._on_change.append(callback)
 
     async def run(self) -> None:
-        """Answer dial-back requests, check reachability and maintain relays until cancelled."""
         self._swarm.serve(REACH_PROTOCOL, WantDialBack, self._dial_back)
         await trio.sleep(POLL_S)
         async with trio.open_nursery() as nursery:
             while True:
                 await self._check_if_due()
                 self._maintain_reservations(nursery)
-                busy = self._replace_circuits(nursery) or self.reach == "private"
+                busy = self._upgrade_circuits(nursery) or self.reach == "private"
                 await trio.sleep(POLL_S if busy else IDLE_POLL_S)
-
-    # --- checking our reachability ------------------------------------------------------------------------------
 
     async def _check_if_due(self) -> None:
         unchecked = {*self.addresses.named, *self.mapped, *self.addresses.guessed}
@@ -198,10 +182,9 @@ class Reachability:
 
         Return the combined result, the addresses that they could not reach, and the host that each one observed.
         """
-        local = [each for each in self._transport.local.addresses if split_circuit(each) is None]
-        own = list(dict.fromkeys((*self.addresses.named, *self.mapped, *local)))[
-            : self._limits.addresses_per_peer_max
-        ]
+        local = [address for address in self._transport.local.addresses if split_circuit(address) is None]
+        candidates = dict.fromkeys((*self.addresses.named, *self.mapped, *local))
+        own = list(candidates)[: self._limits.addresses_per_peer_max]
         requested = list(dict.fromkeys(map(dial_back_address, own)))
         seen = {peer: self._transport.host_of(peer) for peer in self._connections.neighbours}
         public_peers = [
@@ -212,14 +195,8 @@ class Reachability:
 
         async def ask(peer: PeerId) -> None:
             try:
-                reply = await call(
-                    self._transport,
-                    peer,
-                    REACH_PROTOCOL,
-                    WantDialBack(addresses=requested),
-                    DialBack,
-                    timeout_s=self._limits.call_timeout_s,
-                )
+                request = WantDialBack(addresses=requested)
+                reply = await self._swarm.call(peer, REACH_PROTOCOL, request, DialBack)
             except (TransportError, MalformedMessage) as error:
                 log.debug("dial-back request failed", peer=peer, error=error.what)
             else:
@@ -231,7 +208,7 @@ class Reachability:
                 for peer in most_diverse(public_peers, DIAL_BACK_PEERS_MAX):
                     nursery.start_soon(ask, peer)
         # A node that announces a DNS name wants to be dialled by that name, so do not announce its IP address.
-        ip_addresses = [each for each in own if dial_back_address(each) == each]
+        ip_addresses = [address for address in own if dial_back_address(address) == address]
         result = ReachabilityResult(
             combine_dial_backs(replies, requested).reach, combine_dial_backs(replies, ip_addresses).addresses
         )
@@ -251,8 +228,6 @@ class Reachability:
         for callback in self._on_change:
             callback()
 
-    # --- answering dial-back requests ---------------------------------------------------------------------------
-
     async def _dial_back(self, peer: PeerId, request: WantDialBack) -> DialBack:
         if self._reputation.is_blocked(peer):
             raise CallRefused("banned", "this peer dials nobody back for you now")
@@ -262,7 +237,7 @@ class Reachability:
         if peer in self._dialled_back or len(self._dialled_back) >= DIAL_BACKS_MAX:
             raise CallRefused("busy", "too many have asked to be dialled back; ask another peer, or later")
         chars_max = self._limits.address_chars_max
-        usable = [each for each in request.addresses if can_be_dialled(each, chars_max=chars_max)]
+        usable = [address for address in request.addresses if can_be_dialled(address, chars_max=chars_max)]
         answered: list[str] = []
 
         async def dial(address: str) -> None:
@@ -282,11 +257,9 @@ class Reachability:
             self._dialled_back.discard(peer)
         return DialBack(host=host, answered=sorted(answered))
 
-    # --- relay reservations -------------------------------------------------------------------------------------
-
     def _maintain_reservations(self, nursery: trio.Nursery) -> None:
         now_s, neighbours = trio.current_time(), set(self._connections.neighbours)
-        self._not_before_s = {peer: at_s for peer, at_s in self._not_before_s.items() if at_s > now_s}
+        self._retry_at_s = {peer: at_s for peer, at_s in self._retry_at_s.items() if at_s > now_s}
         for relay, reservation in self._reservations.items():
             if relay not in neighbours or self.reach != "private":
                 reservation.cancel()
@@ -307,7 +280,7 @@ class Reachability:
             and can_be_dialled(circuit_address(address, peer), chars_max=chars_max)
             and is_public_host(self._transport.host_of(peer) or "")
             and peer not in self._reservations
-            and peer not in self._not_before_s
+            and peer not in self._retry_at_s
         ]
         return most_diverse(eligible, count)
 
@@ -317,10 +290,10 @@ class Reachability:
                 await self._transport.hold_reservation(relay, partial(self._on_reserved, relay, address))
         except TransportError as error:
             log.debug("relay reservation failed", peer=relay, error=error.what)
-            self._not_before_s[relay] = trio.current_time() + DECLINED_S
+            self._retry_at_s[relay] = trio.current_time() + DECLINED_S
         except MalformedMessage as error:
             self._reputation.penalize(relay, "malformed", error.what)
-            self._not_before_s[relay] = trio.current_time() + DECLINED_S
+            self._retry_at_s[relay] = trio.current_time() + DECLINED_S
         finally:
             del self._reservations[relay]
             if self._relays.pop(relay, None) is not None:
@@ -332,23 +305,20 @@ class Reachability:
         self._relays[relay] = circuit_address(address, relay)
         self._announce_circuits()
 
-    # --- upgrading relayed connections --------------------------------------------------------------------------
-
-    def _replace_circuits(self, nursery: trio.Nursery) -> bool:
+    def _upgrade_circuits(self, nursery: trio.Nursery) -> bool:
         """Dial relayed neighbours directly and return whether there are any. Both ends try, as only one may succeed."""
         circuits = [
             peer for peer in self._connections.neighbours if self._transport.relay_of(peer) is not None
         ]
         for peer in circuits:
-            if peer not in self._not_before_s:
-                self._not_before_s[peer] = trio.current_time() + DECLINED_S
+            if peer not in self._retry_at_s:
+                self._retry_at_s[peer] = trio.current_time() + DECLINED_S
                 nursery.start_soon(self._dial_directly, peer)
         return bool(circuits)
 
     async def _dial_directly(self, peer: PeerId) -> None:
-        record = self._book.get(peer)
         try:
-            await self._transport.connect(record or PeerInfo(peer, ()), direct=True)
+            await self._transport.connect(self._book.get(peer) or PeerInfo(peer, ()), direct=True)
         except TransportError as error:
             log.debug("direct dial failed, still relayed", peer=peer, error=error.what)
         else:

@@ -1,11 +1,8 @@
 """Track transient connections, which are opened for a single request and do not count as neighbours.
 
-An outbound transient connection is one that we dialled to send a request. An inbound one comes from a peer of
-another run, which may stay briefly to send its own. Neither completes the handshake, and
-``gossip.discovery.connection_manager`` closes inbound ones after the handshake timeout.
-
-A transient connection is never promoted. If its peer turns out to be in our run, the peer enters the address
-book and is dialled again when a neighbour is needed.
+Inbound ones come from peers of other runs, and are closed after the handshake timeout. A transient connection
+is never promoted: a peer that turns out to be in our run enters the address book and is dialled again when
+needed.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ class _Outbound:
 
 
 class TransientConnections:
-    """The transient connections of one node. With ``inbound_max`` 0, peers of other runs are not admitted."""
+    """With an ``inbound_max`` of 0, peers of other runs are not admitted."""
 
     def __init__(self, transport: Transport, *, inbound_max: int) -> None:
         self._transport = transport
@@ -52,9 +49,9 @@ class TransientConnections:
         return peer in self._outbound
 
     @contextlib.asynccontextmanager
-    async def connect(self, record: PeerInfo) -> AsyncIterator[None]:
+    async def connect(self, info: PeerInfo) -> AsyncIterator[None]:
         """Stay connected for the duration of the block. A persistent connection stays open. Raises PeerUnreachable."""
-        peer = record.peer
+        peer = info.peer
         while (closing := self._outbound.get(peer)) is not None and not closing.requests:
             await closing.closed.wait()
         if peer in self._transport.peers() and peer not in self._outbound:
@@ -63,13 +60,12 @@ class TransientConnections:
         connection = self._outbound.setdefault(peer, _Outbound())
         connection.requests += 1
         try:
-            await self._transport.connect(record)
+            await self._transport.connect(info)
             yield
         finally:
             connection.requests -= 1
             if not connection.requests:
-                with trio.move_on_after(DISCONNECT_TIMEOUT_S) as deadline:
-                    deadline.shield = True
+                with trio.CancelScope(deadline=trio.current_time() + DISCONNECT_TIMEOUT_S, shield=True):
                     await self._transport.disconnect(peer, "that was all")
                 # The peer stays transient until it has disconnected, and new requests wait until then.
                 del self._outbound[peer]

@@ -1,15 +1,8 @@
 """Push-pull anti-entropy: two peers compare their register tables and exchange the newer versions.
 
 This is the only way in which registers spread, so traffic is bounded by the size of the table (Demers et al.,
-"Epidemic algorithms for replicated database maintenance", 1987, section 1.3).
-``gossip.membership.register_table`` validates what arrives.
-
-One sync is ``Versions -> Swap``, followed by ``-> Registers`` if the other side wants any. It carries a
-bounded number of registers, chosen at random if there are more; the next sync carries the rest. A node syncs
-
-* with a random neighbour every 2 to 4 seconds, following the heartbeat interval, and less often in large swarms,
-* immediately with a peer that it has just dialled,
-* early after an important change: with a few neighbours if the change is its own, otherwise with one.
+"Epidemic algorithms for replicated database maintenance", 1987, section 1.3). A node syncs periodically with
+a random neighbour, immediately with a peer that it has dialled, and early after an important change.
 """
 
 from __future__ import annotations
@@ -64,10 +57,9 @@ def offer_all(
 
 
 class AntiEntropy:
-    """Keeps a register table in sync with those of the connected peers."""
+    """Keeps a register table in sync with those of the connected peers. ``pace`` multiplies the sync interval."""
 
     def __init__(self, swarm: Swarm, registers: RegisterTable, *, pace: float = 1.0) -> None:
-        """``pace`` multiplies the interval between periodic syncs."""
         self._peer_set = swarm.peer_set
         self._transport = swarm.transport
         self._registers = registers
@@ -105,15 +97,13 @@ class AntiEntropy:
             for peer in self._neighbours():
                 nursery.start_soon(self._sync_once, peer)
 
-    # --- scheduling -------------------------------------------------------------------------------------------
-
     def _neighbours(self) -> list[PeerId]:
         return sorted(peer for peer in self._peer_set.peers() if not self._reputation.is_banned(peer))
 
     async def _sync_periodically(self, nursery: trio.Nursery) -> None:
         while True:
-            beat_s = heartbeat_interval_s(self._registers.count_authors())
-            interval_s = self._interval_s(min(beat_s, INTERVAL_S_MAX) * self._pace)
+            heartbeat_s = heartbeat_interval_s(self._registers.count_authors())
+            interval_s = self._interval_s(min(heartbeat_s, INTERVAL_S_MAX) * self._pace)
             await trio.sleep(interval_s * self._rng.uniform(1 - JITTER, 1 + JITTER))
             self._registers.drop_gone(trio.current_time())
             self._sync_with_random_peers(nursery, 1)
@@ -126,10 +116,9 @@ class AntiEntropy:
 
     def _on_register_change(self, author: PeerId, kind: str, body: GossipMessage | None) -> None:
         if self._is_urgent(author, body):
-            own = author == self._transport.local.peer
-            self._change_fanout = max(
-                self._change_fanout, OWN_CHANGE_FANOUT if own else FORWARDED_CHANGE_FANOUT
-            )
+            is_own = author == self._transport.local.peer
+            fanout = OWN_CHANGE_FANOUT if is_own else FORWARDED_CHANGE_FANOUT
+            self._change_fanout = max(self._change_fanout, fanout)
             self._changed.set()
 
     def _is_urgent(self, author: PeerId, body: GossipMessage | None) -> bool:
@@ -163,14 +152,12 @@ class AntiEntropy:
         for peer in self._rng.sample(neighbours, min(count, len(neighbours))):
             nursery.start_soon(self._sync, peer)
 
-    # --- one sync ---------------------------------------------------------------------------------------------
-
     async def _sync(self, peer: PeerId) -> None:
         """Sync with ``peer``. If a sync is in progress, queue another, because that one may miss the latest change."""
-        if peer in self._syncing:
-            self._syncing[peer] = True
-            return
+        in_progress = peer in self._syncing
         self._syncing[peer] = True
+        if in_progress:
+            return
         try:
             while self._syncing[peer]:
                 self._syncing[peer] = False
@@ -229,7 +216,8 @@ class AntiEntropy:
             raise StreamBroken(f"the sync did not finish within {self._limits.call_timeout_s:g} s")
 
     async def _receive(self, stream: FlowStream, message_type: type[T]) -> T:
-        message = await receive_message(stream, message_type, bytes_max=self._limits.frame_bytes_max)
+        bytes_max, depth_max = self._limits.frame_bytes_max, self._limits.cbor_depth_max
+        message = await receive_message(stream, message_type, bytes_max=bytes_max, depth_max=depth_max)
         if message is None:
             raise StreamBroken("the peer ended the sync early")
         return message

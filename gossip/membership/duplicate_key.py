@@ -1,14 +1,9 @@
 """Detect that another running node uses this node's key, which happens when a home is copied.
 
-Other members see two such nodes as a single member. A false alarm is worse than a late one, so only evidence
-of another running process counts:
-
-* Registers signed with our key that we did not write and that are newer than ours. Leftovers of an earlier
-  incarnation arrive only a few times after a start, because we supersede them. Only a running process keeps
-  superseding ours.
-* A connection on which another process authenticates with our key.
-
-A restart, a restored backup, a clock jump or a second address of this node produces neither.
+A false alarm is worse than a late one, so only two signs count: a connection on which another process
+authenticates with our key, and repeated newer registers that carry our signature. An earlier incarnation
+causes only a few of those, because we supersede them. A restart, a restored backup, a clock jump or a second
+address raises no alarm.
 """
 
 from __future__ import annotations
@@ -37,10 +32,9 @@ log = structlog.get_logger()
 
 
 class DuplicateKeyDetector:
-    """Collects evidence that another node uses our key."""
+    """``named`` lists addresses that are attributed to our key. They may be this node's own."""
 
     def __init__(self, transport: Transport, named: Sequence[str] = ()) -> None:
-        """``named`` lists addresses that are attributed to our key. They may be this node's own."""
         self.named = named
         self._transport = transport
         self._conflicts_s: deque[float] = deque(maxlen=CONFLICTS_MIN)
@@ -57,10 +51,10 @@ class DuplicateKeyDetector:
     def problem(self) -> str:
         """The warning for the user, or empty if there is no evidence of a duplicate."""
         conflicts, now_s = self._conflicts_s, trio.current_time()
-        proofs_s = [self._duplicate_reached_s, self._transport.traffic().refused_s.get(OWN_KEY, -math.inf)]
+        evidence_s = [self._duplicate_reached_s, self._transport.traffic().refused_s.get(OWN_KEY, -math.inf)]
         if len(conflicts) == CONFLICTS_MIN and conflicts[-1] - conflicts[0] <= CONFLICTS_WITHIN_S:
-            proofs_s.append(conflicts[-1])
-        if now_s - max(proofs_s) > CLEAR_AFTER_S:
+            evidence_s.append(conflicts[-1])
+        if now_s - max(evidence_s) > CLEAR_AFTER_S:
             return ""
         return (
             "this node's key is in use twice: another node runs with a copy of this home, and the two count as one"

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from blake3 import blake3
+from msgspec.structs import asdict
 
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import MalformedMessage
@@ -25,8 +26,7 @@ from gossamer.gossip.membership.messages import (
 from gossamer.gossip.messages import GossipMessage
 from gossamer.p2p.transport import PeerId
 
-KEYS_REMEMBERED = 1 << 14
-"""The size of the key cache. It exceeds the number of registers in a full table."""
+KEY_CACHE_SIZE = 1 << 14  # Exceeds the number of registers in a full table.
 
 
 class OfferResult(StrEnum):
@@ -47,8 +47,6 @@ class OfferResult(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A signed register with its encoded bytes and its table key."""
-
     packed: bytes
     register: SignedRegister
     key: bytes
@@ -74,7 +72,7 @@ def check_length(data: bytes, unit_bytes: int) -> bytes:
     return data
 
 
-@functools.lru_cache(maxsize=KEYS_REMEMBERED)
+@functools.lru_cache(maxsize=KEY_CACHE_SIZE)
 def register_key(author: PeerId, kind: str) -> bytes:
     return blake3(f"{author}\0{kind}".encode()).digest(length=REGISTER_KEY_BYTES)
 
@@ -89,16 +87,9 @@ def decode_envelope(packed: bytes) -> Envelope:
 
 def claim_of(run: bytes, register: SignedRegister) -> bytes:
     """Return the bytes that a register's signature covers."""
-    return encode(
-        RegisterClaim(
-            run=run,
-            author=register.author,
-            kind=register.kind,
-            incarnation=register.incarnation,
-            sequence=register.sequence,
-            body=register.body,
-        )
-    )
+    fields = asdict(register)
+    del fields["signature"]
+    return encode(RegisterClaim(run=run, **fields))
 
 
 def decode_entry(envelope: Envelope) -> RegisterEntry:

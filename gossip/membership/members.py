@@ -1,23 +1,17 @@
-"""The member table and its heartbeat-based failure detector. Heartbeats and the time are passed in; there is
-no I/O.
+"""The member table and its heartbeat-based failure detector. No I/O: heartbeats and the time are passed in.
 
-Detection is adaptive. A member becomes suspect when it has been silent for longer than its mean heartbeat
-interval plus ``DEVIATIONS`` mean deviations, both smoothed like TCP's round-trip estimates (RFC 6298, section
-2). A slow or busy link therefore extends only its own member's deadline. The heartbeat interval grows with
-the swarm, which bounds the number of heartbeats that a node receives per second.
+A member becomes suspect when it has been silent for longer than its mean heartbeat interval plus
+``DEVIATIONS`` mean deviations, both smoothed like TCP's round-trip estimates (RFC 6298, section 2). A slow
+link therefore extends only its own member's deadline. About one in 500 pairs in a healthy swarm of 16 has a
+false suspicion at any moment; a longer deadline would reduce that, but would detect failures later.
 
-Heartbeats are forwarded by other peers, so their delay varies by seconds. Each carries its creation time on
-the author's clock. The fastest recent heartbeat gives an estimate of the clock offset, and from that the age
-of the others.
-
-Because heartbeats spread through random syncs, about one in 500 pairs in a healthy swarm of 16 has a false
-suspicion at any moment. A longer deadline would reduce that, but would detect failures later.
+Forwarded heartbeats are delayed by seconds. The fastest recent one gives an estimate of the author's clock
+offset, and from that the age of the others.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -82,7 +76,6 @@ class _Entry:
         self.suspect_after_s = min(max(expected_s, floor_s), SUSPECT_S_MAX)
 
     def record_lag(self, lag_s: float) -> None:
-        """Update the estimated delay of the newest heartbeat."""
         # Not a deque: even an empty one is larger than the rest of the entry, and a simulation has millions.
         del self.lags_s[: 1 - LAG_SAMPLES]
         self.lags_s.append(lag_s)
@@ -95,10 +88,9 @@ class _Entry:
 
 
 class MemberTable:
-    """Tracks the state of every member except this node (``local``)."""
+    """Tracks the state of every member except this node (``local``). ``pace`` multiplies the heartbeat interval."""
 
     def __init__(self, *, local: PeerId, pace: float = 1.0) -> None:
-        """``pace`` multiplies the heartbeat interval of all members."""
         self._local = local
         self._pace = pace
         self._entries: dict[PeerId, _Entry] = {}
@@ -143,7 +135,6 @@ class MemberTable:
         self._recount_at_s = -math.inf
 
     def _count_active(self, now_s: float) -> int:
-        """Return the number of members that may still be sending heartbeats."""
         if now_s >= self._recount_at_s:
             counts = self.statistics(now_s)
             self._absent = counts["gone"] + counts["left"]
@@ -161,7 +152,6 @@ class MemberTable:
         return float("inf") if entry is None else now_s - entry.heard_s
 
     def peers(self) -> list[PeerId]:
-        """Return all members in any state, in the order in which they were first seen."""
         return list(self._entries)
 
     def alive(self, now_s: float) -> list[PeerId]:
@@ -187,8 +177,7 @@ class MemberTable:
         return Member(peer, _state(entry, now_s), entry.heartbeat, unheard_s, overdue)
 
     def members(self, now_s: float) -> list[Member]:
-        members: Iterable[Member | None] = (self.get(peer, now_s) for peer in sorted(self._entries))
-        return [member for member in members if member is not None]
+        return [member for peer in sorted(self._entries) if (member := self.get(peer, now_s)) is not None]
 
     def statistics(self, now_s: float) -> dict[MemberState, int]:
         counts: dict[MemberState, int] = {"alive": 0, "suspect": 0, "gone": 0, "left": 0}

@@ -1,13 +1,8 @@
-"""The replicated table of signed registers, which carries heartbeats and snapshot votes.
+"""The replicated table of signed registers, which carries heartbeats and snapshot votes. No I/O.
 
-A register is keyed by (author, kind), and its versions are ordered by their stamp: incarnation, sequence,
-signature. The greatest stamp wins. Merging two tables is therefore commutative, associative and idempotent (a
-map of last-writer-wins registers: Shapiro et al., "A comprehensive study of Convergent and Commutative
-Replicated Data Types", 2011, section 3.2). Tables that have seen the same versions are equal, regardless of
-order or repetition.
-
-The table validates and stores registers, but does no I/O and reads no clock.
-``gossip.membership.anti_entropy`` syncs it over the network.
+A register is keyed by (author, kind), and the version with the greatest stamp wins. Merging two tables is
+therefore commutative, associative and idempotent (a map of last-writer-wins registers: Shapiro et al., "A
+comprehensive study of Convergent and Commutative Replicated Data Types", 2011, section 3.2).
 """
 
 from __future__ import annotations
@@ -71,7 +66,6 @@ REFUSED_KEYS_MAX = 1024
 """The number of registers of unknown kinds that are remembered, so that they are not requested in every sync."""
 
 ROW_BYTES = REGISTER_KEY_BYTES + REGISTER_STAMP_BYTES
-"""The size of one register's key and stamp in a Versions message."""
 _ROW = struct.Struct(f"{ROW_BYTES}s")
 
 Body = TypeVar("Body", bound=GossipMessage)
@@ -112,8 +106,8 @@ class RegisterTable:
         self._sequence = 0
         self._limits = limits
         self._entries: dict[bytes, RegisterEntry] = {}
-        self._heard_s: dict[PeerId, float] = {}
-        self._heard_again: set[PeerId] = set()
+        self._last_update_s: dict[PeerId, float] = {}
+        self._updated_authors: set[PeerId] = set()
         self._published: dict[str, GossipMessage] = {}
         self._listeners: list[RegisterListener] = []
         self._on_conflict: list[Callable[[float], None]] = []
@@ -123,16 +117,13 @@ class RegisterTable:
         self._tombstones: dict[bytes, tuple[bytes, float]] = {}
         """For each key of a dropped author, a row with the author's last stamp and an expiry time. Oldest first."""
 
-    # --- our own registers ------------------------------------------------------------------------------------
-
     @property
     def incarnation(self) -> int:
         """The current incarnation. The caller should persist it, because it may have been raised."""
         return self._incarnation
 
     def publish(self, kind: str, body: GossipMessage, now_s: float) -> SignedRegister:
-        """Sign and store ``body`` as the new version of our register ``kind``. Raises ValueError if it is too
-        large.
+        """Sign and store ``body`` as our register ``kind``. Raises ValueError if it is too large.
 
         The sequence number is the time in milliseconds, so that receivers can estimate the transit delay.
         """
@@ -153,8 +144,6 @@ class RegisterTable:
         self._published[kind] = body
         self._store(decode_entry(decode_envelope(packed)))
         return register
-
-    # --- registers from peers ---------------------------------------------------------------------------------
 
     def offer(self, packed: bytes, now_s: float) -> OfferResult:
         """Validate an encoded register from any source, and store it if it is newer than the stored version."""
@@ -183,13 +172,13 @@ class RegisterTable:
             entry = decode_entry(envelope)
         except MalformedMessage:
             return OfferResult.MALFORMED
-        if not self._admit_author(author, now_s):
+        if (current is None and self._is_at_register_limit(author)) or not self._admit_author(author, now_s):
             return OfferResult.TABLE_FULL
         self._store(entry)
         if author != self._signer.peer:
-            self._heard_s[author] = now_s
+            self._last_update_s[author] = now_s
             if current is not None:
-                self._heard_again.add(author)
+                self._updated_authors.add(author)
         else:
             if register.incarnation >= self._incarnation:
                 self._supersede(register.incarnation, now_s)
@@ -197,12 +186,16 @@ class RegisterTable:
                 callback(now_s)
         return OfferResult.ACCEPTED
 
+    def _is_at_register_limit(self, author: PeerId) -> bool:
+        count = sum(register_key(author, kind) in self._entries for kind in REGISTER_BODIES)
+        return author != self._signer.peer and count >= self._limits.notices_per_author_max
+
     def _admit_author(self, author: PeerId, now_s: float) -> bool:
         # This node itself takes one of the members_max places.
-        if author in self._heard_s or author == self._signer.peer:
+        if author in self._last_update_s or author == self._signer.peer:
             return True
-        if len(self._heard_s) >= self._limits.members_max - 1:
-            silent = self._silent(AUTHOR_SILENCE_S, now_s)
+        if len(self._last_update_s) >= self._limits.members_max - 1:
+            silent = self._silent_authors(AUTHOR_SILENCE_S, now_s)
             if not silent:
                 return False
             self._drop_all(silent, now_s)
@@ -212,26 +205,26 @@ class RegisterTable:
 
     def drop_gone(self, now_s: float) -> None:
         """Drop long-silent authors if there are many of them. Call this periodically."""
-        gone = self._silent(GONE_S, now_s)
+        gone = self._silent_authors(GONE_S, now_s)
         if len(gone) > GONE_KEPT:
             self._drop_all(gone, now_s)
 
-    def _silent(self, for_s: float, now_s: float) -> list[PeerId]:
+    def _silent_authors(self, for_s: float, now_s: float) -> list[PeerId]:
         return [
             peer
-            for peer, at_s in self._heard_s.items()
-            if now_s - at_s >= (for_s if peer in self._heard_again else HEARD_ONCE_S)
+            for peer, at_s in self._last_update_s.items()
+            if now_s - at_s >= (for_s if peer in self._updated_authors else HEARD_ONCE_S)
         ]
 
     def _drop_all(self, authors: Iterable[PeerId], now_s: float) -> None:
-        # Drop them all, as other nodes do. If each table kept a different subset, every sync would carry the
+        # Drop all at once, like other nodes: if each table kept another subset, every sync would carry the
         # difference.
         for author in authors:
             self._drop(author, now_s)
 
     def _drop(self, author: PeerId, now_s: float) -> None:
-        del self._heard_s[author]
-        self._heard_again.discard(author)
+        del self._last_update_s[author]
+        self._updated_authors.discard(author)
         keys = {kind: register_key(author, kind) for kind in REGISTER_BODIES}
         rows = [self._entries[key].envelope.row for key in keys.values() if key in self._entries]
         last_stamp = max(row[REGISTER_KEY_BYTES:] for row in rows)
@@ -269,8 +262,6 @@ class RegisterTable:
         for listener in self._listeners:
             listener(author, kind, body)
 
-    # --- queries ----------------------------------------------------------------------------------------------
-
     def get(self, author: PeerId, kind: str) -> SignedRegister | None:
         entry = self._entries.get(register_key(author, kind))
         return entry.envelope.register if entry is not None else None
@@ -291,7 +282,6 @@ class RegisterTable:
         return author, body
 
     def packed(self, author: PeerId, kind: str) -> bytes | None:
-        """Return the encoded bytes of a stored register."""
         entry = self._entries.get(register_key(author, kind))
         return entry.envelope.packed if entry is not None else None
 
@@ -311,7 +301,7 @@ class RegisterTable:
 
     def count_authors(self) -> int:
         ours = (register_key(self._signer.peer, kind) for kind in REGISTER_BODIES)
-        return len(self._heard_s) + any(key in self._entries for key in ours)
+        return len(self._last_update_s) + any(key in self._entries for key in ours)
 
     def on_change(self, listener: RegisterListener) -> None:
         """Call ``listener`` for each stored register now and on every change. It must not block or publish."""
@@ -330,8 +320,6 @@ class RegisterTable:
             bytes_held=sum(len(entry.envelope.packed) for entry in self._entries.values()),
             incarnation_jumps=self._incarnation_jumps,
         )
-
-    # --- syncing with another table ---------------------------------------------------------------------------
 
     def versions(self) -> bytes:
         """Return the payload of a Versions message: the key and stamp of every register, in key order."""

@@ -1,8 +1,4 @@
-"""The shared context through which a node's components communicate with the other members of a run.
-
-``Swarm`` bundles the transport, reputation and member table, so that a component needs one argument instead
-of seven. It has no state of its own, and each component serves and calls its own protocol.
-"""
+"""The shared context through which a node's components communicate with the other members of a run."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ T = TypeVar("T")
 
 
 class Swarm:
-    """Queries membership, calls and serves protocols, and reports offences. ``run`` is the run id."""
+    """Bundles the transport, reputation and member table, and has no state of its own. ``run`` is the run id."""
 
     def __init__(
         self,
@@ -52,8 +48,6 @@ class Swarm:
         self.peer_set: PeerSet = transport
         """The connected peers. The connection manager narrows this to those that completed the handshake."""
 
-    # --- membership -----------------------------------------------------------------------------------------------
-
     def alive(self) -> list[PeerId]:
         """Return the live members, including this node, sorted."""
         return sorted({self.local, *self.members.alive(trio.current_time())})
@@ -75,8 +69,6 @@ class Swarm:
             if not member.overdue and member.state != "left" and not self.reputation.is_blocked(member.peer)
         }
 
-    # --- calls ----------------------------------------------------------------------------------------------------
-
     async def call(
         self,
         peer: PeerId,
@@ -96,6 +88,7 @@ class Swarm:
             reply_type,
             timeout_s=timeout_s or self.limits.call_timeout_s,
             bytes_max=bytes_max or self.limits.frame_bytes_max,
+            depth_max=self.limits.cbor_depth_max,
         )
 
     def serve(

@@ -71,7 +71,6 @@ class PresencePoller:
         self._own = own
         self._on_presence = on_presence
         self._entries: dict[PeerId, _Entry] = {}
-        """One entry per connected peer."""
         self._names: dict[PeerId, str] = {}
         """Names are kept after a disconnect, ordered from least to most recently confirmed."""
 
@@ -80,7 +79,6 @@ class PresencePoller:
         return self._names.get(peer, "")
 
     def present(self) -> dict[PeerId, Presence]:
-        """Return the latest reply of each connected peer that has answered."""
         return {peer: entry.presence for peer, entry in self._entries.items() if entry.presence is not None}
 
     def is_unsupported_by(self, peer: PeerId) -> bool:
@@ -94,9 +92,7 @@ class PresencePoller:
             WantPresence,
             self._answer,
             limits=self._limits,
-            on_malformed=lambda peer, error: log.debug(
-                "malformed presence call", peer=peer, error=error.what
-            ),
+            on_malformed=lambda peer, error: log.debug("malformed presence", peer=peer, error=error.what),
         )
         async with trio.open_nursery() as nursery:
             while True:
@@ -130,6 +126,7 @@ class PresencePoller:
                 Presence,
                 timeout_s=self._limits.call_timeout_s,
                 bytes_max=REPLY_BYTES_MAX,
+                depth_max=self._limits.cbor_depth_max,
             )
         except ProtocolUnsupported:
             entry.unsupported = True

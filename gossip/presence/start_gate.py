@@ -61,5 +61,4 @@ class StartGate:
         return ready >= self.wait_for
 
     def open(self) -> None:
-        """Open the gate permanently."""
         self.state = replace(self.state, started=True)

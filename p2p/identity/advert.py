@@ -1,8 +1,6 @@
-"""Adverts: a member's signed announcement of a run, for lists that anyone may host and share.
+"""Adverts: a member's signed, public announcement of a run, as one line of JSON that anyone may host in a list.
 
-An advert is one line of JSON, and a list is a file of such lines or the adverts that a peer holds. The
-signature proves that ``peer`` wrote the advert and that it is unmodified, not that its content is true.
-Adverts are public; private swarms use invites (``p2p.identity.invite``).
+The signature proves that ``peer`` wrote the advert and that it is unmodified, not that its content is true.
 """
 
 from __future__ import annotations
@@ -26,8 +24,7 @@ LIST_BYTES_MAX = 1 << 20
 ADVERTS_MAX = 1000
 ADDRESSES_MAX = 8
 ABOUT_CHARS_MAX = 200
-EXPIRES_UNIX_S_MAX = 1 << 36
-"""Keeps the displayed year within four digits."""
+EXPIRES_UNIX_S_MAX = 1 << 36  # Keeps the displayed year within four digits.
 _VERIFIER = Identity.generate()
 
 CHOICES_MAX = 3
@@ -40,8 +37,6 @@ FullAddress = Annotated[str, Meta(pattern=r"^/\S{1,255}/p2p/[1-9A-HJ-NP-Za-km-z]
 
 
 class AdvertClaim(WireMessage, frozen=True, tag="Claim"):
-    """The signed content of an advert."""
-
     name: RunName
     about: Annotated[str, Meta(max_length=ABOUT_CHARS_MAX)]
     run: RunId
@@ -58,13 +53,10 @@ class Advert(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     signature: Annotated[str, Meta(min_length=88, max_length=88)]
 
     def line(self) -> str:
-        """Return the advert as one line of JSON."""
         return msgspec.json.encode(self).decode()
 
 
 class UnusableLine(msgspec.Struct, frozen=True):
-    """A line of a list that is not a valid advert or has expired."""
-
     line: int
     why: str
 
@@ -108,10 +100,8 @@ def _entries(data: bytes) -> list[str]:
     lines = decode_lines(data)
     if lines[0].startswith("["):
         with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
-            return [
-                bytes(element).decode()
-                for element in msgspec.json.decode("\n".join(lines), type=list[msgspec.Raw])
-            ]
+            elements = msgspec.json.decode("\n".join(lines), type=list[msgspec.Raw])
+            return [bytes(element).decode() for element in elements]
     return lines
 
 

@@ -1,14 +1,8 @@
-"""Invites: one line of text with everything that a new member needs to join a run.
-
-The format is ``gossamer:join/1/<run id>?peer=<multiaddr>&...&check=<8 hex digits>``. The run id is lower-case
-base32 without padding. There is one percent-encoded ``peer`` per bootstrap address, then optionally
-``secret`` (the swarm key, in the same base32) and ``expires`` (Unix seconds), and finally a CRC-32 of
-everything before it.
+"""Invites: one line of text with everything that a new member needs to join a run (see docs/PROTOCOL.md).
 
 Parsing tolerates wrapping and quoting by mail and chat programs. An invite contains no whitespace, quotes or
 brackets, so these are skipped, and the checksum identifies the correct reading and catches typos. Invites are
-not signed, because the recipient has no key to verify a signature with yet. An invite is therefore only as
-trustworthy as the channel that delivered it.
+not signed, because the recipient has no key to verify a signature with yet.
 """
 
 from __future__ import annotations
@@ -31,8 +25,7 @@ VERSION = "1"
 RUN_ID_BYTES = 32
 PEERS_MAX = 8
 INVITE_CHARS_MAX = 1024
-EXPIRES_UNIX_S_MAX = 1 << 36
-"""Keeps the displayed year within four digits."""
+EXPIRES_UNIX_S_MAX = 1 << 36  # Keeps the displayed year within four digits.
 
 TEXT_CHARS_MAX = 1 << 16
 """Maximum length of the text, such as an email, that is searched for an invite."""
@@ -40,7 +33,6 @@ TEXT_CHARS_MAX = 1 << 16
 _WHY = "a run can only be joined with a complete, unmodified invite"
 _FIX = f"copy it again, from {SCHEME} to the 8 characters after check=    or ask for a new one; there: gossamer invite"
 _INVALID_CHARS = re.compile(r"[^A-Za-z0-9:/.~_%?&=-]+")
-"""Characters that never occur in an invite."""
 _BEGINNING = re.compile(re.escape(SCHEME), re.IGNORECASE)
 _CHECKED = re.compile(
     rf"(?i:{re.escape(SCHEME)})(?P<rest>.{{0,{INVITE_CHARS_MAX}}}?)&check=(?P<check>[0-9a-f]{{8}})"
@@ -53,10 +45,7 @@ _DASHES = str.maketrans({"\u2010": "-", "\u2011": "-", "\u2013": "--", "\u2014":
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Invite:
-    """The information needed to join one run."""
-
     run: bytes
-    """The run id: 32 bytes."""
     addresses: tuple[str, ...]
     """Between 1 and PEERS_MAX bootstrap multiaddrs, each ending in ``/p2p/<peer id>``, best first."""
     swarm_key: SwarmKey | None = None
@@ -84,7 +73,7 @@ class Invite:
         return next(line for line in lines if len(line) <= INVITE_CHARS_MAX)
 
     def _line(self, peers: int) -> str:
-        fields = [f"peer={_escape(address)}" for address in self.addresses[:peers]]
+        fields = [f"peer={quote(address, safe='/:.-_~')}" for address in self.addresses[:peers]]
         if self.swarm_key is not None:
             fields.append(f"secret={self.swarm_key.text}")
         if self.expires_unix_s is not None:
@@ -151,7 +140,7 @@ def find_invite(text: str) -> str | None:
 def _candidates(text: str) -> Iterator[str]:
     """Yield each way to undo wrapping, quoting and encoding of ``text``, with invalid characters removed."""
     texts = [text.translate(_DASHES)]
-    for undo in (html.unescape, _from_quoted_printable, _without_names, _without_hyphens):
+    for undo in (html.unescape, _from_quoted_printable, _without_quote_prefixes, _without_hyphens):
         texts += [undo(variant) for variant in texts]
     return (_INVALID_CHARS.sub("", variant) for variant in dict.fromkeys(texts))
 
@@ -161,7 +150,7 @@ def _from_quoted_printable(text: str) -> str:
     return quopri.decodestring(text.encode()).decode(errors="replace") if "=3D" in text else text
 
 
-def _without_names(text: str) -> str:
+def _without_quote_prefixes(text: str) -> str:
     return _QUOTED_BY.sub("", text)
 
 
@@ -201,10 +190,6 @@ def _version_error(line: str) -> InviteError | None:
 def utc_text(unix_s: int) -> str:
     """Format a Unix time like ``2026-12-06 17:00 UTC``."""
     return f"{datetime.datetime.fromtimestamp(unix_s, datetime.UTC):%Y-%m-%d %H:%M} UTC"
-
-
-def _escape(text: str) -> str:
-    return quote(text, safe="/:.-_~")
 
 
 def _checksum(body: str) -> str:

@@ -1,10 +1,7 @@
 """A node's identity: its Ed25519 key file, its peer id, and signatures. Keys are never printed, logged or pickled.
 
-A peer id is the base58 form of the identity multihash of the protobuf-encoded public key (libp2p peer id
-specification), so a signature can be verified from the peer id alone.
-
-Signatures cover ``purpose || 0x00 || payload``. This domain separation keeps a signature made for one purpose
-from being valid for another.
+A peer id contains the public key, so a signature can be verified from the id alone. Signatures cover
+``purpose || 0x00 || payload``, so that a signature made for one purpose is not valid for another.
 """
 
 from __future__ import annotations
@@ -23,10 +20,10 @@ from gossamer.common.errors import IdentityError
 from gossamer.common.private_file import create_private, read_private
 from gossamer.p2p.transport import PeerId
 
-# identity multihash (0x00), 36 bytes: protobuf PublicKey{Type=Ed25519, Data=32 bytes}
-_PEER_ID_PREFIX = bytes([0x00, 0x24, 0x08, 0x01, 0x12, 0x20])
-ID_CACHE_SIZE = 1 << 12
-"""Base58 decoding is slow, and the same ids recur."""
+KEY_PREFIX = b"\x08\x01\x12\x20"
+"""The protobuf prefix of a 32-byte Ed25519 key. Peer ids are derived from this encoding, so it must be unique."""
+_PEER_ID_PREFIX = b"\x00\x24" + KEY_PREFIX  # An identity multihash of 36 bytes.
+ID_CACHE_SIZE = 1 << 12  # Base58 decoding is slow, and the same ids recur.
 SIGNATURE_CACHE_SIZE, CACHED_PAYLOAD_BYTES_MAX = 1 << 11, 1 << 11
 """Verification is cached because a merge contribution arrives three times: in its offer, the plan and the record."""
 
@@ -46,15 +43,12 @@ class Signer(Protocol):
 
 
 class Identity:
-    """An Ed25519 key pair and its peer id. Implements Signer."""
-
     def __init__(self, private_key: Ed25519PrivateKey) -> None:
         self._key = private_key
         self.peer = peer_id_of(private_key.public_key().public_bytes_raw())
 
     @classmethod
     def generate(cls) -> Identity:
-        """Generate a random identity without storing it."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
@@ -110,7 +104,6 @@ class Identity:
         return self._key.private_bytes_raw()
 
     def sign(self, purpose: str, payload: bytes) -> bytes:
-        """Return a 64-byte Ed25519 signature (RFC 8032) over ``payload`` for ``purpose``."""
         return self._key.sign(_signed_bytes(purpose, payload))
 
     def verify(self, peer: PeerId, purpose: str, payload: bytes, signature: bytes) -> bool:
@@ -131,7 +124,6 @@ _verify_cached = functools.lru_cache(maxsize=SIGNATURE_CACHE_SIZE)(_verify)
 
 
 def peer_id_of(public_key: bytes) -> PeerId:
-    """Return the peer id of a 32-byte Ed25519 public key."""
     return PeerId(base58.b58encode(_PEER_ID_PREFIX + public_key).decode())
 
 
@@ -150,7 +142,6 @@ def public_key_of(peer: PeerId) -> bytes:
 
 @functools.lru_cache(maxsize=ID_CACHE_SIZE)
 def is_peer_id(text: str) -> bool:
-    """Return whether ``text`` is a canonical Ed25519 peer id."""
     try:
         public_key_of(PeerId(text))
     except ValueError:

@@ -8,7 +8,6 @@ dictionary attack. The key file has libp2p's standard format (``/key/swarm/psk/1
 from __future__ import annotations
 
 import base64
-import contextlib
 import re
 import secrets
 from dataclasses import dataclass, field
@@ -21,8 +20,7 @@ from gossamer.common.private_file import create_private, read_private
 from gossamer.common.user_text import decode_lines
 
 KEY_BYTES = 32
-TEXT_CHARS = 52
-"""Length of the key in unpadded base32."""
+TEXT_CHARS = 52  # In unpadded base32.
 
 _FILE = "/key/swarm/psk/1.0.0/\n/base16/\n{}\n"
 _FILE_PATTERN = re.compile(_FILE.format(r"(?P<key>[0-9a-fA-F]{64})").removesuffix("\n") + r"\s*")
@@ -30,8 +28,6 @@ _FILE_PATTERN = re.compile(_FILE.format(r"(?P<key>[0-9a-fA-F]{64})").removesuffi
 
 @dataclass(frozen=True, slots=True)
 class SwarmKey:
-    """The key of a private swarm. Its ``repr`` omits the secret."""
-
     secret: bytes = field(repr=False)
 
     def __post_init__(self) -> None:
@@ -40,7 +36,6 @@ class SwarmKey:
 
     @classmethod
     def generate(cls) -> SwarmKey:
-        """Generate a random key without storing it."""
         return cls(secrets.token_bytes(KEY_BYTES))
 
     @classmethod
@@ -68,8 +63,7 @@ class SwarmKey:
         partial = path.with_name(path.name + ".partial")
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with contextlib.suppress(FileNotFoundError):  # left over from a crash
-                partial.unlink()
+            partial.unlink(missing_ok=True)  # A crash may have left one behind.
             create_private(partial, _FILE.format(self.secret.hex()).encode())
             partial.replace(path)
         except OSError as error:
@@ -95,5 +89,4 @@ class SwarmKey:
         return base64.b32encode(self.secret).decode().rstrip("=").lower()
 
     def derive(self, use: str) -> bytes:
-        """Derive a 32-byte key for ``use`` with BLAKE3's key derivation mode."""
         return blake3(self.secret, derive_key_context=use).digest()

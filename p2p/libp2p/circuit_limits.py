@@ -1,7 +1,6 @@
-"""Tracks how much of a relay's data and duration limit a circuit has used.
+"""Track how much of a relay's data and duration limit a circuit has used.
 
-A circuit counts as nearly exhausted while enough of the limit remains for transfers in flight.
-``connections`` then replaces it. Large transfers are split into requests that fit the remaining limit.
+A circuit is replaced while enough of the limit remains for transfers in flight.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 
 RENEW_AT_FRACTION = 0.75
-"""The fraction of a limit after which the circuit is replaced."""
 REQUEST_FRACTION_MIN = 1 / 16
 """Minimum request size, as a fraction of the data limit. Normally a request is half of what remains before
 renewal, because the peer may request the same amount at the same time.
@@ -26,9 +24,7 @@ RENEW_BYTES_MIN = 64 << 10
 AMPLE_BYTES, AMPLE_SECONDS = 64 << 20, 3600
 """With limits this high, circuits are closed so rarely that requests need not be split."""
 MILLISECONDS_FROM = 86_400
-"""Durations from this value up are read as milliseconds: js-libp2p sends those, though the specification says
-seconds.
-"""
+"""Durations from this value up are milliseconds, which js-libp2p sends although the specification says seconds."""
 
 
 class CircuitBudget:
@@ -45,7 +41,6 @@ class CircuitBudget:
 
     @property
     def nearly_exhausted(self) -> bool:
-        """True if the circuit is nearly exhausted and should be replaced."""
         return self._exhausted.is_set() or trio.current_time() >= self._renew_at_s
 
     async def wait_nearly_exhausted(self) -> None:
@@ -59,7 +54,6 @@ class CircuitBudget:
             self._exhausted.set()
 
     def end(self) -> None:
-        """Mark the circuit as closed."""
         self._exhausted.set()
 
     @property
@@ -72,12 +66,10 @@ class CircuitBudget:
 
     @property
     def worth_renewing(self) -> bool:
-        """True if a replacement circuit could carry a useful amount of data."""
         return self._bytes_max >= RENEW_BYTES_MIN
 
 
 def budget_of(stream: trio.abc.Stream) -> CircuitBudget | None:
-    """Return the budget of a circuit, or None for a socket."""
     return stream.budget if isinstance(stream, CircuitStream) else None
 
 

@@ -37,18 +37,12 @@ RENEW_DELAY_S = 0.05
 
 @dataclass(eq=False, slots=True)
 class Connection:
-    """One direct or relayed connection to a peer."""
-
     peer: PeerId
     session: YamuxSession
-    dialled: str | None
-    """The address that we dialled, or None for an inbound connection."""
-    seen_at: tuple[str, int] | None
-    """The remote IP address and port, or None for a circuit."""
+    dialled: str | None  # The address that we dialled, or None for an inbound connection.
+    seen_at: tuple[str, int] | None  # The remote IP address and port, or None for a circuit.
     relay: PeerId | None
-    """The relay, or None for a direct connection."""
     budget: CircuitBudget | None
-    """The relay's limit on this circuit."""
     local_endpoint: Endpoint | None = None
     """The local endpoint of a direct outbound connection."""
     observed: str | None = None
@@ -59,25 +53,20 @@ class Connection:
 
     @property
     def host(self) -> str | None:
-        """The remote IP address, or None for a circuit."""
         return self.seen_at[0] if self.seen_at is not None else None
 
     @property
     def limited(self) -> bool:
-        """True if this is a circuit with a low data or duration limit."""
         return self.budget is not None and self.budget.request_size is not None
 
 
 class ConnectionTable:
-    """The connections of one transport, by peer."""
-
     def __init__(
         self, protocols: ProtocolRouter, limits: Limits, redial: Callable[[PeerId, str], Awaitable[None]]
     ) -> None:
         """``redial(peer, address)`` opens another connection. It raises OSError, ValueError or GossamerError."""
         self.events = PeerEvents(limits.peer_events_max)
         self.on_direct: Callable[[PeerId], None] = lambda peer: None
-        """Called for each new direct connection."""
         self._protocols = protocols
         self._limits = limits
         self._redial = redial
@@ -130,18 +119,16 @@ class ConnectionTable:
         return (conn := self.best(peer)) is not None and conn.limited
 
     def local_endpoint(self, peer: PeerId) -> Endpoint | None:
-        """Return the local endpoint of our direct outbound connection to ``peer``, if there is one."""
         conns = self._by_peer.get(peer, [])
         return next((conn.local_endpoint for conn in conns if conn.local_endpoint is not None), None)
 
     def has_inbound_circuit(self, peer: PeerId) -> bool:
-        """Return whether ``peer`` has dialled us through a relay."""
         conns = self._by_peer.get(peer, [])
         return any(conn.relay is not None and conn.dialled is None for conn in conns)
 
     async def close(self, reason: str, peer: PeerId | None = None) -> None:
         """Gracefully close the connections to ``peer``, or all connections if it is None."""
-        conns = [conn for of, conns in self._by_peer.items() if peer in (None, of) for conn in conns]
+        conns = [conn for other, conns in self._by_peer.items() if peer in (None, other) for conn in conns]
         async with trio.open_nursery() as nursery:
             for conn in conns:
                 nursery.start_soon(conn.session.aclose, reason)
@@ -203,7 +190,6 @@ class ConnectionTable:
         return conn
 
     async def run(self, conn: Connection) -> None:
-        """Serve the connection's streams until it ends."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._accept_streams, conn)
@@ -228,7 +214,6 @@ class ConnectionTable:
             with trio.move_on_after(RETIRE_POLL_S):
                 return await session.closed.wait()
         await session.aclose("replaced by a better connection")
-        return None
 
     async def renew(self, circuit: Connection) -> None:
         """Replace an outbound circuit before it reaches the relay's limit, if it is still in use by then."""
@@ -246,7 +231,6 @@ class ConnectionTable:
                     circuit.replaced = True
 
     def relays(self) -> frozenset[PeerId]:
-        """Return the relays of all current circuits."""
         conns = (conn for conns in self._by_peer.values() for conn in conns)
         return frozenset(conn.relay for conn in conns if conn.relay is not None)
 

@@ -1,4 +1,4 @@
-"""Upgrades inbound connections: limits concurrent handshakes, applies the gater, and logs failures."""
+"""Upgrade inbound connections: limit concurrent handshakes, apply the gater, and log failures."""
 
 from __future__ import annotations
 
@@ -20,8 +20,6 @@ from gossamer.p2p.transport import PeerId
 
 
 class InboundUpgrader:
-    """Admits the inbound connections of one transport."""
-
     def __init__(
         self,
         connections: ConnectionTable,
@@ -45,10 +43,8 @@ class InboundUpgrader:
         """Run an inbound connection from its handshake until it ends."""
         if (seen_at := remote_endpoint(socket)) is None:
             return
-        connection = await self.admit(
-            MeteredStream(socket, self._meter), seen_at[0], seen_at=seen_at, relay=None
-        )
-        if connection is not None:
+        stream = MeteredStream(socket, self._meter)
+        if (connection := await self.admit(stream, seen_at[0], seen_at=seen_at, relay=None)) is not None:
             await self._connections.run(connection)
 
     async def admit(

@@ -1,7 +1,4 @@
-"""Probe dials: short-lived connections that check whether a peer answers at an address.
-
-Probing our own id detects a copied identity key. A probe that reaches this very process does not count.
-"""
+"""Probe dials check whether a peer answers at an address. Probing our own id detects a copied identity key."""
 
 from __future__ import annotations
 
@@ -21,8 +18,6 @@ from gossamer.p2p.transport import PeerId
 
 
 class ProbeDialler:
-    """Makes the probe dials of the node whose id is ``own``."""
-
     def __init__(
         self, own: PeerId, handshake: NoiseHandshake, gater: ConnectionGater, *, limits: Limits, meter: Meter
     ) -> None:
@@ -31,12 +26,10 @@ class ProbeDialler:
         self._gater = gater
         self._limits = limits
         self._meter = meter
-        self._self_probes = 0
-        """Number of probes for our own id in progress."""
+        self._self_probes = 0  # Probes for our own id that are in progress.
         self._reached_self = False
 
     async def answers_at(self, peer: PeerId, address: str) -> None:
-        """See ``Transport.answers_at``."""
         host, port = host_and_port(address)
         probe = self._probe_own_id if peer == self.own else self._handshake.dial
         try:

@@ -1,11 +1,9 @@
 """Connections to relays, which are either Gossamer nodes or public relays run by strangers.
 
-A Gossamer node is connected like any other peer. A public relay is connected through a second transport, which has the
-node's identity, uses plain Noise even in a private swarm, and serves only libp2p's own protocols. The rest of the node
-never sees that connection. A circuit through it becomes a connection of the main transport, so the swarm key and the
-allow-list apply to the peer at its other end.
-
-An address does not say which kind its relay is, so that is determined on first contact.
+A public relay is connected through a second transport, which uses plain Noise and is hidden from the rest of
+the node. A circuit through it becomes a connection of the main transport, so the swarm key and the allow-list
+apply to the peer at its other end. An address does not reveal the kind of its relay, so that is determined on
+first contact.
 """
 
 from __future__ import annotations
@@ -29,8 +27,7 @@ from gossamer.p2p.transport import PeerId, PeerInfo
 if TYPE_CHECKING:
     from gossamer.p2p.libp2p.transport import Libp2pTransport
 
-KNOWN_MAX = 64
-"""Maximum number of relays whose kind is cached."""
+KNOWN_MAX = 64  # Relays whose kind is cached.
 CHALLENGE_WAIT_S = 2.0
 """How long to wait for the challenge of a private swarm's node. Some libp2p programs wait for the dialler instead."""
 IDLE_S = 15.0
@@ -64,7 +61,7 @@ class RelayAccess:
     @property
     def public_relays(self) -> list[PeerInfo]:
         """The public relays that this node has been connected to, the most recent first."""
-        return [record for record in reversed(self._known.values()) if record is not None]
+        return [info for info in reversed(self._known.values()) if info is not None]
 
     def transport_of(self, relay: PeerId) -> Libp2pTransport:
         """Return the transport that has, or would have, the connection to ``relay``."""
@@ -120,9 +117,9 @@ class RelayAccess:
         await self.public.disconnect(relay.peer, "reconnecting as a member")
         return True
 
-    def _remember(self, relay: PeerId, record: PeerInfo | None) -> None:
+    def _remember(self, relay: PeerId, info: PeerInfo | None) -> None:
         self._known.pop(relay, None)
-        self._known[relay] = record
+        self._known[relay] = info
         if len(self._known) > KNOWN_MAX:
             in_use = self.public.relays() | self._main.relays()
             del self._known[next((peer for peer in self._known if peer not in in_use), relay)]

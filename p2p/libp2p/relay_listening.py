@@ -1,8 +1,4 @@
-"""Listening through a manually configured relay, given as ``ADDRESS/p2p/RELAY/p2p-circuit``.
-
-The connection and the reservation are re-established whenever they are lost. Relays that a node finds by
-itself are handled in ``gossip.discovery``.
-"""
+"""Listen through a manually configured relay (``ADDRESS/p2p/RELAY/p2p-circuit``), reconnecting with backoff."""
 
 from __future__ import annotations
 
@@ -20,7 +16,6 @@ from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.transport import PeerInfo
 
 RETRY_S, RETRY_S_MAX = 2.0, 300.0
-"""Bounds of the exponential backoff between attempts."""
 
 _log = logging.getLogger(__name__)
 
@@ -56,6 +51,6 @@ async def listen_through(
             _log.warning("not reachable through the relay %s for now: %s", relay.peer, error)
         finally:
             on_change(address, False)
-        lasted = trio.current_time() - began_s > RETRY_S_MAX
-        pause_s = RETRY_S if lasted else min(2 * pause_s, RETRY_S_MAX)
+        was_stable = trio.current_time() - began_s > RETRY_S_MAX
+        pause_s = RETRY_S if was_stable else min(2 * pause_s, RETRY_S_MAX)
         await trio.sleep(pause_s)

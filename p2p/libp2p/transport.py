@@ -1,11 +1,6 @@
 """The Transport implementation for real sockets: libp2p's TCP, Noise and yamux stack.
 
-It dials, accepts and tracks connections, but does not choose which peers to dial or ban. A connection may
-also run through a circuit relay; a direct connection is always preferred. A failing handler, hostile dialler
-or misbehaving connection affects only its own stream or connection.
-
-Only the Noise handshake, which binds a connection to a peer id, comes from py-libp2p. The other layers
-(``multistream``, ``noise_stream``, ``yamux``) are wire-compatible reimplementations with enforced limits.
+Only the Noise handshake comes from py-libp2p. The other layers are wire-compatible reimplementations, because
 py-libp2p's host lets a handler's exception end the program, offers plaintext connections, never frees inbound
 connection slots, trusts announced lengths and does not enforce receive windows.
 """
@@ -20,11 +15,7 @@ from functools import partial
 import trio
 
 from gossamer.common.background import open_service_nursery
-from gossamer.common.errors import (
-    GossamerError,
-    PeerUnreachable,
-    SwarmKeyMismatch,
-)
+from gossamer.common.errors import GossamerError, PeerUnreachable, SwarmKeyMismatch
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.flow import FlowStream
@@ -37,9 +28,8 @@ from gossamer.p2p.libp2p.mux.negotiation import select_multiplexer
 from gossamer.p2p.libp2p.probe_dials import ProbeDialler
 from gossamer.p2p.libp2p.protocols.identify import Identify
 from gossamer.p2p.libp2p.relay.client import RelayClient, split_circuit
-from gossamer.p2p.libp2p.relay.hole_punching import HolePuncher
+from gossamer.p2p.libp2p.relay.hole_punching import CircuitUpgrader, HolePuncher
 from gossamer.p2p.libp2p.relay.server import RelayConfig, RelayService
-from gossamer.p2p.libp2p.relay.upgrades import CircuitUpgrader
 from gossamer.p2p.libp2p.relay_access import RelayAccess, public_limits
 from gossamer.p2p.libp2p.relay_listening import listen_through, parse_relay
 from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
@@ -95,7 +85,7 @@ async def open_libp2p(
         transport.attach_public_transport(public, private=swarm_key is not None)
         nursery.start_soon(transport.relay_access.close_idle)
         for listener in listeners:
-            nursery.start_soon(trio.serve_listeners, transport.accept, [listener])
+            nursery.start_soon(trio.serve_listeners, transport._inbound.accept, [listener])
         for address, relay in relays.items():
             nursery.start_soon(
                 listen_through, transport.relay_access, relay, address, transport.set_reachable
@@ -124,6 +114,20 @@ def public_transport(
     )
 
 
+@contextlib.asynccontextmanager
+async def open_public_transport(
+    identity: Identity, *, meter: Meter | None = None
+) -> AsyncIterator[Libp2pTransport]:
+    """Open a ``public_transport`` for DHT queries, which keeps DHT nodes from being mistaken for members."""
+    async with open_service_nursery() as nursery:
+        transport = public_transport(identity, DEFAULT_LIMITS, nursery, meter)
+        try:
+            yield transport
+        finally:
+            with trio.CancelScope(shield=True):
+                await transport.aclose()
+
+
 class Libp2pTransport:
     """Implements Transport. Created by ``open_libp2p``, whose nursery runs all of its tasks."""
 
@@ -141,10 +145,9 @@ class Libp2pTransport:
         relay_config: RelayConfig | None,
         meter: Meter | None = None,
     ) -> None:
-        self._own = local
+        self._base_info = local
         self._local = local
         self._announced: tuple[Sequence[str], Sequence[str]] = (), ()
-        """The arguments of the latest ``announce`` call."""
         self._relay_addresses: dict[str, bool] = {}
         """Manually configured circuit addresses, and whether each currently has a reservation."""
         self._handshake = handshake
@@ -208,11 +211,10 @@ class Libp2pTransport:
         own_count = max(
             0, self._limits.addresses_per_peer_max - len(addresses) - len(via_relay) - len(relayed)
         )
-        combined = (*addresses, *self._own.addresses[:own_count], *via_relay, *relayed)
-        self._local = PeerInfo(self._own.peer, tuple(dict.fromkeys(combined)))
+        combined = (*addresses, *self._base_info.addresses[:own_count], *via_relay, *relayed)
+        self._local = PeerInfo(self._base_info.peer, tuple(dict.fromkeys(combined)))
 
     def set_reachable(self, address: str, reachable: bool) -> None:
-        """Start or stop announcing the circuit address ``address``."""
         self._relay_addresses[address] = reachable
         self.announce(*self._announced)
 
@@ -223,8 +225,8 @@ class Libp2pTransport:
             # Listing interfaces needs a file descriptor, and none may be free.
             with contextlib.suppress(OSError):
                 addresses = await trio.to_thread.run_sync(dialable_addresses, listeners)
-                if addresses != self._own.addresses:
-                    self._own = PeerInfo(self._own.peer, addresses)
+                if addresses != self._base_info.addresses:
+                    self._base_info = PeerInfo(self._base_info.peer, addresses)
                     self.announce(*self._announced)
 
     def peers(self) -> frozenset[PeerId]:
@@ -305,50 +307,42 @@ class Libp2pTransport:
         await self._connections.close(reason, peer)
 
     async def aclose(self) -> None:
-        """Close all connections gracefully and end all subscriptions."""
         await self._connections.close("this node is stopping")
         self._connections.events.close()
 
-    async def accept(self, socket: trio.SocketStream) -> None:
-        """Run an inbound connection from its handshake until it ends."""
-        await self._inbound.accept(socket)
-
     # --- making connections ---------------------------------------------------------------------------------
 
-    async def _dial_directly(self, record: PeerInfo) -> None:
-        addresses = tuple(address for address in record.addresses if split_circuit(address) is None)
+    async def _dial_directly(self, info: PeerInfo) -> None:
+        addresses = tuple(address for address in info.addresses if split_circuit(address) is None)
         try:
-            await self._dial(PeerInfo(record.peer, addresses))
+            await self._dial(PeerInfo(info.peer, addresses))
         except PeerUnreachable:
-            if not await self._hole_puncher.punch(record.peer):
-                await self._change_to_member_relay(record)
+            if not await self._hole_puncher.punch(info.peer):
+                await self._change_to_member_relay(info)
                 raise
 
-    async def _change_to_member_relay(self, record: PeerInfo) -> None:
+    async def _change_to_member_relay(self, info: PeerInfo) -> None:
         """Replace a limited circuit with one through a connected member, if the peer has a reservation at one."""
-        if self._connections.is_limited(record.peer):
-            current = self.relay_of(record.peer)
-            others = [
-                address for address in record.addresses if _relay_in(address) in self.peers() - {current}
-            ]
+        if self._connections.is_limited(info.peer):
+            current = self.relay_of(info.peer)
+            others = [address for address in info.addresses if _relay_in(address) in self.peers() - {current}]
             with contextlib.suppress(PeerUnreachable):
-                await self._dial(PeerInfo(record.peer, tuple(others)))
+                await self._dial(PeerInfo(info.peer, tuple(others)))
 
     def _dial_order(self, address: str) -> int:
         """Sort key: direct addresses, then circuits through connected members (higher limits), then public relays."""
         relay = _relay_in(address)
         return 0 if relay is None else 1 if relay in self._connections else 2
 
-    async def _dial(self, record: PeerInfo) -> None:
-        """Race the peer's addresses, best first."""
+    async def _dial(self, info: PeerInfo) -> None:
         if len(self._connections) >= self._limits.peers_max:
             raise PeerUnreachable(f"already connected to {self._limits.peers_max} peers")
-        if not record.addresses:
-            raise PeerUnreachable(f"cannot reach {record.peer} (no address is known)")
-        ordered = sorted(record.addresses, key=self._dial_order)
+        if not info.addresses:
+            raise PeerUnreachable(f"cannot reach {info.peer} (no address is known)")
+        ordered = sorted(info.addresses, key=self._dial_order)
         failures = await race(
             ordered[: self._limits.addresses_per_peer_max],
-            partial(self._dial_address, record.peer),
+            partial(self._dial_address, info.peer),
             timeout_s=self._limits.dial_timeout_s,
         )
         if failures is None:
@@ -356,12 +350,11 @@ class Libp2pTransport:
         for address, error in failures:
             if isinstance(error, SwarmKeyMismatch):
                 self._gater.log_throttled(
-                    logging.WARNING, "swarm-key at a peer", f"{record.peer} at {address}: {error}"
+                    logging.WARNING, "swarm-key at a peer", f"{info.peer} at {address}: {error}"
                 )
-        raise unreachable(record.peer, failures)
+        raise unreachable(info.peer, failures)
 
     async def _dial_address(self, peer: PeerId, address: str) -> None:
-        """Connect to ``peer`` at one direct or circuit address."""
         if (circuit := split_circuit(address)) is not None:
             relay_address, relay = circuit
             relay_transport = await self.relay_access.connect(PeerInfo(relay, (relay_address,)))
@@ -402,12 +395,9 @@ class Libp2pTransport:
 
     async def _upgrade_inbound_socket(self, socket: trio.SocketStream, peer: PeerId) -> None:
         """Secure and multiplex a hole-punched ``socket`` in the listener role."""
+        stream, origin = MeteredStream(socket, self.meter), f"{peer} (hole punch)"
         connection = await self._inbound.admit(
-            MeteredStream(socket, self.meter),
-            f"{peer} (hole punch)",
-            seen_at=remote_endpoint(socket),
-            relay=None,
-            expected=peer,
+            stream, origin, seen_at=remote_endpoint(socket), relay=None, expected=peer
         )
         if connection is not None:
             self._nursery.start_soon(self._connections.run, connection)
@@ -429,14 +419,9 @@ class Libp2pTransport:
         except BaseException:
             await trio.aclose_forcefully(stream)
             raise
+        budget = budget_of(stream)
         connection = self._connections.register(
-            peer,
-            secure,
-            initiator=True,
-            dialled=dialled,
-            seen_at=seen_at,
-            relay=relay,
-            budget=budget_of(stream),
+            peer, secure, initiator=True, dialled=dialled, seen_at=seen_at, relay=relay, budget=budget
         )
         self._nursery.start_soon(self._connections.run, connection)
         self._nursery.start_soon(self._connections.renew, connection)

@@ -1,8 +1,7 @@
 """Message framing on a stream: a 4-byte big-endian length followed by canonical CBOR.
 
-trio's stream errors are translated to StreamBroken, and the caller sets deadlines. Most messages are small
-and need no waiting, so these functions yield to other tasks only when they must wait. They always check for
-cancellation.
+Most messages are small, so these functions yield to other tasks only when they must wait. The caller sets
+deadlines.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ import trio
 
 from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage, StreamBroken
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.p2p.flow import FlowStream
 
 LENGTH_BYTES = 4
@@ -23,7 +23,6 @@ T = TypeVar("T")
 
 
 def encode_frame(message: msgspec.Struct) -> bytes:
-    """Encode ``message`` as a length-prefixed frame."""
     data = cbor.encode(message)
     return len(data).to_bytes(LENGTH_BYTES, "big") + data
 
@@ -36,9 +35,14 @@ async def send_message(stream: FlowStream, message: msgspec.Struct) -> None:
 async def send_frame(stream: FlowStream, frame: bytes) -> None:
     """Send a frame from ``encode_frame``. Raises StreamBroken."""
     await trio.lowlevel.checkpoint_if_cancelled()
+    await send_bytes(stream, frame)
+
+
+async def send_bytes(stream: trio.abc.Stream, data: bytes | memoryview) -> None:
+    """Send raw bytes. On a FlowStream this is a checkpoint only if it waits. Raises StreamBroken."""
     try:
-        if not stream.send_now(frame):
-            await stream.send_all(frame)
+        if not (isinstance(stream, FlowStream) and stream.send_now(data)):
+            await stream.send_all(data)
     except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
         raise StreamBroken(f"could not send: {error}") from error
 
@@ -49,7 +53,11 @@ def skip_frame(stream: FlowStream, frame: bytes) -> bool:
 
 
 async def receive_message(
-    stream: FlowStream, message_type: type[T] | types.UnionType, *, bytes_max: int
+    stream: FlowStream,
+    message_type: type[T] | types.UnionType,
+    *,
+    bytes_max: int,
+    depth_max: int = DEFAULT_LIMITS.cbor_depth_max,
 ) -> T | None:
     """Receive the next message, or return None if the stream ends between frames.
 
@@ -57,19 +65,18 @@ async def receive_message(
     canonical ``message_type``, and StreamBroken if the stream breaks or ends inside a frame.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
-    first = _receive_now(stream, LENGTH_BYTES) or await _receive_some(stream, LENGTH_BYTES)
-    if not first:
+    header = _receive_now(stream, LENGTH_BYTES) or await _receive_some(stream, LENGTH_BYTES)
+    if not header:
         return None
-    header = first
-    if len(first) < LENGTH_BYTES:
-        header += await receive_exactly(stream, LENGTH_BYTES - len(first))
+    if len(header) < LENGTH_BYTES:
+        header += await receive_exactly(stream, LENGTH_BYTES - len(header))
     size = int.from_bytes(header, "big")
     if size > bytes_max:
         raise MalformedMessage(f"a frame of {size} bytes, the limit is {bytes_max}")
     data = _receive_now(stream, size)
     if len(data) < size:
         data += await receive_exactly(stream, size - len(data))
-    return cbor.decode(data, message_type, bytes_max=bytes_max)  # type: ignore[arg-type]
+    return cbor.decode(data, message_type, bytes_max=bytes_max, depth_max=depth_max)  # type: ignore[arg-type]
 
 
 async def receive_exactly(stream: trio.abc.ReceiveStream, size: int) -> bytes:
@@ -98,3 +105,12 @@ async def _receive_some(stream: trio.abc.ReceiveStream, max_bytes: int) -> bytes
         return bytes(await stream.receive_some(max_bytes))
     except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
         raise StreamBroken(f"could not receive: {error}") from error
+
+
+def varint(number: int) -> bytes:
+    """Encode an unsigned varint: groups of seven bits, least significant first."""
+    data = bytearray()
+    while number >= 0x80:
+        data.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes([*data, number])

@@ -1,9 +1,7 @@
 """Protocol negotiation with multistream-select 1.0.0 (https://github.com/multiformats/multistream-select).
 
-It selects the security protocol, the multiplexer, and the protocol of each stream. The first two wait for the
-reply; on a stream the dialler continues optimistically. The caller sets the deadline.
-
-py-libp2p's implementation is not used because it trusts any length that a peer announces.
+py-libp2p's implementation is not used because it trusts any length that a peer announces. The caller sets the
+deadline.
 """
 
 from __future__ import annotations
@@ -16,14 +14,13 @@ import trio
 
 from gossamer.common.errors import MalformedMessage, ProtocolUnsupported, StreamBroken
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.streams.frames import receive_exactly
+from gossamer.p2p.streams.frames import receive_exactly, send_bytes, varint
 from gossamer.p2p.transport import ProtocolName
 
 VERSION = "/multistream/1.0.0"
 NOT_AVAILABLE = "na"
 LINE_BYTES_MAX = 256
-PROPOSALS_MAX = 16
-"""Maximum number of protocols that a dialler may propose on one stream."""
+PROPOSALS_MAX = 16  # Per stream.
 
 T = TypeVar("T")
 
@@ -33,7 +30,7 @@ async def select(stream: trio.abc.Stream, protocol: str) -> None:
 
     Raises ProtocolUnsupported, MalformedMessage or StreamBroken.
     """
-    await _send(stream, _line(VERSION) + _line(protocol))
+    await send_bytes(stream, _line(VERSION) + _line(protocol))
     await _receive(stream, _parse_acceptance(protocol))
 
 
@@ -41,14 +38,8 @@ async def propose(stream: FlowStream, protocol: str) -> None:
     """Propose ``protocol`` on a new stream without waiting. The stream parses the reply later. Raises StreamBroken."""
     lines = _line(VERSION) + _line(protocol)
     stream.propose(_ReplyParser(protocol).feed)
-    proposed = False
-    try:
-        # Does not yield, so that the caller's first message is sent in the same write.
-        await _send(stream, lines)
-        proposed = True
-    finally:
-        if not proposed:
-            stream.reset("no protocol was proposed")
+    with stream.reset_on_error("no protocol was proposed"):
+        await send_bytes(stream, lines)  # Does not yield, so the caller's first message shares the write.
 
 
 async def answer(stream: trio.abc.Stream, offered: Container[str]) -> ProtocolName:
@@ -78,8 +69,6 @@ async def answer(stream: trio.abc.Stream, offered: Container[str]) -> ProtocolNa
 
 
 class _ReplyParser:
-    """Incremental parser for the listener's reply."""
-
     def __init__(self, protocol: str) -> None:
         self._parser = _parse_acceptance(protocol)
         self._needed = next(self._parser)
@@ -127,9 +116,7 @@ def _line(text: str) -> bytes:
     """Encode a line as a varint length, the text and a newline."""
     data = text.encode() + b"\n"
     assert len(data) <= LINE_BYTES_MAX, "protocol names are short"
-    return (
-        bytes([len(data)]) if len(data) < 0x80 else bytes([len(data) & 0x7F | 0x80, len(data) >> 7])
-    ) + data
+    return varint(len(data)) + data
 
 
 async def _receive(stream: trio.abc.Stream, parser: Generator[int, bytes, T]) -> T:
@@ -146,12 +133,4 @@ async def _receive(stream: trio.abc.Stream, parser: Generator[int, bytes, T]) ->
 async def _reply(stream: trio.abc.Stream, line: str) -> None:
     # A dialler that expects no reply may already have closed the stream, but its data must still be read.
     with contextlib.suppress(StreamBroken):
-        await _send(stream, _line(line))
-
-
-async def _send(stream: trio.abc.Stream, data: bytes) -> None:
-    try:
-        if not (isinstance(stream, FlowStream) and stream.send_now(data)):
-            await stream.send_all(data)
-    except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-        raise StreamBroken(f"could not send: {error}") from error
+        await send_bytes(stream, _line(line))

@@ -1,8 +1,4 @@
-"""Dispatches inbound streams to protocol handlers, for any transport.
-
-It limits inbound streams per peer and negotiates each stream's protocol. Every exception from a handler is
-caught here and only resets that handler's stream.
-"""
+"""Dispatch inbound streams to protocol handlers. An exception in a handler only resets that handler's stream."""
 
 from __future__ import annotations
 
@@ -31,7 +27,6 @@ class ProtocolRouter:
         self.streams_refused = 0
 
     def serve(self, protocol: ProtocolName, handler: StreamHandler) -> None:
-        """Register ``handler`` for inbound streams of ``protocol``."""
         assert protocol not in self._handlers, f"{protocol} is served already"
         self._handlers[protocol] = handler
 

@@ -6,6 +6,7 @@ the stream. Replies must be WireMessages, whose tag distinguishes them from a ``
 
 from __future__ import annotations
 
+import contextlib
 import types
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, TypeVar
@@ -43,6 +44,7 @@ async def call(
     *,
     timeout_s: float,
     bytes_max: int = DEFAULT_LIMITS.frame_bytes_max,
+    depth_max: int = DEFAULT_LIMITS.cbor_depth_max,
 ) -> T:
     """Send ``request`` to ``peer`` and return its reply. ``timeout_s`` covers the whole call.
 
@@ -52,11 +54,9 @@ async def call(
     reply: Any = None
     with trio.move_on_after(timeout_s) as deadline:
         stream = await transport.open_stream(peer, protocol)
-        try:
+        with contextlib.closing(stream):
             await send_message(stream, request)
-            reply = await receive_message(stream, expected, bytes_max=bytes_max)
-        finally:
-            stream.close()
+            reply = await receive_message(stream, expected, bytes_max=bytes_max, depth_max=depth_max)
     if deadline.cancelled_caught:
         raise CallTimeout(f"{peer} did not answer {protocol} within {timeout_s:g} s")
     if reply is None:
@@ -84,7 +84,9 @@ def serve_calls(
     async def answer(peer: PeerId, stream: FlowStream) -> None:
         with trio.move_on_after(limits.call_timeout_s) as deadline:
             try:
-                request: Any = await receive_message(stream, request_type, bytes_max=limits.frame_bytes_max)
+                request: Any = await receive_message(
+                    stream, request_type, bytes_max=limits.frame_bytes_max, depth_max=limits.cbor_depth_max
+                )
             except MalformedMessage as error:
                 on_malformed(peer, error)
                 raise

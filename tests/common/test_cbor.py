@@ -12,8 +12,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec import Meta
 
-from gossamer.common.cbor import DEPTH_MAX, Broadcast, WireMessage, _is_in_wire_order, decode, encode
+from gossamer.common.cbor import Broadcast, WireMessage, _is_in_wire_order, decode, encode
 from gossamer.common.errors import MalformedMessage
+from gossamer.common.limits import DEFAULT_LIMITS
 
 BYTES_MAX = 4096
 
@@ -208,7 +209,7 @@ def test_size_and_depth_are_bounded() -> None:
     with pytest.raises(MalformedMessage, match="the limit is 10"):
         decode(CANONICAL, Point, bytes_max=10)
     nested: Any = 1
-    for _ in range(DEPTH_MAX + 1):
+    for _ in range(DEFAULT_LIMITS.cbor_depth_max + 1):
         nested = [nested]
     with pytest.raises(MalformedMessage):
         decode(cbor2.dumps(plain(more=nested), canonical=True), Point, bytes_max=BYTES_MAX)

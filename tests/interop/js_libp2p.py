@@ -16,8 +16,7 @@ from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
 from gossamer.gossip.discovery.public.dht_client import PublicDhtClient
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
-from gossamer.p2p.libp2p.public_transport import open_public_transport
-from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.libp2p.transport import open_libp2p, open_public_transport
 from gossamer.p2p.transport import PeerInfo
 
 HOST = "45.10.0.11"

@@ -1,11 +1,7 @@
 """The DHT client: sends the calls of a lookup and validates the replies.
 
 A provider record is accepted only with a valid signature from its provider, and a contact is only a candidate
-to query. A newcomer with just a run id and one address needs only this client;
-``gossip.discovery.dht.service`` is the server side.
-
-Every call ends within CALL_TIMEOUT_S and every lookup within LOOKUP_TIMEOUT_S. Providers are reported as they
-are found, so callers need not wait for the lookup to finish.
+to query. Providers are reported as they are found, so callers need not wait for the lookup to finish.
 """
 
 from __future__ import annotations
@@ -19,8 +15,7 @@ import trio
 from gossamer.common.errors import MalformedMessage, TransportError
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.address_book import can_be_dialled
-from gossamer.gossip.discovery.dht.lookup import ALPHA, Lookup
-from gossamer.gossip.discovery.dht.lookup_driver import run_lookup
+from gossamer.gossip.discovery.dht.lookup import ALPHA, Lookup, run_lookup
 from gossamer.gossip.discovery.dht.provider_records import RecordRefused, check_record
 from gossamer.gossip.discovery.dht.routing_table import RoutingTable
 from gossamer.gossip.discovery.messages import (
@@ -38,10 +33,8 @@ from gossamer.p2p.identity.keys import Signer, is_peer_id
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
-CALL_TIMEOUT_S = 5.0
-"""The timeout of one call, including the dial."""
-CALLS_MAX = 4
-"""The most concurrent calls, over all lookups of this node."""
+CALL_TIMEOUT_S = 5.0  # Includes the dial.
+CALLS_MAX = 4  # Concurrent calls, over all lookups of this node.
 LOOKUP_TIMEOUT_S = 30.0
 ANSWER_BYTES_MAX = 64 << 10
 SEEDS_MAX = 8
@@ -86,25 +79,25 @@ class DhtClient:
         lookup = Lookup(key, self._initial_peers(key), local=self._signer.peer)
         known: set[str] = {self._signer.peer}
 
-        async def ask(record: PeerInfo) -> list[PeerInfo] | None:
-            answer = await self.ask(record, key)
+        async def ask(info: PeerInfo) -> list[PeerInfo] | None:
+            answer = await self.ask(info, key)
             if answer is None:
                 return None
             for provider in answer.records:
-                if provider.peer not in known and self._is_valid(provider, key, record.peer):
+                if provider.peer not in known and self._is_valid(provider, key, info.peer):
                     known.add(provider.peer)
                     on_provider(provider)
             return usable_contacts(answer.closer, self._limits)
 
         return await run_lookup(lookup, ask, timeout_s=LOOKUP_TIMEOUT_S)
 
-    async def ask(self, record: PeerInfo, key: bytes) -> FindReply | None:
+    async def ask(self, info: PeerInfo, key: bytes) -> FindReply | None:
         """Query one peer for ``key`` and update the routing table. Return None if the peer does not answer."""
-        answer = await self._call(record, Find(key=key, addresses=list(self._addresses())), FindReply)
+        answer = await self._call(info, Find(key=key, addresses=list(self._addresses())), FindReply)
         if answer is None:
-            self.table.failed(record.peer)
+            self.table.failed(info.peer)
         else:
-            self.table.answered(record, trio.current_time())
+            self.table.answered(info, trio.current_time())
         return answer
 
     async def provide(self, record: ProviderRecord, holders: Iterable[PeerInfo]) -> list[PeerInfo]:
@@ -126,26 +119,27 @@ class DhtClient:
             known += [seed for seed in self._seeds() if seed.peer not in self.table][:SEEDS_MAX]
         return known
 
-    async def _call(self, record: PeerInfo, request: GossipMessage, reply_type: type[T]) -> T | None:
-        if self._reputation.is_blocked(record.peer):
+    async def _call(self, info: PeerInfo, request: GossipMessage, reply_type: type[T]) -> T | None:
+        if self._reputation.is_blocked(info.peer):
             return None
         async with self._calls:
             with trio.move_on_after(CALL_TIMEOUT_S):
                 try:
-                    async with self._transient.connect(record):
+                    async with self._transient.connect(info):
                         return await call(
                             self._transport,
-                            record.peer,
+                            info.peer,
                             DHT_PROTOCOL,
                             request,
                             reply_type,
                             timeout_s=CALL_TIMEOUT_S,
                             bytes_max=ANSWER_BYTES_MAX,
+                            depth_max=self._limits.cbor_depth_max,
                         )
                 except MalformedMessage as error:
-                    self._reputation.penalize(record.peer, "malformed", error.what)
+                    self._reputation.penalize(info.peer, "malformed", error.what)
                 except TransportError as error:
-                    log.debug("DHT call failed", peer=record.peer, error=error.what)
+                    log.debug("DHT call failed", peer=info.peer, error=error.what)
         return None
 
     def _is_valid(self, record: ProviderRecord, key: bytes, sender: PeerId) -> bool:
@@ -161,11 +155,11 @@ class DhtClient:
         return True
 
 
-def usable_contacts(named: Iterable[DhtContact], limits: Limits) -> list[PeerInfo]:
+def usable_contacts(contacts: Iterable[DhtContact], limits: Limits) -> list[PeerInfo]:
     """Return the contacts that have a valid peer id and at least one dialable address."""
-    records = []
-    for contact in named:
+    usable_peers = []
+    for contact in contacts:
         usable = tuple(a for a in contact.addresses if can_be_dialled(a, chars_max=limits.address_chars_max))
         if usable and is_peer_id(contact.peer):
-            records.append(PeerInfo(PeerId(contact.peer), usable))
-    return records
+            usable_peers.append(PeerInfo(PeerId(contact.peer), usable))
+    return usable_peers

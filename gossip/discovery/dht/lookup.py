@@ -1,7 +1,4 @@
-"""The state machine of an iterative Kademlia lookup. No I/O.
-
-A lookup queries the closest known peers, which return closer ones, until the peers closest to the key have
-all answered. Only peers that have answered appear in the result.
+"""An iterative Kademlia lookup. Only peers that have answered appear in its result.
 
 A malicious peer can invent ever closer contacts without end. Two rules limit this. First, a lookup sends at
 most QUERIES_MAX queries. Second, each contact belongs to the branch of the seed through which it was found;
@@ -12,15 +9,16 @@ failure and after every BRANCH_QUERIES queries, so a liar gets only a share of t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
+
+import trio
 
 from gossamer.gossip.discovery.dht.routing_table import BUCKET_MAX, closest, distance, peer_key
 from gossamer.p2p.transport import PeerId, PeerInfo
 
-ALPHA = 3
-"""The number of concurrent queries."""
+ALPHA = 3  # Concurrent queries.
 QUERIES_MAX = 64
 CANDIDATES_MAX = 512
 BRANCH_QUERIES = BUCKET_MAX
@@ -30,8 +28,7 @@ BRANCH_QUERIES = BUCKET_MAX
 class DhtParameters:
     """The parameters of a Kademlia network. The defaults are those of Gossamer's own DHT."""
 
-    point: Callable[[PeerId], bytes] = peer_key
-    """Maps a peer to its position in the key space."""
+    point: Callable[[PeerId], bytes] = peer_key  # A peer's position in the key space.
     replication: int = BUCKET_MAX
     """The replication factor: how many of the peers closest to a key store its records."""
     concurrency: int = ALPHA
@@ -45,7 +42,7 @@ _State = Literal["named", "asked", "answered", "failed"]
 
 @dataclass(slots=True)
 class _Candidate:
-    record: PeerInfo
+    info: PeerInfo
     distance: int
     branch: PeerId
     state: _State = "named"
@@ -66,32 +63,31 @@ class Lookup:
         self._candidates: dict[PeerId, _Candidate] = {}
         self._queries: Counter[PeerId] = Counter()
         self._failures: Counter[PeerId] = Counter()
-        for record in seeds:
-            self._add(record, branch=record.peer)
+        for info in seeds:
+            self._add(info, branch=info.peer)
         self._root = next(iter(self._candidates)) if len(self._candidates) == 1 else None
 
     def next(self) -> PeerInfo | None:
         """Return the next peer to query, or None if the lookup must wait for replies or has no candidates left."""
-        in_flight = sum(each.state == "asked" for each in self._candidates.values())
+        in_flight = sum(candidate.state == "asked" for candidate in self._candidates.values())
         if in_flight >= self._parameters.concurrency or self._queries.total() >= self._parameters.queries_max:
             return None
-        pending = [each for each in self._candidates.values() if each.state == "named"]
+        pending = [candidate for candidate in self._candidates.values() if candidate.state == "named"]
         answered = self.closest()
         for candidate in sorted(pending, key=self._order):
-            if len(answered) < self._parameters.replication or candidate.record in self._closest(
-                [*answered, candidate.record]
+            if len(answered) < self._parameters.replication or candidate.info in self._closest(
+                [*answered, candidate.info]
             ):
                 candidate.state = "asked"
                 self._queries[candidate.branch] += 1
-                return candidate.record
+                return candidate.info
         return None
 
     def answered(self, peer: PeerId, contacts: Iterable[PeerInfo]) -> None:
-        """Record a reply from ``peer`` and the contacts that it returned."""
         candidate = self._candidates[peer]
         candidate.state = "answered"
-        for record in list(contacts)[: self._parameters.replication]:
-            self._add(record, branch=record.peer if peer == self._root else candidate.branch)
+        for info in list(contacts)[: self._parameters.replication]:
+            self._add(info, branch=info.peer if peer == self._root else candidate.branch)
 
     def failed(self, peer: PeerId) -> None:
         """Record that ``peer`` did not answer, or sent an invalid reply."""
@@ -100,19 +96,46 @@ class Lookup:
         self._failures[candidate.branch] += 1
 
     def closest(self) -> list[PeerInfo]:
-        """Return the closest peers that have answered, nearest first."""
-        return self._closest(each.record for each in self._candidates.values() if each.state == "answered")
+        return self._closest(
+            candidate.info for candidate in self._candidates.values() if candidate.state == "answered"
+        )
 
-    def _closest(self, records: Iterable[PeerInfo]) -> list[PeerInfo]:
-        return closest(records, self._key, self._parameters.replication, self._parameters.point)
+    def _closest(self, infos: Iterable[PeerInfo]) -> list[PeerInfo]:
+        return closest(infos, self._key, self._parameters.replication, self._parameters.point)
 
     def _order(self, candidate: _Candidate) -> tuple[int, int]:
         branch = candidate.branch
         return self._failures[branch] + self._queries[branch] // BRANCH_QUERIES, candidate.distance
 
-    def _add(self, record: PeerInfo, *, branch: PeerId) -> None:
-        if record.peer == self._local or record.peer in self._candidates or not record.addresses:
+    def _add(self, info: PeerInfo, *, branch: PeerId) -> None:
+        if info.peer == self._local or info.peer in self._candidates or not info.addresses:
             return
         if len(self._candidates) < CANDIDATES_MAX:
-            key_distance = distance(self._parameters.point(record.peer), self._key)
-            self._candidates[record.peer] = _Candidate(record, key_distance, branch)
+            key_distance = distance(self._parameters.point(info.peer), self._key)
+            self._candidates[info.peer] = _Candidate(info, key_distance, branch)
+
+
+async def run_lookup(
+    lookup: Lookup, ask: Callable[[PeerInfo], Awaitable[Sequence[PeerInfo] | None]], *, timeout_s: float
+) -> list[PeerInfo]:
+    """Run ``lookup`` for at most ``timeout_s``, and return the closest peers that answered.
+
+    ``ask(info)`` queries one node and returns its contacts, or None if it did not answer.
+    """
+
+    async def ask_one(info: PeerInfo) -> None:
+        contacts = await ask(info)
+        if contacts is None:
+            lookup.failed(info.peer)
+        else:
+            lookup.answered(info.peer, contacts)
+        ask_next()
+
+    def ask_next() -> None:
+        while (info := lookup.next()) is not None:
+            nursery.start_soon(ask_one, info)
+
+    with trio.move_on_after(timeout_s):
+        async with trio.open_nursery() as nursery:
+            ask_next()
+    return lookup.closest()

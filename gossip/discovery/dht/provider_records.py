@@ -1,21 +1,21 @@
 """Sign, validate and store provider records, which state that a peer is in a run. No I/O.
 
-Heartbeats cannot serve this purpose: they reveal the run to the node that stores them, they never expire, and
-a rendezvous has none.
-
-Provider records expire by the wall clock. A node whose clock is off by more than CLOCK_SKEW_S cannot be found
-through the DHT, but is otherwise unaffected.
+Records expire by the wall clock. A node whose clock is off by more than CLOCK_SKEW_S cannot be found through
+the DHT, but is otherwise unaffected.
 """
 
 from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from itertools import chain
+
+from msgspec.structs import asdict
 
 from gossamer.common.cbor import encode
 from gossamer.common.limits import Limits
-from gossamer.gossip.address_ranges import range_of
+from gossamer.gossip.address_ranges import ranges_of
 from gossamer.gossip.discovery.address_book import can_be_dialled
 from gossamer.gossip.discovery.messages import DHT_RECORDS_PER_REPLY_MAX, ProviderClaim, ProviderRecord
 from gossamer.p2p.identity.keys import Signer
@@ -42,19 +42,9 @@ class RecordRefused(Exception):
 
 
 def sign_record(signer: Signer, key: bytes, addresses: Sequence[str], *, now_unix_s: float) -> ProviderRecord:
-    claim = ProviderClaim(
-        key=key,
-        peer=signer.peer,
-        addresses=list(addresses),
-        expires_unix_s=int(now_unix_s) + RECORD_LIFETIME_S,
-    )
-    return ProviderRecord(
-        key=claim.key,
-        peer=claim.peer,
-        addresses=claim.addresses,
-        expires_unix_s=claim.expires_unix_s,
-        signature=signer.sign(PURPOSE, encode(claim)),
-    )
+    expires_unix_s = int(now_unix_s) + RECORD_LIFETIME_S
+    claim = ProviderClaim(key=key, peer=signer.peer, addresses=list(addresses), expires_unix_s=expires_unix_s)
+    return ProviderRecord(**asdict(claim), signature=signer.sign(PURPOSE, encode(claim)))
 
 
 def check_record(
@@ -65,7 +55,7 @@ def check_record(
         raise RecordRefused("malformed")
     if not now_unix_s < record.expires_unix_s <= now_unix_s + RECORD_LIFETIME_S + CLOCK_SKEW_S:
         raise RecordRefused("expired")
-    if not all(can_be_dialled(each, chars_max=limits.address_chars_max) for each in record.addresses):
+    if not all(can_be_dialled(address, chars_max=limits.address_chars_max) for address in record.addresses):
         raise RecordRefused("malformed")
     claim = ProviderClaim(
         key=record.key, peer=record.peer, addresses=record.addresses, expires_unix_s=record.expires_unix_s
@@ -82,11 +72,11 @@ class ProviderStore:
         self._limits = limits
         self._rng = rng
         self._keys: dict[bytes, dict[str, ProviderRecord]] = {}
-        self._of_peer: Counter[str] = Counter()
-        self._of_range: Counter[str] = Counter()
+        self._peer_counts: Counter[str] = Counter()
+        self._range_counts: Counter[str] = Counter()
 
     def __len__(self) -> int:
-        return self._of_peer.total()
+        return self._peer_counts.total()
 
     def put(self, record: ProviderRecord, *, now_unix_s: float) -> None:
         """Store ``record`` if there is space. Raises RecordRefused."""
@@ -108,22 +98,22 @@ class ProviderStore:
 
     def sample(self, key: bytes, *, now_unix_s: float) -> list[ProviderRecord]:
         """Return a random sample of the unexpired records for ``key``, as many as fit in one reply."""
-        self._drop_where(lambda each: each.expires_unix_s <= now_unix_s, self._of_key(key))
-        stored = self._of_key(key)
+        self._drop_expired(self._records_for(key), now_unix_s)
+        stored = self._records_for(key)
         return self._rng.sample(stored, min(DHT_RECORDS_PER_REPLY_MAX, len(stored)))
 
     def _evict_for(self, record: ProviderRecord, now_unix_s: float) -> bool:
         """Return whether ``record`` fits, evicting another record of its key if justified."""
         if self._is_full_for(record):
-            self._drop_where(lambda each: each.expires_unix_s <= now_unix_s, self._all())
+            self._drop_expired([other for key in self._keys for other in self._records_for(key)], now_unix_s)
         if self._is_full_for(record):
             return False
-        of_key = self._of_key(record.key)
-        if len(of_key) < RECORDS_PER_KEY_MAX:
+        rivals = self._records_for(record.key)
+        if len(rivals) < RECORDS_PER_KEY_MAX:
             return True
         # Evict from the most crowded address range, so that a Sybil attacker mostly evicts its own records.
-        range_counts = Counter(each for other in of_key for each in _ranges(other))
-        worst = max(of_key, key=lambda other: _crowding(other, range_counts))
+        range_counts = Counter(chain.from_iterable(map(_ranges, rivals)))
+        worst = max(rivals, key=lambda other: _crowding(other, range_counts))
         if _crowding(worst, range_counts) <= _crowding(record, range_counts) + 1:
             return False
         self._drop(worst)
@@ -132,21 +122,16 @@ class ProviderStore:
     def _is_full_for(self, record: ProviderRecord) -> bool:
         return (
             len(self) >= RECORDS_MAX
-            or self._of_peer[record.peer] >= RECORDS_PER_PEER_MAX
-            or any(self._of_range[each] >= RECORDS_PER_RANGE_MAX for each in _ranges(record))
+            or self._peer_counts[record.peer] >= RECORDS_PER_PEER_MAX
+            or _crowding(record, self._range_counts) >= RECORDS_PER_RANGE_MAX
         )
 
-    def _of_key(self, key: bytes) -> list[ProviderRecord]:
+    def _records_for(self, key: bytes) -> list[ProviderRecord]:
         return list(self._keys.get(key, {}).values())
 
-    def _all(self) -> list[ProviderRecord]:
-        return [record for key in self._keys for record in self._of_key(key)]
-
-    def _drop_where(
-        self, condition: Callable[[ProviderRecord], bool], records: Sequence[ProviderRecord]
-    ) -> None:
+    def _drop_expired(self, records: Sequence[ProviderRecord], now_unix_s: float) -> None:
         for record in records:
-            if condition(record):
+            if record.expires_unix_s <= now_unix_s:
                 self._drop(record)
 
     def _drop(self, record: ProviderRecord) -> None:
@@ -156,7 +141,7 @@ class ProviderStore:
         self._count(record, -1)
 
     def _count(self, record: ProviderRecord, change: int) -> None:
-        for counter, names in ((self._of_peer, {record.peer}), (self._of_range, _ranges(record))):
+        for counter, names in ((self._peer_counts, {record.peer}), (self._range_counts, _ranges(record))):
             for name in names:
                 counter[name] += change
                 if not counter[name]:
@@ -164,8 +149,8 @@ class ProviderStore:
 
 
 def _ranges(record: ProviderRecord) -> set[str]:
-    return {range_of(address) for address in record.addresses}
+    return ranges_of(record.addresses)
 
 
 def _crowding(record: ProviderRecord, range_counts: Counter[str]) -> int:
-    return max(range_counts[each] for each in _ranges(record))
+    return max((range_counts[address_range] for address_range in _ranges(record)), default=0)

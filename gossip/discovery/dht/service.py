@@ -1,11 +1,7 @@
 """The DHT server: answers queries, refreshes the routing table and publishes this node's provider record.
 
-The DHT spans all runs, so any node leads to all others. It stores only hashed keys and signed addresses,
-never run ids. Its results are hints for the address book, and nothing waits for them.
-
-The addresses that a querying peer claims are verified by a dial, one every TRIAL_PAUSE_S, before they are
-passed on. A contact that has been silent for long is queried for a random key in its bucket, which refreshes
-the bucket and removes dead contacts.
+The addresses that a querying peer claims are verified by a dial before they are passed on. A long-silent
+contact is queried for a random key in its bucket, which refreshes the bucket and removes dead contacts.
 
 Each query needs a short connection, which costs both sides together 10 to 20 ms of CPU time. A node therefore
 repeats its self-lookup and its announcement at growing intervals.
@@ -44,20 +40,14 @@ ALONE_S_MAX = 60.0
 """The longest announcement interval for a node without neighbours, which has no other way to find them."""
 TRIALS_WAITING_MAX = 64
 TRIAL_PAUSE_S = 1.0
-STALE_S = 600.0
-"""A contact that has been silent for this long is queried."""
+STALE_S = 600.0  # A contact that has been silent for this long is queried.
 REFRESH_PAUSE_S = 30.0
-HINTS_MAX = 32
-"""The most providers that one lookup passes to the address book."""
+HINTS_MAX = 32  # Providers that one lookup may pass to the address book.
 JITTER = 0.25
 
 
 class DhtService:
-    """Runs the DHT for one node, which announces itself under ``key``.
-
-    ``hint(record)`` is called for each possible member of the run. While ``is_alone()`` is true, lookups are
-    more frequent.
-    """
+    """Announces this node under ``key``, more often while ``is_alone()``, and passes possible members to ``hint``."""
 
     def __init__(
         self,
@@ -81,8 +71,8 @@ class DhtService:
         self._key = key
         self._hint = hint
         self._is_alone = is_alone
-        self._trials: dict[PeerId, PeerInfo] = {}
-        """Contacts that have not been verified by a dial yet, oldest first."""
+        self._unverified: dict[PeerId, PeerInfo] = {}
+        """Contacts that await a verifying dial, oldest first."""
         self._published_s: dict[PeerId, float] = {}
         """When each peer recently accepted this node's record."""
         self._addresses_changed = trio.Event()
@@ -95,21 +85,19 @@ class DhtService:
         self._swarm.serve(DHT_PROTOCOL, Find | Provide, self._answer)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._announce_periodically)
-            nursery.start_soon(self._try_contacts)
+            nursery.start_soon(self._verify_contacts)
             nursery.start_soon(self._refresh_buckets)
-
-    # --- answering ----------------------------------------------------------------------------------------------------
 
     async def _answer(self, peer: PeerId, request: Find | Provide) -> FindReply | Ack:
         self._reputation.check_not_blocked(peer)
         match request:
             case Find(key=key, addresses=addresses):
                 if addresses:
-                    self._queue_trials([DhtContact(peer=peer, addresses=addresses)])
+                    self._queue_for_verification([DhtContact(peer=peer, addresses=addresses)])
                 closer = self.client.table.closest(key, exclude=peer)
                 return FindReply(
                     records=self.store.sample(key, now_unix_s=self._wall_time_s()),
-                    closer=[DhtContact(peer=each.peer, addresses=list(each.addresses)) for each in closer],
+                    closer=[DhtContact(peer=info.peer, addresses=list(info.addresses)) for info in closer],
                 )
             case Provide(record=record):
                 self._store_record(record, peer)
@@ -126,32 +114,23 @@ class DhtService:
                 self._reputation.penalize(peer, refused.reason, "a provider record that does not hold")
             raise CallRefused(refused.reason, "this record does not hold here and now") from refused
 
-    # --- routing table maintenance
-    # ------------------------------------------------------------------------------------
+    def _queue_for_verification(self, contacts: Sequence[DhtContact]) -> None:
+        for info in usable_contacts(contacts, self._limits):
+            if len(self._unverified) < TRIALS_WAITING_MAX and self.client.table.would_accept(info):
+                self._unverified.setdefault(info.peer, info)
 
-    def _queue_trials(self, named: Sequence[DhtContact]) -> None:
-        for record in usable_contacts(named, self._limits):
-            if len(self._trials) < TRIALS_WAITING_MAX and self.client.table.would_accept(record):
-                self._trials.setdefault(record.peer, record)
-
-    async def _try_contacts(self) -> None:
+    async def _verify_contacts(self) -> None:
         while True:
             await trio.sleep(TRIAL_PAUSE_S)
             if self._reputation.pause_reason:
                 continue
             # An inbound connection does not prove that the peer can be dialled.
             connected = self._transport.peers()
-            record = next(
-                (
-                    each
-                    for each in self._trials.values()
-                    if each.peer not in connected or self._transport.dialled(each.peer) is not None
-                ),
-                None,
-            )
-            if record is not None:
-                del self._trials[record.peer]
-                await self._ask(record, peer_key(self._signer.peer))
+            for peer, info in self._unverified.items():
+                if peer not in connected or self._transport.dialled(peer) is not None:
+                    del self._unverified[peer]
+                    await self._ask(info, peer_key(self._signer.peer))
+                    break
 
     async def _refresh_buckets(self) -> None:
         while True:
@@ -162,13 +141,10 @@ class DhtService:
             if stale is not None:
                 await self._ask(stale, self.client.table.key_near(stale.peer, self._rng))
 
-    async def _ask(self, record: PeerInfo, key: bytes) -> None:
-        answer = await self.client.ask(record, key)
+    async def _ask(self, info: PeerInfo, key: bytes) -> None:
+        answer = await self.client.ask(info, key)
         if answer is not None:
-            self._queue_trials(answer.closer)
-
-    # --- announcing this node and finding members
-    # ---------------------------------------------------------------------
+            self._queue_for_verification(answer.closer)
 
     async def _announce_periodically(self) -> None:
         await trio.sleep(SETTLE_S * self._jitter())
@@ -197,7 +173,7 @@ class DhtService:
                 self._hint(PeerInfo(PeerId(record.peer), tuple(record.addresses)))
 
         holders = await self.client.find(self._key, on_provider)
-        native = [each for each in self._transport.local.addresses if not has_foreign_relay(each)]
+        native = [address for address in self._transport.local.addresses if not has_foreign_relay(address)]
         addresses = native[: self._limits.addresses_per_peer_max]
         if addresses:
             own = sign_record(self._signer, self._key, addresses, now_unix_s=self._wall_time_s())
@@ -208,7 +184,7 @@ class DhtService:
                 peer: at_s for peer, at_s in self._published_s.items() if at_s > now_s - REPUBLISH_S
             }
             accepted = await self.client.provide(
-                own, [each for each in holders if each.peer not in self._published_s]
+                own, [holder for holder in holders if holder.peer not in self._published_s]
             )
             self._published_s |= {holder.peer: now_s for holder in accepted}
 

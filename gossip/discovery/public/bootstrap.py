@@ -26,9 +26,9 @@ LIBP2P_BOOTSTRAP = (
 )
 
 
-def bootstrap_peers_or_default(named: Sequence[str]) -> tuple[str, ...]:
-    """Return the validated ``named`` bootstrap peers, or the defaults if there are none. Raises AddressError."""
-    return tuple(map(check_bootstrap_peer, named)) or LIBP2P_BOOTSTRAP
+def bootstrap_peers_or_default(addresses: Sequence[str]) -> tuple[str, ...]:
+    """Return the validated bootstrap ``addresses``, or the defaults if there are none. Raises AddressError."""
+    return tuple(map(check_bootstrap_peer, addresses)) or LIBP2P_BOOTSTRAP
 
 
 def check_bootstrap_peer(text: str) -> str:
@@ -51,13 +51,12 @@ def check_bootstrap_peer(text: str) -> str:
 async def resolve_bootstrap_peers(
     texts: Iterable[str], look_up: TextRecords = text_records
 ) -> list[PeerInfo]:
-    """Resolve bootstrap addresses to peers with their dialable addresses."""
     resolved: dict[PeerId, set[str]] = {}
 
     async def add(text: str) -> None:
         peer = PeerId(text.rpartition("/p2p/")[2])
-        addresses = [each.rpartition("/p2p/")[0] for each in await resolve_dnsaddr(text, look_up)]
-        usable = {each for each in addresses if can_be_dialled(each, chars_max=PACKED_BYTES_MAX)}
+        addresses = [address.rpartition("/p2p/")[0] for address in await resolve_dnsaddr(text, look_up)]
+        usable = {address for address in addresses if can_be_dialled(address, chars_max=PACKED_BYTES_MAX)}
         resolved[peer] = resolved.get(peer, set()) | usable
 
     async with trio.open_nursery() as nursery:

@@ -1,11 +1,7 @@
 """A client of the public libp2p DHT: finds the providers of a key and publishes our own provider records.
 
-It never answers DHT queries, and treats all results as hints. DHT nodes are dialled only at IP addresses.
-Addresses returned by a node on the internet must be public, so that a remote node cannot make us dial into
-our local network.
-
-A lookup costs at most ``PUBLIC_DHT.queries_max`` dials with a reply of 256 KiB each, and ends within
-LOOKUP_TIMEOUT_S.
+All results are hints. Addresses returned by a node on the internet must be public, so that a remote node
+cannot make us dial into our local network.
 """
 
 from __future__ import annotations
@@ -18,8 +14,7 @@ import trio
 from gossamer.common.errors import GossamerError, ProtocolUnsupported
 from gossamer.gossip.address_ranges import is_public_host
 from gossamer.gossip.discovery.address_book import can_be_dialled
-from gossamer.gossip.discovery.dht.lookup import DhtParameters, Lookup
-from gossamer.gossip.discovery.dht.lookup_driver import run_lookup
+from gossamer.gossip.discovery.dht.lookup import DhtParameters, Lookup, run_lookup
 from gossamer.gossip.discovery.dht.routing_table import closest
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
@@ -43,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 class PublicDhtClient:
-    """Queries the public DHT. ``on_non_dht_peer(record)`` is called for bootstrap peers that do not serve the DHT."""
+    """Queries the public DHT. ``on_non_dht_peer(info)`` is called for bootstrap peers that do not serve the DHT."""
 
     def __init__(self, on_non_dht_peer: Callable[[PeerInfo], None]) -> None:
         self._on_non_dht_peer = on_non_dht_peer
@@ -61,25 +56,25 @@ class PublicDhtClient:
         """Look up ``key``, calling ``on_provider`` once per provider. Return the closest nodes that answered."""
         local, point, seen = transport.local.peer, point_of_key(key), set[PeerId]()
 
-        async def ask(record: PeerInfo) -> list[PeerInfo] | None:
+        async def ask(info: PeerInfo) -> list[PeerInfo] | None:
             try:
-                await transport.connect(record)
-                reply = await get_providers(transport, record.peer, key)
+                await transport.connect(info)
+                reply = await get_providers(transport, info.peer, key)
             except GossamerError as error:
-                _log.debug("no answer from %s: %s", record.peer, error.what)
-                self._known.pop(record.peer, None)
-                if isinstance(error, ProtocolUnsupported) and record in bootstrap_peers:
+                _log.debug("no answer from %s: %s", info.peer, error.what)
+                self._known.pop(info.peer, None)
+                if isinstance(error, ProtocolUnsupported) and info in bootstrap_peers:
                     # A Gossamer node would send its calls over this connection, which does not answer them.
-                    await transport.disconnect(record.peer, "not a DHT node")
-                    self._on_non_dht_peer(record)
+                    await transport.disconnect(info.peer, "not a DHT node")
+                    self._on_non_dht_peer(info)
                 return None
-            self._remember(record)
-            routed = is_public_host(transport.host_of(record.peer) or "")
-            for each in usable_members(reply.providers, routed=routed):
-                if each.peer != local and each.peer not in seen and len(seen) < PROVIDERS_MAX:
-                    seen.add(each.peer)
-                    on_provider(each)
-            return usable_nodes(reply.closer, routed=routed)
+            self._remember(info)
+            from_internet = is_public_host(transport.host_of(info.peer) or "")
+            for provider in usable_members(reply.providers, routed=from_internet):
+                if provider.peer != local and provider.peer not in seen and len(seen) < PROVIDERS_MAX:
+                    seen.add(provider.peer)
+                    on_provider(provider)
+            return usable_nodes(reply.closer, routed=from_internet)
 
         known = closest(self._known.values(), point, PUBLIC_DHT.replication, PUBLIC_DHT.point)
         lookup = Lookup(point, [*known, *bootstrap_peers], local=local, parameters=PUBLIC_DHT)
@@ -105,27 +100,29 @@ class PublicDhtClient:
                 nursery.start_soon(send, holder)
         return sent
 
-    def _remember(self, record: PeerInfo) -> None:
-        self._known.pop(record.peer, None)
-        self._known[record.peer] = record
+    def _remember(self, info: PeerInfo) -> None:
+        self._known.pop(info.peer, None)
+        self._known[info.peer] = info
         if len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]
 
 
-def usable_nodes(named: Iterable[PeerInfo], *, routed: bool) -> list[PeerInfo]:
-    """Return the DHT nodes in ``named`` that may be dialled. ``routed`` is true if the sender is on the internet."""
-    return _usable(named, lambda text: _is_ip(text) and split_circuit(text) is None, routed=routed)
+def usable_nodes(peers: Iterable[PeerInfo], *, routed: bool) -> list[PeerInfo]:
+    """Return the DHT nodes in ``peers`` that may be dialled. ``routed`` is true if the sender is on the internet."""
+    return _usable(peers, lambda text: _is_ip(text) and split_circuit(text) is None, routed=routed)
 
 
-def usable_members(named: Iterable[PeerInfo], *, routed: bool) -> list[PeerInfo]:
-    """Return the providers in ``named`` that may be Gossamer nodes. These may also use DNS names and relays."""
-    return _usable((each for each in named if is_peer_id(each.peer)), lambda text: True, routed=routed)
+def usable_members(peers: Iterable[PeerInfo], *, routed: bool) -> list[PeerInfo]:
+    """Return the providers in ``peers`` that may be Gossamer nodes. These may also use DNS names and relays."""
+    return _usable(
+        (provider for provider in peers if is_peer_id(provider.peer)), lambda text: True, routed=routed
+    )
 
 
-def _usable(named: Iterable[PeerInfo], wanted: Callable[[str], bool], *, routed: bool) -> list[PeerInfo]:
-    records = []
-    for record in named:
-        addresses = (text.removesuffix(f"/p2p/{record.peer}") for text in record.addresses)
+def _usable(peers: Iterable[PeerInfo], wanted: Callable[[str], bool], *, routed: bool) -> list[PeerInfo]:
+    usable_peers = []
+    for info in peers:
+        addresses = (text.removesuffix(f"/p2p/{info.peer}") for text in info.addresses)
         usable = tuple(
             text
             for text in addresses
@@ -134,8 +131,8 @@ def _usable(named: Iterable[PeerInfo], wanted: Callable[[str], bool], *, routed:
             and (is_global_address(text) or not routed)
         )
         if usable:
-            records.append(PeerInfo(record.peer, usable))
-    return records
+            usable_peers.append(PeerInfo(info.peer, usable))
+    return usable_peers
 
 
 def is_global_address(address: str) -> bool:

@@ -22,8 +22,6 @@ log = structlog.get_logger()
 
 
 class RelayWatch:
-    """Tracks how long each peer has been connected only by limited circuits."""
-
     def __init__(self) -> None:
         self._seen_s: dict[PeerId, tuple[float, float]] = {}
         """When each peer was first and last seen on a limited circuit."""

@@ -30,12 +30,11 @@ from gossamer.gossip.disk import Disk
 from gossamer.p2p.identity.keys import Identity, is_peer_id
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
-from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
 from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.libp2p.tcp.metered import Meter
-from gossamer.p2p.libp2p.transport import Libp2pTransport
+from gossamer.p2p.libp2p.transport import Libp2pTransport, open_public_transport
 from gossamer.p2p.transport import PeerId, PeerInfo
 
 SOURCE = "public relays"
@@ -56,8 +55,6 @@ log = structlog.get_logger()
 
 
 class SavedRelays(msgspec.Struct, frozen=True):
-    """The file ``relays.json``."""
-
     run: bytes
     bootstrap: list[str]
     """The DHT in which the relays were found; empty if they came from an invite. They are reused only on a match."""
@@ -79,11 +76,11 @@ class Backoff:
 
 
 async def find_relays(
-    dht_peers: Sequence[str], rng: random.Random, meter: Meter, member: Callable[[PeerInfo], None]
+    dht_peers: Sequence[str], rng: random.Random, meter: Meter, on_member: Callable[[PeerInfo], None]
 ) -> list[PeerInfo]:
     """Find DHT nodes near a random key that offer to relay, with one address each. Uses a throwaway identity.
 
-    ``member`` is called for each of the ``dht_peers`` that is not a DHT node, and so may be a Gossamer node.
+    ``on_member`` is called for each of the ``dht_peers`` that is not a DHT node, and so may be a Gossamer node.
     """
     relays: list[tuple[PeerId, str]] = []
 
@@ -92,11 +89,11 @@ async def find_relays(
             if HOP_PROTOCOL in (await public_transport.identify.ask(node.peer)).protocols:
                 # Prefer IPv4: every home network has it, and hole punching needs both peers in one address family.
                 addresses = (public_transport.dialled(node.peer) or node.addresses[0], *node.addresses)
-                relays.append((node.peer, max(addresses, key=lambda each: each.startswith("/ip4/"))))
+                relays.append((node.peer, max(addresses, key=lambda address: address.startswith("/ip4/"))))
 
     async with open_public_transport(Identity.generate(), meter=meter) as public_transport:
         known, key = await resolve_bootstrap_peers(dht_peers), content_key(rng.randbytes(32))
-        nodes = await PublicDhtClient(member).find(
+        nodes = await PublicDhtClient(on_member).find(
             public_transport, known, key, lambda provider: None, timeout_s=SEARCH_S
         )
         async with trio.open_nursery() as nursery:
@@ -108,7 +105,9 @@ async def find_relays(
 
 
 def relays_in(addresses: Iterable[str]) -> list[PeerInfo]:
-    circuits = (split_circuit(each) for each in addresses if can_be_dialled(each, chars_max=PACKED_BYTES_MAX))
+    circuits = (
+        split_circuit(address) for address in addresses if can_be_dialled(address, chars_max=PACKED_BYTES_MAX)
+    )
     return [PeerInfo(circuit[1], (circuit[0],)) for circuit in dict.fromkeys(circuits) if circuit is not None]
 
 
@@ -153,7 +152,7 @@ class PublicRelays:
         self._search = Backoff()
         self._none_found = False
         self._members: set[PeerInfo] = set()
-        self._on_member: Callable[[PeerInfo], None] = lambda record: None
+        self._on_member: Callable[[PeerInfo], None] = lambda info: None
         if dht_peers:
             addresses.pending.add(SOURCE)
 
@@ -161,18 +160,18 @@ class PublicRelays:
         """Return whether the user has enabled public relays or named this relay, or the relay is a member."""
         if self._dht_peers or self._saved or self._access.public_relays:
             return True
-        named = relay in self._excluded or any(relay == each.peer for each in self._invited)
+        named = relay in self._excluded or any(relay == invited.peer for invited in self._invited)
         return named or self.is_member(relay)
 
     def on_member(self, callback: Callable[[PeerInfo], None]) -> None:
         """Call ``callback`` for each bootstrap peer found to be a Gossamer node, including those found earlier."""
         self._on_member = callback
-        for record in self._members:
-            callback(record)
+        for info in self._members:
+            callback(info)
 
-    def _met_member(self, record: PeerInfo) -> None:
-        self._members.add(record)
-        self._on_member(record)
+    def _add_member(self, info: PeerInfo) -> None:
+        self._members.add(info)
+        self._on_member(info)
 
     def problem(self) -> str:
         """Explain why this node is unreachable. Return an empty string if it is reachable or still searching."""
@@ -185,7 +184,6 @@ class PublicRelays:
         )
 
     async def run(self) -> None:
-        """Hold reservations until cancelled."""
         await self._load()
         async with trio.open_nursery() as nursery:
             while True:
@@ -206,7 +204,7 @@ class PublicRelays:
             return
         if self._search.due:
             self._candidates = await find_relays(
-                self._dht_peers, self._rng, self._transport.meter, self._met_member
+                self._dht_peers, self._rng, self._transport.meter, self._add_member
             )
             self._search.failed()  # The backoff is reset once both slots are held.
             if self._candidates:
@@ -302,11 +300,8 @@ class PublicRelays:
         circuits = sorted(self._circuits.values())
         if not set(circuits) <= set(self._saved):
             self._saved = circuits
+            data = msgspec.json.encode(SavedRelays(self._run, self._dht_peers, circuits))
             try:
-                await self._disk.write_atomic(
-                    PATH, msgspec.json.encode(SavedRelays(self._run, self._dht_peers, circuits))
-                )
+                await self._disk.write_atomic(PATH, data)
             except (OSError, GossamerError) as error:
-                log.warning(
-                    "the relays were not saved, so a restart may invalidate invites", error=str(error)
-                )
+                log.warning("relays not saved, so a restart may invalidate invites", error=str(error))

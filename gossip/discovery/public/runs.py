@@ -1,10 +1,8 @@
-"""Find public runs and their members through the public libp2p DHT, without being a member of any run.
+"""Find public runs and their members through the public libp2p DHT, using throwaway keys.
 
-Providers are only hints, and are asked for adverts like any other peer. A run counts as live if one of its
-members serves its own advert, or if a member named in a forwarded advert accepts a connection. This filters
-out finished runs.
-
-A search reveals this machine's IP address to the peers that it queries, but uses throwaway keys.
+Providers are only hints, and are asked for adverts like any other peer. To filter out finished runs, a run
+counts as live only if a member serves its own advert, or a member named in a forwarded advert accepts a
+connection.
 """
 
 from __future__ import annotations
@@ -23,16 +21,14 @@ from gossamer.gossip.discovery.public.dht_client import PublicDhtClient
 from gossamer.p2p.identity.advert import Advert, AdvertRefused, read_advert
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
-from gossamer.p2p.libp2p.public_transport import open_public_transport
-from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.libp2p.transport import open_libp2p, open_public_transport
 from gossamer.p2p.transport import PeerInfo, Transport
 
 PUBLIC_RUNS = content_key(b"gossamer/public-runs/1")
 """The key that the members of all public runs provide."""
 SEARCH_S = 40.0
 CONCURRENT_REQUESTS = 32
-ASK_S = 8.0
-"""The timeout for fetching one provider's adverts, including the dial."""
+ASK_S = 8.0  # The timeout for fetching one provider's adverts, including the dial.
 ADVERTS_MAX = 512
 TRIED_PER_RUN = 4
 """The number of members dialled before a run counts as finished."""
@@ -48,15 +44,11 @@ async def find_members(bootstrap_peers: Sequence[str], run: bytes, count: int) -
     """Return up to ``count`` ``ADDRESS/p2p/PEER`` addresses of members of ``run``. Raises PeerUnreachable."""
     providers: list[PeerInfo] = []
     async with open_public_transport(Identity.generate()) as public_transport:
-        table = PublicDhtClient(providers.append)
-        nodes = await table.find(
-            public_transport,
-            await resolve_bootstrap_peers(bootstrap_peers),
-            key_of_run(run),
-            providers.append,
-        )
+        known = await resolve_bootstrap_peers(bootstrap_peers)
+        client = PublicDhtClient(providers.append)
+        nodes = await client.find(public_transport, known, key_of_run(run), providers.append)
     _check_answered([*nodes, *providers], bootstrap_peers)
-    return [f"{address}/p2p/{record.peer}" for record in providers for address in record.addresses][:count]
+    return [f"{address}/p2p/{info.peer}" for info in providers for address in info.addresses][:count]
 
 
 async def find_adverts(bootstrap_peers: Sequence[str], *, now_unix_s: float) -> list[Advert]:
@@ -71,12 +63,12 @@ async def find_adverts(bootstrap_peers: Sequence[str], *, now_unix_s: float) -> 
         with trio.move_on_after(SEARCH_S):
             async with trio.open_nursery() as nursery:
 
-                def ask(record: PeerInfo) -> None:
-                    nursery.start_soon(search.ask, record)
+                def ask(info: PeerInfo) -> None:
+                    nursery.start_soon(search.ask, info)
 
-                def ask_other(record: PeerInfo) -> None:
-                    others.append(record)
-                    ask(record)
+                def ask_other(info: PeerInfo) -> None:
+                    others.append(info)
+                    ask(info)
 
                 known = await resolve_bootstrap_peers(bootstrap_peers)
                 nodes += await PublicDhtClient(ask_other).find(public_transport, known, PUBLIC_RUNS, ask)
@@ -95,18 +87,14 @@ def _check_answered(answered: Sequence[PeerInfo], bootstrap_peers: Sequence[str]
 
 
 class _AdvertSearch:
-    """Collects adverts from providers and checks which of their runs are live."""
-
     def __init__(self, transport: Transport, now_unix_s: float) -> None:
         self._transport = transport
         self._now_unix_s = now_unix_s
         self._asking = trio.Semaphore(CONCURRENT_REQUESTS)
-        self._adverts: dict[tuple[str, str], Advert] = {}
-        """Keyed by (run, peer)."""
+        self._adverts: dict[tuple[str, str], Advert] = {}  # By (run, peer).
         self._live_runs: set[str] = set()
 
     async def ask(self, provider: PeerInfo) -> None:
-        """Fetch and store the adverts of one provider, ignoring failures."""
         async with self._asking:
             with trio.move_on_after(ASK_S):
                 try:

@@ -1,10 +1,7 @@
 """A stream that switches to bulk frames once its link has proved fast.
 
-Noise limits a message to 64 KiB, and on a fast link the per-message overhead exceeds the cost of encryption
-and hashing. A bulk frame carries whole chunks of a blob, and is encrypted from its source buffer and
-decrypted into its destination without copies.
-
-A bulk frame blocks the connection while it is in transit and cannot be read until it is complete. Therefore
+Noise limits a message to 64 KiB, and on a fast link the per-message overhead exceeds the cost of encryption.
+A bulk frame carries whole chunks without copies, but blocks the connection while it is in transit. Therefore
 only the receiver, which can measure the link, may request bulk frames, and it does so per stream.
 """
 
@@ -22,7 +19,6 @@ from gossamer.p2p.libp2p.security.bulk_cipher import Sealed
 
 BULK_FRAME_BYTES = 1 << 20
 LONG_FRAME_BYTES = 4 << 20
-"""Frame size for a receiver that has requested long frames."""
 BULK_CREDIT_BYTES = 12 * BULK_FRAME_BYTES
 """The amount by which the receive window grows in bulk mode."""
 BULK_GRANT_BYTES = 4 * BULK_FRAME_BYTES
@@ -30,8 +26,6 @@ BULK_GRANT_BYTES = 4 * BULK_FRAME_BYTES
 
 
 class BulkSink(FrameSink[FlowStream], Protocol):
-    """A FrameSink that supports bulk frames."""
-
     @property
     def is_fast(self) -> bool:
         """True if the link has proved fast enough for bulk frames."""

@@ -1,12 +1,8 @@
 """The yamux stream multiplexer (https://github.com/hashicorp/yamux/blob/master/spec.md).
 
-A session runs over any ``trio.abc.Stream``, with one reader task and one writer task. py-libp2p's session is
-not used because it only logs a peer that ignores the receive window, gives up on a closed window after five
-seconds, and sends a frame for every read.
-
-These are bounded: unread bytes per stream (the receive window), inbound streams (``admit``), queued data
-frames (``DATA_FRAMES_QUEUED``), queued control frames (``CONTROL_FRAMES_MAX``) and silence
-(``Limits.peer_silence_s``).
+py-libp2p's session is not used because it only logs a peer that ignores the receive window, gives up on a
+closed window after five seconds, and sends a frame for every read. This one bounds unread bytes, inbound
+streams, queued frames and silence.
 """
 
 from __future__ import annotations
@@ -53,7 +49,7 @@ _log = logging.getLogger(__name__)
 class YamuxSession:
     """One multiplexed connection, and the BulkSink of its streams. ``run`` returns when the connection has ended.
 
-    * ``admit`` is called for each inbound stream. A refused stream is reset and counted in ``streams_refused``.
+    * ``admit`` is called for each inbound stream. A refused stream is reset.
     * ``arrived`` returns the total bytes received on the socket, including those that cannot be decrypted yet.
     * ``bulk`` enables bulk frames if the underlying stream supports them.
     """
@@ -96,11 +92,9 @@ class YamuxSession:
         self.broken = False
         """True if the connection ended without either side closing it on purpose."""
         self.closed = trio.Event()
-        self.streams_refused = 0
 
     @property
     def streams_open(self) -> int:
-        """The number of inbound and outbound streams that have not been closed locally."""
         return len(self._streams)
 
     async def run(self) -> None:
@@ -227,8 +221,7 @@ class YamuxSession:
         return await self._carrier.send_all(b"".join(batch))
 
     async def _watch_silence(self) -> None:
-        # Count intervals instead of comparing clocks, so that the peer is not blamed when this process was
-        # suspended.
+        # Count intervals instead of comparing clocks, so that the peer is not blamed if this process was suspended.
         silent_intervals = 0
         while silent_intervals < SILENT_INTERVALS_MAX:
             if not self._received_data:
@@ -311,8 +304,6 @@ class YamuxSession:
                     self._end_frame(stream, flags)
             header = bytes(data[offset:])
 
-    # --- helpers --------------------------------------------------------------------------------------------
-
     async def _receive_bulk(self, stream: FlowStream | None, size: int) -> bool:
         """Receive a bulk payload, or return False if it was not requested. ``stream`` is None if already closed."""
         if self._bulk is None or not (
@@ -348,7 +339,6 @@ class YamuxSession:
             self._protocol_error("the peer opened a stream with an invalid or duplicate id")
             return None
         if not self._admit():
-            self.streams_refused += 1
             self._queue_control(WINDOW_UPDATE, RST, stream_id, 0)
             return None
         stream = self._new_stream(stream_id, credit=INITIAL_WINDOW_BYTES)
@@ -356,7 +346,6 @@ class YamuxSession:
             self._accepted_send.send_nowait(stream)
         except trio.WouldBlock:
             stream.reset("opened faster than it can be served")
-            self.streams_refused += 1
             return None
         self._queue_control(WINDOW_UPDATE, ACK, stream_id, self._extra_window)
         return stream

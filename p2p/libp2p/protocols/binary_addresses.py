@@ -13,7 +13,6 @@ PACKED_BYTES_MAX = 256
 
 
 def pack_address(address: str) -> bytes:
-    """Return the binary form of a valid multiaddr."""
     data: bytes = Multiaddr(address).to_bytes()
     return data
 

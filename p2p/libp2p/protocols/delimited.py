@@ -1,7 +1,4 @@
-"""Protobuf messages with a varint length prefix, as libp2p's protocols send them.
-
-Sizes are checked before anything is read or parsed. The caller sets deadlines.
-"""
+"""Length-prefixed protobuf messages. Sizes are checked before anything is read, and the caller sets deadlines."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ import trio
 from google.protobuf.message import DecodeError, Message
 
 from gossamer.common.errors import MalformedMessage, StreamBroken
-from gossamer.p2p.streams.frames import receive_exactly
+from gossamer.p2p.streams.frames import receive_exactly, varint
 
 M = TypeVar("M", bound=Message)
 
@@ -43,12 +40,3 @@ async def receive(stream: trio.abc.ReceiveStream, kind: type[M], *, bytes_max: i
     except DecodeError as error:
         raise MalformedMessage("a message that is not protobuf") from error
     return message
-
-
-def varint(number: int) -> bytes:
-    """Encode an unsigned varint: groups of seven bits, least significant first."""
-    data = bytearray()
-    while number >= 0x80:
-        data.append(number & 0x7F | 0x80)
-        number >>= 7
-    return bytes([*data, number])

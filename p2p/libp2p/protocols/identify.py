@@ -1,7 +1,6 @@
 """libp2p's identify protocol (https://github.com/libp2p/specs/blob/master/identify/README.md) and a ping responder.
 
-An identify reply is only a hint: neither the peer's listen addresses nor the address that it observes for us
-are verified. Peers reply immediately, so nothing is cached here.
+The addresses in an identify reply are unverified hints.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify as IdentifyMessage
 from gossamer.common.errors import CallTimeout
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
-from gossamer.p2p.identity.keys import public_key_of
+from gossamer.p2p.identity.keys import KEY_PREFIX, public_key_of
 from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address, unpack_addresses
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
@@ -33,14 +32,10 @@ ADDRESSES_MAX, PROTOCOLS_MAX = 32, 256
 PING_BYTES = 32
 PING_SILENCE_S = 60.0
 """A ping stream is closed after this long without a ping."""
-KEY_PREFIX = b"\x08\x01\x12\x20"
-"""The protobuf prefix of a 32-byte Ed25519 public key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identification:
-    """A peer's identify reply."""
-
     agent: str
     protocols: frozenset[str]
     listen_addresses: tuple[str, ...]
@@ -50,10 +45,7 @@ class Identification:
 
 
 class Identify:
-    """Identify and ping for one transport.
-
-    ``served()`` returns the supported protocols, and ``seen_at(peer)`` the remote endpoint of a connected peer.
-    """
+    """``served()`` returns the supported protocols, and ``seen_at(peer)`` the remote endpoint of a connected peer."""
 
     def __init__(
         self,
@@ -68,7 +60,6 @@ class Identify:
         self._seen_at = seen_at
 
     def serve(self) -> None:
-        """Start serving identify and ping."""
         self._transport.serve(IDENTIFY_PROTOCOL, self._answer)
         self._transport.serve(PING_PROTOCOL, self._echo)
 

@@ -50,8 +50,7 @@ def point_of_key(key: bytes) -> bytes:
 
 
 def point_of_peer(peer: PeerId) -> bytes:
-    """Return the position of ``peer`` in the Kademlia keyspace."""
-    return hashlib.sha256(id_bytes(peer)).digest()
+    return point_of_key(id_bytes(peer))
 
 
 async def get_providers(transport: Transport, peer: PeerId, key: bytes) -> ProvidersReply:

@@ -16,18 +16,18 @@ from gossamer.common.errors import CallRefused, PeerUnreachable, StreamBroken
 from gossamer.common.limits import Limits
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p.circuit_limits import CircuitStream
+from gossamer.p2p.libp2p.protocols.delimited import send
 from gossamer.p2p.libp2p.relay.messages import (
     HOP_PROTOCOL,
     STOP_PROTOCOL,
     HopMessage,
     Status,
     StopMessage,
-    peer_id_bytes,
     peer_in_message,
     receive,
-    send,
     status_name,
 )
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.transport import PeerDown, PeerId, Transport
 
 CIRCUIT = "p2p-circuit"
@@ -45,16 +45,11 @@ def split_circuit(address: str) -> tuple[str, PeerId] | None:
 
 
 def circuit_address(relay_address: str, relay: PeerId) -> str:
-    """Return the address of a peer that holds a reservation at ``relay``."""
     return f"{relay_address}/p2p/{relay}/{CIRCUIT}"
 
 
 class RelayClient:
-    """The relay client of one transport.
-
-    ``on_circuit(stream, source, relay)`` upgrades and runs each inbound circuit. It must check that the
-    remote peer is ``source``.
-    """
+    """``on_circuit(stream, source, relay)`` runs each inbound circuit, and must check that the peer is ``source``."""
 
     def __init__(
         self,
@@ -70,14 +65,10 @@ class RelayClient:
         """The relays at which we hold a reservation, with the limit that each applies to a circuit."""
 
     def serve(self) -> None:
-        """Start accepting inbound circuits."""
         self._transport.serve(STOP_PROTOCOL, self._accept)
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
-        """Hold a reservation at the connected peer ``relay`` until cancelled. Calls ``held`` once it is granted.
-
-        Raises CallRefused if the relay declines, and PeerUnreachable or StreamBroken if it disconnects.
-        """
+        """See ``Transport.hold_reservation``."""
         stream, self.held[relay] = await self._reserve(relay)
         held()
         try:
@@ -110,31 +101,20 @@ class RelayClient:
     async def _reserve(self, relay: PeerId) -> tuple[FlowStream, Any]:
         """Make a reservation. Return its stream, which stays open, and the relay's circuit limit."""
         stream = await self._transport.open_stream(relay, HOP_PROTOCOL)
-        granted = False
-        try:
+        with stream.reset_on_error("no reservation"):
             await send(stream, HopMessage(type=HopMessage.RESERVE))
             answer = await self._receive_status(relay, stream)
-            granted = True
-        finally:
-            if not granted:
-                stream.reset("no reservation")
         return stream, answer.limit
 
     async def open(self, relay: PeerId, target: PeerId) -> CircuitStream:
         """Open a circuit to ``target`` through the connected peer ``relay``. Raises PeerUnreachable or StreamBroken."""
         stream = await self._transport.open_stream(relay, HOP_PROTOCOL)
-        connected = False
         try:
-            request = HopMessage(type=HopMessage.CONNECT)
-            request.peer.id = peer_id_bytes(target)
-            await send(stream, request)
-            answer = await self._receive_status(relay, stream)
-            connected = True
+            with stream.reset_on_error("no circuit"):
+                await send(stream, HopMessage(type=HopMessage.CONNECT, peer={"id": id_bytes(target)}))
+                answer = await self._receive_status(relay, stream)
         except CallRefused as refused:
             raise PeerUnreachable(f"via {relay}: {refused.what}") from refused
-        finally:
-            if not connected:
-                stream.reset("no circuit")
         return CircuitStream(stream, answer.limit)
 
     async def _receive_status(self, relay: PeerId, stream: FlowStream) -> Any:
@@ -149,15 +129,11 @@ class RelayClient:
     async def _accept(self, relay: PeerId, stream: FlowStream) -> None:
         with trio.fail_after(self._limits.stream_timeout_s):
             request = await receive(stream, StopMessage)
-            if request.type != StopMessage.CONNECT or relay not in self.held:
-                refusal = (
-                    Status.PERMISSION_DENIED
-                    if request.type == StopMessage.CONNECT
-                    else Status.UNEXPECTED_MESSAGE
-                )
+            is_connect = request.type == StopMessage.CONNECT
+            if not is_connect or relay not in self.held:
+                refusal = Status.PERMISSION_DENIED if is_connect else Status.UNEXPECTED_MESSAGE
                 return await send(stream, StopMessage(type=StopMessage.STATUS, status=refusal))
             source = peer_in_message(request)
             await send(stream, StopMessage(type=StopMessage.STATUS, status=Status.OK))
         limit = request.limit if request.HasField("limit") else self.held.get(relay, request.limit)
         await self.on_circuit(CircuitStream(stream, limit), source, relay)
-        return None

@@ -2,11 +2,7 @@
 
 Two peers behind NATs use their relayed connection to agree on a moment at which each dials the other's
 observed address. Each NAT then treats the incoming packets as replies. The dial must come from the port that
-the relay observes, so it reuses the port of the connection to the relay. On success the direct connection
-replaces the circuit; on failure nothing changes.
-
-An exchange has at most ``TRIES_MAX`` attempts with ``ADDRESSES_MAX`` public addresses each, and a peer may
-initiate one failed exchange per ``RETRY_S``.
+the relay observes, so it reuses the port of the connection to the relay.
 """
 
 from __future__ import annotations
@@ -24,10 +20,11 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p.connections import ConnectionTable
 from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address, unpack_addresses
 from gossamer.p2p.libp2p.protocols.delimited import receive, send
+from gossamer.p2p.libp2p.protocols.identify import Identify
 from gossamer.p2p.libp2p.relay.messages import HolePunch
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.libp2p.tcp.port_reuse import Endpoint, dial_from
-from gossamer.p2p.transport import PeerId, ProtocolName, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
 
 DCUTR_PROTOCOL = ProtocolName("/libp2p/dcutr")
 MESSAGE_BYTES_MAX = 4096
@@ -36,7 +33,10 @@ ADDRESSES_MAX = 2
 """Maximum number of a peer's addresses to dial. It is low because a peer could name a third party's addresses."""
 OPEN_S = 5.0
 """Timeout of the simultaneous open. TCP retransmits a SYN that arrived too early after 1 s and 3 s."""
-RETRY_S = 60.0
+RETRY_S = 60.0  # A peer may initiate one failed exchange in this time.
+PAUSES_S = (1.0, 2.0, RETRY_S)
+"""Pauses between attempts; the last repeats. The short ones cover a circuit that closed during the exchange."""
+POLL_S = 0.25
 
 _log = logging.getLogger(__name__)
 
@@ -48,11 +48,7 @@ RelayEndpoints = Callable[[PeerId], Awaitable[tuple[Endpoint | None, str | None]
 
 
 class HolePuncher:
-    """Both sides of DCUtR for one transport.
-
-    A simultaneous open has no natural roles, so the responder upgrades the socket with ``dial`` and the
-    initiator with ``answer``.
-    """
+    """A simultaneous open has no natural roles: the responder upgrades with ``dial``, the initiator with ``answer``."""
 
     def __init__(
         self,
@@ -74,10 +70,9 @@ class HolePuncher:
         """The earliest time at which each peer may initiate another exchange."""
         self._initiating: dict[PeerId, trio.Event] = {}
         """The exchanges that we have initiated. Each event is set when its exchange ends."""
-        connections.on_direct = self._forget
+        connections.on_direct = self._clear_rate_limit
 
     def serve(self) -> None:
-        """Start responding to hole punches."""
         self._transport.serve(DCUTR_PROTOCOL, self._respond)
 
     async def punch(self, peer: PeerId) -> bool:
@@ -107,8 +102,6 @@ class HolePuncher:
             self._initiating.pop(peer).set()
         return False
 
-    # --- the two sides --------------------------------------------------------------------------------------
-
     async def _initiate(self, peer: PeerId, stream: FlowStream, own: Endpoint, observed: str) -> bool:
         began_s = trio.current_time()
         await send(stream, HolePunch(type=HolePunch.CONNECT, ObsAddrs=[pack_address(observed)]))
@@ -136,7 +129,6 @@ class HolePuncher:
     async def _simultaneous_open(
         self, peer: PeerId, own: Endpoint, theirs: Sequence[Endpoint], upgrade: UpgradeSocket
     ) -> bool:
-        """Dial at the same time as the peer, and upgrade the resulting socket."""
         socket = await dial_from(own, theirs, timeout_s=OPEN_S)
         if socket is not None:
             upgraded = False
@@ -151,10 +143,8 @@ class HolePuncher:
                     await trio.aclose_forcefully(socket)
         return self._is_direct(peer)
 
-    # --- helpers --------------------------------------------------------------------------------------------
-
-    def _forget(self, peer: PeerId) -> None:
-        """Clear the rate limit of a directly connected peer, so that it can punch again if that connection ends."""
+    def _clear_rate_limit(self, peer: PeerId) -> None:
+        """Let a directly connected peer punch again at once if that connection ends."""
         self._not_before_s.pop(peer, None)
 
     def _is_direct(self, peer: PeerId) -> bool:
@@ -181,9 +171,7 @@ class HolePuncher:
         message = await self._receive(stream)
         if message.type != HolePunch.CONNECT:
             raise MalformedMessage("expected a DCUtR CONNECT message")
-        endpoints = [
-            _public_endpoint(address) for address in unpack_addresses(message.ObsAddrs, 8 * ADDRESSES_MAX)
-        ]
+        endpoints = map(_public_endpoint, unpack_addresses(message.ObsAddrs, 8 * ADDRESSES_MAX))
         return [endpoint for endpoint in dict.fromkeys(endpoints) if endpoint is not None][:ADDRESSES_MAX]
 
     async def _receive(self, stream: FlowStream) -> HolePunch:
@@ -193,15 +181,62 @@ class HolePuncher:
 
 
 def is_public_address(address: str) -> bool:
-    """Return whether ``address`` is a public IP address with a TCP port."""
     return _public_endpoint(address) is not None
 
 
 def _public_endpoint(address: str) -> Endpoint | None:
-    """Return the host and port of a public TCP address, or None for any other address."""
     try:
         host, port = host_and_port(address)
         ip = ipaddress.ip_address(host)
     except (AddressError, ValueError):
         return None
     return (host, port) if ip.is_global and not ip.is_multicast else None
+
+
+class CircuitUpgrader:
+    """Upgrades an accepted limited circuit at once, so that a newcomer already fetches the base model directly.
+
+    It punches a hole and also tries the peer's announced addresses with ``dial``, in case one has an open port.
+    """
+
+    def __init__(
+        self,
+        connections: ConnectionTable,
+        identify: Identify,
+        hole_puncher: HolePuncher,
+        dial: Callable[[PeerInfo], Awaitable[None]],
+    ) -> None:
+        self._connections = connections
+        self._identify = identify
+        self._hole_puncher = hole_puncher
+        self._dial = dial
+        self._running: set[PeerId] = set()
+
+    async def upgrade(self, peer: PeerId) -> None:
+        """Keep trying for as long as ``peer`` is connected only by limited circuits."""
+        if peer in self._running:
+            return
+        self._running.add(peer)
+        try:
+            pauses_s = iter(PAUSES_S)
+            while self._connections.is_limited(peer):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._attempt, peer, next(pauses_s, RETRY_S), nursery.cancel_scope)
+                    while self._connections.is_limited(peer):  # noqa: ASYNC110 - three kinds of event end it
+                        await trio.sleep(POLL_S)
+                    nursery.cancel_scope.cancel()
+        finally:
+            self._running.discard(peer)
+
+    async def _attempt(self, peer: PeerId, pause_s: float, scope: trio.CancelScope) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._hole_puncher.punch, peer)
+            nursery.start_soon(self._dial_announced, peer)
+        await trio.sleep(pause_s)
+        scope.cancel()
+
+    async def _dial_announced(self, peer: PeerId) -> None:
+        with contextlib.suppress(GossamerError):
+            announced = (await self._identify.ask(peer)).listen_addresses
+            addresses = tuple(filter(is_public_address, announced))[:ADDRESSES_MAX]
+            await self._dial(PeerInfo(peer, addresses))

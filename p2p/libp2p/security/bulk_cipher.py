@@ -46,7 +46,6 @@ class BulkCipher:
         self._ciphers = _ciphers_of(noise_key)
 
     def seal(self, payload: memoryview) -> memoryview:
-        """Encrypt the next frame."""
         ciphertext = allocate_buffer(len(payload) + TAG_BYTES)
         next(self._ciphers).encrypt_into(NONCE, payload, None, ciphertext)
         return ciphertext

@@ -12,13 +12,13 @@ from libp2p.security.noise.patterns import PatternXX
 from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload
 from libp2p.security.noise.transport import PROTOCOL_ID as NOISE_PROTOCOL
 
-from gossamer.common.errors import MalformedMessage, StreamBroken, TransportError
+from gossamer.common.errors import MalformedMessage, TransportError
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.security.foreign_keys import peer_of_key, verify_signature
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
 from gossamer.p2p.libp2p.security.noise_stream import LENGTH_BYTES, NoiseStream
 from gossamer.p2p.streams import multistream
-from gossamer.p2p.streams.frames import receive_exactly
+from gossamer.p2p.streams.frames import receive_exactly, send_bytes
 from gossamer.p2p.transport import PeerId
 
 SIGNED = b"noise-libp2p-static-key:"
@@ -26,8 +26,6 @@ SIGNED = b"noise-libp2p-static-key:"
 
 
 class ForeignHandshake(NoiseHandshake):
-    """Outbound Noise handshakes with peers on the public network."""
-
     def __init__(self, identity: Identity) -> None:
         super().__init__(identity, None)
 
@@ -55,7 +53,4 @@ class ForeignHandshake(NoiseHandshake):
 
 
 async def _send(socket: trio.abc.Stream, message: bytes) -> None:
-    try:
-        await socket.send_all(len(message).to_bytes(LENGTH_BYTES, "big") + message)
-    except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-        raise StreamBroken(f"could not send: {error}") from error
+    await send_bytes(socket, len(message).to_bytes(LENGTH_BYTES, "big") + message)

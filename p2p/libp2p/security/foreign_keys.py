@@ -1,8 +1,6 @@
-"""Peer ids and signature verification for all libp2p key types.
+"""Peer ids and signatures for all key types (https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md).
 
-Gossamer nodes use only Ed25519 (``p2p.identity.keys``), but nodes of the public DHT also use RSA, secp256k1
-and ECDSA (https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md). Keys longer than KEY_BYTES_MAX
-are rejected before parsing, which bounds the cost of verification.
+Gossamer nodes use only Ed25519, but nodes of the public DHT also use RSA, secp256k1 and ECDSA.
 """
 
 from __future__ import annotations
@@ -21,11 +19,10 @@ from libp2p.crypto.pb.crypto_pb2 import KeyType, PublicKey
 from gossamer.p2p.transport import PeerId
 
 KEY_BYTES_MAX = 600
-"""A 4,096-bit RSA key takes 550 bytes."""
+"""Longer keys are rejected before parsing, which bounds the cost. A 4,096-bit RSA key takes 550 bytes."""
 INLINE_KEY_BYTES_MAX = 42
 """A key up to this size is inlined in its peer id; a longer key is hashed."""
-SHA2_256 = b"\x12\x20"
-"""The multihash prefix of a SHA-256 digest."""
+SHA2_256 = b"\x12\x20"  # The multihash prefix.
 ID_BYTES_MAX = 2 + INLINE_KEY_BYTES_MAX
 
 
@@ -36,7 +33,6 @@ def peer_of_key(key: bytes) -> PeerId:
 
 
 def peer_from_bytes(data: bytes) -> PeerId:
-    """Return the text form of a binary peer id."""
     return PeerId(base58.b58encode(data).decode())
 
 
@@ -68,7 +64,6 @@ def verify_signature(key: bytes, signature: bytes, data: bytes) -> bool:
 
 
 def _verify(kind: int, key: bytes, signature: bytes, data: bytes) -> None:
-    """Raises InvalidSignature, UnsupportedAlgorithm or ValueError."""
     if kind == KeyType.Ed25519:
         return Ed25519PublicKey.from_public_bytes(key).verify(signature, data)
     if kind == KeyType.Secp256k1:

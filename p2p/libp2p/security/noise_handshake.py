@@ -1,13 +1,10 @@
 """The Noise handshake, which authenticates the remote peer and encrypts a new connection.
 
-An open swarm uses libp2p's standard: multistream-select, then Noise XX. A private swarm uses Noise XXpsk0
-(The Noise Protocol Framework, section 9) with a key derived from the swarm key. The first message proves
-possession of that key, and a peer without it receives only random bytes. The listener starts with a random
-challenge that both sides mix into the prologue, so that the first message cannot be replayed.
+An open swarm uses libp2p's Noise XX. A private swarm uses Noise XXpsk0 (The Noise Protocol Framework, section
+9), so a peer without the swarm key receives only random bytes. The listener starts with a random challenge
+that both sides mix into the prologue, so that the first message cannot be replayed.
 
-py-libp2p provides the handshake messages, which bind the peer id to the Noise keys, and the cryptography.
-Only Ed25519 keys reach its parser, and all of its exceptions are translated here. The caller sets the
-deadline and decides which peers to admit.
+All of py-libp2p's exceptions are translated here. The caller sets the deadline and decides which peers to admit.
 """
 
 from __future__ import annotations
@@ -35,23 +32,20 @@ from gossamer.common.errors import (
     SwarmKeyMismatch,
     TransportError,
 )
-from gossamer.p2p.identity.keys import Identity, peer_id_of
+from gossamer.p2p.identity.keys import KEY_PREFIX, Identity, peer_id_of
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.security.noise_stream import LENGTH_BYTES, TAG_BYTES, BulkNoiseStream, NoiseStream
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 from gossamer.p2p.streams import multistream
-from gossamer.p2p.streams.frames import receive_exactly
+from gossamer.p2p.streams.frames import receive_exactly, send_bytes
 from gossamer.p2p.transport import PeerId
 
 PRIVATE_PATTERN = b"Noise_XXpsk0_25519_ChaChaPoly_SHA256"
 KEY_USE = "gossamer 2026-11-29 private swarm noise psk"
 PROLOGUE = b"gossamer/private/1\x00"
-"""The challenge is appended to this."""
 CHALLENGE_BYTES = 32
 FIRST_MESSAGE_BYTES = 32 + TAG_BYTES
 """An ephemeral key, and the tag that proves possession of the swarm key."""
-IDENTITY_KEY_PREFIX = b"\x08\x01\x12\x20"
-"""The protobuf prefix of a 32-byte Ed25519 key. Peer ids are derived from this encoding, so it must be unique."""
 MULTISTREAM_HEADER = b"\x13/multistream/1.0.0\n"
 """The first bytes that a listener in an open swarm sends. Shorter than a challenge."""
 
@@ -70,10 +64,7 @@ class NoiseHandshake:
         self._psk = None if swarm_key is None else swarm_key.derive(KEY_USE)
 
     async def dial(self, socket: trio.abc.Stream, peer: PeerId) -> NoiseStream:
-        """Authenticate ``peer``, then prove our own id to it.
-
-        Raises SwarmKeyMismatch, another TransportError, or MalformedMessage.
-        """
+        """Authenticate ``peer``, then prove our id. Raises SwarmKeyMismatch, TransportError or MalformedMessage."""
         pattern = await (
             self._propose(socket) if self._psk is None else self._receive_challenge(socket, self._psk)
         )
@@ -96,11 +87,7 @@ class NoiseHandshake:
         return _stream(socket, secure, pattern)[0]
 
     async def answer(self, socket: trio.abc.Stream) -> tuple[NoiseStream, PeerId]:
-        """Authenticate the dialler and prove our own id.
-
-        In a private swarm the dialler must first prove the swarm key. Raises SwarmKeyMismatch, another
-        TransportError, or MalformedMessage.
-        """
+        """Authenticate the dialler, which must first prove any swarm key, and prove our id. Raises like ``dial``."""
         source: trio.abc.Stream | _PrefixedStream = socket
         if self._psk is None:
             try:
@@ -125,8 +112,6 @@ class NoiseHandshake:
             raise _failed(error) from error
         return _stream(socket, secure, pattern)
 
-    # --- before the Noise handshake -------------------------------------------------------------------------
-
     async def _propose(self, socket: trio.abc.Stream) -> _Pattern:
         meter = Meter()
         try:
@@ -147,18 +132,12 @@ class NoiseHandshake:
                 "this node is in a private swarm and the peer is not; ask for an invite to the swarm that this node"
                 " should join; there: gossamer invite"
             )
-        return _PrivatePattern(
-            *self._keys,
-            psk=psk,
-            challenge=prefix + await receive_exactly(socket, CHALLENGE_BYTES - len(prefix)),
-        )
+        challenge = prefix + await receive_exactly(socket, CHALLENGE_BYTES - len(prefix))
+        return _PrivatePattern(*self._keys, psk=psk, challenge=challenge)
 
     async def _send_challenge(self, socket: trio.abc.Stream, psk: bytes) -> tuple[_Pattern, _PrefixedStream]:
         challenge = secrets.token_bytes(CHALLENGE_BYTES)
-        try:
-            await socket.send_all(challenge)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise StreamBroken(f"could not send: {error}") from error
+        await send_bytes(socket, challenge)
         length = await receive_exactly(socket, LENGTH_BYTES)
         if int.from_bytes(length, "big") != FIRST_MESSAGE_BYTES:
             # Do not read the rest: for a dialler without a key, these two bytes are not a meaningful length.
@@ -191,14 +170,12 @@ class _Pattern(PatternXX):  # type: ignore[misc]
 
     def _check_identity_key(self, payload: bytes) -> None:
         key = NoiseHandshakePayload.FromString(payload).identity_key
-        if len(key) != len(IDENTITY_KEY_PREFIX) + 32 or not key.startswith(IDENTITY_KEY_PREFIX):
+        if len(key) != len(KEY_PREFIX) + 32 or not key.startswith(KEY_PREFIX):
             raise MalformedMessage("its identity is not an Ed25519 key")
-        self.peer = peer_id_of(key[len(IDENTITY_KEY_PREFIX) :])
+        self.peer = peer_id_of(key[len(KEY_PREFIX) :])
 
 
 class _PrivatePattern(_Pattern):
-    """Noise XXpsk0 with libp2p's payloads, for one connection."""
-
     def __init__(self, *keys: Any, psk: bytes, challenge: bytes) -> None:
         super().__init__(*keys, prologue=PROLOGUE + challenge)
         self.protocol_name = PRIVATE_PATTERN

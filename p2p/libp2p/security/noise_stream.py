@@ -1,10 +1,8 @@
-"""An encrypted connection after its handshake: Noise transport messages over a socket.
+"""Noise transport messages over a socket: a 2-byte big-endian length followed by ciphertext.
 
-Each message is a 2-byte big-endian length followed by ciphertext (section 12 of the Noise specification, as
-libp2p uses it). One read takes everything that the socket holds, which is several times cheaper than separate
-reads for each length and message. A partial message cannot be decrypted, so the socket is asked to wake us
-only when the rest has arrived (``awaiting``). On a home link a full message takes 45 packets, and each
-wake-up would take CPU time from training.
+One read takes everything that the socket holds, which is several times cheaper than separate reads for each
+length and message. The socket wakes us only when a whole message has arrived (``awaiting``): on a home link
+that takes 45 packets, and each wake-up would take CPU time from training.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from gossamer.p2p.libp2p.tcp.throughput import LinkSpeed
 LENGTH_BYTES = 2
 TAG_BYTES = 16
 PLAINTEXT_BYTES_MAX = (1 << 16) - 1 - TAG_BYTES
-"""Plaintext of one message: 65,519 bytes."""
 SOCKET_READ_BYTES = 256 << 10
 AWAITED_BYTES_MAX = 2 << 20 if sys.platform == "linux" else PLAINTEXT_BYTES_MAX
 """Maximum low-water mark. Linux grows the receive buffer to fit it; elsewhere the buffer could fill up first."""
@@ -50,8 +47,6 @@ def _ciphers(noise: Any) -> tuple[Callable[[Data], bytes], Callable[[Data], byte
 
 
 class NoiseStream(trio.abc.Stream):
-    """A stream that encrypts and decrypts Noise transport messages."""
-
     def __init__(
         self, socket: trio.abc.Stream, seal: Callable[[Data], bytes], unseal: Callable[[Data], bytes]
     ) -> None:
@@ -86,7 +81,6 @@ class NoiseStream(trio.abc.Stream):
         await self._socket.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """Return plaintext from the next non-empty message, or ``b""`` at the end of the connection."""
         while not self._plaintext:
             if not self._pending and not await self._read():
                 return b""
@@ -125,7 +119,6 @@ class NoiseStream(trio.abc.Stream):
         if not self._missing():
             message, self._ciphertext = self._ciphertext, bytearray()
             self._decrypt(memoryview(message)[LENGTH_BYTES:])
-        return None
 
     def _take(self, count_max: int) -> memoryview:
         taken, self._pending = self._pending[:count_max], self._pending[count_max:]

@@ -1,7 +1,6 @@
-"""Detects from its first bytes that a dialled address belongs to another kind of server.
+"""Detect from its first bytes that a dialled address belongs to another kind of server.
 
-Web, SSH and mail servers send text, and TLS servers send a recognizable alert. A libp2p listener starts with
-a non-printable byte, and a node of a private swarm with random bytes.
+Web, SSH and mail servers send text, and TLS servers an alert. A node starts with non-printable or random bytes.
 """
 
 from __future__ import annotations

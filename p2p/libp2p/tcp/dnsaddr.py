@@ -1,7 +1,4 @@
-"""Resolves ``/dnsaddr/NAME`` through the TXT records of ``_dnsaddr.NAME``.
-
-See https://github.com/multiformats/multiaddr/blob/master/protocols/DNSADDR.md.
-"""
+"""Resolve ``/dnsaddr/`` addresses (https://github.com/multiformats/multiaddr/blob/master/protocols/DNSADDR.md)."""
 
 from __future__ import annotations
 
@@ -16,7 +13,6 @@ PREFIX = "dnsaddr="
 NAMES_MAX = 16
 """Maximum number of DNS queries for one address, since names can refer to other names."""
 RECORDS_MAX = 64
-"""Maximum number of TXT records used per name."""
 LOOKUP_TIMEOUT_S = 5.0
 
 TextRecords = Callable[[str], Awaitable[list[str]]]
@@ -33,10 +29,7 @@ async def text_records(name: str) -> list[str]:
 
 
 async def resolve_dnsaddr(address: str, look_up: TextRecords = text_records) -> list[str]:
-    """Resolve a dnsaddr recursively. Any other address is returned unchanged.
-
-    If ``address`` ends in ``/p2p/<peer id>``, only that peer's addresses are returned.
-    """
+    """Resolve a dnsaddr recursively, keeping only its own peer if it names one. Other addresses are unchanged."""
     _, _, peer = address.partition("/p2p/")
     pending, resolved = [address], []
     queried: set[str] = set()

@@ -1,4 +1,4 @@
-"""Dials a peer's addresses in parallel with staggered starts (Happy Eyeballs, RFC 8305 section 5)."""
+"""Dial a peer's addresses in parallel with staggered starts (Happy Eyeballs, RFC 8305 section 5)."""
 
 from __future__ import annotations
 
@@ -55,7 +55,6 @@ def unreachable(peer: PeerId, failures: Sequence[tuple[str, BaseException]]) -> 
 
 
 def _reason(error: BaseException) -> str:
-    """Return a human-readable reason for a failed dial."""
     cause = error.__cause__
     while isinstance(cause, BaseExceptionGroup):  # One exception per address that a host name resolved to.
         cause = cause.exceptions[0]

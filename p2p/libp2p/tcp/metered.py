@@ -1,8 +1,7 @@
-"""A stream wrapper that counts all bytes on a socket, including handshakes and framing.
+"""A stream wrapper that counts all bytes on a socket, including handshakes and framing, and sets its
+low-water marks.
 
-It also sets the socket's low-water marks: at 20 Mbit/s a 64 KiB message arrives in 45 packets, and each would
-otherwise wake the event loop. Sockets are read and written by file descriptor, which saves one event loop
-iteration per call.
+Sockets are read and written by file descriptor, which saves one event loop iteration per call.
 """
 
 from __future__ import annotations
@@ -24,15 +23,11 @@ UNSENT_BYTES = 16 << 10
 
 @dataclass(slots=True)
 class Meter:
-    """Running totals over all connections of a transport, in bytes."""
-
     bytes_sent: int = 0
     bytes_received: int = 0
 
 
 class MeteredStream(trio.abc.Stream):
-    """Wraps ``stream`` and adds its traffic to ``meter``."""
-
     def __init__(self, stream: trio.abc.Stream, meter: Meter) -> None:
         self._stream = stream
         self._meter = meter
@@ -96,17 +91,13 @@ class MeteredStream(trio.abc.Stream):
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, count)
 
     def await_bytes(self, count: int) -> None:
-        """Make the next read wait for ``count`` bytes (at least 1) or the end of the connection (SO_RCVLOWAT).
-
-        This is a hint. It has no effect on streams that are not sockets, or on some systems.
-        """
+        """Hint that the next read should wait for ``count`` bytes or the end of the connection (SO_RCVLOWAT)."""
         if count == self._awaited or self._socket is None:
             return
         self._awaited = count
-        if hasattr(socket, "SO_RCVLOWAT"):
-            # The socket is closed, or the option is defined but unsupported.
-            with contextlib.suppress(OSError):
-                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
+        # The socket is closed, or the option is unsupported.
+        with contextlib.suppress(OSError, AttributeError):
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
     def unread(self) -> int:
         """Return the number of bytes in the socket's receive buffer."""

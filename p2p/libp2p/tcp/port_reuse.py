@@ -7,8 +7,7 @@ from collections.abc import Sequence
 
 import trio
 
-Endpoint = tuple[str, int]
-"""An IP address and a TCP port."""
+Endpoint = tuple[str, int]  # An IP address and a TCP port.
 
 RETRY_S = 0.2
 """Pause after a refused dial. The peer's NAT may refuse until the peer has dialled out."""

@@ -1,7 +1,6 @@
-"""Decides from arrival times whether a link is fast enough for bulk frames. The caller passes in the times.
+"""Decide from arrival times whether a link is fast enough for bulk frames.
 
-One fast burst is enough. An average would measure how busy the two CPUs are, and bulk frames help most when
-they are busy.
+One fast burst is enough: an average would measure how busy the CPUs are, and bulk frames help most when they are.
 """
 
 from __future__ import annotations
@@ -18,14 +17,10 @@ FAST_FOR_S = 300.0
 
 
 class LinkSpeed:
-    """Estimates the inbound speed of one connection."""
-
     def __init__(self) -> None:
         self._fast_until_s = -math.inf
-        self._empty_s = -math.inf
-        """When a read last emptied the socket."""
-        self._burst_bytes = 0
-        """Bytes received since then."""
+        self._empty_s = -math.inf  # When a read last emptied the socket.
+        self._burst_bytes = 0  # Bytes received since then.
 
     def is_fast(self, now_s: float) -> bool:
         return now_s < self._fast_until_s

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
 from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.download import PartialDownloadCache
 from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
 from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.blobs.messages import (
@@ -28,7 +29,6 @@ from gossamer.gossip.blobs.messages import (
     WantChunk,
     WantManifest,
 )
-from gossamer.gossip.blobs.partial_downloads import PartialDownloadCache
 from gossamer.gossip.blobs.server import STREAM_IDLE_S, BlobServer
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.reputation import PeerReputation

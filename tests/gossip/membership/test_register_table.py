@@ -11,7 +11,7 @@ from gossamer.common.cbor import encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.gossip.membership.envelopes import OfferResult, claim_of
-from gossamer.gossip.membership.messages import SignedRegister
+from gossamer.gossip.membership.messages import ProbeSnapshot, SignedRegister, SnapshotVote
 from gossamer.gossip.membership.register_table import (
     AUTHOR_SILENCE_S,
     GONE_KEPT,
@@ -23,6 +23,7 @@ from gossamer.gossip.membership.register_table import (
     TableDifference,
     _Versions,
 )
+from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.identity.keys import Identity
 from tests.gossip.world import IDENTITIES, OTHER_RUN, RUN, heartbeat
 
@@ -292,3 +293,24 @@ def test_authors_are_counted_without_listing_them():
     counts.append(local.count_authors())
     assert counts == [0, 1, 2]
     assert len(local.authors()) == 2
+
+
+@pytest.mark.parametrize(
+    ("limits", "expected"),
+    [(DEFAULT_LIMITS, OfferResult.ACCEPTED), (Limits(notices_per_author_max=1), OfferResult.TABLE_FULL)],
+)
+def test_registers_per_author_are_limited(limits, expected):
+    author, receiver = table(BOB), table(limits=limits)
+    ref = BlobRef(root=bytes(32), size=1)
+    vote = SnapshotVote(snapshot=ProbeSnapshot(probes=1, settlement=ref, state=ref), certificate=None)
+
+    def offer(source, kind, body):
+        return receiver.offer(encode(source.publish(kind, body, 0.0)), 0.0)
+
+    assert offer(author, "heartbeat", heartbeat()) is OfferResult.ACCEPTED
+    assert offer(author, "snapshot", vote) is expected
+    assert (receiver.get(BOB.peer, "snapshot") is not None) == (expected is OfferResult.ACCEPTED)
+    assert offer(author, "heartbeat", heartbeat(step=1)) is OfferResult.ACCEPTED, (
+        "an update needs no new place"
+    )
+    assert offer(table(CAROL), "snapshot", vote) is OfferResult.ACCEPTED

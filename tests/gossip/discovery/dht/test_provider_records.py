@@ -131,8 +131,8 @@ def test_store_never_exceeds_its_bounds(puts):
             store.put(record, now_unix_s=now_s)
             assert len(store) == len(store._all()) <= 40
             assert all(len(held) <= 8 for held in store._keys.values())
-            assert max(store._of_peer.values()) <= 3
-            assert max(store._of_range.values()) <= 20
+            assert max(store._peer_counts.values()) <= 3
+            assert max(store._range_counts.values()) <= 20
 
 
 def test_flood_from_one_range_leaves_space_for_others():

@@ -24,10 +24,9 @@ from gossamer.gossip.discovery.public.dht_client import (
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols import kad_messages
-from gossamer.p2p.libp2p.protocols.delimited import varint
 from gossamer.p2p.libp2p.protocols.kad_messages import KAD_PROTOCOL, content_key, get_providers
-from gossamer.p2p.libp2p.public_transport import open_public_transport
-from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.libp2p.transport import open_libp2p, open_public_transport
+from gossamer.p2p.streams.frames import varint
 from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import mangled
 from tests.p2p.libp2p.kad_nodes import make_unresponsive, open_nodes

@@ -17,8 +17,7 @@ from gossamer.gossip.discovery.public.dht_client import PublicDhtClient
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS, find_adverts, find_members, key_of_run
 from gossamer.p2p.identity.advert import Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.public_transport import open_public_transport
-from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.libp2p.transport import open_libp2p, open_public_transport
 from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.p2p.transport import PeerId, Transport
 from tests.p2p.libp2p.kad_nodes import open_nodes

@@ -22,6 +22,7 @@ from gossamer.p2p.libp2p.protocols.identify import (
     PING_PROTOCOL,
 )
 from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.streams.frames import varint
 from gossamer.p2p.transport import PeerId, ProtocolName
 from tests.p2p.garbage import mangled
 
@@ -86,11 +87,11 @@ async def test_untrusted_identify_reply_is_bounded() -> None:
     ).SerializeToString()
     rng = random.Random(5)
     answers = [
-        delimited.varint(len(honest)) + honest,
-        delimited.varint(IDENTIFY_BYTES_MAX + 1),
+        varint(len(honest)) + honest,
+        varint(IDENTIFY_BYTES_MAX + 1),
         b"\xff" * 9,
         b"",
-        *(delimited.varint(len(data)) + data for data in (mangled(honest, rng) for _ in range(60))),
+        *(varint(len(data)) + data for data in (mangled(honest, rng) for _ in range(60))),
     ]
     async with open_libp2p(Identity.generate(), listen=[]) as dialler:
         host = _ScriptedHost(answers)

@@ -13,6 +13,7 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p import relay_listening
 from gossamer.p2p.libp2p.circuit_limits import CircuitBudget
 from gossamer.p2p.libp2p.mux.negotiation import select_multiplexer
+from gossamer.p2p.libp2p.protocols.delimited import send
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.messages import (
     HOP_PROTOCOL,
@@ -21,10 +22,9 @@ from gossamer.p2p.libp2p.relay.messages import (
     Limit,
     Status,
     StopMessage,
-    peer_id_bytes,
     receive,
-    send,
 )
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.libp2p.relay.test_server import (
     ECHO,
@@ -110,7 +110,7 @@ async def test_limit_from_reservation_applies_if_stop_message_has_none() -> None
     async with open_relayed_pair(limits=NARROW) as hosts:
         stream = await hosts.relay.open_stream(hosts.hidden.local.peer, STOP_PROTOCOL)
         request = StopMessage(type=StopMessage.CONNECT)
-        request.peer.id = peer_id_bytes(hosts.dialler.local.peer)
+        request.peer.id = id_bytes(hosts.dialler.local.peer)
         await send(stream, request)
         assert (await receive(stream, StopMessage)).status == Status.OK
         # The relay performs the dialler's handshake itself.

@@ -15,6 +15,7 @@ from gossamer.common.errors import CallRefused, MalformedMessage, PeerUnreachabl
 from gossamer.common.limits import Limits
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.libp2p.protocols.delimited import send
 from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
 from gossamer.p2p.libp2p.relay.messages import (
     HOP_PROTOCOL,
@@ -22,11 +23,10 @@ from gossamer.p2p.libp2p.relay.messages import (
     HopMessage,
     Status,
     StopMessage,
-    peer_id_bytes,
     receive,
-    send,
 )
 from gossamer.p2p.libp2p.relay.server import RelayConfig
+from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
 
@@ -137,7 +137,7 @@ async def test_source_named_by_relay_must_prove_its_id() -> None:
     async with open_relayed_pair() as hosts, open_host() as other:
         stream = await hosts.relay.open_stream(hosts.hidden.local.peer, STOP_PROTOCOL)
         request = StopMessage(type=StopMessage.CONNECT)
-        request.peer.id = peer_id_bytes(other.local.peer)
+        request.peer.id = id_bytes(other.local.peer)
         await send(stream, request)
         assert (await receive(stream, StopMessage)).status == Status.OK
         carrier = await hosts.dialler._handshake.dial(stream, hosts.hidden.local.peer)
@@ -161,7 +161,7 @@ async def test_circuit_is_accepted_only_from_reserved_relay() -> None:
         await hosts.hidden.connect(hosts.dialler.local)
         stream = await hosts.dialler.open_stream(hosts.hidden.local.peer, STOP_PROTOCOL)
         request = StopMessage(type=StopMessage.CONNECT)
-        request.peer.id = peer_id_bytes(hosts.dialler.local.peer)
+        request.peer.id = id_bytes(hosts.dialler.local.peer)
         await send(stream, request)
         assert (await receive(stream, StopMessage)).status == Status.PERMISSION_DENIED
 

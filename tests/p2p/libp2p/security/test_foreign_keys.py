@@ -16,12 +16,11 @@ from libp2p.peer.id import ID
 
 from gossamer.common.errors import MalformedMessage, PeerUnreachable, StreamBroken
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.public_transport import open_public_transport
 from gossamer.p2p.libp2p.security import foreign_handshake
 from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes, is_id, peer_of_key, verify_signature
 from gossamer.p2p.libp2p.tcp import dnsaddr
-from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.p2p.libp2p.transport import open_libp2p, open_public_transport
 from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import mangled
 
