@@ -48,7 +48,7 @@ def is_public_host(host: str) -> bool:
 
 
 def best_public_address(addresses: Sequence[str]) -> str:
-    """Return the address that a remote host is most likely to reach: a public one, else a circuit, else a local one."""
+    """Return the most reachable of one or more addresses: a public one, else a circuit, else a local one."""
 
     def likelihood(address: str) -> int:
         if range_of(address) == LOCAL:

@@ -59,7 +59,6 @@ COSTS: Mapping[str, float] = MappingProxyType(
         "table-full": 0.0,
     }
 )
-"""Penalty points by reason. Unlisted reasons cost DEFAULT_COST."""
 DEFAULT_COST = 5.0
 ROUTINE = frozenset({"not-held"})
 """Logged only at debug level: a newcomer that asks for a merge just as it is replaced gets this from everyone."""
@@ -145,7 +144,6 @@ class PeerReputation:
         return len(self._scores)
 
     def entry_for(self, peer: PeerId) -> _PeerScore:
-        """Return the up-to-date entry of ``peer``, creating it if necessary."""
         if peer not in self._scores:
             if len(self._scores) >= PEERS_MAX:
                 del self._scores[max(self._scores, key=self.score)]

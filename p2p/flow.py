@@ -155,7 +155,6 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._negotiated.unpark_all()
 
     def refuse(self, reason: str) -> None:
-        """Record that the peer rejected the protocol, and reset the stream."""
         self._error_type = ProtocolUnsupported
         self.reset(reason)
 
@@ -211,7 +210,6 @@ class FlowStream(trio.abc.HalfCloseableStream):
         return True
 
     def can_send_now(self, size: int) -> bool:
-        """Return whether ``size`` bytes can be sent in one frame right now."""
         return size <= self._credit and size <= self._frame_bytes and self._sink.sendable
 
     async def wait_queue_space(self, size: int) -> None:
@@ -239,7 +237,6 @@ class FlowStream(trio.abc.HalfCloseableStream):
                 self._check_open()
 
     async def send_eof(self) -> None:
-        """Half-close the stream. The receiving direction stays open."""
         with _Exclusive(self, "_sending"):
             self._check_open(broken=False)
             await trio.lowlevel.checkpoint()

@@ -162,6 +162,5 @@ def _finite(plain: Any) -> bool:
 
 
 def _name(message_type: Any) -> str:
-    """Name a message type, or each member of a union, by its wire tag."""
     kinds = get_args(message_type) or (message_type,)
     return " or ".join(str(kind.__struct_config__.tag or kind.__name__) for kind in kinds)

@@ -98,9 +98,9 @@ class Limits:
 
     # merges
     merge_participants_max: int = 1024
-    """Maximum number of participants in one merge."""
+    """Maximum number of members that a merge message may list as contributors, voters or absent."""
     merge_fragments_max: int = 1024
-    """Maximum number of fragments in one merge."""
+    """Maximum number of partitions, over all fragments, that a merge message may list."""
     merge_frame_bytes_max: int = 4 << 20
     """Maximum size of one merge message in bytes. A merge record lists the blobs of every contributor."""
     merge_records_kept: int = 64

@@ -64,7 +64,6 @@ def decode_text(data: bytes) -> str:
 
 
 def decode_lines(data: bytes) -> list[str]:
-    """Decode ``data`` into lines, replacing invalid bytes."""
     text = data.decode(detect_encoding(data[:4096]), "replace")
     return _normalize_newlines(text).removesuffix("\n").split("\n")
 

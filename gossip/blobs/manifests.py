@@ -17,7 +17,6 @@ from gossamer.gossip.messages import BlobRef
 FOLDER = "shards"
 
 BlobSource = Data | Callable[[], Data]
-"""The bytes of a blob, or a function that computes them on demand."""
 
 
 class BlobMissing(GossamerError):

@@ -305,7 +305,6 @@ class BlobStore:
         return any(owner in entry.owners and entry.requested_s > since_s for entry in self._entries.values())
 
     def has_spare_capacity(self) -> bool:
-        """Return whether pinned blobs use at most half of the quota."""
         return 2 * self.statistics().bytes_pinned <= self._quota_bytes
 
     async def release(self, owner: str) -> None:
@@ -313,9 +312,8 @@ class BlobStore:
         released = [ref for ref, entry in self._entries.items() if entry.owners == {owner}]
         self.unpin(owner)
         async with self._writing:
-            await self._drop(
-                *(ref for ref in released if ref in self._entries and not self._entries[ref].owners)
-            )
+            unpinned = [ref for ref in released if ref in self._entries and not self._entries[ref].owners]
+            await self._drop(*unpinned)
 
     async def _free_quota(self, size: int) -> None:
         while self._bytes_held + size > self._quota_bytes:

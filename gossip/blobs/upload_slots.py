@@ -48,7 +48,6 @@ class UploadScheduler:
         self.grant_slots()
 
     def grant_slots(self) -> None:
-        """Reclaim overdue slots and grant the free ones."""
         now_s = trio.current_time()
         for slot in [slot for slot in self._active if now_s - slot.granted_s >= SLOT_S_MAX]:
             self._release(slot)
@@ -102,7 +101,6 @@ class UploadSlot:
 
     @property
     def can_continue(self) -> bool:
-        """True if another chunk may be sent without queueing again."""
         return trio.current_time() - self.granted_s < SLOT_REUSE_S
 
     def grant(self, now_s: float) -> None:

@@ -102,7 +102,6 @@ class ConnectionManager:
         self._rng = swarm.rng
         self._connected_s: dict[PeerId, float] = {}
         self._used_s: dict[PeerId, float] = {}
-        """When ``reach`` was last called for each connected peer."""
         self._neighbour_events = PeerEvents(limits.peer_events_max)
         self._dialling: set[PeerId] = set()
         self._outbound_target = -(-limits.links_target // 3)
@@ -163,19 +162,19 @@ class ConnectionManager:
         await self.transient.wait_closed(peer)
         if peer in self._transport.peers():
             return
-        peer_info = self._book.get(peer)
-        if peer_info is None or self._reputation.is_banned(peer):
-            raise PeerUnreachable(f"{peer} is {'banned' if peer_info else 'at no known address'}")
+        info = self._book.get(peer)
+        if info is None or self._reputation.is_banned(peer):
+            raise PeerUnreachable(f"{peer} is {'banned' if info else 'at no known address'}")
         while len(self._transport.peers() | self._dialling) >= self._limits.peers_max - 1:
             await self._close_idle(unused_s=0.0)
             await trio.sleep(CAPACITY_POLL_S)
-        await self._dial(peer_info)
+        await self._dial(info)
         if peer not in self._transport.peers():
-            raise PeerUnreachable(f"{peer} did not answer at {', '.join(peer_info.addresses)}")
+            raise PeerUnreachable(f"{peer} did not answer at {', '.join(info.addresses)}")
 
-    def add_hint(self, record: PeerInfo, source: AddressSource) -> None:
+    def add_hint(self, info: PeerInfo, source: AddressSource) -> None:
         """Add a possible member from an external source to the address book. A dial and a handshake will verify it."""
-        if self._book.add(record.peer, record.addresses, source):
+        if self._book.add(info.peer, info.addresses, source):
             self._wake.set()
 
     def pause(self, why: str) -> None:
@@ -279,13 +278,11 @@ class ConnectionManager:
         """Return the dialled address of each outbound peer, oldest connection first."""
         dialled = {peer: self._transport.dialled(peer) for peer in self._persistent_peers()}
         outbound = {peer: address for peer, address in dialled.items() if address is not None}
-        return {peer: outbound[peer] for peer in sorted(outbound, key=self._age_order)}
+        by_age = sorted(outbound, key=lambda peer: (self._connected_s.get(peer, trio.current_time()), peer))
+        return {peer: outbound[peer] for peer in by_age}
 
     def _persistent_peers(self) -> set[PeerId]:
         return self.transient.persistent_peers(self._neighbour_events.connected)
-
-    def _age_order(self, peer: PeerId) -> tuple[float, PeerId]:
-        return self._connected_s.get(peer, trio.current_time()), peer
 
     async def _dial(self, info: PeerInfo) -> None:
         self._dialling.add(info.peer)

@@ -68,10 +68,9 @@ class HelloHandshake:
 
     async def ask_for_peers(self, peer: PeerId) -> None:
         """Request heartbeats from ``peer``. They carry signed addresses, and the register table validates them."""
+        want = WantPeers(count=PEER_EXCHANGE_COUNT)
         try:
-            reply = await self._swarm.call(
-                peer, HELLO_PROTOCOL, WantPeers(count=PEER_EXCHANGE_COUNT), Registers
-            )
+            reply = await self._swarm.call(peer, HELLO_PROTOCOL, want, Registers)
         except (TransportError, MalformedMessage):
             return
         offer_all(reply.registers, peer, self._registers, self._swarm.reputation)

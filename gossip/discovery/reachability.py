@@ -118,7 +118,6 @@ class Reachability:
         self._relays: dict[PeerId, str] = {}
         """The circuit address through each relay at which this node holds a reservation."""
         self._reservations: dict[PeerId, trio.CancelScope] = {}
-        """The tasks that request or hold a reservation, by relay."""
         self._check_at_s = 0.0
         self._retry_at_s: dict[PeerId, float] = {}
         self._dialled_back: set[PeerId] = set()

@@ -51,7 +51,6 @@ class Member:
     heartbeat: Heartbeat
     unheard_s: float
     overdue: bool
-    """True if ``unheard_s`` exceeds the member's suspicion deadline."""
 
 
 @dataclass(slots=True)
@@ -142,7 +141,6 @@ class MemberTable:
         return len(self._entries) - self._absent
 
     def state(self, peer: PeerId, now_s: float) -> MemberState:
-        """Return the state of a member. An unknown peer is ``gone``."""
         entry = self._entries.get(peer)
         return "gone" if entry is None else _state(entry, now_s)
 

@@ -53,7 +53,6 @@ class Swarm:
         return sorted({self.local, *self.members.alive(trio.current_time())})
 
     def unheard_s(self, peer: PeerId) -> float:
-        """Return the time since the latest heartbeat of ``peer`` arrived."""
         return self.members.unheard_s(peer, trio.current_time())
 
     def heads(self) -> Mapping[PeerId, bytes]:

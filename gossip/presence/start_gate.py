@@ -37,7 +37,6 @@ class StartGate:
 
     @property
     def waiting(self) -> bool:
-        """True if training is known to be on hold for more members."""
         return bool(self.state.wait_for) and not self.state.started
 
     def record_presence(self, presence: Presence) -> None:

@@ -46,8 +46,6 @@ class AdvertClaim(WireMessage, frozen=True, tag="Claim"):
 
 
 class Advert(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A claim, its author, and the author's signature in base64."""
-
     claim: AdvertClaim
     peer: Annotated[str, Meta(min_length=40, max_length=64)]
     signature: Annotated[str, Meta(min_length=88, max_length=88)]

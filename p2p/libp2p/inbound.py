@@ -40,7 +40,6 @@ class InboundUpgrader:
         """Handshakes in progress, by IP address or relay."""
 
     async def accept(self, socket: trio.SocketStream) -> None:
-        """Run an inbound connection from its handshake until it ends."""
         if (seen_at := remote_endpoint(socket)) is None:
             return
         stream = MeteredStream(socket, self._meter)

@@ -188,7 +188,6 @@ class Libp2pTransport:
         public._circuits.on_circuit = self._accept_circuit
 
     def limited_peers(self) -> list[PeerId]:
-        """Return the peers that are connected only through limited circuits."""
         return [peer for peer in self.peers() if self._connections.is_limited(peer)]
 
     async def observed_by(self, peer: PeerId) -> str | None:
@@ -370,7 +369,6 @@ class Libp2pTransport:
             )
 
     async def _accept_circuit(self, stream: CircuitStream, source: PeerId, relay: PeerId) -> None:
-        """Admit a circuit that ``source`` opened and run it until it ends."""
         origin = f"{source} via {relay}"
         connection = await self._inbound.admit(stream, origin, seen_at=None, relay=relay, expected=source)
         if connection is not None:

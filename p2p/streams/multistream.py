@@ -37,7 +37,7 @@ async def select(stream: trio.abc.Stream, protocol: str) -> None:
 async def propose(stream: FlowStream, protocol: str) -> None:
     """Propose ``protocol`` on a new stream without waiting. The stream parses the reply later. Raises StreamBroken."""
     lines = _line(VERSION) + _line(protocol)
-    stream.propose(_ReplyParser(protocol).feed)
+    stream.propose(parse_answer=_ReplyParser(protocol).feed)
     with stream.reset_on_error("no protocol was proposed"):
         await send_bytes(stream, lines)  # Does not yield, so the caller's first message shares the write.
 
@@ -75,7 +75,6 @@ class _ReplyParser:
         self._buffer = b""
 
     def feed(self, data: bytes) -> bytes | None:
-        """Implement the ``parse_answer`` callback of ``FlowStream.propose``."""
         self._buffer += data
         while len(self._buffer) >= self._needed:
             part, self._buffer = self._buffer[: self._needed], self._buffer[self._needed :]
@@ -113,7 +112,6 @@ def _parse_line() -> Generator[int, bytes, str]:
 
 
 def _line(text: str) -> bytes:
-    """Encode a line as a varint length, the text and a newline."""
     data = text.encode() + b"\n"
     assert len(data) <= LINE_BYTES_MAX, "protocol names are short"
     return varint(len(data)) + data

@@ -90,7 +90,6 @@ class Lookup:
             self._add(info, branch=info.peer if peer == self._root else candidate.branch)
 
     def failed(self, peer: PeerId) -> None:
-        """Record that ``peer`` did not answer, or sent an invalid reply."""
         candidate = self._candidates[peer]
         candidate.state = "failed"
         self._failures[candidate.branch] += 1

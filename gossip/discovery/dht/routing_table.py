@@ -90,7 +90,6 @@ class RoutingTable:
         return len(bucket) < BUCKET_MAX or self._eviction_candidate(bucket, info) is not None
 
     def answered(self, info: PeerInfo, now_s: float) -> None:
-        """Add or refresh a peer that has answered a call."""
         if info.peer == self._local:
             return
         bucket = self._buckets.setdefault(self._index(info.peer), {})

@@ -38,8 +38,8 @@ REPUBLISH_S = 450.0
 """The minimum time before the record is sent again to a peer that accepted it."""
 ALONE_S_MAX = 60.0
 """The longest announcement interval for a node without neighbours, which has no other way to find them."""
-TRIALS_WAITING_MAX = 64
-TRIAL_PAUSE_S = 1.0
+UNVERIFIED_MAX = 64
+VERIFY_PAUSE_S = 1.0
 STALE_S = 600.0  # A contact that has been silent for this long is queried.
 REFRESH_PAUSE_S = 30.0
 HINTS_MAX = 32  # Providers that one lookup may pass to the address book.
@@ -116,12 +116,12 @@ class DhtService:
 
     def _queue_for_verification(self, contacts: Sequence[DhtContact]) -> None:
         for info in usable_contacts(contacts, self._limits):
-            if len(self._unverified) < TRIALS_WAITING_MAX and self.client.table.would_accept(info):
+            if len(self._unverified) < UNVERIFIED_MAX and self.client.table.would_accept(info):
                 self._unverified.setdefault(info.peer, info)
 
     async def _verify_contacts(self) -> None:
         while True:
-            await trio.sleep(TRIAL_PAUSE_S)
+            await trio.sleep(VERIFY_PAUSE_S)
             if self._reputation.pause_reason:
                 continue
             # An inbound connection does not prove that the peer can be dialled.
@@ -183,9 +183,8 @@ class DhtService:
             self._published_s = {
                 peer: at_s for peer, at_s in self._published_s.items() if at_s > now_s - REPUBLISH_S
             }
-            accepted = await self.client.provide(
-                own, [holder for holder in holders if holder.peer not in self._published_s]
-            )
+            due = [holder for holder in holders if holder.peer not in self._published_s]
+            accepted = await self.client.provide(own, due)
             self._published_s |= {holder.peer: now_s for holder in accepted}
 
     def _jitter(self) -> float:

@@ -62,7 +62,6 @@ class BulkStream(FlowStream):
             self.deliver(sealed.ciphertext)
 
     def expect_bulk(self) -> None:
-        """Request bulk frames if the link is known to be fast."""
         if not (self.accepts_bulk or self._closed or self._broken) and self._sink.is_fast:
             self.accepts_bulk = True
             self.window_bytes += BULK_CREDIT_BYTES
@@ -70,7 +69,6 @@ class BulkStream(FlowStream):
             self._sink.request_bulk(self, BULK_CREDIT_BYTES)
 
     def peek(self) -> Data:
-        """Return ``b""`` while any buffered payload is still encrypted."""
         return b"" if self._sealed else super().peek()
 
     def _move_next(self, buffer: memoryview) -> int:

@@ -37,7 +37,6 @@ WRITE_BYTES = 4 * (HEADER.size + FRAME_PAYLOAD_BYTES)
 CONTROL_FRAMES_MAX = 1024
 """Maximum number of queued control frames. A peer that triggers more without reading them is disconnected."""
 FLUSH_TIMEOUT_S = 1.0
-"""How long a graceful close waits for queued frames to be sent."""
 SILENT_INTERVALS_MAX = 4
 """A peer is disconnected after this many consecutive intervals without a byte. It is pinged after each of them."""
 

@@ -31,7 +31,6 @@ ADDRESSES_MAX, PROTOCOLS_MAX = 32, 256
 """Entries of a reply beyond these counts are ignored."""
 PING_BYTES = 32
 PING_SILENCE_S = 60.0
-"""A ping stream is closed after this long without a ping."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

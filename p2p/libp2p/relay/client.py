@@ -68,7 +68,6 @@ class RelayClient:
         self._transport.serve(STOP_PROTOCOL, self._accept)
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
-        """See ``Transport.hold_reservation``."""
         stream, self.held[relay] = await self._reserve(relay)
         held()
         try:
@@ -111,7 +110,9 @@ class RelayClient:
         stream = await self._transport.open_stream(relay, HOP_PROTOCOL)
         try:
             with stream.reset_on_error("no circuit"):
-                await send(stream, HopMessage(type=HopMessage.CONNECT, peer={"id": id_bytes(target)}))
+                request = HopMessage(type=HopMessage.CONNECT)
+                request.peer.id = id_bytes(target)
+                await send(stream, request)
                 answer = await self._receive_status(relay, stream)
         except CallRefused as refused:
             raise PeerUnreachable(f"via {relay}: {refused.what}") from refused

@@ -65,7 +65,6 @@ class RelayService:
         return self._circuits.total() // 2
 
     def reserved(self) -> list[PeerId]:
-        """Return the connected peers that hold an unexpired reservation."""
         now_s, connected = trio.current_time(), self._transport.peers()
         return [
             peer for peer, until_s in self._reserved_until_s.items() if now_s < until_s and peer in connected
@@ -145,9 +144,8 @@ class RelayService:
         """Ask ``target`` to accept a circuit from ``source``, and return the stream to it."""
         target_stream = await self._transport.open_stream(target, STOP_PROTOCOL)
         with target_stream.reset_on_error("no circuit"):
-            request = StopMessage(
-                type=StopMessage.CONNECT, peer={"id": id_bytes(source)}, limit=self._limit()
-            )
+            request = StopMessage(type=StopMessage.CONNECT, limit=self._limit())
+            request.peer.id = id_bytes(source)
             await send(target_stream, request)
             answer = await receive(target_stream, StopMessage)
             if answer.type != StopMessage.STATUS or answer.status != Status.OK:

@@ -27,7 +27,6 @@ ID_BYTES_MAX = 2 + INLINE_KEY_BYTES_MAX
 
 
 def peer_of_key(key: bytes) -> PeerId:
-    """Return the peer id of a protobuf-encoded public key."""
     inline = len(key) <= INLINE_KEY_BYTES_MAX
     return peer_from_bytes(bytes([0, len(key)]) + key if inline else SHA2_256 + hashlib.sha256(key).digest())
 

@@ -20,7 +20,7 @@ _TEXT = frozenset(string.printable.encode())
 
 
 class DialledSocket(MeteredStream):
-    """A stream that raises PeerUnreachable as soon as the remote end is clearly not a node."""
+    """Raises PeerUnreachable as soon as the remote end is clearly not a node."""
 
     def __init__(self, stream: trio.abc.Stream, meter: Meter) -> None:
         super().__init__(stream, meter)

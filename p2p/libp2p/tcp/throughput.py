@@ -34,10 +34,8 @@ class LinkSpeed:
             self._empty_s, self._burst_bytes = now_s, 0
 
     def frame_begins(self, now_s: float) -> None:
-        """Record that a bulk payload has been announced."""
         self._fast_until_s = now_s + FRAME_S_MAX
 
     def frame_ends(self, now_s: float) -> None:
-        """Record that the bulk payload has arrived completely."""
         if self.is_fast(now_s):
             self._fast_until_s = now_s + FAST_FOR_S

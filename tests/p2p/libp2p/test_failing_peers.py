@@ -15,8 +15,9 @@ from gossamer.common.errors import (
 from gossamer.common.limits import Limits
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.libp2p.protocols.delimited import send
 from gossamer.p2p.libp2p.relay.client import circuit_address
-from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL, HopMessage, send
+from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL, HopMessage
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake, _Pattern
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName

@@ -129,7 +129,7 @@ def test_store_never_exceeds_its_bounds(puts):
                 stub(number), run_key(bytes([key]) * 32), [at(block, number)], now_unix_s=now_s
             )
             store.put(record, now_unix_s=now_s)
-            assert len(store) == len(store._all()) <= 40
+            assert len(store) == sum(map(len, store._keys.values())) <= 40
             assert all(len(held) <= 8 for held in store._keys.values())
             assert max(store._peer_counts.values()) <= 3
             assert max(store._range_counts.values()) <= 20
@@ -141,7 +141,7 @@ def test_flood_from_one_range_leaves_space_for_others():
         store.put(sign_record(stub(number), KEY, [at(7, number)], now_unix_s=NOW_S), now_unix_s=NOW_S)
     honest = sign_record(stub(1000), KEY, [at(8, 1)], now_unix_s=NOW_S)
     store.put(honest, now_unix_s=NOW_S)
-    assert honest in store._of_key(KEY)
+    assert honest in store._records_for(KEY)
     assert len(store) == provider_records.RECORDS_PER_KEY_MAX
     assert len(store.sample(KEY, now_unix_s=NOW_S)) == DHT_RECORDS_PER_REPLY_MAX
 

@@ -49,7 +49,7 @@ def test_buckets_are_bounded_and_hold_only_peers_that_answered(events):
         else:
             table.failed(PEERS[number])
         assert all(len(bucket) <= BUCKET_MAX for bucket in table._buckets.values())
-    held = {each.peer for each in (contact.record for contact in table._contacts())}
+    held = {each.peer for each in (contact.info for contact in table._contacts())}
     assert held <= answered - {LOCAL}
     assert len(table) == len(held)
 
@@ -107,5 +107,5 @@ def test_stalest_contact_and_refresh_key_in_its_bucket():
     assert stale.peer != PEERS[1]
     rng = random.Random(1)
     for contact in table._contacts():
-        key = table.key_near(contact.record.peer, rng)
-        assert distance(key, peer_key(LOCAL)).bit_length() - 1 == table._index(contact.record.peer)
+        key = table.key_near(contact.info.peer, rng)
+        assert distance(key, peer_key(LOCAL)).bit_length() - 1 == table._index(contact.info.peer)
